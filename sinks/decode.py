@@ -87,6 +87,7 @@ _ROW_BYTES = 160
 """About what a row of `events` or `deliveries` has in memory beside the names in it."""
 _ENTRY_BYTES = 16
 _TAKEN_BYTES = 32
+BEGIN_OTHER_TABLES = "Nothing was skipped. Keep the tables as they are, and begin new ones under another root"
 _TWO_WRITERS = "Two sequencers write to this domain, or a checkpoint was replaced: stop one, begin a new domain"
 
 
@@ -171,7 +172,7 @@ class StampsReader:
         if end is not None and stamped.batch > end.batch + 1:
             raise EventsLost(
                 f"{self._name} goes from batch {end.batch} to {stamped.batch}: Kafka no longer has what lies between",
-                remedy="Nothing was skipped. Keep the tables as they are, and begin new ones under another root",
+                remedy=BEGIN_OTHER_TABLES,
             )
         if end is not None and (stamped.previous_digest != end.digest or stamped.g < end.g):
             raise Contradiction(

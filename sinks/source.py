@@ -15,7 +15,7 @@ from pyspark.sql import (
 from totalorder.errors import EventsLost, PreflightFailed, StateError
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sinks import pieces
-from totalorder.sinks.decode import LogRecord
+from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.writer import Marks
 from totalorder.streaming.preflight import TopicFacts
@@ -44,7 +44,7 @@ def starts(domain: str, marks: Marks, facts: Mapping[str, TopicFacts]) -> Offset
     """Where to begin in each partition of the four topics.
 
     StateError when a topic was created anew, EventsLost when receipts were removed before they were read. (Whether
-    stamps or cuts were, their numbers tell.)
+    stamps or cuts were, their numbers tell, but for the first ones of a partition that a split has made.)
     """
     own = DomainTopics(domain=domain)
     held: Offsets = {
@@ -54,6 +54,7 @@ def starts(domain: str, marks: Marks, facts: Mapping[str, TopicFacts]) -> Offset
         own.receipts: dict(marks.receipts_offsets),
     }
     begin = {topic: _starts(topic, offsets, facts[topic], own) for topic, offsets in held.items()}
+    _check_split(own.stamps, marks, facts[own.stamps])
     # Some cuts are read once more: the next ones can be read only behind a key cut.
     return begin | {own.cuts: {0: max(marks.cuts_offset, facts[own.cuts].earliest[0])}}
 
@@ -71,10 +72,21 @@ def _starts(topic: str, held: Mapping[int, int], facts: TopicFacts, own: DomainT
         if topic == own.receipts and 0 < mark < earliest:
             raise EventsLost(
                 f"Kafka no longer has the receipts of {topic}[{partition}] from offset {mark} to {earliest}",
-                remedy="Nothing was skipped. Keep the tables as they are, and begin new ones under another root",
+                remedy=BEGIN_OTHER_TABLES,
             )
         found[partition] = max(mark, earliest)
     return found
+
+
+def _check_split(topic: str, marks: Marks, facts: TopicFacts) -> None:
+    """A partition that is younger than the tables is needed from its beginning."""
+    for partition, earliest in sorted(facts.earliest.items()):
+        if earliest and 0 < marks.first_partitions <= partition and partition not in marks.chains:
+            raise EventsLost(
+                f"Kafka no longer has the stamps of {topic}[{partition}], which a split has made, from offset 0 to "
+                f"{earliest}",
+                remedy=BEGIN_OTHER_TABLES,
+            )
 
 
 class Backlog:

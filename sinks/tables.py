@@ -127,7 +127,7 @@ class LineageTables:
     def marks(self) -> Marks:
         """How far the tables are."""
         chain = "max(struct(batch, digest, g, incarnation, next_stamps_offset as next_offset)) as last"
-        chains = self._by("batches", ("stamps_partition",), chain)
+        chains = self._by("batches", ("stamps_partition",), chain, "min(partitions) as fewest")
         deliveries = self._by("deliveries", ("subscriber", "nonce"), "max(delivery_index) as last")
         receipts = self._by("deliveries", ("receipts_partition",), "max(receipts_offset) + 1 as next")
         answers = self._by("subscriptions", (), "max(g) as g", "max(grants_offset) + 1 as next")
@@ -136,6 +136,7 @@ class LineageTables:
         cut = cuts[0].asDict() if cuts else {}
         return Marks(
             chains={row["stamps_partition"]: ChainEnd(**row["last"].asDict()) for row in chains},
+            first_partitions=min((row["fewest"] for row in chains), default=0),
             deliveries={(row["subscriber"], row["nonce"]): row["last"] for row in deliveries},
             answered_g=answered.get("g") or 0,
             grants_offset=answered.get("next") or 0,

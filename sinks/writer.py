@@ -37,6 +37,8 @@ class Marks:
 
     chains: Mapping[int, ChainEnd]
     """Of each stamps partition in `batches`."""
+    first_partitions: int
+    """How many stamps partitions there were when the tables began; 0: they have no batch."""
     deliveries: Mapping[tuple[str, str], int]
     """(subscriber, nonce) to the greatest delivery index."""
     answered_g: int
@@ -138,7 +140,7 @@ class LineageWriter:
                 raise EventsLost(
                     f"{self._domain}.cuts goes from cut {self._newest_cut} to {logged.cut.cut}: Kafka no longer has "
                     "what lies between",
-                    remedy="Nothing was skipped. Keep the tables as they are, and begin new ones under another root",
+                    remedy=decode.BEGIN_OTHER_TABLES,
                 )
             self._newest_cut = max(self._newest_cut, logged.cut.cut)
 

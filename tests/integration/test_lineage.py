@@ -505,6 +505,9 @@ def test_cuts_go_on_at_a_key_cut_that_counts(spark: SparkSession, tmp_path: Path
         found = {"newest_cut": marks.newest_cut, "cuts_offset": marks.cuts_offset, "cuts_end": marks.cuts_end}
         assert found == memory.cut_marks()
         assert marks.cuts_offset == 2
+    assert marks.first_partitions == 0
+    tables.append("batches", memory.rows("batches"))
+    assert tables.marks().first_partitions == memory.marks().first_partitions > 0
 
 
 def test_a_stop_is_obeyed_between_two_tables(spark: SparkSession, tmp_path: Path) -> None:

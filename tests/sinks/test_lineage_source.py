@@ -21,6 +21,7 @@ def marks(offset: int) -> Marks:
     end = ChainEnd(batch=1, digest="", g=1, incarnation=1, next_offset=offset)
     return Marks(
         chains={0: end},
+        first_partitions=2,
         deliveries={},
         answered_g=0,
         grants_offset=offset,
@@ -52,6 +53,18 @@ def test_cuts_are_read_again_from_a_key_cut_on() -> None:
 def test_stamps_may_be_gone_before_the_mark_since_their_numbers_tell() -> None:
     found = all_topics(facts(0, 9)) | {"d.stamps": facts(7, 9)}
     assert starts("d", marks(5), found)["d.stamps"] == {0: 7, 1: 7}
+
+
+def test_the_beginning_of_a_partition_that_is_younger_than_the_tables_is_missed() -> None:
+    split, whole = replace(marks(5), first_partitions=1), all_topics(facts(0, 9))
+    trimmed = whole | {"d.stamps": facts(3, 9)}
+    with pytest.raises(EventsLost, match=r"d\.stamps\[1\], which a split has made, from offset 0 to 3"):
+        starts("d", split, trimmed)
+    assert starts("d", split, whole)["d.stamps"] == {0: 5, 1: 0}
+    read = replace(split, chains=dict.fromkeys((0, 1), split.chains[0]))
+    assert starts("d", read, trimmed)["d.stamps"] == {0: 5, 1: 5}
+    empty = replace(split, chains={}, first_partitions=0)
+    assert starts("d", empty, trimmed)["d.stamps"] == {0: 3, 1: 3}
 
 
 def test_receipts_that_are_gone_are_named() -> None:

@@ -270,6 +270,7 @@ class MemoryTables:
         answers = self.tables["subscriptions"]
         return Marks(
             chains=chains,
+            first_partitions=pc.min(self.tables["batches"].column("partitions")).as_py() or 0,
             deliveries=deliveries,
             answered_g=pc.max(answers.column("g")).as_py() or 0,
             grants_offset=(-1 if not len(answers) else pc.max(answers.column("grants_offset")).as_py()) + 1,
