@@ -183,5 +183,5 @@ class Beginning:
 
 
 def _first_whole(first: Looked | None) -> float:
-    """The first batch of which a log has all parts, by its first record."""
-    return math.inf if first is None else first.batch + (first.part > 0)
+    """See Looked; an empty log has no batch."""
+    return math.inf if first is None else first.first_whole

@@ -136,7 +136,7 @@ class StampsLog:
                 continue
             if first is None and behind and not more:
                 continue  # nothing is left there, and nothing else was stamped since
-            if first is None or first.batch + (first.part > 0) > behind + 1:
+            if first is None or first.first_whole > behind + 1:
                 known = f"to batch {first.batch}, which ends at g {first.g}" if first else f"to offset {search.begin}"
                 raise EventsLost(
                     f"{self._topic}[{number}] reaches back {known}, and {what} lies before that, or may",
@@ -148,10 +148,8 @@ class StampsLog:
         """Where to read each partition from the first batch on that all have, of those behind one, and a g before."""
         if any(self.begins[at] >= self.ends[at] and not self._has_had_nothing(at) for at in self.searched):
             return self.last_marks()  # of that one all is gone
-        searches = self.search(lambda _: False)
-        firsts = [search.first for search in searches.values() if search.first is not None]
-        behind = max([behind, *(first.batch + (first.part > 0) - 1 for first in firsts)])
-        return {number: search.mark(behind) for number, search in searches.items()}, 0
+        behind = max([behind, *(first.first_whole - 1 for first in self.firsts(self.searched).values() if first)])
+        return {number: StampsMark(offset=self.begins[number], batch=behind) for number in self.searched}, 0
 
     def last_marks(self) -> tuple[dict[int, StampsMark], int]:
         """Where to read each partition behind all that is there, and the last position of π that is there.

@@ -28,6 +28,11 @@ class Looked:
             offset=offset, part=part, batch=batch.batch, g=batch.g, time_ms=batch.time_ms, partitions=batch.partitions
         )
 
+    @property
+    def first_whole(self) -> int:
+        """The first batch of which a log that begins with this record has all parts."""
+        return self.batch + (self.part > 0)
+
 
 class Search:
     """Searches the log from `begin` to before `end` for its last record that is `before` what is wanted.
