@@ -29,8 +29,6 @@ from totalorder.subscriber.kafka_identities import Place
 from totalorder.subscriber.kafka_reader import Reader
 from totalorder.subscriber.kafka_transport import (
     ANSWER_S,
-    KEPT_BYTES,
-    KEPT_RECORDS,
     MANY_BYTES,
     MAX_REQUEST_BYTES,
     PROMPT_BYTES,
@@ -43,6 +41,10 @@ from totalorder.subscriber.kafka_transport import (
 )
 from totalorder.subscriber.transport import Partition, Record
 
+_KEPT_RECORDS, _KEPT_BYTES = 10_000, 4 << 20
+"""Of events that came and are not returned yet, since their partition is paused or others have their turn: so much is
+kept, by all partitions together. A fetch that is under way comes on top.
+"""
 _BLOCK_S = 0.2
 """kafka-python's producer waits so long for a topic that it does not know yet; then it is called again."""
 _LIVELY_SLICE_S, _IDLE_SLICE_S = 0.02, 0.5
@@ -108,7 +110,7 @@ class KafkaPythonTransport(KafkaTransport):
                 return {"wait_ms": None if is_told else seconds * 1000, "rests": "fetch.min.bytes" not in settings}
 
             self._first = reader(prompt_at_once, most_bytes=PROMPT_BYTES, **waiting(PROMPT_S))
-            self._others = reader(leisurely, most_bytes=KEPT_BYTES, most_kept=KEPT_RECORDS, **waiting(SLICE_S))
+            self._others = reader(leisurely, most_bytes=_KEPT_BYTES, most_kept=_KEPT_RECORDS, **waiting(SLICE_S))
             self._admin = client(kafka_clients.admin, settings, request_timeout_ms=round(ANSWER_S * 1000))
             self._producer = client(
                 kafka_clients.producer,

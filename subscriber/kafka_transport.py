@@ -44,10 +44,6 @@ PROMPT_BYTES = 1 << 14
 """Of what is prompt so much is returned at a time, or one record. Stamps take twenty times that when they are decoded,
 and more where values repeat; where enough of them wait, no more are returned the next time.
 """
-KEPT_RECORDS, KEPT_BYTES = 10_000, 4 << 20
-"""Of events that came and are not returned yet, since their partition is paused or others have their turn: so much is
-kept, by all partitions together. A fetch that is under way comes on top.
-"""
 MANY_BYTES = 1 << 16
 """Of events, a fetch with so many is answered at once."""
 IDENTIFY_S = 2.0
