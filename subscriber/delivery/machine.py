@@ -266,6 +266,13 @@ class Delivery:
             )
         if self._over:
             return
+        if isinstance(answer, Grant) and answer.g <= self._stamps.known_g:
+            # Later answers have let stamps pass without it. Grants are read to their end before those are handed out.
+            raise Contradiction(
+                f"subscriber {self._id!r} of domain {self._domain!r} meets its grant of g {answer.g} behind later "
+                "answers: it has slept for longer than grants are kept whole, and compaction has left a late copy",
+                remedy="Nothing behind it was delivered. Make a new Subscriber: it goes on after what was saved",
+            )
         if self._sets.generation:
             self._link(answer)
         elif isinstance(answer, Grant) and own:

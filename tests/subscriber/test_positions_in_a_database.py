@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import sqlalchemy
 from postgres import NotFound, postgres
+from sim_kafka import SimCrash
 from sim_receipts import receipts_of
 from sim_small import World, await_ready
 from waiting import BOUND_S, wait_until
@@ -334,6 +335,27 @@ def test_of_two_that_begin_an_id_in_the_same_moment_the_later_goes_on(
     assert shop.rows() == [(str(made.done), 3)]
     with shop.transaction() as connection, pytest.raises(Fenced):
         others[0].write(connection, 2, ORDER.at(201))
+
+
+def test_a_first_grant_of_which_only_the_store_knows_is_not_passed_over(
+    file: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two processes die between the store and Kafka, and compaction takes the first one's grant."""
+    world = World()
+
+    def dies(*_: object, **__: object) -> None:
+        raise SimCrash
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Positions, "save", dies)
+        for _ in range(2):
+            with pytest.raises(SimCrash):
+                subscriber(world, file)
+            world.publish("a")
+            world.tick(0)
+    world.kafka.compact(Partition("d.grants", 0))
+    with pytest.raises(StateError, match=r"Read what it lacks with a Reader, from \S+\b1 through \S+\b3,"):
+        subscriber(world, file)
 
 
 def test_who_was_fenced_is_told_so_however_far_the_order_went_since(shop: Shop) -> None:

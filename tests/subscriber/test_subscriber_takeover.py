@@ -7,7 +7,7 @@ import pytest
 from sim_kafka import SimCrash, SimTransport
 from sim_small import World, await_ready, take
 
-from totalorder.errors import BrokerUnavailable, Fenced, SequencerUnavailable, SubscriptionEnded
+from totalorder.errors import BrokerUnavailable, Contradiction, Fenced, SequencerUnavailable, SubscriptionEnded
 from totalorder.sequencer.wire.control import Ended, Unsubscribe, decode_answer, encode_request
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.subscriber import Event, Subscriber
@@ -615,6 +615,38 @@ def test_one_that_was_replaced_in_its_sleep_is_told_by_what_the_other_saved(doin
     first = asleep(world)
     with pytest.raises(Fenced, match="another process took over subscriber id 's' with generation 2"):
         DOINGS[doing](first)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_who_meets_its_own_grant_only_as_a_late_copy_hands_out_nothing_wrong(seed: int) -> None:
+    """It sleeps behind its request for a and b. Answers that come first say nothing of the change, so a3 may be made
+    ready without b2. Then it stops, and the next process has all.
+    """
+    world, grants = World(), Partition("d.grants", 0)
+    world.rng.seed(seed)
+
+    def granted_and_compacted() -> None:
+        world.tick(0)
+        own = world.kafka.logs[grants][-1]
+        for topic in "aba":
+            world.publish(topic)
+            world.tick(0)
+        for number in range(seed % 8 + 1):
+            world.subscriber("c", id=f"other{number}", lease_s=0).close()
+        world.kafka.append(grants, key=own.key, value=own.value)
+        compacted(world)
+
+    transport = Stalling(world, "", granted_and_compacted, after=True)
+    subscriber = world.subscriber("a", transport=transport, lease_s=0)
+    transport.topic, transport.most = "d.control", 1 + seed % 3
+    try:
+        subscriber.subscribe(["a", "b"])
+    except Contradiction:
+        with pytest.raises(Contradiction, match="meets its grant of g 2 behind later answers"):
+            subscriber.poll(60)
+        subscriber.close()
+        subscriber = world.subscriber("ab", lease_s=0)
+    assert [value for value, _ in everything(subscriber)] == ["a1", "b2", "a3"]
 
 
 def test_a_key_that_somebody_else_wrote_is_no_generation() -> None:

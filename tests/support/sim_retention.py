@@ -1,6 +1,5 @@
 """What Kafka forgets in a simulated world: what nobody needs any longer, or ever will."""
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
@@ -23,6 +22,8 @@ class Retention:
 
     def __init__(self, world: "World") -> None:
         self._world = world
+        self.overtaken: set[str] = set()
+        """Nonces of the processes that may meet a grant of theirs only as a late copy: they stop by right."""
 
     def compact(self) -> None:
         """Of positions, and of grants, the last record of each key stays."""
@@ -31,7 +32,18 @@ class Retention:
             world.kafka.compact(Partition(world.names.positions, number))
         grants = Partition(world.names.grants, 0)
         before = self._unheard_of(grants) if world.compacts_grants else self._old_grants(grants)
+        was = self._grants(grants)
         world.kafka.compact(grants, before)
+        left = self._grants(grants)
+        for offset in was.keys() - left.keys():
+            own = [process for process in world.turns.alive if process.nonce == was[offset].nonce]
+            if was[offset] in left.values() and any(at <= offset for at in self._read_to(grants, own)):
+                self.overtaken.add(was[offset].nonce)
+
+    def _grants(self, grants: Partition) -> dict[int, Grant]:
+        """Those that the log has, by offset."""
+        log = {record.offset: decode_answer(record.value or b"") for record in self._world.kafka.logs.get(grants, [])}
+        return {offset: answer for offset, answer in log.items() if isinstance(answer, Grant)}
 
     def _unheard_of(self, grants: Partition) -> int | None:
         """Where the first of those reads grants that were granted something, and replaced, and have not heard of it:
@@ -42,21 +54,12 @@ class Retention:
         newest = {answer.id: answer.nonce for answer in granted}
         nonces = {answer.nonce for answer in granted} - set(newest.values())
         replaced = [process for process in world.turns.alive if process.nonce in nonces]
-        return min([*self._read_to(grants, replaced), *self._missed_with_an_error(grants)], default=None)
+        return min([*self._read_to(grants, replaced), *self._known_to_stores_alone(grants)], default=None)
 
-    def _missed_with_an_error(self, grants: Partition) -> Iterator[int]:
-        """Offsets of grants without which a process stops by right (docs/protocol.md, "Compaction"): one that it has
-        yet to read and would meet as a late copy, and one of which only an application's store knows.
-        """
-        world = self._world
-        log = [(record.offset, decode_answer(record.value or b"")) for record in world.kafka.logs.get(grants, [])]
-        copies = Counter(answer.g for _, answer in log)
-        unsaved = {slot.id for slot in world.slots if slot.stores and not self._saves(slot.id)}
-        for offset, answer in log:
-            own = [process for process in world.turns.alive if process.nonce == answer.nonce]
-            is_overtaken = copies[answer.g] > 1 and any(at <= offset for at in self._read_to(grants, own))
-            if isinstance(answer, Grant) and (is_overtaken or answer.id in unsaved):
-                yield offset
+    def _known_to_stores_alone(self, grants: Partition) -> list[int]:
+        """Offsets of grants without which no process of their id begins (docs/protocol.md, "Compaction")."""
+        unsaved = {slot.id for slot in self._world.slots if slot.stores and not self._saves(slot.id)}
+        return [offset for offset, grant in self._grants(grants).items() if grant.id in unsaved]
 
     def _old_grants(self, grants: Partition) -> int:
         """Where grants begin that are too young: the stamps of their batch are still there (`min.compaction.lag.ms` is
