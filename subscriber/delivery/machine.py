@@ -1,5 +1,6 @@
 """The machine that joins what is known of sets, stamps and events, and says what is delivered next."""
 
+from bisect import insort
 from collections import deque
 from dataclasses import dataclass
 
@@ -99,7 +100,8 @@ class Delivery:
         elif isinstance(answer, Retired):
             self._events.retire(KafkaTopic(answer.topic, answer.topic_id), answer.g)
         elif isinstance(answer, Skipped) and self._events.skip(answer) and not self._over and answer.lost:
-            self._notices.append(answer)
+            self._require_ahead(answer)
+            insort(self._notices, answer, key=lambda notice: notice.g)  # compaction may have left only a late copy
         self._advance()
         return self._flush()
 
@@ -266,13 +268,7 @@ class Delivery:
             )
         if self._over:
             return
-        if isinstance(answer, Grant) and answer.g <= self._stamps.known_g:
-            # Later answers have let stamps pass without it. Grants are read to their end before those are handed out.
-            raise Contradiction(
-                f"subscriber {self._id!r} of domain {self._domain!r} meets its grant of g {answer.g} behind later "
-                "answers: it has slept for longer than grants are kept whole, and compaction has left a late copy",
-                remedy="Nothing behind it was delivered. Make a new Subscriber: it goes on after what was saved",
-            )
+        self._require_ahead(answer)
         if self._sets.generation:
             self._link(answer)
         elif isinstance(answer, Grant) and own:
@@ -280,6 +276,17 @@ class Delivery:
         if own and isinstance(answer, Grant):
             self._live = True
             self._effects.append(Granted(generation=answer.generation, g=answer.g, lease_s=answer.lease_s))
+
+    def _require_ahead(self, answer: Link | Skipped) -> None:
+        """Contradiction where later answers have let stamps pass without this one. Nothing of those was handed out:
+        grants are read to their end before that.
+        """
+        if answer.g <= self._stamps.known_g:
+            raise Contradiction(
+                f"subscriber {self._id!r} of domain {self._domain!r} meets the answer of g {answer.g} behind later "
+                "ones: it has slept for longer than grants are kept whole, and compaction has left a late copy",
+                remedy="Nothing behind it was delivered. Make a new Subscriber: it goes on after what was saved",
+            )
 
     def _is_anothers(self, answer: Link) -> bool:
         """Whether another process was granted the id since: compaction may have left only the end of what it had."""

@@ -78,6 +78,8 @@ class Reading:
         """What was lost before it was stamped, behind the batches that were taken."""
         self._notices: deque[Skipped] = deque()
         """The same, among what waits in line."""
+        self._losses: set[tuple[int, str]] = set()
+        """The keys of all that were ever there: answers may come again."""
         self.delivered = 0
         """The number of the last delivery."""
         self.g = after
@@ -97,10 +99,23 @@ class Reading:
             self._topic_by = answer.topic_by
         elif isinstance(answer, Retired):
             self._retiring[KafkaTopic(answer.topic, answer.topic_id)] = answer.g
-        elif isinstance(answer, Skipped) and answer.lost and answer.g > max(self._after, self._batches.g):
-            self._skipped[answer.g, str(ranges(answer))] = answer
+        elif isinstance(answer, Skipped) and answer.lost and self._after < answer.g <= self._through:
+            self._note_loss(answer)
         self._advance()
         return self._flush()
+
+    def _note_loss(self, answer: Skipped) -> None:
+        key = answer.g, str(ranges(answer))
+        if key in self._losses:
+            return
+        if answer.g <= self._batches.g:
+            raise Contradiction(
+                f"a Reader of domain {self._domain!r} meets a loss of {answer.topic!r} at g {answer.g} behind later "
+                "answers: it has slept for longer than grants are kept whole, and compaction has left a late copy",
+                remedy="Events behind it may have been handed out. A new Reader that begins before it has it in place",
+            )
+        self._losses.add(key)
+        self._skipped[key] = answer
 
     def stamped(self, batch: StampedBatch) -> list[Effect]:
         """The next complete batch of its stamps partition."""

@@ -642,7 +642,7 @@ def test_who_meets_its_own_grant_only_as_a_late_copy_hands_out_nothing_wrong(see
     try:
         subscriber.subscribe(["a", "b"])
     except Contradiction:
-        with pytest.raises(Contradiction, match="meets its grant of g 2 behind later answers"):
+        with pytest.raises(Contradiction, match="meets the answer of g 2 behind later ones"):
             subscriber.poll(60)
         subscriber.close()
         subscriber = world.subscriber("ab", lease_s=0)

@@ -181,9 +181,10 @@ def test_what_waits_for_a_stamps_partition_goes_on_when_that_is_dropped() -> Non
 def test_stamps_that_came_before_a_gap_in_the_chain_are_put_in_order_too() -> None:
     feed = Feed(position=positioned(AB))
     feed.answer(grant(AB, former=AB, g=2, generation=2, clock=dict.fromkeys(AB, 0)))
-    feed.stamps(("a", 1, 4, 0, {}), ("b", 1, 3, 0, {}), g=6, control_g=2)
+    feed.stamps(("a", 1, 4, 0, {}), ("b", 1, 3, 0, {}), g=4, control_g=2)
     feed.answer(ended("expired", generation=2, g=5, clock={"a": 1, "b": 1}))
     feed.answer(grant(AB, former=AB, g=6, generation=5, clock={"a": 1, "b": 1}, continuous=False))
+    feed.stamps(g=6, control_g=6)
     assert feed.events(("a", 0), ("b", 0)) == [("b", 1), ("a", 1)]
     assert feed.machine.g == 6
 

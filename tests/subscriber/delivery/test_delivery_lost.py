@@ -94,6 +94,22 @@ def test_what_lies_before_the_grant_is_not_told() -> None:
     assert told(feed) == [(3, "a")]
 
 
+def test_one_of_which_compaction_has_left_a_late_copy_keeps_its_place() -> None:
+    feed = Feed.granted(AB)
+    feed.answer(skipped(3, 0, 9))
+    feed.answer(skipped(2, 0, 4, "b"))
+    feed.stamps(g=3, control_g=3)
+    assert told(feed) == [(2, "lost"), (3, "lost")]
+
+
+def test_one_that_comes_only_behind_its_batch_is_not_passed_over() -> None:
+    feed = Feed.granted(AB)
+    feed.answer(skipped(3, 0, 9))
+    feed.stamps(g=3, control_g=3)
+    with pytest.raises(Contradiction, match="meets the answer of g 2 behind later ones"):
+        feed.answer(skipped(2, 0, 4, "b"))
+
+
 def test_a_repeated_answer_is_one() -> None:
     feed = Feed.granted(AB)
     feed.answer(skipped(3, 0, 9))

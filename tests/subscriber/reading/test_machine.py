@@ -106,6 +106,16 @@ def test_a_loss_is_told_between_what_lies_around_it() -> None:
     assert feed.handed == ["a3", 2, "b0", "a6"]
 
 
+def test_a_loss_that_comes_only_behind_its_batch_is_not_passed_over() -> None:
+    feed = Feed()
+    feed.machine.answer(skipped("a", 2, 4, 6))
+    for partition in range(2):
+        feed.stamps(1, partition, g=2, control_g=2)
+    feed.machine.answer(skipped("a", 2, 4, 6))
+    with pytest.raises(Contradiction, match="meets a loss of 'b' at g 1 behind later answers"):
+        feed.machine.answer(skipped("b", 1, 0, 3))
+
+
 def test_events_that_come_before_their_stamps_wait_and_others_are_let_go() -> None:
     feed = Feed()
     for partition in range(2):
