@@ -76,11 +76,17 @@ class Beginning:
                 return searches
             self._look_among(fewer)
 
-    def _go_back(self, behind: int) -> None:
-        """Looks among the partitions from which on stamps reach furthest back, to behind this batch at most."""
+    def _go_back(self, behind: int, trimmed: int) -> None:
+        """Looks among the partitions from which on stamps reach furthest back, to behind this batch at most.
+
+        Not before the split that made partition `trimmed`, which has lost its beginning: there may be no first record
+        left that tells of that split.
+        """
         self._look_among(len(self.log.ends))
         first, is_whole = self._reach()
         while first > behind + 1 and is_whole and (fewer := self.log.before_split(self.partitions)) is not None:
+            if fewer <= trimmed:
+                return
             more, later = self.partitions, first
             self._look_among(fewer)
             first, is_whole = self._reach()
@@ -102,10 +108,10 @@ class Beginning:
         retention takes meanwhile is before what is earliest.
         """
         behind, after = 0, max((loss.g for loss in losses_in(answers, self._choice)), default=0)
-        walks = 0
+        walks = trimmed = 0
         while True:
             try:
-                self._go_back(behind)
+                self._go_back(behind, trimmed)
                 marks, first = self.log.first_marks(behind)
                 through = self._gone_through(marks, first, after)
                 self.log.require_there(marks)
@@ -115,6 +121,7 @@ class Beginning:
                 walks += 1
                 if walks == _MOST_WALKS or not self.log.has_moved(lost):
                     raise
+                trimmed = max([trimmed, *(source.partition for source in lost.gone)])
             else:
                 return marks, max(first, through)
 

@@ -319,3 +319,17 @@ def test_who_unsubscribed_with_something_owed_comes_back_behind_two_splits(by: i
     second = world.subscriber("a")
     expected += published(world, "a")
     assert values(list(iter(lambda: second.poll(200), None))) == expected
+
+
+@pytest.mark.parametrize("who", ["reader", "subscriber"])
+def test_the_earliest_lies_behind_two_splits_where_all_between_them_is_gone(who: str) -> None:
+    world = World(stamps_partitions=1)
+    for by in (2, 4):
+        published(world, "abc")
+        split(world, by)
+    expire(world, range(1, 2))
+    expected = published(world, "abc")
+    if who == "reader":
+        assert values(list(reader(world, until="now"))) == expected
+    else:
+        assert rest(world.subscriber("abc", start="earliest")) == expected
