@@ -251,7 +251,10 @@ class AsyncSubscriber(Generic[Handed]):
             self._slice = None
             if taken:
                 self._kept.append(taken)
-            elif remaining <= 0 or subscriber.finished or self.stopped or self._closed:
+                continue
+            if self._kept and self._held and (subscriber.finished or subscriber.stopped):
+                await asyncio.sleep(min(remaining, _SLICE_S))  # the thread waits for nothing any more
+            if remaining <= 0 or self.finished or self.stopped or self._closed:
                 return taken
 
     async def ack(self, event: Event | Lost | EventBatch[Handed]) -> None:

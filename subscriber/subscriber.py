@@ -285,8 +285,8 @@ class Subscriber(Generic[Handed]):
             if (callback := self._callbacks[type(news)]) is not None:
                 try:
                     callback(news)
-                except StopIteration as error:  # it would end the iterator, as though nothing more came
-                    raise RuntimeError("a callback raised StopIteration") from error
+                except (StopIteration, StopAsyncIteration) as error:  # an iterator would end, as though no more came
+                    raise RuntimeError(f"a callback raised {type(error).__name__}") from error
 
     def _next(self, hand_out: Callable[[], Any], nothing: T) -> T:
         session = self._session

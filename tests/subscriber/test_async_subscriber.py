@@ -579,3 +579,40 @@ def test_what_is_ready_overtakes_nothing(before: str) -> None:
             assert ((await anext(subscriber)).g, free.is_set()) == (last.g + 1, True)
 
     run(main)
+
+
+def test_a_pause_ends_no_iterator_before_the_last_events_that_a_cancelled_call_has_left() -> None:
+    world = World()
+
+    async def main() -> None:
+        async with world.async_subscriber("a") as subscriber:
+            world.publish("a")
+            world.sequencer.run()
+            await subscriber.unsubscribe()
+            while subscriber._started._session.finished is None:
+                await subscriber._rest(1)
+            cut_off = asyncio.ensure_future(anext(subscriber))
+            await asyncio.sleep(0)
+            cut_off.cancel()
+            await subscriber.metrics()
+            subscriber.pause()
+            waiting = asyncio.ensure_future(anext(subscriber))
+            for _ in range(3):
+                await subscriber.metrics()
+            subscriber.resume()
+            assert (await waiting).value == b"a1"
+            assert subscriber.finished
+
+    run(main)
+
+
+def test_a_callback_does_not_end_the_iterator_as_though_nothing_more_came() -> None:
+    def exhausted(_: Granted) -> None:
+        raise StopAsyncIteration
+
+    async def main() -> None:
+        async with World().async_subscriber("a", on_granted=exhausted) as subscriber:
+            with pytest.raises(RuntimeError, match="a callback raised StopAsyncIteration"):
+                await anext(subscriber)
+
+    run(main)
