@@ -11,6 +11,7 @@ from totalorder.sequencer.wire.control import (
     Rejection,
     Renew,
     Renewed,
+    Repeated,
     Request,
     Unsubscribe,
     encode_request,
@@ -59,7 +60,7 @@ class Requests:
         """What was begun and is not awaited."""
         self._outcome: Grant | Ended | Rejection | None = None
         self._passed = False
-        """Whether a later control record was answered, which comes after the answer to ours."""
+        """Whether its control record was answered, if only as a repetition, or a later one: no outcome comes behind."""
 
     def note(self, answer: Answer) -> None:
         """Remembers what an answer says about the id's generation and the request that waits.
@@ -72,8 +73,8 @@ class Requests:
             if answer.nonce != self._nonce and answer.generation > self._held > 0:
                 raise self.fenced(answer.generation)
         if self._asked is not None and self._asked[1] >= 0:
-            self._passed |= answer.offset > self._asked[1]
-        if isinstance(answer, Grant | Ended | Rejection) and answer.id == self._id:
+            self._passed |= answer.offset >= self._asked[1]
+        if isinstance(answer, Grant | Ended | Rejection | Repeated) and answer.id == self._id:
             self.latest = max(self.latest, answer.generation)
         if self._outcome is None and self._answers_ours(answer):
             assert isinstance(answer, Grant | Ended | Rejection)

@@ -649,6 +649,23 @@ def test_who_meets_its_own_grant_only_as_a_late_copy_hands_out_nothing_wrong(see
     assert [value for value, _ in everything(subscriber)] == ["a1", "b2", "a3"]
 
 
+def test_who_is_told_only_that_it_repeats_itself_asks_for_the_next_generation() -> None:
+    """A late copy of a former grant has replaced its own. It asks once more, and nobody else asks anything."""
+    world, grants = World(), Partition("d.grants", 0)
+    world.subscriber("a", lease_s=0).close()
+    former = world.kafka.logs[grants][-1]
+
+    def granted_and_replaced() -> None:
+        publish(world, 1)
+        world.subscriber("c", id="other", lease_s=0).close()
+        world.kafka.append(grants, key=former.key, value=former.value)
+        compacted(world)
+
+    second = world.subscriber("a", transport=Stalling(world, "d.control", granted_and_replaced, after=True), lease_s=0)
+    assert second.metrics().generation == 3
+    assert everything(second) == [("a1", None)]
+
+
 def test_a_key_that_somebody_else_wrote_is_no_generation() -> None:
     world = World()
     first = asleep(world)
