@@ -93,12 +93,13 @@ class Completing:
     ) -> Last:
         """What the batch lacks, once it is run again: of the contents that its cut came with, one gives what is there.
 
-        Where several do, that which takes least: what it leaves will be read with the next one.
+        Where several do, that which takes least: what it leaves will be read with the next one. Of those that end
+        alike the last one, which counts for all who read cuts.
         """
         made, answered = self._made, self._answered
         time_ms = begun[0].time_ms if begun else _time_of(made, answered)
         number = made.batch + (not again)
-        for cut in sorted(candidates, key=lambda cut: int(cut.ends.sum())):
+        for cut in sorted(candidates[::-1], key=lambda cut: int(cut.ends.sum())):
             batch = self._batch(cut, time_ms, made.basis(again=again))
             after, effects = made.run(batch, again=again) if batch is not None else (made.state, Effects())
             if not _agrees(effects, begun, [answer for answer in answered.answers if answer.batch == number]):

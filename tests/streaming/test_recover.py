@@ -115,7 +115,7 @@ class Job:
                 Row(topic, at % 2, offset, timestamp_ms, name_of, zlib.crc32(value), topic_id=self.ids[topic])
             )
 
-    def cut(self, keys: str = "", *, number: int | None = None) -> Cut:
+    def cut(self, keys: str = "", *, number: int | None = None, looks: Sequence[Sequence[tuple[int, int]]] = ()) -> Cut:
         """Publishes events, and the cut that takes all that was published and is in no cut yet."""
         self.publish(keys)
         before = dict(zip(self.cuts[-1].sources, self.cuts[-1].ends.tolist(), strict=True)) if self.cuts else {}
@@ -131,7 +131,7 @@ class Job:
             sources=self.sources,
             begins=begins,
             ends=ends,
-            looks=(),
+            looks=looks,
             topic_order=self.settings.topics,
         )
         self._wire(self.names.cuts, self._encoder.encode(made), 0)
@@ -380,6 +380,15 @@ def test_of_two_contents_of_a_cut_the_one_that_ran_counts(job: Job) -> None:
     expected = job.stamp(ran, partitions=[0])
     job.publish("bbb")
     job.cut(number=ran.cut)
+    assert_recovered(job, expected, ran, recover(job.settings, settle_s=SETTLE_S))
+
+
+def test_of_two_contents_that_end_alike_and_give_what_is_there_the_last_one_counts(job: Job) -> None:
+    """Audits go by that one. The first has a before b, in a slice of its own."""
+    job.subscribe("t", 1, "g")
+    job.cut("ab", looks=[[(1, 1)]])
+    ran = job.cut()
+    expected = job.stamp(ran, partitions=[])
     assert_recovered(job, expected, ran, recover(job.settings, settle_s=SETTLE_S))
 
 

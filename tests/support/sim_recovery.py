@@ -262,7 +262,7 @@ def _run_again(
         missed = frozenset(range(lost.domain.stamps_partitions)) - past.log.whole()
     number, digests = made.batch + (not again), {one.partition: one.digest for one in stamps}
     there = {answer.g: encode_answer(answer) for answer, _ in past.answers if answer.batch == number}
-    for cut in sorted(past.newest, key=lambda cut: int(cut.ends.sum())):
+    for cut in sorted(past.newest[::-1], key=lambda cut: int(cut.ends.sum())):
         batch = Cut(cut.cut, time_ms, cut.topic_order, taken(cut, lost.kafka.ever), {}, [])
         if not any(batch.slices):
             continue
