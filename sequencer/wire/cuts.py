@@ -447,6 +447,11 @@ class CutsAssembler:
         try:
             return self._again(value, headers) if number == newest.cut else self._next(value, headers, number)
         except (Contradiction, EventsLost):
+            if self._behind is not None and self._before is self._behind and number == newest.cut + 1:
+                raise EventsLost(
+                    f"{self._domain}.cuts has a cut {newest.cut}, but not the one from which cut {number} goes on",
+                    remedy="Retention may have left only one that never ran: keep cuts for as long as stamps",
+                ) from None
             if self._before is not None or newest.cut == 1 or newest is self._behind:
                 raise
             # From the key cut at which reading began nothing has gone on: it never ran, and came late.

@@ -303,6 +303,14 @@ def test_behind_a_cut_of_which_the_ends_are_known_no_key_cut_is_needed() -> None
     assert [one.cut for one in assembler.newest] == [3]
 
 
+def test_where_retention_has_left_only_a_cut_that_never_ran_nobody_is_said_to_write_twice() -> None:
+    ends = ONE.ends.tolist()
+    assembler = CutsAssembler(domain="d", behind=cut(1, ends, ends))
+    read(assembler, key(cut(2, ends, [end + 100 for end in ends])))
+    with pytest.raises(EventsLost, match="has a cut 2, but not the one from which cut 3 goes on"):
+        read(assembler, delta(THREE))
+
+
 def test_what_does_not_go_on_from_the_cut_that_is_known_is_refused_and_nothing_begins_anew() -> None:
     assembler = CutsAssembler(domain="d", behind=cut(2, [5, 5], [5, 5]))
     with pytest.raises(Contradiction, match="cut 3 of"):
