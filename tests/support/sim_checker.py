@@ -224,6 +224,9 @@ class Checker:
             for base in self._own_bases(stream, process):
                 yield (process.started_at if certain else 0), base
         at = process.dropped_at if certain else process.dropping_at
+        if at and own and own[-1].kind == "Grant" and process.dropped_at:
+            # It asked for no end, since it had read one: that of a process which took its own request back.
+            own += [told for told in self.truth.chain(process.id) if told.g > own[-1].g][:1]
         if at and own and own[-1].kind == "Ended":
             # Of a lease that ran out what lies behind is given up too, until the id is subscribed again.
             later = [told.g for told in self.truth.chain(process.id) if told.g > own[-1].g]
@@ -272,9 +275,10 @@ class Checker:
             mine = by_process.pop(process.nonce, [])
             handed = process.events
             if slot.stores:
-                # What was done before the process began it tells of, and does not hand out.
+                # What was done before the process began, or handed out and given up, it tells of and does not hand out.
                 own = [receipt for receipt in mine if handed and receipt.sequence >= handed[0].sequence]
                 known = {effect[2:4] for effect in self.world.stores.effects(slot.id)}
+                known |= {place(event) for other in slot.processes if other.dropping_at for event in other.events}
                 strange = [r for r in mine if r not in own and (r.source, r.offset) not in known]
                 assert not strange, f"{process.nonce}: {strange[0]} of what was not done"
                 mine = own
@@ -341,6 +345,8 @@ class Checker:
         elif life.start == "earliest":
             # Of what retention has removed of stamps it is not known how far it goes.
             begin = life.given[0].g - 1 if life.given and self.world.has("trims") else begin
+            if not life.given:
+                begin = max([begin, *(batch.g for batch in self.truth.batches if batch.number <= life.trimmed)])
             is_whole = not any(map(self.world.has, ("trims", "loses", "deletes", "starts")))
             assert begin == 0 or not is_whole, f"{life} begins behind what is there"
         else:

@@ -31,6 +31,8 @@ class Life:
     is_shown: bool
     """Whether the last of these, or a newer one, is among the last records of a stamps partition that it reads."""
     begin_g: int = 0
+    trimmed: int = 0
+    """The last batch of which retention had taken stamps by then."""
     given: list[Event | Lost] = field(default_factory=list, repr=False)
     ended: str = ""
 
@@ -106,8 +108,13 @@ class Follower:
             assert self._world.has("trims"), f"{life}: no stamps are gone"
             self._start = "now"
             return
-        life.begin_g = self.reader.position.g
+        life.begin_g, life.trimmed = self.reader.position.g, self._trimmed()
         self.lives.append(life)
+
+    def _trimmed(self) -> int:
+        kafka, count = self._world.kafka, self._world.domain.stamps_partitions
+        stamps = (Partition(self._world.names.stamps, number) for number in range(count))
+        return max((_batch(one) for at in stamps for one in kafka.ever(at) if one.offset < kafka.begin(at)), default=0)
 
     def _is_present_shown(self) -> bool:
         """Whether the last batch that all stamps partitions have had is where a Reader looks for the present."""
