@@ -99,7 +99,8 @@ class Completing:
         made, answered = self._made, self._answered
         time_ms = begun[0].time_ms if begun else _time_of(made, answered)
         number = made.batch + (not again)
-        for cut in sorted(candidates[::-1], key=lambda cut: int(cut.ends.sum())):
+        last_first = reversed(candidates)
+        for cut in sorted(last_first, key=lambda cut: int(cut.ends.sum())):
             batch = self._batch(cut, time_ms, made.basis(again=again))
             after, effects = made.run(batch, again=again) if batch is not None else (made.state, Effects())
             if not _agrees(effects, begun, [answer for answer in answered.answers if answer.batch == number]):

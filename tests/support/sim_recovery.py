@@ -262,7 +262,8 @@ def _run_again(
         missed = frozenset(range(lost.domain.stamps_partitions)) - past.log.whole()
     number, digests = made.batch + (not again), {one.partition: one.digest for one in stamps}
     there = {answer.g: encode_answer(answer) for answer, _ in past.answers if answer.batch == number}
-    for cut in sorted(past.newest[::-1], key=lambda cut: int(cut.ends.sum())):
+    last_first = reversed(past.newest)
+    for cut in sorted(last_first, key=lambda cut: int(cut.ends.sum())):
         batch = Cut(cut.cut, time_ms, cut.topic_order, taken(cut, lost.kafka.ever), {}, [])
         if not any(batch.slices):
             continue
