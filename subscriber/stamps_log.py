@@ -148,8 +148,9 @@ class StampsLog:
         """Where to read each partition from the first batch on that all have, of those behind one, and a g before."""
         if any(self.begins[at] >= self.ends[at] and not self._has_had_nothing(at) for at in self.searched):
             return self.last_marks()  # of that one all is gone
-        behind = max([behind, *(first.first_whole - 1 for first in self.firsts(self.searched).values() if first)])
-        return {number: StampsMark(offset=self.begins[number], batch=behind) for number in self.searched}, 0
+        searches = self.search(lambda _: False)
+        behind = max([behind, *(search.first.first_whole - 1 for search in searches.values() if search.first)])
+        return {number: search.mark(behind) for number, search in searches.items()}, 0
 
     def last_marks(self) -> tuple[dict[int, StampsMark], int]:
         """Where to read each partition behind all that is there, and the last position of π that is there.
