@@ -328,8 +328,8 @@ def test_a_frozen_broker_holds_looks_back_for_a_while_and_is_silent_then(own: Lo
         with frozen(own):
             wait_until(lambda: looks[-1].silent == {0, 1}, "a look without the broker")
             assert looks[-1].ends.tolist() == [3, 0]
-            first = next(look for look in looks if look.silent)
-            whole = looks[looks.index(first) - 1]
+            # The last silence: a broker that is slow to let the looker in has been silent before.
+            *_, (whole, first) = (pair for pair in pairwise(looks) if pair[1].silent and not pair[0].silent)
             assert first.ended_s - whole.ended_s >= PATIENCE_MS / 1000
             assert looker.figures().longest_ms >= PATIENCE_MS * 0.9
             seen = len(looks)
