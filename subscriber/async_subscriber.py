@@ -157,27 +157,27 @@ class AsyncSubscriber(Generic[Handed]):
         return self._subscriber
 
     def _submit(self, work: Callable[[], T]) -> "asyncio.Future[T]":
+        return self._open_owner().submit(partial(self._noting, work))
+
+    def _open_owner(self) -> Owner:
+        """Raises unless it was started in this loop, and is not closed."""
         owner = self._owner if self._started else None
         if owner is None or self._closed:
             raise SubscriptionEnded(
                 "this AsyncSubscriber is closed", remedy="Make a new one; it goes on after the last ack"
             )
-        self._check_loop()
-        return owner.submit(partial(self._noting, work))
+        if self._loop is not asyncio.get_running_loop():  # what is under way would be lost to another one
+            raise Error(
+                "this AsyncSubscriber was started in another event loop",
+                remedy="close() it, and make a new one here, which goes on after the last ack",
+            )
+        return owner
 
     def _noting(self, work: Callable[[], T]) -> T:
         done = work()
         with self._started._guard:
             self._acknowledged_g = self._started._session.machine.acknowledged_g
         return done
-
-    def _check_loop(self) -> None:
-        """What is under way is of the loop that it was begun in, and would be lost to another one."""
-        if self._loop is not asyncio.get_running_loop():
-            raise Error(
-                "this AsyncSubscriber was started in another event loop",
-                remedy="close() it, and make a new one here, which goes on after the last ack",
-            )
 
     async def _do(self, work: Callable[[], T]) -> T:
         return await asyncio.shield(self._submit(work))
@@ -233,29 +233,32 @@ class AsyncSubscriber(Generic[Handed]):
     async def _taken(self, most: int, deadline: float) -> EventBatch[Handed]:
         """A batch that a call left behind that was cancelled goes first; `_slice` and `_kept` are what it leaves."""
         subscriber = self._started
-        self._check_loop()
-        while True:
+        self._open_owner()
+        while not self._closed:
             if self._kept and not self._held:
+                subscriber._check()
                 batch, rest = self._kept.popleft().split(most)
                 if rest:
                     self._kept.appendleft(rest)
                 return batch
             remaining = deadline - self._clock()
-            if self._slice is None:
-                self._slice = self._submit(partial(subscriber.poll_batch, most, max(0.0, min(remaining, _SLICE_S))))
-            try:
-                taken = await asyncio.shield(self._slice)
-            finally:
-                if self._slice.done() and (self._slice.cancelled() or self._slice.exception() is not None):
-                    self._slice = None  # it failed, whatever with; what it gave instead is for the next call
-            self._slice = None
-            if taken:
+            if taken := await self._next_slice(most, max(0.0, min(remaining, _SLICE_S))):
                 self._kept.append(taken)
                 continue
             if self._kept and self._held and (subscriber.finished or subscriber.stopped):
                 await asyncio.sleep(min(remaining, _SLICE_S))  # the thread waits for nothing any more
-            if remaining <= 0 or self.finished or self.stopped or self._closed:
-                return taken
+            if remaining <= 0 or self.finished or self.stopped:
+                break
+        return EventBatch((), ())
+
+    async def _next_slice(self, most: int, timeout_s: float) -> EventBatch[Handed]:
+        """Cancelled, it leaves what the thread gives for the next call, be it events or an error."""
+        if self._slice is None:
+            self._slice = self._submit(partial(self._started.poll_batch, most, timeout_s))
+        if not self._slice.done():
+            await asyncio.wait([self._slice])
+        done, self._slice = self._slice, None
+        return done.result()
 
     async def ack(self, event: Event | Lost | EventBatch[Handed]) -> None:
         """As Subscriber.ack."""

@@ -298,6 +298,72 @@ def test_what_a_cancelled_call_has_left_is_given_up_without_drain(held: bool) ->
     run(main)
 
 
+def test_what_a_cancelled_call_has_left_is_for_the_next_process_after_close() -> None:
+    world = World()
+
+    async def main() -> None:
+        async with world.async_subscriber("abc") as subscriber:
+            published(world, 4)
+            await leave_some(subscriber)
+        with pytest.raises(SubscriptionEnded, match="closed"):
+            await subscriber.poll_batch(4)
+        async with world.async_subscriber("abc") as again:
+            assert len(await everything(again)) == 4
+
+    run(main)
+
+
+def test_what_a_cancelled_call_has_left_is_not_handed_out_once_it_is_fenced() -> None:
+    world = World()
+
+    async def main() -> None:
+        async with world.async_subscriber("abc") as subscriber:
+            published(world, 4)
+            await leave_some(subscriber)
+            async with world.async_subscriber("abc"):
+                with pytest.raises(Fenced):
+                    await subscriber.subscribe(["a"])
+                with pytest.raises(Fenced):
+                    await subscriber.poll_batch(4)
+
+    run(main)
+
+
+def test_what_comes_while_it_is_closed_is_not_handed_out() -> None:
+    """It could not be acknowledged, and would be handled twice."""
+    world = World()
+
+    async def main() -> None:
+        async with world.async_subscriber("abc") as subscriber:
+            published(world, 4)
+            assert await subscriber.poll_batch(1, 20)
+            taken, _ = await asyncio.gather(subscriber.poll_batch(4, 20), subscriber.close())
+            assert not taken
+
+    run(main)
+
+
+def test_a_callbacks_error_is_for_the_next_call_where_its_own_is_cancelled_as_it_comes() -> None:
+    world = World()
+
+    def fail(_: Granted) -> None:
+        raise LookupError("of the callback")
+
+    async def main() -> None:
+        async with world.async_subscriber("abc", on_granted=fail) as subscriber:
+            cut_off = asyncio.ensure_future(subscriber.poll_batch())
+            await asyncio.sleep(0)
+            assert subscriber._slice is not None
+            subscriber._slice.add_done_callback(lambda _: cut_off.cancel())
+            await asyncio.wait([cut_off])
+            assert cut_off.cancelled()
+            with pytest.raises(LookupError, match="of the callback"):
+                await subscriber.poll_batch()
+            assert not await subscriber.poll_batch()
+
+    run(main)
+
+
 def test_a_change_of_topics() -> None:
     world = World()
 
