@@ -39,9 +39,10 @@ from torture_parts import (
 from waiting import wait_until
 
 from totalorder.broker import LocalBroker
+from totalorder.java import SHORT_RUN
 from totalorder.sinks.runner import READY as LINEAGE_READY
 
-_QUICK = "spark.driver.extraJavaOptions=-XX:TieredStopAtLevel=1"
+_QUICK = f"spark.driver.extraJavaOptions={SHORT_RUN}"
 _DISK_MB = 1_024
 Say = Callable[[str], None]
 
