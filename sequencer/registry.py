@@ -27,6 +27,7 @@ from totalorder.sequencer.wire.control import (
     Subscribe,
     Unsigned,
     Unsubscribe,
+    Withdraw,
     parse_request,
 )
 from totalorder.sequencer.wire.limits import MAX_KAFKA_TOPICS, MAX_SUBSCRIPTIONS
@@ -183,6 +184,8 @@ class Registry:
     def _unsubscribe(self, request: Unsubscribe, held: Subscription, offset: int) -> None:
         if held.lapsed:
             raise _bad(request, "there is no live subscription of this id")
+        if isinstance(request, Withdraw) and request.nonce != held.nonce:
+            raise _bad(request, "the subscription was granted to another process")
         self._end(
             request.id,
             held,

@@ -13,7 +13,7 @@ from totalorder.sequencer.wire.control import (
     Renewed,
     Repeated,
     Request,
-    Unsubscribe,
+    Withdraw,
     encode_request,
 )
 from totalorder.sequencer.wire.names import DomainTopics
@@ -197,7 +197,7 @@ class Requests:
             return
         if self.latest > self._asked[0]:
             return
-        request = Unsubscribe(id=self._id, generation=self._asked[0] + 1, nonce=self._nonce)
+        request = Withdraw(id=self._id, generation=self._asked[0] + 1, nonce=self._nonce)
         with suppress(BrokerUnavailable):  # nothing more can be done; the lease will end it
             self._send(request, timeout_s)
 

@@ -76,6 +76,13 @@ class Unsubscribe:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Withdraw(Unsubscribe):
+    """Ends the subscription only where it was granted to this `nonce`: who has not seen the answer to its request does
+    not know whether another process of the id came first.
+    """
+
+
+@dataclass(frozen=True, kw_only=True)
 class Renew:
     """Extends the lease of the present generation of `id`."""
 
@@ -272,6 +279,7 @@ _MAX_CLAIM_BYTES = 512
 _REQUEST_KEYS = {
     "subscribe": {"v", "kind", "id", "generation", "nonce", "topics", "lease_s", "stamps_ends"},
     "unsubscribe": {"v", "kind", "id", "generation", "nonce"},
+    "withdraw": {"v", "kind", "id", "generation", "nonce"},
     "renew": {"v", "kind", "id", "generation", "nonce"},
     "retire": {"v", "kind", "id", "nonce", "topic", "topic_id", "seen"},
     "skip": {"v", "kind", "id", "nonce", "topic", "topic_id", "partition", "begin", "end"},
@@ -350,7 +358,7 @@ def skips_in(values: Iterable[bytes], signatures: Signatures | None = None) -> I
 
 
 _KEY_WANTED: dict[type[Request], str] = dict.fromkeys(
-    (Subscribe, Unsubscribe, Renew), "the control key of this id (control_key)"
+    (Subscribe, Unsubscribe, Withdraw, Renew), "the control key of this id (control_key)"
 ) | dict.fromkeys((Retire, Skip), "the domain's control key (control_key_file)")
 
 
@@ -407,7 +415,9 @@ def _parse_fields(record: Mapping[str, Any], id_: str | None, nonce: str | None)
             lease_s=_integer(record, "lease_s", 0, MAX_LEASE_S),
             stamps_ends=_ends("stamps_ends", record["stamps_ends"], MAX_STAMPS_PARTITIONS),
         )
-    return (Unsubscribe if kind == "unsubscribe" else Renew)(id=id_, generation=generation, nonce=nonce)
+    if kind == "renew":
+        return Renew(id=id_, generation=generation, nonce=nonce)
+    return (Unsubscribe if kind == "unsubscribe" else Withdraw)(id=id_, generation=generation, nonce=nonce)
 
 
 def _retire(record: Mapping[str, Any], id_: str, nonce: str) -> Retire:

@@ -25,6 +25,7 @@ from totalorder.sequencer.wire.control import (
     Skipped,
     Subscribe,
     Unsubscribe,
+    Withdraw,
     answer_key,
     claim_in,
     decode_answer,
@@ -55,6 +56,7 @@ def test_requests_come_out_as_they_went_in() -> None:
     requests: list[Request] = [
         Subscribe(id="a", generation=1, nonce="n", topics=("T", "é"), lease_s=5, stamps_ends={0: 3, 7: 0}),
         Unsubscribe(id="a", generation=2, nonce="n"),
+        Withdraw(id="a", generation=2, nonce="n"),
         Renew(id="a", generation=2, nonce="n"),
         Retire(id="a", nonce="n", topic="orders", topic_id="7tqmyJG4TjCDl6Zpo8v2FA", seen={0: 3, 123_456_789: 0}),
         Skip(id="a", nonce="n", topic="orders", topic_id="7tqmyJG4TjCDl6Zpo8v2FA", partition=3, begin=0, end=2**62 - 1),

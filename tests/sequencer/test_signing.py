@@ -21,6 +21,7 @@ from totalorder.sequencer.wire.control import (
     Subscribe,
     Unsigned,
     Unsubscribe,
+    Withdraw,
     encode_request,
     parse_request,
     signer_of,
@@ -34,6 +35,7 @@ RETIRING = Retire(id="s", nonce="n", topic="k", topic_id="uuid", seen={0: 3})
 REQUESTS: list[Request] = [
     SUBSCRIBE,
     Unsubscribe(id="s", generation=1, nonce="n"),
+    Withdraw(id="s", generation=1, nonce="n"),
     Renew(id="s", generation=1, nonce="n"),
     RETIRING,
 ]

@@ -47,6 +47,7 @@ from totalorder.sequencer.wire.control import (
     Skipped,
     Subscribe,
     Unsubscribe,
+    Withdraw,
     answer_key,
     encode_answer,
     encode_claim,
@@ -357,6 +358,7 @@ def control_vectors() -> list[Vector]:
             id="me@here:1", generation=3, nonce="n.1", topics=('"\\\n\x7f', "été", "😀"), lease_s=0, stamps_ends={}
         ),
         "an unsubscription": Unsubscribe(id=BILLING, generation=2, nonce="billing-1"),
+        "a withdrawal": Withdraw(id=BILLING, generation=2, nonce="billing-1"),
         "a renewal": Renew(id=BILLING, generation=1, nonce="billing-1"),
         "a Kafka topic is retired": Retire(
             id="sequencer", nonce="s-1", topic="trucks", topic_id=TRUCKS.topic_id, seen={0: 5}

@@ -224,9 +224,6 @@ class Checker:
             for base in self._own_bases(stream, process):
                 yield (process.started_at if certain else 0), base
         at = process.dropped_at if certain else process.dropping_at
-        if at and own and own[-1].kind == "Grant" and process.dropped_at:
-            # It asked for no end, since it had read one: that of a process which took its own request back.
-            own += [told for told in self.truth.chain(process.id) if told.g > own[-1].g][:1]
         if at and own and own[-1].kind == "Ended":
             # Of a lease that ran out what lies behind is given up too, until the id is subscribed again.
             later = [told.g for told in self.truth.chain(process.id) if told.g > own[-1].g]

@@ -22,6 +22,7 @@ from totalorder.subscriber.transport import Partition, Record
 _FIELDS = {
     "subscribe": {"v", "kind", "id", "generation", "nonce", "topics", "lease_s", "stamps_ends"},
     "unsubscribe": {"v", "kind", "id", "generation", "nonce"},
+    "withdraw": {"v", "kind", "id", "generation", "nonce"},
     "renew": {"v", "kind", "id", "generation", "nonce"},
     "retire": {"v", "kind", "id", "nonce", "topic", "topic_id", "seen"},
     "skip": {"v", "kind", "id", "nonce", "topic", "topic_id", "partition", "begin", "end"},
@@ -267,6 +268,7 @@ class Truth:
             return
         generation = request.get("generation", 0)
         present = whole and (generation, nonce) == (held.generation, held.nonce)
+        ends = kind == "unsubscribe" or (kind == "withdraw" and nonce == held.nonce)
         if present and kind == "renew" and held.live:
             if held.lease_ms:
                 held.expires_ms = self._time_ms + held.lease_ms
@@ -275,7 +277,7 @@ class Truth:
             self._tell("Repeated", id_, generation, nonce, record.offset, said=held.g)
         elif whole and kind == "subscribe" and generation == held.generation + 1:
             self._subscribe(id_, held, request, record.offset)
-        elif whole and kind == "unsubscribe" and generation == held.generation + 1 and held.live:
+        elif whole and ends and generation == held.generation + 1 and held.live:
             self._end(id_, held, generation, nonce, record.offset, "unsubscribed", position=False)
         else:
             self._tell("Rejection", id_, held.generation, nonce, record.offset)
