@@ -39,6 +39,8 @@ class Draining:
         return self._last is not None and handed >= self._last
 
     def _is_all_read(self) -> bool:
+        if self._feed.has_gap:
+            return False
         if self._event_ends is None:
             read = {self._grants, *self._feed.stamps}
             self._ends |= self._ends_of(sorted(read - self._ends.keys()))  # more behind a split, or a change

@@ -1,11 +1,12 @@
 """What a machine of `delivery/` or `reading/` wants read, done at a Transport; and what comes, given in its terms."""
 
 from collections import Counter
+from collections.abc import Iterator
 from itertools import groupby
 from operator import itemgetter
 from typing import Protocol
 
-from totalorder.errors import EventsLost
+from totalorder.errors import BrokerUnavailable, EventsLost
 from totalorder.sequencer.wire.codec import StampsAssembler
 from totalorder.sequencer.wire.control import Answer, decode_answer
 from totalorder.sequencer.wire.names import DomainTopics
@@ -23,6 +24,7 @@ from totalorder.subscriber.delivery.effects import (
 )
 from totalorder.subscriber.delivery.events import GONE
 from totalorder.subscriber.stamps_log import first_offset, headers_of
+from totalorder.subscriber.through import through
 from totalorder.subscriber.transport import Partition, Record, Transport
 
 _PLACE = itemgetter(*map(Record._fields.index, ("topic", "partition", "topic_id")))
@@ -34,6 +36,10 @@ class Fed(Protocol):
 
     def take_answer(self, answer: Answer, /) -> None:
         """The next answer on grants."""
+        ...
+
+    def take_gap(self, *, is_open: bool) -> None:
+        """See Feed.has_gap."""
         ...
 
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
@@ -61,6 +67,13 @@ class Feed:
         """Those that are read, and whether the machine has paused them."""
         self.given: Counter[Partition] = Counter()
         """How many records of the domain's own partitions came, but for stamps."""
+        self.has_gap = False
+        """Whether an answer may still come that belongs before others that were given. Compaction takes one for a
+        copy that a replaced job has written later: so from a gap in the offsets of grants until they are read to an end
+        that was asked for behind it.
+        """
+        self._next_answer = 0
+        self._closing: Iterator[None] | None = None
         self._transport, self._domain, self._fed = transport, domain, fed
         self._names = DomainTopics(domain=domain)
         self._own, self._cuts = self._names.own(), Partition(self._names.cuts, 0)
@@ -87,7 +100,20 @@ class Feed:
         records.clear()
         for partition in gone:
             self._fed.take_gone(partition.source, GONE)
+        if self.has_gap:
+            self._look_behind_gap()
         return count
+
+    def _look_behind_gap(self) -> None:
+        grants = Partition(self._names.grants, 0)
+        self._closing = self._closing or through(self._transport, grants, lambda: self.given[grants], once=True)
+        try:
+            next(self._closing)
+        except BrokerUnavailable:  # how long an outage is borne, poll decides
+            self._closing = None
+        except StopIteration:
+            self.has_gap, self._closing = False, None
+            self._fed.take_gap(is_open=False)
 
     def poll(self, timeout_s: float) -> list[Record]:
         """What has come, to be given. Where Kafka has removed something of events or cuts, reading goes on behind it.
@@ -122,8 +148,7 @@ class Feed:
             self.given[at] += len(records)
         if topic == self._names.grants:
             for record in records:
-                if record.value is not None:
-                    self._fed.take_answer(decode_answer(record.value))
+                self._give_answer(record)
         elif topic == self._names.stamps:
             for record in records:
                 if at in self._moved:
@@ -133,6 +158,14 @@ class Feed:
             self._fed.take_others(records)
         elif at not in self._moved:
             self._fed.take_events(at.source, records)
+
+    def _give_answer(self, record: Record) -> None:
+        if record.offset > self._next_answer:
+            self.has_gap, self._closing = True, None
+            self._fed.take_gap(is_open=True)
+        self._next_answer = record.offset + 1
+        if record.value is not None:
+            self._fed.take_answer(decode_answer(record.value))
 
     def _give_stamps(self, record: Record) -> None:
         assembler = self._assemblers.get(record.partition)

@@ -13,8 +13,8 @@ class History:
         self._id, self._nonce = id, nonce
 
     def note(self, answer: Answer) -> None:
-        """The next one."""
-        if self.answers and not self._is_lasting(self.answers[-1]):
+        """The next one. A late copy does not replace what tells how far answers go."""
+        if self.answers and not self._is_lasting(self.answers[-1]) and self.answers[-1].g <= answer.g:
             self.answers.pop()
         self.answers.append(answer)
 

@@ -113,6 +113,7 @@ class ReaderSession:
             max_waiting=settings.max_waiting,
         )
         self._apply(self._machine.start())
+        self.take_gap(is_open=self._feed.has_gap)
         answers, self._answers = self._answers, []
         for answer in answers:
             self._apply(self._machine.answer(answer))
@@ -194,7 +195,7 @@ class ReaderSession:
 
     def _look_for_end(self) -> None:
         """Notices when all that was stamped at the start is known."""
-        if self._ends is None or not self._feed.stamps:
+        if self._ends is None or self._feed.has_gap or not self._feed.stamps:
             return  # or no more stamps are wanted
         if all(self._transport.position(at) >= self._ends.get(at, 0) for at in (*self._feed.stamps, self._grants)):
             self._ends = None
@@ -223,6 +224,11 @@ class ReaderSession:
             self._answers.append(answer)
         else:
             self._apply(self._machine.answer(answer))
+
+    def take_gap(self, *, is_open: bool) -> None:
+        """See Fed."""
+        if self._machine is not None:
+            self._apply(self._machine.gap(is_open=is_open))
 
     def take_stamps(self, batch: StampedBatch, _: range, /) -> None:
         """See Fed."""

@@ -214,6 +214,7 @@ class Session:
         self._saving = Saving(self._machine, self._positions, self._receipt_log, self.stored, former, anew=anew)
         self.seeing.begins(self._machine.topics)
         self._apply(self._machine.start())
+        self.take_gap(is_open=self._feed.has_gap)
         for answer in answers:
             self._apply(self._machine.answer(answer))
 
@@ -388,7 +389,7 @@ class Session:
         """What events wait for. While the application has some to take, that nobody stamps others alone counts: what
         else they wait for is on its way, and not asked for while enough is ready. Where it gets none, that counts.
         """
-        if self.ready and self._is_kept_back:
+        if (self.ready and self._is_kept_back) or self._feed.has_gap:
             return [Wait(kind="log", topic=self._names.grants)]
         if self._is_full:
             return []
@@ -580,6 +581,10 @@ class Session:
             self._apply(self._machine.answer(answer))
         else:
             self._history.note(answer)
+
+    def take_gap(self, *, is_open: bool) -> None:
+        """See Fed."""
+        self._apply(self._machine.gap(is_open=is_open))
 
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
         """See Fed."""

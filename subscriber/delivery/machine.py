@@ -71,7 +71,7 @@ class Delivery:
         self._id, self._nonce, self._domain = id, nonce, domain
         self._delivered_through = delivered_through
         self._effects: list[Effect] = []
-        self._live = self._over = self._dropped = False
+        self._live = self._over = self._dropped = self._has_gap = False
         self._answers_g = 0
         self._g = 0
         self._clock: dict[int, int] = {}
@@ -102,6 +102,12 @@ class Delivery:
         elif isinstance(answer, Skipped) and self._events.skip(answer) and not self._over and answer.lost:
             self._require_ahead(answer)
             insort(self._notices, answer, key=lambda notice: notice.g)  # compaction may have left only a late copy
+        self._advance()
+        return self._flush()
+
+    def gap(self, *, is_open: bool) -> list[Effect]:
+        """While a gap in grants is open answers may come in any order, and nothing moves on."""
+        self._has_gap = is_open
         self._advance()
         return self._flush()
 
@@ -278,14 +284,13 @@ class Delivery:
             self._effects.append(Granted(generation=answer.generation, g=answer.g, lease_s=answer.lease_s))
 
     def _require_ahead(self, answer: Link | Skipped) -> None:
-        """Contradiction where later answers have let stamps pass without this one. Nothing of those was handed out:
-        grants are read to their end before that.
-        """
+        """Contradiction where later answers have let stamps pass without this one, and no gap was open."""
         if answer.g <= self._stamps.known_g:
             raise Contradiction(
                 f"subscriber {self._id!r} of domain {self._domain!r} meets the answer of g {answer.g} behind later "
-                "ones: it has slept for longer than grants are kept whole, and compaction has left a late copy",
-                remedy="Nothing behind it was delivered. Make a new Subscriber: it goes on after what was saved",
+                "ones, a late copy of what grants did not have when they were read",
+                remedy="Events behind it may have been handed out. Find out who else writes to the domain; a new "
+                "Subscriber with a Position before it as its start has them again",
             )
 
     def _is_anothers(self, answer: Link) -> bool:
@@ -353,7 +358,7 @@ class Delivery:
 
     def _advance(self) -> None:
         """Delivers and switches for as long as something can be done."""
-        while self._live and not self._over:
+        while self._live and not self._over and not self._has_gap:
             self._release()
             notice = self._next_notice()
             self._deliver_what_may_go()

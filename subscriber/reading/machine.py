@@ -84,7 +84,7 @@ class Reading:
         """The number of the last delivery."""
         self.g = after
         """The last position of π that was passed."""
-        self._all_known = self._stopped = False
+        self._all_known = self._stopped = self._has_gap = False
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
@@ -111,11 +111,17 @@ class Reading:
         if answer.g <= self._batches.g:
             raise Contradiction(
                 f"a Reader of domain {self._domain!r} meets a loss of {answer.topic!r} at g {answer.g} behind later "
-                "answers: it has slept for longer than grants are kept whole, and compaction has left a late copy",
+                "answers, a late copy of what grants did not have when they were read",
                 remedy="Events behind it may have been handed out. A new Reader that begins before it has it in place",
             )
         self._losses.add(key)
         self._skipped[key] = answer
+
+    def gap(self, *, is_open: bool) -> list[Effect]:
+        """While a gap in grants is open answers may come in any order, and nothing moves on."""
+        self._has_gap = is_open
+        self._advance()
+        return self._flush()
 
     def stamped(self, batch: StampedBatch) -> list[Effect]:
         """The next complete batch of its stamps partition."""
@@ -201,7 +207,7 @@ class Reading:
     # --- work ---------------------------------------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        while not self._all_known and self._batches.g < self._through:
+        while not self._all_known and not self._has_gap and self._batches.g < self._through:
             whole = self._batches.take(self._answers_g)
             if whole is None:
                 break

@@ -42,6 +42,9 @@ class Taker:
     def take_answer(self, answer: Answer, /) -> None:
         self._give(answer.g)
 
+    def take_gap(self, *, is_open: bool) -> None:
+        self._give("gap" if is_open else "whole")
+
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
         self._give((batch.batch, offsets))
 

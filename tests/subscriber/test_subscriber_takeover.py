@@ -7,7 +7,7 @@ import pytest
 from sim_kafka import SimCrash, SimTransport
 from sim_small import World, await_ready, take
 
-from totalorder.errors import BrokerUnavailable, Contradiction, Fenced, SequencerUnavailable, SubscriptionEnded
+from totalorder.errors import BrokerUnavailable, Fenced, SequencerUnavailable, SubscriptionEnded
 from totalorder.sequencer.wire.control import Ended, Unsubscribe, decode_answer, encode_request
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.subscriber import Event, Subscriber
@@ -384,6 +384,21 @@ def test_what_is_taken_back_is_never_the_subscription_of_somebody_else(written: 
     assert [value for value, _ in everything(world.subscriber("a"))] == ["a2", "a3", "a4", "a5"]
 
 
+def test_who_lost_the_race_for_a_new_id_unawares_takes_nothing_from_the_winner() -> None:
+    """Both ask for the first generation while the job is away, and the second one gives up."""
+    world = World()
+
+    def another_gives_up() -> None:
+        world.running = False
+        with pytest.raises(SequencerUnavailable):
+            world.subscriber("a", start_timeout_s=5)
+        world.running = True
+
+    first = world.subscriber("a", transport=Stalling(world, "d.control", another_gives_up, after=True))
+    publish(world, 1)
+    assert everything(first) == [("a1", None)]
+
+
 def test_a_change_that_a_lapse_overtakes_takes_nothing_back() -> None:
     """The end of the lease is read when `subscribe` is called, and reached before it is answered."""
     world = World()
@@ -618,9 +633,9 @@ def test_one_that_was_replaced_in_its_sleep_is_told_by_what_the_other_saved(doin
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_who_meets_its_own_grant_only_as_a_late_copy_hands_out_nothing_wrong(seed: int) -> None:
-    """It sleeps behind its request for a and b. Answers that come first say nothing of the change, so a3 may be made
-    ready without b2. Then it stops, and the next process has all.
+def test_who_meets_its_own_grant_only_as_a_late_copy_has_all_in_order(seed: int) -> None:
+    """It sleeps behind its request for a and b. Answers that come first say nothing of the change, and by them alone a3
+    would be ready without b2.
     """
     world, grants = World(), Partition("d.grants", 0)
     world.rng.seed(seed)
@@ -639,13 +654,7 @@ def test_who_meets_its_own_grant_only_as_a_late_copy_hands_out_nothing_wrong(see
     transport = Stalling(world, "", granted_and_compacted, after=True)
     subscriber = world.subscriber("a", transport=transport, lease_s=0)
     transport.topic, transport.most = "d.control", 1 + seed % 3
-    try:
-        subscriber.subscribe(["a", "b"])
-    except Contradiction:
-        with pytest.raises(Contradiction, match="meets the answer of g 2 behind later ones"):
-            subscriber.poll(60)
-        subscriber.close()
-        subscriber = world.subscriber("ab", lease_s=0)
+    subscriber.subscribe(["a", "b"])
     assert [value for value, _ in everything(subscriber)] == ["a1", "b2", "a3"]
 
 

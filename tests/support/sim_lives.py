@@ -11,7 +11,6 @@ from sim_stores import end
 
 from totalorder.errors import (
     BrokerUnavailable,
-    Contradiction,
     EventsLost,
     Fenced,
     Rejected,
@@ -141,10 +140,6 @@ class Lives:
             if "so far fits the pattern" not in str(error):
                 raise
             process.ended = "SettingsError"
-        except Contradiction as error:
-            if "a late copy" not in str(error) or process.nonce not in self._world.retention.overtaken:
-                raise
-            process.ended = "Contradiction"
         except EventsLost as error:
             if "cannot be put in an order that all share" in str(error):
                 process.ended, slot.must_begin_anew = "unordered", True

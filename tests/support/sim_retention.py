@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from totalorder.sequencer.wire.control import Ended, Grant, Link, Skipped, decode_answer
+from totalorder.sequencer.wire.control import Grant, decode_answer
 from totalorder.sequencer.wire.position import SavedPosition, decode_saved
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.transport import Partition
@@ -22,8 +22,6 @@ class Retention:
 
     def __init__(self, world: "World") -> None:
         self._world = world
-        self.overtaken: set[str] = set()
-        """Nonces of the processes that may meet a change of their id, or a loss, only as a late copy."""
 
     def compact(self) -> None:
         """Of positions, and of grants, the last record of each key stays."""
@@ -32,19 +30,7 @@ class Retention:
             world.kafka.compact(Partition(world.names.positions, number))
         grants = Partition(world.names.grants, 0)
         before = self._unheard_of(grants) if world.compacts_grants else self._old_grants(grants)
-        was = self._lasting(grants)
         world.kafka.compact(grants, before)
-        left = self._lasting(grants)
-        for offset in was.keys() - left.keys():
-            taken = was[offset]
-            if any(answer.g == taken.g for answer in left.values()):
-                own = (one for one in world.turns.alive if one.id == taken.id or isinstance(taken, Skipped))
-                self.overtaken |= {one.nonce for one in own if any(at <= offset for at in self._read_to(grants, [one]))}
-
-    def _lasting(self, grants: Partition) -> dict[int, Link | Skipped]:
-        """The grants, ends and losses that the log has, by offset."""
-        log = {record.offset: decode_answer(record.value or b"") for record in self._world.kafka.logs.get(grants, [])}
-        return {offset: answer for offset, answer in log.items() if isinstance(answer, Grant | Ended | Skipped)}
 
     def _unheard_of(self, grants: Partition) -> int | None:
         """Where the first of those reads grants that were granted something, and replaced, and have not heard of it:
@@ -60,7 +46,8 @@ class Retention:
     def _known_to_stores_alone(self, grants: Partition) -> list[int]:
         """Offsets of grants without which no process of their id begins (docs/protocol.md, "Compaction")."""
         unsaved = {slot.id for slot in self._world.slots if slot.stores and not self._saves(slot.id)}
-        return [at for at, link in self._lasting(grants).items() if isinstance(link, Grant) and link.id in unsaved]
+        log = ((one.offset, decode_answer(one.value or b"")) for one in self._world.kafka.logs.get(grants, []))
+        return [at for at, link in log if isinstance(link, Grant) and link.id in unsaved]
 
     def _old_grants(self, grants: Partition) -> int:
         """Where grants begin that are too young: the stamps of their batch are still there (`min.compaction.lag.ms` is
