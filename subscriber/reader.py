@@ -179,6 +179,8 @@ class Reader(Generic[Handed]):
         machine = self._session.machine
         if self._session.ready or machine.done:
             return []
+        if (gap := self._session.gap) is not None:
+            return [gap]
         topics = frozenset[str]() if self._transport.silent_s else machine.awaited
         found = self._unread.waits(self._clock(), topics, self._session.event_partitions, machine.partitions)
         return [*machine.waits(), *found]

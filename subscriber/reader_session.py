@@ -178,6 +178,11 @@ class ReaderSession:
         return self._feed.event_partitions
 
     @property
+    def gap(self) -> Wait | None:
+        """What everything waits for while a gap in grants is open."""
+        return Wait(kind="log", topic=self._names.grants) if self._feed.has_gap else None
+
+    @property
     def position(self) -> Position:
         """Behind the last event that was handed out."""
         return self._origin.at(self.handed_g)

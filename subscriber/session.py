@@ -172,7 +172,7 @@ class Session:
             assert self._history is not None
             topics = self._choosing.chosen(choice, () if self._settings.begin_anew else self._history.held())
             self._take_over(self._subscribe(topics, ends))
-            while not self._still_holds():
+            while not self._still_holds() or self._feed.has_gap:
                 self._await(wait=Wait(kind="log", topic=self._names.grants))
             if self._saving.begins_anew:
                 assert self.grant is not None
@@ -215,7 +215,7 @@ class Session:
         self.seeing.begins(self._machine.topics)
         self._apply(self._machine.start())
         self.take_gap(is_open=self._feed.has_gap)
-        for answer in answers:
+        for answer in sorted(answers, key=lambda answer: answer.g):  # a gap among them may be closed by now
             self._apply(self._machine.answer(answer))
 
     def _saved_before(self, generation: int) -> tuple[SavedPosition | None, int]:

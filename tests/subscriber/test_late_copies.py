@@ -161,6 +161,19 @@ def test_a_gap_stays_open_while_nobody_tells_the_end_of_grants(monkeypatch: pyte
     assert found == ["a1", "lost", "a2"]
 
 
+@pytest.mark.parametrize("who", ["reader", "subscriber"])
+def test_who_is_held_by_a_gap_says_that_it_waits_for_grants(who: str, caplog: pytest.LogCaptureFixture) -> None:
+    world = World()
+    transport = sleeping(world)
+    one = reader(world, transport) if who == "reader" else world.subscriber("a", transport=transport, lease_s=0)
+    left_late(world, lose(world, "c"), others=12)
+    assert one.poll(0) is None
+    transport.pause(GRANTS)
+    caplog.clear()
+    assert one.poll(60) is None
+    assert "d.grants" in caplog.text
+
+
 def test_a_copy_of_a_change_that_comes_when_the_gap_is_closed_is_refused() -> None:
     """An older copy had taken its place, so that the log had nothing of it for a while."""
     world = World()
@@ -192,3 +205,37 @@ def test_a_late_copy_during_a_start_does_not_hide_how_far_answers_go() -> None:
     world.publish("a")
     take_all(subscriber, found)
     assert found == ["a1"]
+
+
+@pytest.mark.parametrize("most", [1, 100])
+def test_a_late_loss_is_told_where_its_gap_was_closed_before_there_was_a_machine(most: int) -> None:
+    world, found = World(), list[str]()
+    world.subscriber("a", lease_s=0).close()
+
+    class Late(Sleeping):
+        def send(self, partition: Partition, key: bytes | None, value: bytes | None, **rest: Any) -> int:
+            if partition.topic != "d.control" or self.sent:
+                return super().send(partition, key, value, **rest)
+            loss = lose(world, "a")
+            offset = super().send(partition, key, value, **rest)
+            world.tick(0)
+            left_late(world, loss)
+            return offset
+
+    transport = Late(world.kafka, world.rng, world.tick, most=most, fair=True)
+    take_all(world.subscriber("a", transport=transport, lease_s=0, on_lost="skip"), found)
+    assert found == ["lost"]
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_start_does_not_end_within_a_gap(is_compacted: bool) -> None:
+    """No copy, and nobody sleeps: another one is answered just behind this one."""
+    world = World()
+    for _ in range(2):
+        world.subscriber("a", lease_s=0).close()
+    if is_compacted:
+        world.kafka.compact(GRANTS)
+    transport = sleeping(world)
+    transport.meanwhile = lambda: world.subscriber("c", id="other").close()
+    one = world.subscriber("b", transport=transport, lease_s=0)
+    assert (one.topics, one.position.g) == (("b",), one.granted_g)
