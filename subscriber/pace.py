@@ -1,7 +1,8 @@
 """How many events are promised at a time.
 
 A promise costs some milliseconds, and what it covers is flagged after a crash: so it covers what the application takes
-in a short while.
+in a short while. What Kafka takes is not the application's time: else, where a promise takes longer than that while,
+each would cover fewer events than the one before, down to one.
 """
 
 import math
@@ -19,12 +20,17 @@ class Pace:
         self._promised_at, self._handed_before, self._waited_s = -math.inf, 0, 0.0
 
     def waited(self, seconds: float) -> None:
-        """So long events were waited for, and ordered. That does not count: who takes a batch at once is quick."""
+        """So long Kafka was waited for, or events were ordered: who takes a batch at once is quick all the same."""
         self._waited_s += seconds
 
     def suit(self, now: float, handed: int, least: int) -> None:
         """A promise of `least` events or more is due, behind delivery number `handed`."""
         took_s, taken = now - self._promised_at - self._waited_s, handed - self._handed_before
-        most = min(_MOST_AHEAD, 2 * max(self.ahead, taken))
-        self.ahead = max(least, math.ceil(min(most, taken * _PROMISE_S / took_s)) if took_s > 0 else most)
+        if taken:
+            most = min(_MOST_AHEAD, 2 * max(self.ahead, taken))
+            self.ahead = math.ceil(min(most, taken * _PROMISE_S / took_s)) if took_s > 0 else most
+        self.ahead = max(least, self.ahead)
+
+    def promised(self, now: float, handed: int) -> None:
+        """That promise is made, or has failed: the application's time begins."""
         self._promised_at, self._handed_before, self._waited_s = now, handed, 0.0

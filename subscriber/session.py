@@ -419,9 +419,9 @@ class Session:
 
     def _keep(self) -> None:
         """Renews the lease, sends receipts and saves the position when it is time."""
+        now = self._clock()
         if self._receipt_log.full:
             self._receipt_log.send()
-        now = self._clock()
         try:
             if self._renew_at is not None and now >= self._renew_at and self.finished is None:
                 self._renew_at = now + min(self._settings.lease_s / 3, _TIMED_SEND_S)
@@ -436,6 +436,7 @@ class Session:
             # Nothing is lost by being late. How long an outage is borne, poll decides; a write that is tried again soon
             # tells it when that is over.
             self._save_at = min(self._save_at, self._clock() + _TIMED_SEND_S)
+        self._pace.waited(self._clock() - now)
 
     def is_drained(self) -> bool:
         """Whether all is handed out that was stamped when this was asked first."""
@@ -519,6 +520,7 @@ class Session:
     def _promise(self, least: int = 1) -> bool:
         """Whether the next events may be handed out."""
         self._is_kept_back = not self._promised(least)
+        self._pace.promised(self._clock(), self.handed)
         return not self._is_kept_back
 
     def _promised(self, least: int) -> bool:
@@ -669,9 +671,11 @@ class Session:
     def save(self, *, always: bool = False, timeout_s: float | None = None) -> None:
         """Writes the acknowledged position to Kafka, if it has moved."""
         interval = self._settings.save_interval_s or (_REFRESH_S if self.stored is None else _FOLLOW_S)
-        self._save_at = self._clock() + interval
-        if self.generation:
-            self._saving.save(self._next_g, always=always, timeout_s=timeout_s)
+        try:
+            if self.generation:
+                self._saving.save(self._next_g, always=always, timeout_s=timeout_s)
+        finally:
+            self._save_at = self._clock() + interval  # from its end: else behind a slow one the next is due at once
 
     def lag(self) -> tuple[int, float]:
         """How many events are known of that were not handed out, and how old the oldest is, in seconds."""
