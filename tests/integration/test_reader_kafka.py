@@ -78,9 +78,10 @@ def test_a_reader_and_its_command_give_what_a_subscriber_got(
     code, out, err = run(capsys, *topics, "--start", str(events[9].position), "--max", "5", "--json", *where)
     assert (code, [json.loads(line)["g"] for line in out.splitlines()]) == (0, [event.g for event in events[10:15]])
     assert json.loads(err) == {"position": str(events[14].position)}
-    code, out, err = run(capsys, "--pattern", topics[2], "--start", str(events[236].position), *where)
-    last = [event for event in events[237:] if event.topic == topics[2]]
-    assert [line.split()[:2] for line in out.splitlines()] == [[str(e.g), f"{topics[2]}#{e.n}"] for e in last]
+    topic = events[-1].topic  # a producer sends its partitions in any order
+    code, out, err = run(capsys, "--pattern", topic, "--start", str(events[236].position), *where)
+    last = [event for event in events[237:] if event.topic == topic]
+    assert [line.split()[:2] for line in out.splitlines()] == [[str(e.g), f"{topic}#{e.n}"] for e in last]
     assert err == f"read through {last[-1].position}\n"
 
 
