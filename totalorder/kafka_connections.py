@@ -111,7 +111,8 @@ def cannot_pass(error: BaseException) -> bool:
     if isinstance(error, _LOGIN_ERRORS):
         return True
     if (reason := _tls_error(error)) is not None:
-        return not isinstance(reason, ssl.SSLEOFError)  # a broker that goes away in the middle of a handshake
+        # A broker that goes away in the middle of a handshake: which of the two that is goes by Python's release.
+        return not isinstance(reason, ssl.SSLEOFError | ssl.SSLZeroReturnError)
     return not isinstance(error, RetriableError | OSError)
 
 
@@ -151,6 +152,6 @@ def refused(bootstrap_servers: str, protocol: str, error: BaseException) -> Sett
 def hint(protocol: str, failure: object) -> str:
     """What to look at where a broker only hangs up, as it does when it expects another `security.protocol`."""
     text = str(failure)
-    if isinstance(failure, KafkaConnectionError) and ("socket disconnected" in text or "EOF occurred" in text):
+    if isinstance(failure, KafkaConnectionError) and ("socket disconnected" in text or "EOF" in text):
         return f"It hangs up: does it expect another kafka.security.protocol than {protocol}?"
     return ""

@@ -125,7 +125,8 @@ def catch_up(settings: LineageSettings, spark: Any) -> None:
 def unpacked(archive: Path, root: Path) -> KeptDomain:
     """A copy of a kept domain."""
     with tarfile.open(archive) as packed:
-        packed.extractall(root, filter="data")
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4; Debian 12 has 3.11.2
+        packed.extractall(root)
     return KeptDomain(root=root)
 
 
@@ -142,7 +143,8 @@ def _kept(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     name = Path(entry.name).name
     if any(fnmatch.fnmatchcase(name, pattern) for pattern in _LEFT_OUT):
         return None
-    return entry.replace(uid=0, gid=0, uname="", gname="", deep=False)
+    entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
+    return entry
 
 
 def _live(domain: KeptDomain) -> None:
