@@ -91,5 +91,5 @@ class Waiting:
             remedy=remedy
             or "Check that `totalorder sequence` runs for this domain, on this broker; its first batch takes Spark a "
             "while, and start_timeout_s (--start-timeout) waits longer. The request is taken back: an id that is new "
-            "begins at what is then the present",
+            "is owed nothing until it is asked for again; start (--start) can begin earlier than that",
         )

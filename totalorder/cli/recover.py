@@ -37,7 +37,9 @@ if TYPE_CHECKING:
 _HELP = """Make the checkpoint of a domain anew from Kafka alone, where it is lost, damaged or old.
 
 Stop the sequencer first, and give the settings that it had (a file, flags, or the environment, as for `sequence`), with
-an empty checkpoint_dir. Then start it with that one: subscribers go on as if nothing had been.
+an empty directory as checkpoint_dir. Then start it with that one: subscribers go on as if nothing had been.
+
+Leave out flags that are not listed here, as --spark and --trigger-ms; a file may keep those settings.
 """
 _RESHARD = """Give a domain another number of shards, or more stamps partitions, in a new checkpoint.
 
