@@ -23,6 +23,7 @@ from totalorder.sequencer.wire.codec import WireRecord
 from totalorder.sequencer.wire.cuts import Cut
 from totalorder.sequencer.wire.limits import (
     MAX_ANSWER_BYTES,
+    MAX_CONTROL_KEYS,
     MAX_COUNT,
     MAX_CUT_SOURCES,
     MAX_JSON_UNITS,
@@ -41,7 +42,6 @@ PART, MARK = "part", "mark"
 _LEVEL = 3
 _LENGTH = struct.Struct("<Q")
 _FOREIGN = "Only the sequencer may write there; look for another writer and restrict it"
-_MOST_KEYS = 1_000
 _SMALL_BYTES, _MOST_TIMES, _AT_ONCE_BYTES = 16_000_000, 200, 1 << 20
 """Counters of topics without events take nothing when packed, names and numbers a tenth or so."""
 _UNITS_A_BYTE = 8
@@ -264,7 +264,7 @@ def _mark(content: Mapping[str, Any], domain: str) -> SnapshotMark:
             raise ValueError("a stamps partition ends before where it had ended")
     if [source.partition for source in mark.ends if source.topic == f"{domain}.control"] != [0]:
         raise ValueError("it does not say where control goes on")
-    if len(set(mark.topic_order)) < len(mark.topic_order) or len(mark.keys) > _MOST_KEYS:
+    if len(set(mark.topic_order)) < len(mark.topic_order) or len(mark.keys) > MAX_CONTROL_KEYS:
         raise ValueError("topic_order names a topic twice, or there are too many keys")
     return mark
 

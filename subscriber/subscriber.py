@@ -87,10 +87,10 @@ class Subscriber(Generic[Handed]):
     acknowledged since the last time comes again. At most about `max_buffered` events wait per Kafka partition.
     With `receipts` what was delivered is told to the domain, so that the order can be audited: before each position is
     saved, and within a second or two while events are polled for. `control_key` signs requests, in a domain that wants
-    that: the id's own key (`totalorder control-key`), or the domain's. `client="confluent"` reads and writes by
-    librdkafka (the extra `fast`), which takes less time and processor. `kafka` takes client settings by their Java
-    names. Topics of which the domain has seen nothing are warned of in Python's log, "totalorder.subscriber": a name
-    may be mistyped.
+    that: the id's own key, the secret one of its pair (`totalorder control-key` makes both), or the domain's.
+    `client="confluent"` reads and writes by librdkafka (the extra `fast`), which takes less time and processor. `kafka`
+    takes client settings by their Java names. Topics of which the domain has seen nothing are warned of in Python's
+    log, "totalorder.subscriber": a name may be mistyped.
 
     With `positions`, a store in the application's own database (SqlitePositions, SqlAlchemyPositions), `ack` writes the
     position within the application's transaction: position and effects are committed together, so that each event has

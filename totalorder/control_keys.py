@@ -1,11 +1,15 @@
 """Control keys as they are kept: in a file, one a line, which no setting, log or list of processes shows."""
 
+import os
+import secrets
+from functools import partial
 from pathlib import Path
 
 from totalorder.errors import SettingsError
+from totalorder.sequencer.wire.key_pairs import KEY_BYTES, PublicKey, SecretKey
 from totalorder.sequencer.wire.signing import Signatures
 
-_MOST_BYTES = 65_536
+_MOST_BYTES = 1_000_000
 
 
 def read_keys(path: str) -> tuple[str, ...]:
@@ -29,7 +33,21 @@ def read_signatures(path: str | None, domain: str) -> Signatures | None:
     """What tells signed requests from others; None where the domain takes unsigned ones."""
     if path is None:
         return None
+    keys = read_keys(path)
     try:
-        return Signatures(keys=read_keys(path), domain=domain)
+        return Signatures(keys=keys, domain=domain)
     except SettingsError as error:
         raise SettingsError(f"control_key_file {path}: {error.what}", remedy=error.remedy) from None
+
+
+def write_new_pair(path: str, id_: str) -> PublicKey:
+    """Makes a key pair for an id, and writes it to a new file that its owner alone may read. SettingsError."""
+    secret = SecretKey(id=id_, raw=secrets.token_bytes(KEY_BYTES))
+    try:
+        with open(path, "x", encoding="ascii", opener=partial(os.open, mode=0o600)) as file:
+            file.write(f"{secret.line}\n# for the job: {secret.public.line}\n")
+    except FileExistsError:
+        raise SettingsError(f"{path} is there already, and may hold a key", remedy="Name a new file") from None
+    except OSError as error:
+        raise SettingsError(f"{path} cannot be written: {error.strerror}") from None
+    return secret.public

@@ -51,6 +51,8 @@ MAX_CUT_SLICES = 1 << 16
 """Looks within a batch, and one for what came behind the last."""
 MAX_CUT_ADVANCES = 1_000_000
 """How often, in all slices of a cut together, a partition was further than in the look before."""
+MAX_CONTROL_KEYS = 1_000
+"""Control keys of a domain and public keys of its ids, together: a snapshot's mark has a print of each."""
 MAX_KAFKA_TOPIC_CHARS = 249
 MAX_TOPIC_ID_CHARS = 64
 MAX_PARTITION_NUMBER = 2**31 - 1

@@ -13,8 +13,8 @@ from hypothesis import given, settings, strategies as st
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
 def test_what_is_right_is_decoded(target: Target) -> None:
     decoded = [attack(target, sample) for sample in target.samples]
-    if target.name == "requests":  # a claim is none, and of the others one is signed
-        assert decoded == [False, False, False, False, True, False]
+    if target.name == "requests":  # a claim is none, and of the others two are signed
+        assert decoded == [*[False] * 6, True, True, False]
     else:
         assert all(decoded)
 

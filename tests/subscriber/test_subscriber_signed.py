@@ -5,21 +5,23 @@ from sim_small import World, take
 
 from totalorder.errors import Rejected, SettingsError
 from totalorder.sequencer.wire.control import Unsubscribe, encode_request
+from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.signing import Signatures, Signer, key_of
 from totalorder.subscriber.session_settings import SessionSettings
 from totalorder.subscriber.transport import Partition
 
 KEY = "k" * 40
 OWN = key_of(KEY, domain="d", signer="s")
+PAIR = SecretKey(id="s", raw=b"p" * 32)
 
 
 def signed_world() -> World:
     world = World()
-    world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
+    world.sequencer.signatures = Signatures(keys=(KEY, PAIR.public.line), domain="d")
     return world
 
 
-@pytest.mark.parametrize("key", [KEY, OWN])
+@pytest.mark.parametrize("key", [KEY, OWN, PAIR.line])
 def test_who_has_a_key_lives_as_ever(key: str) -> None:
     """Subscribes, renews, changes, is taken over, ends."""
     world = signed_world()

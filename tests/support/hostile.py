@@ -41,11 +41,13 @@ from totalorder.sequencer.wire.codec import StampsAssembler, decode_part, encode
 from totalorder.sequencer.wire.control import (
     BadRequest,
     Grant,
+    Renew,
     Request,
     Retire,
     Skip,
     Subscribe,
     Unsubscribe,
+    Withdraw,
     claim_in,
     decode_answer,
     encode_answer,
@@ -53,10 +55,11 @@ from totalorder.sequencer.wire.control import (
     parse_request,
 )
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler, encode_cut
+from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved, encode_saved
 from totalorder.sequencer.wire.receipts import HEADERS, Receipts, encode_receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
-from totalorder.sequencer.wire.signing import Signatures
+from totalorder.sequencer.wire.signing import Signatures, Signer
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.record import DomainRecord, EventTopic
 from totalorder.subscriber.parked import HEADER, KEY_HEADER, About, Parked
@@ -232,7 +235,8 @@ _ITEMS = [change("r", "TX"), change("s", ["T", "été"]), *events("TXTTX"), chan
 (_STATE,), _EFFECTS = run([rows_of(_ITEMS)], configs())
 _ANSWERS = [answer for effects in _EFFECTS for answer in effects.answers]
 _GRANTS = [answer for answer in _ANSWERS if isinstance(answer, Grant)]
-_KEYS = Signatures(keys=("k" * 40,), domain="d")
+_PAIR = SecretKey(id="s", raw=b"p" * 32)
+_KEYS = Signatures(keys=("k" * 40, _PAIR.public.line), domain="d")
 _STAMPS = next(stamped for effects in _EFFECTS for stamped in effects.stamps if len(stamped.rows))
 _SOURCES = (Source("a", "id-a", 0), Source("a", "id-a", 1), Source("b", "id-b", 0))
 _CUT = Cut.of(
@@ -257,7 +261,7 @@ def _headers(name: str, headers: Mapping[str, bytes], decode: Callable[[dict[str
 def _requests() -> Target:
     requests: list[Request] = [
         Subscribe(id="s", generation=1, nonce="n", topics=("T", "été"), lease_s=9, stamps_ends={0: 7, 1: 2}),
-        Unsubscribe(id="s", generation=2, nonce="n"),
+        *(kind(id="s", generation=2, nonce="n") for kind in (Unsubscribe, Withdraw, Renew)),
         Retire(id="s", nonce="n", topic="k", topic_id="uuid", seen={0: 3}),
         Skip(id="s", nonce="n", topic="k", topic_id="uuid", partition=1, begin=3, end=9),
     ]
@@ -268,8 +272,8 @@ def _requests() -> Target:
         for signatures in (_KEYS, None):
             encode_request(parse_request(value, signatures))
 
-    signed = encode_request(requests[0], _KEYS.signer("s"))
-    return Target("requests", (*(encode_request(request) for request in requests), signed, claim), decode, is_json=True)
+    signed = [encode_request(requests[0], Signer(key=key, domain="d", signer="s")) for key in ("k" * 40, _PAIR.line)]
+    return Target("requests", (*map(encode_request, requests), *signed, claim), decode, is_json=True)
 
 
 def _answers() -> Target:

@@ -10,7 +10,7 @@ from totalorder.cli.app import build_app
 from totalorder.config import load_settings, make_settings
 from totalorder.control_keys import read_keys, read_signatures
 from totalorder.errors import SettingsError
-from totalorder.sequencer.wire.signing import key_of
+from totalorder.sequencer.wire.signing import Signer, key_of
 from totalorder.streaming.cut.source_settings import SourceSettings
 
 KEY, OTHER = "k3y" * 20, "0ther" * 12
@@ -39,7 +39,9 @@ def test_a_file_has_a_key_a_line(tmp_path: Path) -> None:
         (b"short-secret\n", "32 to 512"),
         (b"k" * 40 + b" secret\n", "32 to 512"),
         ("schlüsselsecret".encode(), "is not text"),
-        (b"k" * 70_000, "more than 65536 bytes"),
+        pytest.param(b"k" * 1_000_001, "more than 1000000 bytes", id="large"),
+        pytest.param((b"k" * 32 + b"\n") * 1_001, "there are 1001 keys, and 1000 may be", id="many"),
+        (b"billing:ed25519-public-" + b"0f" * 32, "public keys alone"),
     ],
 )
 def test_what_holds_no_key_is_refused_without_a_word_of_it(tmp_path: Path, content: bytes, why: str) -> None:
@@ -83,3 +85,27 @@ def test_the_command_prints_the_key_of_an_id(tmp_path: Path) -> None:
         assert isinstance(failed, SettingsError)
         assert why in str(failed)
         assert KEY not in str(failed)
+
+
+def test_the_command_makes_a_pair_and_prints_only_what_the_job_needs(tmp_path: Path) -> None:
+    own = tmp_path / "billing-key"
+    public = invoke("control-key", "billing", "--new-pair", str(own)).output.strip()
+    (secret,) = read_keys(str(own))
+    assert own.stat().st_mode & 0o777 == 0o600
+    assert secret[-64:] not in public
+    assert public in own.read_text()
+    signatures = read_signatures(path := written(tmp_path, public, KEY), "shop")
+    assert signatures is not None
+    assert signatures.hold(b"{}", "billing", Signer(key=secret, domain="shop", signer="billing").sign(b"{}"))
+    derived = invoke("control-key", "mail", "--domain", "shop", "--control-key-file", path).output.strip()
+    assert derived == key_of(KEY, domain="shop", signer="mail")
+    assert invoke("control-key", "billing", "--new-pair", str(tmp_path / "another")).output.strip() != public
+
+
+@pytest.mark.parametrize(("name", "why"), [("keys", "is there already"), ("none/keys", "cannot be written")])
+def test_a_pair_is_written_over_nothing(tmp_path: Path, name: str, why: str) -> None:
+    path = written(tmp_path, KEY)
+    done = invoke("control-key", "billing", "--new-pair", str(tmp_path / name))
+    assert isinstance(done.exception, SettingsError)
+    assert why in str(done.exception)
+    assert (done.output, read_keys(path)) == ("", (KEY,))

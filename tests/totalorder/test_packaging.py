@@ -60,6 +60,11 @@ def test_the_subscriber_needs_no_spark() -> None:
     assert not imported_by("from totalorder import Subscriber") & {"pyspark", "delta", "pandas", "py4j", "pyarrow"}
 
 
+def test_who_has_no_key_pair_does_not_load_cryptography() -> None:
+    signs = "s = Signatures(keys=('k' * 32,), domain='d'); assert s.hold(b'1', 's', s.signer('s').sign(b'1'))"
+    assert "cryptography" not in imported_by(f"from totalorder.sequencer.wire.signing import Signatures; {signs}")
+
+
 def test_receipts_are_made_without_pyarrow() -> None:
     """It takes 35 MB, and imports pandas on the way where that is installed: half a second."""
     row = "dict.fromkeys(('generation', 'sequence', 'topic', 'source', 'offset', 'n', 'g', 'delivered_ms'), one)"

@@ -8,8 +8,9 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 CALCULATING = {
-    "bisect", "collections", "contextlib", "dataclasses", "functools", "hashlib", "heapq", "hmac", "itertools", "json",
-    "math", "nanoarrow", "numba", "numpy", "pyarrow", "re", "struct", "typing", "zlib", "zstandard",
+    "bisect", "collections", "contextlib", "cryptography", "dataclasses", "functools", "hashlib", "heapq", "hmac",
+    "itertools", "json", "math", "nanoarrow", "numba", "numpy", "pyarrow", "re", "struct", "typing", "zlib",
+    "zstandard",
 }  # fmt: skip
 """What has no clock, does no I/O, and starts nothing by itself."""
 ROOMS = {
@@ -43,10 +44,10 @@ def strange(source: str, rooms: set[str]) -> list[str]:
     ]
     calls = [node.func for node in ast.walk(tree) if isinstance(node, ast.Call)]
     found += [call.id for call in calls if isinstance(call, ast.Name) and call.id in FORBIDDEN_CALLS]
-    # numpy has chance, and Arrow and zstandard have files.
+    # numpy and cryptography have chance, and Arrow and zstandard have files.
     attributes = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     return found + sorted(
-        attributes & {"random", "memory_map", "OSFile", "from_path", "from_url", "open", "fs", "datetime64"}
+        attributes & {"random", "generate", "memory_map", "OSFile", "from_path", "from_url", "open", "fs", "datetime64"}
     )
 
 

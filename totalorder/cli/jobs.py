@@ -51,7 +51,7 @@ JobControlKeyFile = Annotated[
     typer.Option(
         "--control-key-file",
         metavar="FILE",
-        help="Control keys, one a line: requests must be signed.  [default: none]",
+        help="Control keys, and public keys of ids, one a line: requests must be signed.  [default: none]",
     ),
 ]
 Master = Annotated[str | None, typer.Option("--master", help="Spark master, where spark-submit gives none.")]

@@ -1,0 +1,101 @@
+"""Key pairs of subscriber ids (Ed25519, RFC 8032): the tenant keeps the secret key, the job is told the public one.
+
+A key is a line of text: the id, a colon, `ed25519-secret-` or `ed25519-public-`, and its 32 bytes in hex. The package
+`cryptography` is loaded by who has such a key, and by nobody else.
+"""
+
+import re
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal
+
+from totalorder.errors import EnvironmentProblem
+from totalorder.sequencer.wire.names import valid_id
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+
+KEY_BYTES = 32
+_LINE = re.compile(r"(.+):ed25519-(secret|public)-([0-9a-f]{64})")
+_SIGNATURE = re.compile(r"[0-9a-f]{128}")
+
+
+@dataclass(frozen=True, kw_only=True)
+class PublicKey:
+    """Tells what an id has signed."""
+
+    id: str
+    raw: bytes
+
+    def __post_init__(self) -> None:
+        _algorithm()
+
+    @property
+    def line(self) -> str:
+        """As it stands in the job's file of keys."""
+        return _line(self.id, "public", self.raw)
+
+    def holds(self, message: bytes, signature: str) -> bool:
+        """Whether the secret key of this pair has made the signature, 128 hex digits, of the message."""
+        from cryptography.exceptions import InvalidSignature
+
+        if not _SIGNATURE.fullmatch(signature):
+            return False
+        _, public = _algorithm()
+        try:
+            public.from_public_bytes(self.raw).verify(bytes.fromhex(signature), message)
+        except InvalidSignature:
+            return False
+        return True
+
+
+@dataclass(frozen=True, kw_only=True)
+class SecretKey:
+    """Signs for an id. Any `KEY_BYTES` random bytes are one."""
+
+    id: str
+    raw: bytes = field(repr=False)
+
+    def __post_init__(self) -> None:
+        _algorithm()
+
+    @property
+    def line(self) -> str:
+        """As it stands in the tenant's file."""
+        return _line(self.id, "secret", self.raw)
+
+    @property
+    def public(self) -> PublicKey:
+        """The other half of the pair."""
+        return PublicKey(id=self.id, raw=self._loaded().public_key().public_bytes_raw())
+
+    def sign(self, message: bytes) -> str:
+        """The signature, in hex; the same one each time."""
+        return self._loaded().sign(message).hex()
+
+    def _loaded(self) -> "Ed25519PrivateKey":
+        secret, _ = _algorithm()
+        return secret.from_private_bytes(self.raw)
+
+
+def key_in(line: str) -> PublicKey | SecretKey | None:
+    """The half of a pair that a line is; None for any other text. EnvironmentProblem without `cryptography`."""
+    found = _LINE.fullmatch(line)
+    if found is None or not valid_id(found[1]):
+        return None
+    half = SecretKey if found[2] == "secret" else PublicKey
+    return half(id=found[1], raw=bytes.fromhex(found[3]))
+
+
+def _line(id_: str, half: Literal["secret", "public"], raw: bytes) -> str:
+    return f"{id_}:ed25519-{half}-{raw.hex()}"
+
+
+def _algorithm() -> "tuple[type[Ed25519PrivateKey], type[Ed25519PublicKey]]":
+    try:
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+    except ModuleNotFoundError as error:
+        raise EnvironmentProblem(
+            "an Ed25519 key needs the package cryptography, which is not installed",
+            remedy="pip install 'totalorder[ed25519]'",
+        ) from error
+    return Ed25519PrivateKey, Ed25519PublicKey
