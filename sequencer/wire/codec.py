@@ -10,7 +10,9 @@ decoded content, so that a replay may be cut or compressed differently and still
 import json
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -297,7 +299,7 @@ class StampsAssembler:
         if not self._attempts:
             return None
         newest = max(self._attempts, key=lambda each: each.key[:2])
-        return self._first(newest.values, newest.key[1], None)
+        return self._first(newest.values, newest.key[1])
 
     def add(self, value: bytes | None, headers: Mapping[str, bytes], *, offset: int = 0) -> StampedBatch | None:
         """Takes the next record, which stands at `offset`; returns the batch that it completes, or None.
@@ -332,19 +334,13 @@ class StampsAssembler:
         raise why
 
     def _whole(self, values: Sequence[bytes | None], batch: int) -> StampedBatch:
-        """The batch of these parts; what it takes in memory is known before each part's columns are unpacked."""
-        taken = 0
-
-        def charge(size: int) -> None:
-            nonlocal taken
-            taken += size
-            if taken > MAX_BATCH_BYTES:
-                raise self._too_large(batch)
-
-        first = self._first(values, batch, charge)
+        """The batch of these parts; what it takes in memory is known before a column of any of them is unpacked."""
+        if len(values) > 1 and any(taken > MAX_BATCH_BYTES for taken in accumulate(map(_memory_of_part, values))):
+            raise self._too_large(batch)
+        first = self._first(values, batch)
         names, rows = dict(first.names), [first.rows]
         for at, value in enumerate(values[1:], 1):
-            part = decode_part(value, charge)
+            part = decode_part(value)
             if _frame(part) != _frame(first):
                 raise self._error(f"its part {at} does not fit the first one of batch {batch}")
             names |= part.names
@@ -355,8 +351,8 @@ class StampsAssembler:
             raise self._too_large(batch)
         return replace(first, rows=_joined(rows), names=names)
 
-    def _first(self, values: Sequence[bytes | None], batch: int, charge: Callable[[int], None] | None) -> StampedBatch:
-        first = decode_part(values[0], charge)
+    def _first(self, values: Sequence[bytes | None], batch: int) -> StampedBatch:
+        first = decode_part(values[0])
         if (first.domain, first.partition, first.batch) != (self._domain, self._partition, batch):
             raise self._error(f"it says that it belongs to {first.domain}[{first.partition}] batch {first.batch}")
         return first
@@ -417,13 +413,9 @@ def unpacked(value: bytes, bytes_of_columns: Callable[[Any], int]) -> tuple[Any,
     not be. ValueError where a part of the value has more bytes than it may have, or other ones than that, before more
     is unpacked.
     """
-    with zstandard.ZstdDecompressor().stream_reader(value, read_across_frames=True) as stream:
-        (length,) = _LENGTH.unpack(stream.read(_LENGTH.size))
-        if length > MAX_DIRECTORY_BYTES:
-            raise ValueError(f"its directory has more than {MAX_DIRECTORY_BYTES} bytes")
-        directory = parse_json(stream.read(length), MAX_DIRECTORY_BYTES)
+    with _opened(value) as (directory, stream):
         size = bytes_of_columns(directory)
-        if not 0 <= size <= MAX_RAW_PART_BYTES - _LENGTH.size - length:
+        if not 0 <= size <= MAX_RAW_PART_BYTES - stream.tell():
             raise ValueError(f"more than {MAX_RAW_PART_BYTES} bytes when unpacked")
         columns = memoryview(stream.read(size + 1))
     if len(columns) != size:
@@ -431,27 +423,46 @@ def unpacked(value: bytes, bytes_of_columns: Callable[[Any], int]) -> tuple[Any,
     return directory, columns
 
 
-def decode_part(value: bytes | None, charge: Callable[[int], None] | None = None) -> StampedBatch:
-    """Reads one part as a batch of its own; WireError for anything that the encoder cannot have written.
+@contextmanager
+def _opened(value: bytes) -> Iterator[tuple[Any, zstandard.ZstdDecompressionReader]]:
+    """The directory of a record's value, and the stream of what is behind it."""
+    with zstandard.ZstdDecompressor().stream_reader(value, read_across_frames=True) as stream:
+        (length,) = _LENGTH.unpack(stream.read(_LENGTH.size))
+        if length > MAX_DIRECTORY_BYTES:
+            raise ValueError(f"its directory has more than {MAX_DIRECTORY_BYTES} bytes")
+        yield parse_json(stream.read(length), MAX_DIRECTORY_BYTES), stream
 
-    `charge` is told what memory its stamps will take before they do, and may raise.
-    """
+
+def decode_part(value: bytes | None) -> StampedBatch:
+    """Reads one part as a batch of its own; WireError for anything that the encoder cannot have written."""
+    with _as_hostile(value) as packed:
+        directory, planes = unpacked(packed, _bytes_of_columns)
+        return _decode_rows(planes, directory)
+
+
+def _memory_of_part(value: bytes | None) -> int:
+    with _as_hostile(value) as packed, _opened(packed) as (directory, _):
+        return _memory_of(directory)
+
+
+@contextmanager
+def _as_hostile(value: bytes | None) -> Iterator[bytes]:
+    """Whatever goes wrong while this value is read is a WireError."""
     if value is None:
         raise WireError("a record of stamps has no value", remedy=_FOREIGN)
     try:
-        directory, planes = unpacked(value, lambda directory: _bytes_of_columns(directory, charge))
-        return _decode_rows(planes, directory)
+        yield value
     except _UNREADABLE as error:
         raise WireError(f"a record of stamps cannot be read: {error!r}", remedy=_FOREIGN) from None
 
 
-def _bytes_of_columns(directory: Mapping[str, Any], charge: Callable[[int], None] | None) -> int:
-    rows, entries, sources = (number(directory[name]) for name in ("rows", "entries", "sources"))
-    size = _ROW_BYTES * rows + _ENTRY_BYTES * entries
-    if size > MAX_PART_MEMORY_BYTES or sources > MAX_CUT_SOURCES:
+def _memory_of(directory: Mapping[str, Any]) -> int:
+    return _ROW_BYTES * number(directory["rows"]) + _ENTRY_BYTES * number(directory["entries"])
+
+
+def _bytes_of_columns(directory: Mapping[str, Any]) -> int:
+    if _memory_of(directory) > MAX_PART_MEMORY_BYTES or number(directory["sources"]) > MAX_CUT_SOURCES:
         raise ValueError("too many rows, entries or sources")
-    if charge is not None:
-        charge(size)
     return sum(count * width for _, count, width in _layout(directory))
 
 

@@ -368,19 +368,16 @@ def test_parts_that_never_complete_cost_what_they_cost_on_the_wire(monkeypatch: 
     assert not assembler.waiting
 
 
-def test_parts_that_are_whole_and_too_many_are_not_unpacked_to_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parts_that_are_whole_and_too_many_are_not_unpacked_at_all(monkeypatch: pytest.MonkeyPatch) -> None:
     _, records = many_parts()
     size = codec.bytes_of(decode_part(records[0].value).rows)
-    made: list[int] = []
-    columns = codec._columns
-    monkeypatch.setattr(codec, "_columns", lambda *args: made.append(1) or columns(*args))  # type: ignore[func-returns-value]
-    monkeypatch.setattr(codec, "MAX_BATCH_BYTES", 3 * size)
+    monkeypatch.setattr(codec, "from_planes", lambda *_: pytest.fail("a column was made"))
+    monkeypatch.setattr(codec, "MAX_BATCH_BYTES", 10 * size - 1)
     assembler = reader()
     for part in range(9):
         assembler.add(records[0].value, altered(records[0], part=b"%d" % part, parts=b"10"))
     with pytest.raises(WireError, match=r"not usable: batch 1 has more stamps, entries or topics than a batch may"):
         assembler.add(records[0].value, altered(records[0], part=b"9", parts=b"10"))
-    assert len(made) == 3
     assert not assembler.waiting
 
 

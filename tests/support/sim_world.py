@@ -195,9 +195,8 @@ class World:
 
     def __enter__(self) -> "World":
         """Limits that are never reached in a small world are lower here."""
-        # Many processes decode the same records: that is a third of the time. What that takes in memory is not counted.
-        decoded = lru_cache(maxsize=5_000)(codec.decode_part)
-        self._patches.enter_context(patch.object(codec, "decode_part", lambda value, charge=None: decoded(value)))
+        # Many processes decode the same records: that is a third of the time.
+        self._patches.enter_context(patch.object(codec, "decode_part", lru_cache(maxsize=5_000)(codec.decode_part)))
         if self.has("tiny"):
             smaller = partial(SessionSettings, max_waiting=self.rng.choice([1, 2, 5]))
             self._patches.enter_context(patch.object(subscriber, "SessionSettings", smaller))
