@@ -6,9 +6,10 @@ from typing import Any
 import pytest
 from kafka.errors import KafkaTimeoutError
 from logged import by_us
+from sim_small import World
 
 from totalorder.errors import BrokerUnavailable
-from totalorder.subscriber.kafka_transport import Described, KafkaTransport
+from totalorder.subscriber.kafka_transport import ANSWER_S, Described, KafkaTransport
 from totalorder.subscriber.transport import Partition
 
 PLACE = Partition("d.positions", 1)
@@ -85,6 +86,30 @@ def test_one_that_is_never_taken_ends_at_the_time_set(clock: Clock, caplog: pyte
         transport.send(PLACE, b"k", b"v")
     assert clock.now == begun + 60
     assert len(by_us(caplog)) == 1
+
+
+@pytest.mark.parametrize("silent_s", [0, 40])
+def test_ack_and_close_wait_once_and_not_twice_for_an_outage(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch, silent_s: int
+) -> None:
+    """Also where reading has borne a part of it before."""
+    world = World()
+    transport = world.transport()
+    subscriber = world.subscriber("a", transport=transport)
+    world.publish("a")
+    event = subscriber.poll(60)
+    assert event is not None
+    away, begun = Slow(clock, 1e9), clock.now
+    monkeypatch.setattr(transport, "send", away.send)
+    if silent_s:
+        clock.now += silent_s
+        away._outage.missed(begun, None)
+    with pytest.raises(BrokerUnavailable):
+        subscriber.ack(event)
+    assert clock.now == begun + 60
+    subscriber.close()
+    assert clock.now == begun + 60 + ANSWER_S, "one more try, of the time that an answer may take"
+    assert transport.closed
 
 
 def test_one_that_is_waited_for_shortly_waits_no_longer(clock: Clock) -> None:
