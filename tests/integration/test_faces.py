@@ -1,12 +1,16 @@
-"""All ways to take events, by both clients, on a real broker: each gives the one order, through a restart."""
+"""All ways to take events, by both clients, on a real broker: each gives the one order, through a restart, a takeover
+and a change of topics.
+"""
 
 import asyncio
+import inspect
 import json
 import re
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -14,15 +18,17 @@ import pytest
 from confluent_kafka import Producer
 from kafka import KafkaProducer, TopicPartition
 from sim_kafka_sequencer import ThreadSequencer
+from sim_small import World
 from waiting import wait_until
 
 from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
+from totalorder.errors import Fenced
 from totalorder.subscriber import AsyncSubscriber, Event, Subscriber
 from totalorder.subscriber.clients import Client
+from totalorder.subscriber.transport import Partition
 
-pytestmark = pytest.mark.broker
 EACH = 6
 ROOT = Path(__file__).parents[2]
 BOUND_S = 60
@@ -126,6 +132,9 @@ async def async_run(subscriber: AsyncSubscriber[Event], count: int) -> list[Even
     return events
 
 
+FACES = (iterator, async_for, poll, async_poll_batch, poll_batch, async_run, run)
+
+
 def life(take: Any, settings: dict[str, Any], count: int, begun: Callable[[], None] = lambda: None) -> list[Event]:
     topics = ["faces-a", "faces-b"]
     if not asyncio.iscoroutinefunction(take):
@@ -141,11 +150,11 @@ def life(take: Any, settings: dict[str, Any], count: int, begun: Callable[[], No
     return asyncio.run(asyncio.wait_for(main(), 2 * BOUND_S))
 
 
+@pytest.mark.broker
 def test_every_face_goes_on_with_the_one_order_where_another_one_was(
     broker: LocalBroker, producer: KafkaProducer, domain: str, client: Client
 ) -> None:
     """One subscriber id, whose processes take events each in its own way."""
-    faces = (iterator, async_for, poll, async_poll_batch, poll_batch, async_run, run)
     settings: dict[str, Any] = {
         "id": f"faces-{client}",
         "domain": domain,
@@ -158,14 +167,93 @@ def test_every_face_goes_on_with_the_one_order_where_another_one_was(
             producer.send(f"faces-{'ab'[number % 2]}", value=f"{client} {number}".encode())
         producer.flush(10)
 
-    events = life(faces[0], settings, EACH, lambda: publish(0))
-    for take in faces[1:]:
+    events = life(FACES[0], settings, EACH, lambda: publish(0))
+    for take in FACES[1:]:
         publish(len(events))
         before = len(events)
         events += life(take, settings, EACH)
         assert len(events) == before + EACH, take.__name__
         assert [event.g for event in events] == sorted({event.g for event in events}), take.__name__
     assert {event.value for event in events} == {f"{client} {number}".encode() for number in range(len(events))}
+
+
+# --- two lives that overlap -------------------------------------------------------------------------------------------
+
+
+def taken_over(take: Any, a: str, b: str, settings: Callable[[], dict[str, Any]], send: Callable[..., object]) -> None:
+    """A process of `a` has events that it has not acknowledged, when a second one begins, and changes to `b`. Both take
+    events in this way, and whichever that is, the same comes of it. `send(topic, value=…)` publishes to partition 0.
+    """
+    with asyncio.Runner() as runner, ExitStack() as stack:
+
+        def done(call: Any) -> Any:
+            return runner.run(asyncio.wait_for(call, 2 * BOUND_S)) if inspect.isawaitable(call) else call
+
+        def process() -> Any:
+            made: Any = (AsyncSubscriber if asyncio.iscoroutinefunction(take) else Subscriber)([a], **settings())
+            stack.callback(lambda: done(made.close()))
+            if isinstance(made, AsyncSubscriber):
+                done(made.start())
+            return made
+
+        old = process()
+        send(b, value=b"before the change")
+        for value in (b"1", b"2", b"3"):
+            send(a, value=value)
+        had = [done(old.poll(BOUND_S)) for _ in range(3)]
+        assert [(event.value, event.tag) for event in had] == [(b"1", None), (b"2", None), (b"3", None)]
+        done(old.ack(had[0]))
+
+        new = process()
+        done(new.subscribe([b]))
+        send(a, value=b"behind the change")
+        for value in (b"4", b"5"):
+            send(b, value=value)
+        with pytest.raises(Fenced, match="another process took over"):
+            done(take(old, 1))
+        events = done(take(new, 4))
+
+    assert [(event.topic, event.value, event.tag) for event in events] == [
+        (a, b"2", "redelivered"),
+        (a, b"3", "redelivered"),
+        (b, b"4", None),
+        (b, b"5", None),
+    ]
+    assert [event.g for event in events[:2]] == [event.g for event in had[1:]]
+    assert [event.g for event in events] == sorted({event.g for event in events})
+
+
+@pytest.mark.parametrize("take", FACES)
+def test_every_face_is_fenced_has_again_what_was_not_acknowledged_and_changes_topics_in_memory(take: Any) -> None:
+    world = World()
+
+    def send(topic: str, value: bytes) -> None:
+        world.kafka.append(Partition(topic, 0), value=value)
+        world.tick(0)
+
+    taken_over(take, "a", "b", lambda: world.settings("s", None), send)
+
+
+@pytest.mark.broker
+@pytest.mark.parametrize(  # a second and a half each
+    "take", [take if take in (poll_batch, async_for) else pytest.param(take, marks=pytest.mark.long) for take in FACES]
+)
+def test_every_face_is_fenced_has_again_what_was_not_acknowledged_and_changes_topics(
+    broker: LocalBroker, producer: KafkaProducer, domain: str, client: Client, take: Any
+) -> None:
+    def send(topic: str, value: bytes) -> None:
+        producer.send(topic, value=value, partition=0).get(BOUND_S)
+
+    settings = {
+        "id": f"{take.__name__}-{client}",
+        "domain": domain,
+        "bootstrap_servers": broker.bootstrap_servers,
+        "client": client,
+    }
+    taken_over(take, "faces-a", "faces-b", lambda: settings, send)
+
+
+# --- the README's examples, and parking -------------------------------------------------------------------------------
 
 
 def of_readme(word: str, domain: str, servers: str) -> subprocess.Popen[str]:
@@ -200,6 +288,7 @@ def said_until(process: subprocess.Popen[str], number: signal.Signals, lines: in
     return said
 
 
+@pytest.mark.broker
 def test_the_readme_s_asyncio_example(broker: LocalBroker, producer: KafkaProducer, domain: str) -> None:
     process = of_readme("AsyncSubscriber", domain, broker.bootstrap_servers)
     producer.send("faces-b", value=b"seen")
@@ -209,6 +298,7 @@ def test_the_readme_s_asyncio_example(broker: LocalBroker, producer: KafkaProduc
     assert process.returncode != 0  # KeyboardInterrupt, as of any program
 
 
+@pytest.mark.broker
 def test_the_readme_s_example_of_run(
     broker: LocalBroker,
     producer: KafkaProducer,
@@ -230,6 +320,7 @@ def test_the_readme_s_example_of_run(
     assert re.search(r"faces-a#\d+ .*attempt 6: PayloadError: .*JSONDecodeError", capsys.readouterr().out)
 
 
+@pytest.mark.broker
 def test_a_parked_event_comes_back(
     broker: LocalBroker,
     producer: KafkaProducer,
