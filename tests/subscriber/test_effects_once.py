@@ -1,7 +1,7 @@
 """A process that is killed by kill -9 at every step of its way: each event has its effect once, in order.
 
-The database is a real SQLite file, and the kill a real one. Kafka and the sequencer are in memory, and on disk after
-each record that is written, so that the next process finds them as a broker would be found.
+The database is a real SQLite file, by either store, and the kill a real one. Kafka and the sequencer are in memory, and
+on disk after each record that is written, so that the next process finds them as a broker would be found.
 """
 
 import multiprocessing
@@ -9,19 +9,27 @@ import os
 import pickle
 import signal
 import sqlite3
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from typing import Any, Self
 
+import pytest
 from sim_kafka import SimTransport
 from sim_small import World
+from sqlalchemy import Connection, create_engine
 
-from totalorder.subscriber import SqlitePositions
+from totalorder.subscriber import Event, SqlitePositions
+from totalorder.subscriber.position_store import PositionStore
+from totalorder.subscriber.sqlalchemy_positions import SqlAlchemyPositions
 from totalorder.subscriber.transport import Partition
 
 EVENTS = 3
 _FORK = multiprocessing.get_context("fork")
+_EFFECT = "INSERT INTO effects VALUES (?, ?)"
+Handling = Callable[[Event], AbstractContextManager[object]]
+"""A transaction that has the effect of an event, and is committed at its end."""
+Store = Callable[[Path, type[sqlite3.Connection]], tuple[PositionStore, Handling]]
 
 
 def _nothing() -> None:
@@ -105,27 +113,58 @@ def stepping(step: Steps) -> type[sqlite3.Connection]:
                 step()
             return done
 
+        def commit(self) -> None:
+            writes = self.in_transaction
+            if writes:
+                step()
+            super().commit()
+            if writes:
+                step()
+
     return Stepping
 
 
-def live(world_path: Path, database: Path, killed_at: int) -> None:
+def by_sqlite(database: Path, kind: type[sqlite3.Connection]) -> tuple[PositionStore, Handling]:
+    connect = sqlite3.connect
+    sqlite3.connect = lambda *given, **named: connect(*given, factory=kind, **named)  # type: ignore[assignment]
+
+    @contextmanager
+    def handling(event: Event) -> Iterator[sqlite3.Connection]:
+        with closing(sqlite3.connect(database)) as connection, connection:
+            connection.execute(_EFFECT, (event.g, event.value))
+            yield connection
+
+    return SqlitePositions(database), handling
+
+
+def by_sqlalchemy(database: Path, kind: type[sqlite3.Connection]) -> tuple[PositionStore, Handling]:
+    engine = create_engine(f"sqlite:///{database}", connect_args={"factory": kind})
+
+    @contextmanager
+    def handling(event: Event) -> Iterator[Connection]:
+        with engine.begin() as connection:
+            connection.exec_driver_sql(_EFFECT, (event.g, event.value))
+            yield connection
+
+    return SqlAlchemyPositions(engine), handling
+
+
+def live(store: Store, world_path: Path, database: Path, killed_at: int) -> None:
     """A process of the application: it handles what comes until all is done."""
     world: World = pickle.loads(world_path.read_bytes())
-    step, connect = Steps(killed_at), sqlite3.connect
-    kind = stepping(step)
-    sqlite3.connect = lambda *given, **named: connect(*given, factory=kind, **named)  # type: ignore[assignment]
+    step = Steps(killed_at)
+    positions, handling = store(database, stepping(step))
     transport = KilledTransport(world.kafka, world.rng, world.tick)
     transport.step, transport.save = step, lambda: save(world, world_path)
     nonce = f"process-{os.getpid()}"
-    settings: dict[str, Any] = {"positions": SqlitePositions(database), "save_interval_s": 0.001, "nonce": nonce}
+    settings: dict[str, Any] = {"positions": positions, "save_interval_s": 0.001, "nonce": nonce}
     with world.subscriber("ab", transport=transport, **settings) as subscriber:
         published = sum(len(log) for at, log in world.kafka.logs.items() if at.topic in "ab")
         for number in range(published, EVENTS):
             world.publish("ab"[number % 2], str(number))
         while (done := len(effects(database))) < EVENTS:
             for event in subscriber.poll_batch(2 if done else 1, 1):
-                with closing(sqlite3.connect(database)) as connection, connection:
-                    connection.execute("INSERT INTO effects VALUES (?, ?)", (event.g, event.value))
+                with handling(event) as connection:
                     subscriber.ack(event, within=connection)
     save(world, world_path)
     os._exit(7)
@@ -146,10 +185,12 @@ def run(*given: Any) -> int:
     return process.exitcode
 
 
-def test_each_event_has_its_effect_once_wherever_a_process_was_killed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("store", [by_sqlite, by_sqlalchemy])
+def test_each_event_has_its_effect_once_wherever_a_process_was_killed(tmp_path: Path, store: Store) -> None:
     warm = World()  # what is compiled is loaded once, and not in each process
     warm.publish("a")
     warm.tick(0)
+    create_engine("sqlite://").dispose()
     killed_at, code = 0, -signal.SIGKILL
     while code == -signal.SIGKILL:
         killed_at += 1
@@ -157,9 +198,9 @@ def test_each_event_has_its_effect_once_wherever_a_process_was_killed(tmp_path: 
         new_world(world)
         with closing(sqlite3.connect(database)) as connection, connection:
             connection.execute("CREATE TABLE effects (g INTEGER, value BLOB)")
-        code = run(world, database, killed_at)
+        code = run(store, world, database, killed_at)
         if code == -signal.SIGKILL:
-            assert run(world, database, 0) == 7, f"killed at step {killed_at}"
+            assert run(store, world, database, 0) == 7, f"killed at step {killed_at}"
         done = effects(database)
         assert sorted(value for _, value in done) == [b"0", b"1", b"2"], f"killed at step {killed_at}"
         assert [g for g, _ in done] == sorted(g for g, _ in done)
