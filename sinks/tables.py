@@ -37,6 +37,8 @@ _PROPERTIES = {
     "delta.checkpointInterval": "100",
 }
 _CONFLICT = "DELTA_CONCURRENT"
+_MADE_MEANWHILE = "DELTA_PROTOCOL_CHANGED"
+"""What Delta says to the second of two that both write a table's first commit."""
 _MERGE_ATTEMPTS = 3
 
 
@@ -65,7 +67,8 @@ class LineageTables:
     def open(self) -> None:
         """Makes the tables that are missing; StateError when one that exists is another domain's or has other columns.
 
-        From here on only this job may append: another one that does is found at the next append.
+        From here on only this job may append: another one that does is found at the next append, or here where both
+        make a table at once.
         """
         for name, table in TABLES.items():
             self._go_on()
@@ -114,7 +117,12 @@ class LineageTables:
         }
         for key, value in (_PROPERTIES | statistics | {_DOMAIN: self._domain}).items():
             builder = builder.property(key, value)
-        builder.clusterBy(*table.layout).execute()
+        try:
+            builder.clusterBy(*table.layout).execute()
+        except PySparkException as error:
+            if _MADE_MEANWHILE not in str(error) and _CONFLICT not in str(error):
+                raise
+            raise self._fenced(name) from None
 
     def path(self, name: str) -> str:
         """Where a table lies."""

@@ -3,7 +3,9 @@
 import os
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -418,6 +420,30 @@ def test_of_two_drivers_without_a_lock_one_stops(spark: SparkSession, tmp_path: 
     assert one.frame("deliveries").count() == 2
     with pytest.raises(StateError, match="is that of domain d"):
         LineageTables(spark, str(tmp_path / "tables"), "another").open()
+
+
+def test_of_two_drivers_that_make_a_table_at_once_one_stops(spark: SparkSession, tmp_path: Path) -> None:
+    """A real race for the first table, again until there is one: who comes late finds it made, and has no conflict."""
+    together = threading.Barrier(2, timeout=60)
+
+    def refusal(root: Path) -> str:
+        asked: list[int] = []
+
+        def is_stopping() -> bool:
+            if asked:
+                return True
+            asked.append(together.wait())
+            return False
+
+        with pytest.raises((Stopped, StateError)) as ended:
+            LineageTables(spark, str(root), "d", is_stopping=is_stopping).open()
+        return str(ended.value)
+
+    with ThreadPoolExecutor(2) as threads:
+        races = (sorted(threads.map(refusal, [tmp_path / str(turn)] * 2)) for turn in range(40))
+        winner, loser = next((told for told in races if any(told)), ("", "they never met"))
+    assert winner == ""
+    assert "another lineage job writes to" in loser
 
 
 @pytest.mark.parametrize(
