@@ -13,17 +13,18 @@ from totalorder.bench.live.cluster import Cluster
 from totalorder.bench.live.load import READY_TIMEOUT_S, Worker, fill
 from totalorder.bench.live.progress import BatchTimes
 from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
-from totalorder.bench.subscriber.readers import OWN_LOOPS, READERS, Reader, Reading, read, subscribe
+from totalorder.bench.subscriber.readers import OWN_LOOPS, READERS, SAVING_EACH, Reader, Reading, read, subscribe
 from totalorder.errors import Error
 
 LAYOUTS = {"even": ("a", "b", "c", "d"), "skewed": ("e", "f", "g", "h"), "faces": ("i", "j", "k", "l")}
 """Topics of one partition each. Of the skewed ones the first has nearly all events. "faces" is even, and read in
-all ways: it is shorter, since `async for` would take minutes.
+all ways: it is shorter, since it is read by so many.
 """
 _SHORTER = 10
 _DOMAIN = "subscriber"
 _SKEW = 32
 """Of so many events in skewed topics each of the other topics has one."""
+_SMALL = 0.01
 _STAMPS_TIMEOUT_S = 300.0
 _READ_TIMEOUT_S = 600.0
 _AIMS = {"poll_batch": {"kafka-python": 0.8, "confluent": 0.5}, "iterator": {"kafka-python": 0.5, "confluent": 0.2}}
@@ -34,17 +35,23 @@ _BEST = {"kafka-python": "poll", "confluent": "poll"}
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """So many events in each layout, so many turns of each reader, and how long each idles behind it."""
+    """So many events in each layout, so many turns of each reader, and how long each idles behind it.
+
+    `faces` are the readers of that layout.
+    """
 
     layouts: tuple[str, ...]
     events: int
     rounds: int
     idle_s: float
+    faces: tuple[Reader, ...] = (*READERS, *OWN_LOOPS, *SAVING_EACH)
 
     @classmethod
     def of(cls, size: Size) -> "Plan":
+        # Each reader takes seconds to begin, and those that save each acknowledgement run the code of their twins.
+        fewer = (*(reader for reader in READERS if not reader.is_ordered), *OWN_LOOPS, *SAVING_EACH)
         return size.pick(
-            smoke=cls(layouts=("faces",), events=20_000, rounds=1, idle_s=0.1),
+            smoke=cls(layouts=("faces",), events=20_000, rounds=1, idle_s=0.1, faces=fewer),
             quick=cls(layouts=tuple(LAYOUTS), events=150_000, rounds=1, idle_s=5),
             full=cls(layouts=tuple(LAYOUTS), events=1_000_000, rounds=2, idle_s=6),
         )
@@ -53,9 +60,9 @@ class Plan:
         """How long its backlog is."""
         return self.events // _SHORTER if layout == "faces" else self.events
 
-
-def _readers(layout: str) -> tuple[Reader, ...]:
-    return (*READERS, *OWN_LOOPS) if layout == "faces" else READERS
+    def readers_of(self, layout: str) -> tuple[Reader, ...]:
+        """Who reads it."""
+        return self.faces if layout == "faces" else READERS
 
 
 Found = Mapping[str, Mapping[Reader, Sequence[Reading]]]
@@ -75,7 +82,7 @@ def _measured(cluster: Cluster, plan: Plan, say: Say) -> Found:
     with cluster.sequencing(cluster.settings(_DOMAIN)) as query:
         for layout in plan.layouts:
             topics = LAYOUTS[layout]
-            ordered = [reader for reader in _readers(layout) if reader.is_ordered]
+            ordered = [reader for reader in plan.readers_of(layout) if reader.is_ordered]
             ids = [_id(layout, reader, turn) for reader in ordered for turn in range(plan.rounds)]
             with Worker(subscribe, cluster.servers, topics, _DOMAIN, ids) as subscriber:
                 subscriber.hear("subscribe", READY_TIMEOUT_S)
@@ -86,7 +93,7 @@ def _measured(cluster: Cluster, plan: Plan, say: Say) -> Found:
 
 
 def _by_turns(cluster: Cluster, layout: str, plan: Plan, say: Say) -> dict[Reader, list[Reading]]:
-    found: dict[Reader, list[Reading]] = {reader: [] for reader in _readers(layout)}
+    found: dict[Reader, list[Reading]] = {reader: [] for reader in plan.readers_of(layout)}
     expected = plan.events_of(layout)
     for turn in range(plan.rounds):
         for reader in found:
@@ -102,7 +109,7 @@ def _by_turns(cluster: Cluster, layout: str, plan: Plan, say: Say) -> dict[Reade
 
 
 def _id(layout: str, reader: Reader, turn: int) -> str:
-    return f"{layout}-{reader.client}-{reader.face}-{turn}".replace(" ", "-")
+    return f"{layout}-{reader.client}-{reader.way}-{turn}".replace(" ", "-")
 
 
 def _skewed(topics: Sequence[str]) -> list[str]:
@@ -122,9 +129,7 @@ def summary(found: Found) -> dict[str, Any]:
     """The JSON of the benchmark: medians of all turns, and ratios of rates to the client's alone."""
     return {
         layout: {
-            f"{'ordered' if reader.is_ordered else 'alone'}_{reader.client}_{reader.face}": _summed(
-                readings, reader, of
-            )
+            f"{'ordered' if reader.is_ordered else 'alone'}_{reader.client}_{reader.way}": _summed(readings, reader, of)
             for reader, readings in of.items()
         }
         for layout, of in found.items()
@@ -140,7 +145,7 @@ def _summed(readings: Sequence[Reading], reader: Reader, beside: Mapping[Reader,
     if reader.is_ordered:
         alone = Reader(client=reader.client, face=_BEST[reader.client], is_ordered=False)
         figures["of_client"] = figures["per_cpu_s"] / median(map(_rate, beside[alone]))
-        figures["aim"] = _AIMS.get(reader.face, {}).get(reader.client)
+        figures["aim"] = None if reader.saves_each else _AIMS.get(reader.face, {}).get(reader.client)
     return figures
 
 
@@ -150,10 +155,15 @@ def tables(found: Found) -> list[Table]:
     return [table for layout, of in found.items() for table in _tables(layout, list(of), data[layout])]
 
 
+def _share(of_client: float) -> str:
+    """Who waits for a save behind each event has thousandths."""
+    return f"{of_client:.{2 if of_client >= _SMALL else 4}f}"
+
+
 def _tables(layout: str, readers: Sequence[Reader], data: Mapping[str, Any]) -> tuple[Table, Table]:
     rates, rest = [], []
     for reader, figures in zip(readers, data.values(), strict=True):
-        ratio = f"{figures['of_client']:.2f} ({figures['aim'] or 'none'})" if reader.is_ordered else "-"
+        ratio = f"{_share(figures['of_client'])} ({figures['aim'] or 'none'})" if reader.is_ordered else "-"
         rates.append((reader.label, f"{figures['per_cpu_s']:,.0f}", ratio, f"{figures['per_s']:,.0f}"))
         rest.append((reader.label, f"{figures['first_s']:.2f}", f"{figures['most_mb']:.0f}", f"{figures['idle']:.1%}"))
     head = f"A cold backlog, {layout}"

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,8 @@ from totalorder.subscriber.clients import CLIENTS, Client
 
 AT_ONCE = 1_000
 """So many events are taken at most at a time, by whatever hands out several."""
+_FEW = 100
+"""Where each event waits for a save, which takes milliseconds, one of so many is taken in that way."""
 _POLL_S = 0.5
 _LOOK_S = 0.05
 _SETTLE_S = 2.0
@@ -29,16 +31,29 @@ Take = Callable[[], int]
 
 @dataclass(frozen=True, kw_only=True)
 class Reader:
-    """A way to read: a Subscriber with this `client` below it, or the client alone."""
+    """A way to read: a Subscriber with this `client` below it, or the client alone.
+
+    `saves_each`: each acknowledgement is saved and waited for, as by default (`save_interval_s=0`).
+    """
 
     client: Client
     face: str
     is_ordered: bool
+    saves_each: bool = False
+
+    @property
+    def way(self) -> str:
+        """What tells it from others of its client."""
+        return f"{self.face} saving each ack" if self.saves_each else self.face
 
     @property
     def label(self) -> str:
         """How tables call it."""
-        return f"{'Subscriber' if self.is_ordered else 'alone'}, {self.client} {self.face}"
+        return f"{'Subscriber' if self.is_ordered else 'alone'}, {self.client} {self.way}"
+
+    def timed_of(self, events: int) -> int:
+        """How many events of such a backlog count for its rate. The rest is taken in batches, to idle behind it."""
+        return events // _FEW if self.saves_each and self.face == "iterator" else events
 
 
 READERS = (
@@ -53,6 +68,8 @@ OWN_LOOPS = tuple(
     for face in ("run", "async for", "async poll_batch")
 )
 """The faces that call the application, and those of asyncio."""
+SAVING_EACH = tuple(replace(reader, saves_each=True) for reader in READERS if reader.is_ordered)
+"""Subscribers as they come."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,7 +93,7 @@ def subscribe(pipe: Connection, servers: str, topics: Sequence[str], domain: str
     from totalorder.subscriber import Subscriber
 
     for id_ in ids:
-        Subscriber(topics, **_settings(servers, domain, id_, "kafka-python")).close()
+        Subscriber(topics, **_settings(servers, domain, id_, "kafka-python", saves_each=False)).close()
     pipe.send("subscribed")
 
 
@@ -91,19 +108,20 @@ def read(
 ) -> None:
     """Reads so many events, then idles for so many seconds, and says a Reading."""
     expected, idle_s = load
-    began = time.monotonic()
-    with _opened(reader, servers, topics, domain, id_) as take:
+    timed, began = reader.timed_of(expected), time.monotonic()
+    with _opened(reader, servers, topics, domain, id_) as (take, take_rest):
         first = _events(take, 1)
         first_s = time.monotonic() - began
         gc.freeze()  # what was imported, as the receivers of other benchmarks do
         cpu_s, wall_s = time.process_time(), time.monotonic()
-        events = first + _events(take, expected - first)
+        events = first + _events(take, timed - first)
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - wall_s
+        rest = _events(take_rest, expected - events) if timed < expected else 0
         most_mb = _most_mb()
         _idle(take, min(idle_s, _SETTLE_S))
         idle = _idle(take, idle_s)
     reading = Reading(events=events - first, cpu_s=cpu_s, wall_s=wall_s, first_s=first_s, most_mb=most_mb, idle=idle)
-    pipe.send((events, reading))
+    pipe.send((events + rest, reading))
 
 
 def _events(take: Take, expected: int) -> int:
@@ -132,31 +150,34 @@ def _most_mb() -> float:
 
 
 @contextmanager
-def _opened(reader: Reader, servers: str, topics: Sequence[str], domain: str, id_: str) -> Iterator[Take]:
-    if reader.is_ordered:
-        opened = (_looping if reader in OWN_LOOPS else _ordered)(
-            reader, _settings(servers, domain, id_, reader.client), topics
-        )
+def _opened(reader: Reader, servers: str, topics: Sequence[str], domain: str, id_: str) -> Iterator[tuple[Take, Take]]:
+    """The reader's way to take events, and that for those which are not timed."""
+    settings = _settings(servers, domain, id_, reader.client, saves_each=reader.saves_each)
+    if not reader.is_ordered:
+        with (_kafka_python if reader.client == "kafka-python" else _confluent)(reader, servers, topics) as take:
+            yield take, take
+    elif reader in OWN_LOOPS:
+        with _looping(reader, settings, topics) as take:
+            yield take, take
     else:
-        opened = (_kafka_python if reader.client == "kafka-python" else _confluent)(reader, servers, topics)
-    with opened as take:
-        yield take
+        with _ordered(settings, topics) as (poll, poll_batch):
+            yield poll_batch if reader.face == "poll_batch" else poll, poll_batch
 
 
-def _settings(servers: str, domain: str, id_: str, client: Client) -> Mapping[str, Any]:
-    """A Subscriber as it comes, but for positions: saved each second, as nobody else here saves any."""
+def _settings(servers: str, domain: str, id_: str, client: Client, *, saves_each: bool) -> Mapping[str, Any]:
+    """A Subscriber as it comes. Unless it `saves_each`, positions are saved each second: a client alone saves none."""
     return {
         "id": id_,
         "domain": domain,
         "bootstrap_servers": servers,
         "client": client,
         "start_timeout_s": _GRANT_TIMEOUT_S,
-        "save_interval_s": 1.0,
+        "save_interval_s": 0.0 if saves_each else 1.0,
     }
 
 
 @contextmanager
-def _ordered(reader: Reader, settings: Mapping[str, Any], topics: Sequence[str]) -> Iterator[Take]:
+def _ordered(settings: Mapping[str, Any], topics: Sequence[str]) -> Iterator[tuple[Take, Take]]:
     from totalorder.subscriber import Subscriber
 
     with Subscriber(topics, **settings) as subscriber:
@@ -173,7 +194,7 @@ def _ordered(reader: Reader, settings: Mapping[str, Any], topics: Sequence[str])
             subscriber.ack(batch)
             return len(batch.value)
 
-        yield poll_batch if reader.face == "poll_batch" else poll
+        yield poll, poll_batch
 
 
 class _Loop:

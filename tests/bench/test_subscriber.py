@@ -4,8 +4,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from totalorder.bench.subscriber.command import _skewed, summary, tables
-from totalorder.bench.subscriber.readers import READERS, Reader, Reading
+from totalorder.bench.outcome import Size
+from totalorder.bench.subscriber.command import Plan, _id, _skewed, summary, tables
+from totalorder.bench.subscriber.readers import OWN_LOOPS, READERS, SAVING_EACH, Reader, Reading
 
 ALONE = Reader(client="kafka-python", face="poll", is_ordered=False)
 BATCHES = Reader(client="kafka-python", face="poll_batch", is_ordered=True)
@@ -40,6 +41,22 @@ def test_every_reader_has_its_row_in_each_table() -> None:
         "per second": "500",
     }
     assert rest.rows[0][1:] == ("0.50", "100", "0.4%")
+
+
+def test_the_default_acknowledgement_has_rows_of_its_own_among_all_faces_alone() -> None:
+    plan = Plan.of(Size.FULL)
+    readers = plan.readers_of("faces")
+    rates, _ = tables({"faces": {reader: [reading(cpu_s=1.0)] for reader in readers}})
+    assert [(row[0], row[2]) for row in rates.rows[-4:]] == [
+        (f"Subscriber, {client} {face} saving each ack", "1.00 (none)")
+        for client in ("kafka-python", "confluent")
+        for face in ("iterator", "poll_batch")
+    ]
+    ordered = [reader for reader in readers if reader.is_ordered]
+    assert len({_id("faces", reader, 0) for reader in ordered}) == len(ordered)
+    assert [reader.timed_of(plan.events_of("faces")) for reader in SAVING_EACH] == [1_000, 100_000] * 2
+    assert plan.readers_of("even") == plan.readers_of("skewed") == READERS
+    assert len(Plan.of(Size.SMOKE).readers_of("faces")) == len(READERS) + len(OWN_LOOPS), "no longer for them"
 
 
 def test_of_skewed_topics_the_first_has_nearly_all() -> None:
