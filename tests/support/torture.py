@@ -49,8 +49,8 @@ Say = Callable[[str], None]
 
 @dataclass
 class Report:
-    """What happened: faults by their names, the longest standstill behind each kind, in seconds, and verdicts of SQL
-    audits.
+    """What happened: faults by their names, and verdicts of SQL audits. `standstill_s` is, of each kind, the longest
+    time from the fault's beginning until all live again: what the fault itself lasts is part of it.
     """
 
     seed: int
@@ -186,7 +186,7 @@ class Storm:
             self._alive(name)
             took_s = round(time.monotonic() - began, 1)
             self.report.standstill_s[name] = max(took_s, self.report.standstill_s.get(name, 0.0))
-            self._say(f"{self.publisher.number} events published; {name}: {took_s} s")
+            self._say(f"{self.publisher.number} events published; {name}: all live again {took_s} s after it began")
 
     def _alive(self, name: str) -> None:
         """Waits until each subscriber has an event that was published after the fault was over, and lineage runs."""
@@ -282,6 +282,7 @@ def main() -> int:
         storm.rage(given.faults, given.only)
         report = storm.judge()
     say(json.dumps(report.__dict__, indent=2))
+    say("standstill_s: from the fault's beginning until all live again, the longest of each kind")
     return 1 if report.violations else 0
 
 
