@@ -371,3 +371,20 @@ def test_a_grant_with_a_field_of_another_kind_is_refused(field: str) -> None:
     for odd in (None, 1.5, {"T": "1"}, [[1]]):
         with pytest.raises(WireError):
             decode_answer(json.dumps({**record, field: odd}).encode())
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        '{"v":1,"kind":"retire","id":"s","nonce":"n","topic_id":"a","seen":{},"topic":%s}',
+        '{"v":1,"kind":"renew","id":"s","nonce":"n","generation":1,"signature":%s}',
+    ],
+)
+def test_what_is_nested_deep_has_one_answer_however_much_stack_is_left(record: str) -> None:
+    """Else some depth can be read and not shown, which ends the job; and a recovery judges otherwise than the job."""
+    reasons = set()
+    for depth in range(100, 1_600):
+        with pytest.raises(BadRequest) as bad:
+            parse_request((record % ("[" * depth + "1" + "]" * depth)).encode())
+        reasons.add(bad.value.reason)
+    assert len(reasons) == 1
