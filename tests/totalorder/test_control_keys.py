@@ -10,6 +10,7 @@ from totalorder.cli.app import build_app
 from totalorder.config import load_settings, make_settings
 from totalorder.control_keys import read_keys, read_signatures
 from totalorder.errors import SettingsError
+from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.signing import Signer, key_of
 from totalorder.streaming.cut.source_settings import SourceSettings
 
@@ -109,3 +110,15 @@ def test_a_pair_is_written_over_nothing(tmp_path: Path, name: str, why: str) -> 
     assert isinstance(done.exception, SettingsError)
     assert why in str(done.exception)
     assert (done.output, read_keys(path)) == ("", (KEY,))
+
+
+@pytest.mark.parametrize("between", ["\r", "\x0b", "\x0c", "\x1c", "\x1d", "\x1e"])
+def test_a_tenants_one_line_brings_no_control_key_with_it(tmp_path: Path, between: str) -> None:
+    """It is one line to `wc -l`, and a terminal shows nothing of what stands before a carriage return."""
+    public = SecretKey(id="billing", raw=b"p" * 32).public.line
+    with pytest.raises(SettingsError, match="key 2 is neither"):
+        read_signatures(written(tmp_path, KEY, f"{OTHER}{between}{public}"), "d")
+
+
+def test_lines_may_end_as_on_windows(tmp_path: Path) -> None:
+    assert read_keys(written(tmp_path, f"{KEY}\r", f"{OTHER}\r")) == (KEY, OTHER)
