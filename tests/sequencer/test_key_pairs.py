@@ -117,3 +117,29 @@ def test_who_lacks_the_package_is_told_at_the_start(monkeypatch: pytest.MonkeyPa
         Signer(key=secret, domain="d", signer=OWN.id)
     with pytest.raises(EnvironmentProblem, match=r"totalorder\[ed25519\]"):
         Signatures(keys=(KEY, public), domain="d")
+
+
+@pytest.mark.parametrize("between", ["", "billing-", "billing_", "billing="])
+def test_a_public_key_without_its_colon_is_no_control_key(between: str) -> None:
+    """Else who knows it signs for every id, and retires topics."""
+    with pytest.raises(SettingsError, match="key 2 is neither"):
+        Signatures(keys=(KEY, between + OWN.public.line.rpartition(":")[2]), domain="d")
+
+
+@pytest.mark.parametrize(
+    "digits",
+    [
+        "00" * 32,
+        "00" * 31 + "80",
+        "01" + "00" * 31,
+        "ec" + "ff" * 30 + "7f",
+        "ed" + "ff" * 30 + "7f",
+        "ee" + "ff" * 31,
+        "26e8958fc2b227b045c3f489f2ef98f0d5dfac05d3c63339b13802886d53fc05",
+        "c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac03fa",
+    ],
+)
+def test_a_public_key_for_which_everybody_can_sign_is_refused(digits: str) -> None:
+    """Points of small order: of one message in eight at least, 1 and zeros are a signature."""
+    with pytest.raises(SettingsError, match="everybody"):
+        Signatures(keys=(KEY, f"s:ed25519-public-{digits}"), domain="d")
