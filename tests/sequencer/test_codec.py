@@ -562,3 +562,11 @@ def test_large_batches_stay_under_the_limit() -> None:
     assert max(len(record.value) for record in records) <= 20_000
     (out,) = feed(reader(), records)
     assert same_rows(out, batch)
+
+
+def test_a_name_that_no_topic_can_have_is_refused_with_its_part() -> None:
+    """Names of all parts are kept and not counted: each kilobyte on the wire would hold 32 MB, 10,000 times."""
+    (record,) = encode_stamps(stamped([*events("T")]))
+    directory, columns = raw_of(record)
+    with pytest.raises(WireError, match="cannot be read"):
+        decode_part(value_of(json.dumps(directory | {"names": ["x" * 256]}), columns))
