@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from sim_kafka import SimTransport
+from sim_kafka import SimCrash, SimTransport
 from sim_small import World
 
 from totalorder.errors import BrokerUnavailable, Contradiction, SubscriptionEnded
@@ -239,3 +239,24 @@ def test_a_start_does_not_end_within_a_gap(is_compacted: bool) -> None:
     transport.meanwhile = lambda: world.subscriber("c", id="other").close()
     one = world.subscriber("b", transport=transport, lease_s=0)
     assert (one.topics, one.position.g) == (("b",), one.granted_g)
+
+
+def test_a_rejection_does_not_hide_the_late_copy_of_a_grant_that_nobody_could_save() -> None:
+    """Anybody who writes to control can be refused in the id's name, as is a process that lost a race for it."""
+    world, found = World(), list[str]()
+    transport = sleeping(world)
+
+    def dies() -> None:
+        raise SimCrash
+
+    transport.meanwhile = dies
+    with pytest.raises(SimCrash):
+        world.subscriber("a", transport=transport, lease_s=0)
+    world.tick(0)
+    granted = world.kafka.logs[GRANTS][-1]
+    world.kafka.append(Partition("d.control", 0), value=b'{"id":"s"}')
+    world.publish("a")
+    world.tick(0)
+    left_late(world, granted)
+    take_all(world.subscriber("a", lease_s=0), found)
+    assert found == ["a1"]
