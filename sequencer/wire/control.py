@@ -276,6 +276,7 @@ _ANSWER_KINDS: dict[str, type[Any]] = {
 _CLAIM = "claim"
 _CLAIM_KEYS = {"v", "kind", "incarnation", "owner"}
 _MAX_CLAIM_BYTES = 512
+_MAX_DEPTH = 32
 _REQUEST_KEYS = {
     "subscribe": {"v", "kind", "id", "generation", "nonce", "topics", "lease_s", "stamps_ends"},
     "unsubscribe": {"v", "kind", "id", "generation", "nonce"},
@@ -367,11 +368,22 @@ def _load(value: bytes) -> dict[str, Any]:
         raise BadRequest(f"the record has more than {MAX_CONTROL_BYTES} bytes, the limit")
     try:
         record = _DECODER.decode(value.decode("utf-8"))
+        _check_depth(record)
     except (ValueError, RecursionError):
         raise BadRequest("the record is not JSON in UTF-8 with unique keys") from None
     if not isinstance(record, dict):
         raise BadRequest("the record is not a JSON object")
     return record
+
+
+def _check_depth(value: object) -> None:
+    """ValueError for what is nested deep: how deep Python reads and shows, hangs on its release and on who calls."""
+    level = [value]
+    for _ in range(_MAX_DEPTH):
+        inner = (each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list))
+        if not (level := [item for items in inner for item in items]):
+            return
+    raise ValueError("nested too deep")
 
 
 def _no_constant(name: str) -> Any:
