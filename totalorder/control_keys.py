@@ -19,7 +19,8 @@ def read_keys(path: str) -> tuple[str, ...]:
             content = file.read(_MOST_BYTES + 1)
         if len(content) > _MOST_BYTES:
             raise SettingsError(f"control_key_file {path} has more than {_MOST_BYTES} bytes")
-        lines = [line.strip() for line in content.decode("ascii").splitlines()]
+        # Not splitlines(): what a tenant sends as one line must not be two.
+        lines = [line.strip() for line in content.decode("ascii").split("\n")]
     except OSError as error:
         raise SettingsError(f"control_key_file {path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
