@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 KEY_BYTES = 32
 _LINE = re.compile(r"(.+):ed25519-(secret|public)-([0-9a-f]{64})")
 _SIGNATURE = re.compile(r"[0-9a-f]{128}")
+_PRIME = 2**255 - 19
+_Y_OF_ORDER_8 = 0x05FC536D880238B13933C6D305ACDFD5F098EFF289F4C345B027B2C28F95E826
+_Y_OF_SMALL_ORDER = {0, 1, _PRIME - 1, _Y_OF_ORDER_8, _PRIME - _Y_OF_ORDER_8}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +36,11 @@ class PublicKey:
     def line(self) -> str:
         """As it stands in the job's file of keys."""
         return _line(self.id, "public", self.raw)
+
+    @property
+    def is_weak(self) -> bool:
+        """Whether it is a point of small order, as zeros are: OpenSSL takes signatures of those that need no secret."""
+        return int.from_bytes(self.raw, "little") % 2**255 % _PRIME in _Y_OF_SMALL_ORDER
 
     def holds(self, message: bytes, signature: str) -> bool:
         """Whether the secret key of this pair has made the signature, 128 hex digits, of the message."""

@@ -140,7 +140,12 @@ def _check_key_of_job(key: str, number: int) -> None:
             f"this is the key of id {name!r}, and the domain's own control key is wanted",
             remedy="Whoever runs `totalorder sequence` has it",
         )
-    if name and half is None:
+    if half is not None and half.is_weak:
+        raise SettingsError(
+            f"key {number} is a public key for which everybody can sign",
+            remedy="`totalorder control-key --new-pair` makes a pair",
+        )
+    if half is None and (name or "ed25519-" in key):
         raise SettingsError(
             f"key {number} is neither a control key nor the public key of an id",
             remedy="That is the id, `:ed25519-public-` and 64 hex digits in lower case",
