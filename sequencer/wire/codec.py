@@ -34,6 +34,7 @@ from totalorder.sequencer.wire.limits import (
     MAX_ROW_BYTES,
     MAX_STAMPS_PARTITIONS,
     MAX_TIME_MS,
+    MAX_TOPIC_CHARS,
     MAX_TOPICS_PER_DOMAIN,
 )
 from totalorder.sequencer.wire.numbering import check_within, differences, present, sorted_order, spans
@@ -490,6 +491,8 @@ def _decode_rows(planes: memoryview, directory: Mapping[str, Any]) -> StampedBat
     if len(scalars["digest"]) != 2 * DIGEST_BYTES:
         raise ValueError("the digest is cut short")
     names = [text(name) for name in directory["names"]]
+    if max(map(len, names), default=0) > MAX_TOPIC_CHARS:
+        raise ValueError(f"the name of a topic has more than {MAX_TOPIC_CHARS} characters")
     return StampedBatch(
         **scalars,
         sources=sources,
