@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from totalorder.sequencer.wire.control import Answer, Ended, Grant, Retired, Skipped
+from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Retired, Skipped
 
 
 class History:
@@ -22,11 +22,11 @@ class History:
         """Whether a machine that is made later must know of it, though others come after it."""
         return answer.id == self._id or isinstance(answer, Retired | Skipped)
 
-    def _own(self) -> Iterator[Answer]:
-        """Those of the id, but for what is repeated by a job that was replaced."""
+    def _own(self) -> Iterator[Link]:
+        """The changes of the id, but for what is repeated by a job that was replaced."""
         through = 0
         for answer in self.answers:
-            if answer.id == self._id and answer.g > through:
+            if isinstance(answer, Grant | Ended) and answer.id == self._id and answer.g > through:
                 through = answer.g
                 yield answer
 
@@ -36,7 +36,7 @@ class History:
         for answer in self._own():
             if isinstance(answer, Grant):
                 topics = answer.topics
-            elif isinstance(answer, Ended) and answer.reason == "unsubscribed":
+            elif answer.reason == "unsubscribed":
                 topics = ()
         return topics
 
