@@ -85,7 +85,11 @@ class LineageTables:
 
     def _last_number(self, name: str, table: Table) -> int:
         snapshot = self._snapshot(name)
-        metadata, numbers = snapshot.metadata(), snapshot.transactions()
+        self._require_own(name, table, snapshot.metadata())
+        numbers = snapshot.transactions()
+        return int(numbers.apply(APP_ID)) if numbers.contains(APP_ID) else 0
+
+    def _require_own(self, name: str, table: Table, metadata: Any) -> None:
         properties, fields = metadata.configuration(), metadata.schema().fields()
         domain = str(properties.apply(_DOMAIN)) if properties.contains(_DOMAIN) else "(none)"
         if domain != self._domain:
@@ -102,7 +106,6 @@ class LineageTables:
                 f"{', '.join(differing) or 'the order of its columns'}",
                 remedy="Keep it as it is, for that version, and give this one a root of its own (--tables)",
             )
-        return int(numbers.apply(APP_ID)) if numbers.contains(APP_ID) else 0
 
     def _create(self, name: str, table: Table) -> None:
         path = self.path(name)
@@ -123,6 +126,7 @@ class LineageTables:
             if _MADE_MEANWHILE not in str(error) and _CONFLICT not in str(error):
                 raise
             raise self._fenced(name) from None
+        self._require_own(name, table, self._snapshot(name).metadata())  # Delta is content with one made meanwhile
 
     def path(self, name: str) -> str:
         """Where a table lies."""

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -420,6 +421,8 @@ def test_of_two_drivers_without_a_lock_one_stops(spark: SparkSession, tmp_path: 
     assert one.frame("deliveries").count() == 2
     with pytest.raises(StateError, match="is that of domain d"):
         LineageTables(spark, str(tmp_path / "tables"), "another").open()
+    with patch.object(DeltaTable, "isDeltaTable", return_value=False), pytest.raises(StateError, match="of domain d"):
+        LineageTables(spark, str(tmp_path / "tables"), "another").open()  # they were made just behind its look
 
 
 def test_of_two_drivers_that_make_a_table_at_once_one_stops(spark: SparkSession, tmp_path: Path) -> None:
