@@ -302,8 +302,13 @@ class AsyncSubscriber(Generic[Handed]):
 
     async def unsubscribe(self, topics: Iterable[str] | None = None, *, drain: bool = True) -> None:
         """As Subscriber.unsubscribe."""
-        await self._do(lambda: self._started.unsubscribe(topics, drain=drain))
+        ending = self._submit(lambda: self._started.unsubscribe(topics, drain=drain))
         if not drain:
+            ending.add_done_callback(self._give_up_kept)  # also where the call is cancelled
+        await asyncio.shield(ending)
+
+    def _give_up_kept(self, ending: "asyncio.Future[None]") -> None:
+        if not ending.cancelled() and ending.exception() is None:
             self._kept.clear()
             if not self._taking:
                 self._slice = None

@@ -682,3 +682,20 @@ def test_a_callback_does_not_end_the_iterator_as_though_nothing_more_came() -> N
                 await anext(subscriber)
 
     run(main)
+
+
+def test_what_a_cancelled_call_has_left_is_given_up_though_unsubscribe_is_cancelled_too() -> None:
+    world = World()
+
+    async def main() -> None:
+        async with world.async_subscriber("abc") as subscriber:
+            published(world, 4)
+            await leave_some(subscriber)
+            cut_off = asyncio.ensure_future(subscriber.unsubscribe(drain=False))
+            await asyncio.sleep(0)
+            cut_off.cancel()
+            await subscriber.metrics()
+            assert not await subscriber.poll_batch(4)
+            assert subscriber.finished
+
+    run(main)
