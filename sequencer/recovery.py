@@ -25,7 +25,7 @@ from totalorder.sequencer.snapshot import Snapshot, SnapshotMark
 from totalorder.sequencer.state import EngineConfig, State
 from totalorder.sequencer.wire.chain import Chain
 from totalorder.sequencer.wire.codec import StampsAssembler, bytes_of
-from totalorder.sequencer.wire.control import Answer, claim_in
+from totalorder.sequencer.wire.control import Answer, claim_in, unsigned_in, without_signature
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.numbering import present
 from totalorder.sequencer.wire.signing import Signatures
@@ -33,6 +33,7 @@ from totalorder.sequencer.wire.stamps import Source, StampedBatch
 
 Ints = npt.NDArray[np.int64]
 _ANOTHER = "Other settings than the domain's were given, or something else than the sequencer writes to its topics"
+_FORMER_KEYS = "Hand the former keys in behind the present ones"
 _GONE = (
     "Without all stamps since a snapshot, or since the domain began, the clocks cannot be known: restore a copy of the "
     "checkpoint that is newer than all that was stamped, or begin a new domain, and keep stamps longer"
@@ -156,8 +157,11 @@ def _frame(one: StampedBatch) -> tuple[object, ...]:
 class ControlLog:
     """The requests on control in order; claims, which have no position, are passed over."""
 
-    def __init__(self, records: Iterable[tuple[int, bytes]]) -> None:
-        """`records`: offset and value of each, from the first one on."""
+    def __init__(self, records: Iterable[tuple[int, bytes]], unsigned: frozenset[int]) -> None:
+        """`records`: offset and value of each, from the first one on. `unsigned`: the offsets of those that grants
+        refuse for want of a signature.
+        """
+        self.unsigned = unsigned
         self._requests = ((offset, value) for offset, value in records if claim_in(value) is None)
         self._ahead: list[tuple[int, bytes]] = []
         self.next_offset = 0
@@ -188,7 +192,8 @@ class Recovery:
 
     `starts` are the offsets
     at which event partitions begin that do not begin at 0; `control` has the requests from the beginning on. With
-    `signatures`, all of them must be signed: batches do not tell with which keys they ran.
+    `signatures`, all of them must be signed. Batches do not tell with which keys they ran, and digests need not show
+    which request took effect: so what grants refuse as not signed stays refused, and what they do not, must hold.
     """
 
     config: EngineConfig
@@ -275,7 +280,31 @@ class Recovery:
         """The state behind a batch, and what it writes; `go_on` takes it for what came next. With `again` it is the
         last batch once more.
         """
-        return step(self.basis(again=again), batch, self.starts, signatures=self.signatures)
+        if not again:
+            self._require_refused()
+        return step(self.basis(again=again), self._as_judged(batch), self.starts, signatures=self.signatures)
+
+    def _as_judged(self, batch: Batch) -> Batch:
+        """A key that came later signs nothing that was refused before."""
+        rows = [row for row in batch.control if int(batch.offset[row]) in self.control.unsigned]
+        if not rows:
+            return batch
+        if self.signatures is None:
+            raise StateError(
+                f"the request at offset {batch.offset[rows[0]]} of control was refused as not signed, and no control "
+                "keys are given",
+                remedy="Give control_key_file as the sequencer had it",
+            )
+        return replace(batch, control={**batch.control, **{row: without_signature(batch.control[row]) for row in rows}})
+
+    def _require_refused(self) -> None:
+        """Of the last batch, once another follows: only then grants are sure to have all its answers."""
+        if taken := unsigned_in(self.answers) - self.control.unsigned:
+            raise StateError(
+                f"the request at offset {min(taken)} of control counted as signed, and no key of control_key_file has "
+                "signed it",
+                remedy=_FORMER_KEYS,
+            )
 
     def basis(self, *, again: bool) -> State:
         """What the next batch goes on from, or the last one did."""
@@ -335,7 +364,7 @@ def _require_keys(prints: Sequence[str], signatures: Signatures | None) -> None:
         raise StateError(
             f"requests were judged by {len(prints)} control keys when the snapshot was made, and {len(missing)} of "
             "them are not in control_key_file",
-            remedy="Hand the former keys in behind the present ones",
+            remedy=_FORMER_KEYS,
         )
 
 

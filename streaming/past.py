@@ -13,7 +13,7 @@ from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, StateError, WireError
 from totalorder.sequencer.recovery import StampsLog
 from totalorder.sequencer.snapshot import Snapshot, SnapshotAssembler, SnapshotMark, decode_mark
-from totalorder.sequencer.wire.control import Answer, Grant, answer_key, decode_answer
+from totalorder.sequencer.wire.control import Answer, Grant, answer_key, decode_answer, unsigned_in
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.stamps import StampedBatch
@@ -142,14 +142,24 @@ class Answered:
         return self.newest_g.get(answer_key(answer), 0) >= answer.g
 
 
+def unsigned(settings: Settings, ranges: Ranges) -> frozenset[int]:
+    """The offsets on control of the requests that grants refuse as not signed; compaction takes no rejection."""
+    with reading.reader(settings) as consumer:
+        records = reading.records(consumer, _grants(settings, ranges), settings.broker_timeout_s)
+        return unsigned_in(decode_answer(record.value) for record in records)
+
+
+def _grants(settings: Settings, ranges: Ranges) -> Ranges:
+    return {at: bounds for at, bounds in ranges.items() if at.topic == settings.own_topics.grants}
+
+
 def answers_since(settings: Settings, ranges: Ranges, batch: int) -> Answered:
     """The answers of this batch and of those behind it. WireError for what is no answer; BrokerUnavailable."""
-    mine = {at: bounds for at, bounds in ranges.items() if at.topic == settings.own_topics.grants}
     found: list[Answer] = []
     newest_g: dict[bytes, int] = {}
     topic_by, time_ms = None, 0
     with reading.reader(settings) as consumer:
-        for record in reading.records(consumer, mine, settings.broker_timeout_s):
+        for record in reading.records(consumer, _grants(settings, ranges), settings.broker_timeout_s):
             answer = decode_answer(record.value)
             topic_by = answer.topic_by if isinstance(answer, Grant) else topic_by
             if answer.batch >= batch:

@@ -229,8 +229,7 @@ class _Recovering:
         snapshot = past.snapshot(settings, mark)
         self._say(f"begins with the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
         (goes_on,) = (offset for source, offset in mark.ends.items() if source.topic == names.control)
-        requests = stack.enter_context(contextlib.closing(past.requests(settings, goes_on)))
-        made = Recovery.behind(snapshot, self._config(""), ControlLog(requests), self._signatures())
+        made = Recovery.behind(snapshot, self._config(""), self._control(stack, ranges, goes_on), self._signatures())
         log = StampsLog(settings.domain, settings.stamps_partitions, behind=snapshot)
         require_all(settings.domain, self._stamps_in(ranges), behind=mark)
         self._absorb(made, log, past.behind(ranges, mark, names.stamps))
@@ -240,13 +239,17 @@ class _Recovering:
         self, stack: contextlib.ExitStack, ranges: Ranges, identity: str
     ) -> tuple[Recovery, StampsLog, None]:
         settings = self._settings
-        requests = stack.enter_context(contextlib.closing(past.requests(settings, 0)))
         starts = self._starts(past.first_cut(settings, ranges))
-        made = Recovery.from_the_first(self._config(identity), starts, ControlLog(requests), self._signatures())
+        control = self._control(stack, ranges, 0)
+        made = Recovery.from_the_first(self._config(identity), starts, control, self._signatures())
         log = StampsLog(settings.domain, settings.stamps_partitions)
         require_all(settings.domain, self._stamps_in(ranges))
         self._absorb(made, log, ranges)
         return made, log, None
+
+    def _control(self, stack: contextlib.ExitStack, ranges: Ranges, begin: int) -> ControlLog:
+        requests = stack.enter_context(contextlib.closing(past.requests(self._settings, begin)))
+        return ControlLog(requests, past.unsigned(self._settings, ranges))
 
     def _stamps_in(self, ranges: Ranges) -> dict[int, tuple[int, int]]:
         """Where each stamps partition begins and ends. What goes after that was looked at is missed by the reader."""

@@ -277,6 +277,7 @@ _CLAIM = "claim"
 _CLAIM_KEYS = {"v", "kind", "incarnation", "owner"}
 _MAX_CLAIM_BYTES = 512
 _MAX_DEPTH = 32
+_NOT_SIGNED = "not signed"
 _REQUEST_KEYS = {
     "subscribe": {"v", "kind", "id", "generation", "nonce", "topics", "lease_s", "stamps_ends"},
     "unsubscribe": {"v", "kind", "id", "generation", "nonce"},
@@ -337,8 +338,21 @@ def parse_request(value: bytes, signatures: Signatures | None = None) -> Request
     except BadRequest as bad:
         raise BadRequest(bad.reason, id=known_id, nonce=known_nonce) from None
     if signatures is not None and not signatures.hold(_ENCODER.encode(record).encode(), signer_of(request), signature):
-        raise Unsigned(f"not signed with {_KEY_WANTED[type(request)]}", id=known_id, nonce=known_nonce)
+        raise Unsigned(f"{_NOT_SIGNED} with {_KEY_WANTED[type(request)]}", id=known_id, nonce=known_nonce)
     return request
+
+
+def unsigned_in(answers: Iterable[Answer]) -> frozenset[int]:
+    """The offsets on control of the requests that these answers refuse for want of a signature."""
+    return frozenset(one.offset for one in answers if isinstance(one, Rejection) and one.reason.startswith(_NOT_SIGNED))
+
+
+def without_signature(value: bytes) -> bytes:
+    """A control record that no key has signed, and that says the same."""
+    try:
+        return encode_request(parse_request(value))
+    except BadRequest:
+        return value
 
 
 def may_say(word: bytes, value: bytes) -> bool:

@@ -12,7 +12,16 @@ from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import step
 from totalorder.sequencer.recovery import ControlLog, StampsLog
 from totalorder.sequencer.shards import of_shards
-from totalorder.sequencer.wire.control import Answer, Claim, Grant, encode_answer, encode_claim
+from totalorder.sequencer.wire.control import (
+    Answer,
+    Claim,
+    Grant,
+    Renew,
+    Subscribe,
+    encode_answer,
+    encode_claim,
+    encode_request,
+)
 from totalorder.sequencer.wire.signing import Signatures
 
 
@@ -55,6 +64,52 @@ def test_what_was_signed_is_recovered_with_the_keys_that_it_was_signed_with() ->
         lost.signatures = Signatures(keys=("another" * 5,), domain="d")
         refused += is_refused(lost)
     assert refused >= 4, "in some histories no subscription came to anything"
+
+
+OLD, NEW = "old" * 11, "new" * 11
+
+
+def with_a_new_key(seed: int) -> History:
+    """It signs before the job has it; then the job has both, then the new one alone. The last batch has no request."""
+    rng, new = random.Random(seed), Signatures(keys=(NEW,), domain="d")
+    lost = History(rng, config_of(rng), to_come=new)
+    for keys in ((OLD,), (OLD, NEW), (NEW,)):
+        lost.signatures = Signatures(keys=keys, domain="d")
+        lost.run(10)
+    lost.write(Batch.of(lost.time_ms, [Row("last", 0, 0, topic="T", topic_id="id")], cut=lost.cut + 1), None)
+    return lost
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_what_was_refused_before_its_key_was_known_stays_refused(seed: int) -> None:
+    lost = with_a_new_key(seed)
+    lost.signatures = Signatures(keys=(NEW, OLD), domain="d")
+    made, _ = lost.recovery()
+    assert canonical(made.states) == canonical(lost.states)
+
+
+@pytest.mark.parametrize("keys", [(OLD,), (NEW,), ()])
+@pytest.mark.parametrize("seed", range(10))
+def test_without_a_key_of_the_past_nothing_wrong_is_recovered(seed: int, keys: tuple[str, ...]) -> None:
+    lost = with_a_new_key(seed)
+    lost.signatures = Signatures(keys=keys, domain="d") if keys else None
+    with suppress(StateError):
+        assert canonical(lost.recovery()[0].states) == canonical(lost.states)
+
+
+@pytest.mark.parametrize(("keys", "why"), [((NEW,), "offset 1 .* counted as signed"), ((), "offset 2 .* not signed")])
+def test_a_missing_key_is_told_also_where_no_digest_shows_it(keys: tuple[str, ...], why: str) -> None:
+    """A renewal changes no stamp."""
+    rng, both = random.Random(0), Signatures(keys=(OLD, NEW), domain="d")
+    lost = History(rng, config_of(rng), signatures=both)
+    subscribe = Subscribe(id="a", generation=1, nonce="n", topics=("T",), lease_s=30, stamps_ends={})
+    renew, new = Renew(id="a", generation=1, nonce="n"), Signatures(keys=(NEW,), domain="d").signer("a")
+    lost.control = [encode_request(subscribe, new), encode_request(renew, both.signer("a")), encode_request(renew)]
+    for offset, value in enumerate(lost.control):
+        lost.write(Batch.of(1_000 + offset, [Row("d.control", 0, offset, control=value)], cut=offset + 1), None)
+    lost.signatures = Signatures(keys=keys, domain="d") if keys else None
+    with pytest.raises(StateError, match=why):
+        lost.recovery()
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -217,7 +272,7 @@ def test_a_job_whose_domain_was_taken_over_stops() -> None:
 
 
 def test_control_tells_what_comes_next_and_passes_claims_over() -> None:
-    log = ControlLog([(3, b"a"), (4, encode_claim(Claim(incarnation=1, owner="o"))), (7, b"b")])
+    log = ControlLog([(3, b"a"), (4, encode_claim(Claim(incarnation=1, owner="o"))), (7, b"b")], frozenset())
     assert log.upcoming() == 3
     assert log.take(1) == [(3, b"a")]
     assert (log.next_offset, log.upcoming()) == (4, 7)

@@ -40,6 +40,8 @@ from totalorder.sequencer.wire.control import (
     encode_request,
 )
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
+from totalorder.sequencer.wire.key_pairs import SecretKey
+from totalorder.sequencer.wire.signing import Signatures, Signer
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming import claims, past
 from totalorder.streaming.checkpoint import RECORD, read_checkpoint, read_seeds
@@ -77,6 +79,7 @@ class Job:
         self.states = [initial_state(replace(self.config, shard=shard)) for shard in range(settings.shards)]
         self.starts: dict[Source, int] = {}
         """Where the domain begins, if not at 0."""
+        self.signatures: Signatures | None = None
         self._encoder = CutEncoder()
         self.cuts: list[Cut] = []
         self.rows: list[Row] = []
@@ -144,7 +147,7 @@ class Job:
         """The states after it."""
         self.time_ms += 1000
         batch = Batch.of(self.time_ms, self.rows, cut=cut.cut, topic_order=cut.topic_order)
-        results = [step(state, batch, self.starts) for state in self.states]
+        results = [step(state, batch, self.starts, signatures=self.signatures) for state in self.states]
         written = [answer for _, done in results for answer in done.answers]
         for answer in written[answers]:
             key = answer_key(answer)
@@ -665,3 +668,16 @@ def test_nothing_is_split_unless_reshard_is_told_to(
         main([*words.split(), *flags])
     assert said in " ".join("".join(capsys.readouterr()).split())
     assert ended.value.code == code
+
+
+def test_what_a_tenant_asked_before_the_job_had_its_key_stays_refused(begun: Job, tmp_path: Path) -> None:
+    pair, domain = SecretKey(id="s", raw=b"p" * 32), begun.settings.domain
+    for nonce, keys in (("early", ("k" * 32,)), ("later", ("k" * 32, pair.public.line))):
+        begun.signatures = Signatures(keys=keys, domain=domain)
+        request = Subscribe(id="s", generation=1, nonce=nonce, topics=("a",), lease_s=0, stamps_ends={})
+        begun.request(encode_request(request, Signer(key=pair.line, domain=domain, signer="s")))
+        begun.run("a")
+    begun.run("a")
+    (file := tmp_path / "keys").write_text("\n".join(keys))
+    report = recover(begun.settings.model_copy(update={"control_key_file": str(file)}), settle_s=SETTLE_S)
+    assert_recovered(begun, begun.states, begun.cuts[-1], report)

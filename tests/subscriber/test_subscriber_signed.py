@@ -1,9 +1,10 @@
 """A domain that takes signed requests alone, as its subscribers see it."""
 
 import pytest
+from sim_recovery import recover
 from sim_small import World, take
 
-from totalorder.errors import Rejected, SettingsError
+from totalorder.errors import Error, Rejected, SettingsError
 from totalorder.sequencer.wire.control import Unsubscribe, encode_request
 from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.signing import Signatures, Signer, key_of
@@ -66,3 +67,28 @@ def test_another_tenant_cannot_end_it() -> None:
 def test_no_key_is_shown() -> None:
     settings = SessionSettings(id="s", domain="d", control_key=OWN)
     assert OWN.rpartition(":")[2] not in repr(settings) + repr(settings.signer())
+
+
+def test_whose_key_is_taken_back_is_told_why_its_lease_is_not_renewed(caplog: pytest.LogCaptureFixture) -> None:
+    """The sequencer runs and answers, and poll() is called all the time."""
+    world = signed_world()
+    one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
+    world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
+    with pytest.raises(Error) as ended:
+        one.poll(120)
+    assert "not signed" in f"{caplog.text}{ended.value}"
+    assert "Check that `totalorder sequence` runs" not in caplog.text
+
+
+def test_a_recovery_does_not_grant_what_was_refused_before_its_key_was_known() -> None:
+    """The tenant tries before the job has its line, and once more behind that."""
+    world = World()
+    world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
+    with pytest.raises(Rejected):
+        world.subscriber("a", control_key=PAIR.line)
+    world.sequencer.signatures = Signatures(keys=(KEY, PAIR.public.line), domain="d")
+    one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
+    for _ in range(3):
+        world.publish("a")
+        take(one, 1)
+    assert recover(world.sequencer, 1)  # it compares what is recovered with what was lost

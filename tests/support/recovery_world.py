@@ -30,6 +30,7 @@ from totalorder.sequencer.wire.control import (
     encode_claim,
     encode_request,
     signer_of,
+    unsigned_in,
 )
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
@@ -61,6 +62,8 @@ class History:
     config: EngineConfig
     signatures: Signatures | None = None
     """Most requests are signed then."""
+    to_come: Signatures | None = None
+    """Some are signed by this, which the job does not know yet."""
     stamps: list[list[Record]] = field(default_factory=list)
     answers: list[Answer] = field(default_factory=list)
     control: list[bytes] = field(default_factory=list)
@@ -163,7 +166,8 @@ class History:
     def _encoded(self, request: Request) -> bytes:
         if self.signatures is None or self.rng.random() < 0.2:
             return encode_request(request)
-        return encode_request(request, self.signatures.signer(signer_of(request)))
+        keys = self.to_come if self.to_come and self.rng.random() < 0.4 else self.signatures
+        return encode_request(request, keys.signer(signer_of(request)))
 
     def _retire(self) -> bytes:
         """Producers may go on writing to the topic."""
@@ -287,13 +291,13 @@ class History:
         return made, log
 
     def _beginning(self, config: EngineConfig, behind: SnapshotMark | None) -> tuple[Recovery, StampsLog]:
-        requests = list(enumerate(self.control))
+        requests, unsigned = list(enumerate(self.control)), unsigned_in(self.answers)
         if behind is None:
-            made = Recovery.from_the_first(config, self.starts, ControlLog(requests), self.signatures)
+            made = Recovery.from_the_first(config, self.starts, ControlLog(requests, unsigned), self.signatures)
             return made, StampsLog(config.domain, self.config.stamps_partitions)
         snapshot = self.snapshot(behind)
         (goes_on,) = (offset for source, offset in snapshot.mark.ends.items() if source.topic == "d.control")
-        made = Recovery.behind(snapshot, config, ControlLog(requests[goes_on:]), self.signatures)
+        made = Recovery.behind(snapshot, config, ControlLog(requests[goes_on:], unsigned), self.signatures)
         return made, StampsLog(config.domain, self.config.stamps_partitions, behind=snapshot)
 
     def snapshot(self, mark: SnapshotMark) -> Snapshot:

@@ -16,7 +16,15 @@ from totalorder.sequencer.shards import of_shards
 from totalorder.sequencer.snapshot import Snapshot, SnapshotAssembler, SnapshotMark, cut_of, decode_mark
 from totalorder.sequencer.state import State
 from totalorder.sequencer.wire.codec import encode_stamps
-from totalorder.sequencer.wire.control import Answer, Claim, answer_key, decode_answer, encode_answer, encode_claim
+from totalorder.sequencer.wire.control import (
+    Answer,
+    Claim,
+    answer_key,
+    decode_answer,
+    encode_answer,
+    encode_claim,
+    unsigned_in,
+)
 from totalorder.sequencer.wire.cuts import Cut as PublicCut, CutsAssembler
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.transport import Partition, Record
@@ -165,7 +173,8 @@ def _config(lost: SimSequencer, shards: int) -> EngineConfig:
 
 def _requests(lost: SimSequencer, begin: int) -> ControlLog:
     control = lost.kafka.logs.get(Partition(lost.names.control, 0), [])
-    return ControlLog((record.offset, record.value or b"") for record in control if record.offset >= begin)
+    records = ((record.offset, record.value or b"") for record in control if record.offset >= begin)
+    return ControlLog(records, unsigned_in(answer for answer, _ in _answers(lost)))
 
 
 def _newest_cuts(lost: SimSequencer, behind: PublicCut | None = None) -> tuple[PublicCut, ...]:
