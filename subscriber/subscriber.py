@@ -442,13 +442,13 @@ class Subscriber(Generic[Handed]):
         with self._guard:
             with self._guard.sparing():
                 chosen = self._session.choose(choice)
-            self._session.change(chosen)
+            self._session.subscribing.change(chosen)
             self._warn_of_unseen()
 
     def _warn_of_unseen(self) -> None:
         """Of each topic once, when it was granted; a pattern has those alone that the domain reads."""
-        grant = self._session.grant
-        if grant is not None and self._session.pattern is None:
+        grant = self._session.subscribing.grant
+        if grant is not None and self._session.subscribing.choosing.pattern is None:
             news = set(grant.topics) - self._looked_at
             self._looked_at |= news
             warn_of_unseen(grant, news, domain=self._domain, transport=self._transport)
@@ -475,13 +475,13 @@ class Subscriber(Generic[Handed]):
     def _without(self, topics: Collection[str]) -> set[str]:
         """The set that was granted last, which delivery may not have reached yet, without these topics."""
         self._check()
-        if (pattern := self._session.pattern) is not None:
+        if (pattern := self._session.subscribing.choosing.pattern) is not None:
             raise SettingsError(
                 f"the topics of this Subscriber are those that fit {pattern!r}",
                 remedy="subscribe(pattern=...) with another one, or subscribe() to topics by their names",
             )
-        assert self._session.grant is not None
-        held = set(self._session.grant.topics)
+        assert self._session.subscribing.grant is not None
+        held = set(self._session.subscribing.grant.topics)
         if absent := sorted(set(topics) - held):
             raise SettingsError(f"{', '.join(absent)}: not of this subscription", remedy="See its topics")
         if rest := held - set(topics):
@@ -518,13 +518,13 @@ class Subscriber(Generic[Handed]):
     @property
     def granted_g(self) -> int:
         """Where in the order the last grant of this process lies: its set of topics holds from there on."""
-        grant = self._session.grant
+        grant = self._session.subscribing.grant
         return grant.g if grant is not None else 0
 
     @property
     def finished(self) -> bool:
         """Whether the subscription is over and everything was handed out."""
-        return self._session.finished is not None and not self._session.ready
+        return self._session.subscribing.finished is not None and not self._session.ready
 
     def metrics(self) -> Metrics:
         """Figures for monitoring."""
@@ -540,7 +540,7 @@ class Subscriber(Generic[Handed]):
             repeated_batches=held.repeated_batches,
             repeated_records=machine.repeated_records,
             already_done=self._session.already_done,
-            generation=self._session.generation,
+            generation=self._session.subscribing.generation,
             g=machine.g,
             hold=self._session.seeing.hold,
             stalled=self._session.seeing.stalled,
@@ -604,10 +604,10 @@ class Subscriber(Generic[Handed]):
             raise SubscriptionEnded("this Subscriber is closed", remedy="Make a new one; it goes on after the last ack")
 
     def _check_end(self) -> None:
-        finished = self._session.finished
-        if finished is None or (finished.reason == "unsubscribed" and self._session.ending):
+        finished = self._session.subscribing.finished
+        if finished is None or (finished.reason == "unsubscribed" and self._session.subscribing.ending):
             return
-        raise self._session.ended()
+        raise self._session.subscribing.ended()
 
 
 def _choice(topics: Iterable[str] | None, pattern: str | None, *, stores: bool) -> Choice:

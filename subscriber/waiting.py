@@ -15,6 +15,8 @@ from totalorder.subscriber.through import through, unread_yet
 from totalorder.subscriber.transport import Partition, Record, Transport
 
 WAIT_S = 0.2
+TIMED_SEND_S = 2.0
+"""What is sent because it is time waits no longer for the broker than this, and is sent again at the next time."""
 _IDLE_S = 1.0
 """Where nothing has come for so long, there is nothing that could be read."""
 

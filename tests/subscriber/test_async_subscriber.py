@@ -655,7 +655,7 @@ def test_a_pause_ends_no_iterator_before_the_last_events_that_a_cancelled_call_h
             world.publish("a")
             world.sequencer.run()
             await subscriber.unsubscribe()
-            while subscriber._started._session.finished is None:
+            while subscriber._started._session.subscribing.finished is None:
                 await subscriber._rest(1)
             cut_off = asyncio.ensure_future(anext(subscriber))
             await asyncio.sleep(0)

@@ -17,6 +17,7 @@ from totalorder.defects import defect_in
 from totalorder.errors import Defect, Error, HandlerFailed, PayloadError
 from totalorder.sequencer.wire import invariants
 from totalorder.subscriber import Event, Reader, Retry, SqlitePositions, Subscriber, reader as readers
+from totalorder.subscriber.reading.choice import Choice
 from totalorder.subscriber.reading.stamps import Batches
 from totalorder.subscriber.session import Session
 
@@ -120,18 +121,18 @@ def test_run_ends_with_it_and_the_next_one_goes_on(name: str) -> None:
 
 def test_what_does_not_hold_while_a_subscriber_begins_is_told_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where the assertion has no words of its own, it is its words."""
-    ends_of = Session._stamps_ends
+    start = Session.start
 
-    def forgets(session: Session, count: int) -> dict[int, int]:
-        session._history = None
-        return ends_of(session, count)
+    def forgets(session: Session, choice: Choice) -> None:
+        session._takeover = None
+        start(session, choice)
 
-    monkeypatch.setattr(Session, "_stamps_ends", forgets)
+    monkeypatch.setattr(Session, "start", forgets)
     world = World()
     transport = world.transport()
     with pytest.raises(Defect) as failed:
         world.subscriber("a", transport=transport)
-    is_told(failed.value, "does not hold: assert self._history is not None (totalorder.subscriber.session, line")
+    is_told(failed.value, "does not hold: assert self._takeover is not None (totalorder.subscriber.session, line")
     assert transport.closed
 
 

@@ -145,7 +145,7 @@ def test_events_go_on_while_the_answer_is_awaited() -> None:
         world.publish("a")
     world.tick(0)
     world.running = False
-    got = until(subscriber, lambda: subscriber._session._requests.is_open)
+    got = until(subscriber, lambda: subscriber._session.subscribing._requests.is_open)
     control = world.kafka.end(Partition("d.control", 0))
     got += iter(lambda: subscriber.poll(1), None)
     assert told(got) == [(event.g, "a", number) for number, event in enumerate(got, 1)]
@@ -277,7 +277,8 @@ def test_a_topic_that_came_and_went_leaves_little_behind() -> None:
     machine = subscriber._session.machine
     assert machine._sets._joins == {}
     assert sum(owed._table.nbytes for owed in machine._events.owed) == 0
-    assert {topic.name for topic in subscriber._session._choosing._following._named} == {"a", "b", "c", "d.control"}
+    named = subscriber._session.subscribing.choosing._following._named
+    assert {topic.name for topic in named} == {"a", "b", "c", "d.control"}
 
 
 def test_it_may_begin_in_the_past() -> None:
@@ -432,7 +433,7 @@ def test_a_change_waits_for_the_answer_to_what_was_asked_before() -> None:
     world.publish("c")
     world.tick(0)
     world.running = False
-    until(subscriber, lambda: subscriber._session._requests.is_open)
+    until(subscriber, lambda: subscriber._session.subscribing._requests.is_open)
     world.running = True
     subscriber.subscribe(["c"])
     assert [grant.topics for grant in own(world)] == [("a", "b"), ("a", "b", "d1"), ("c",)]
@@ -447,7 +448,7 @@ def test_an_end_waits_for_it_too() -> None:
     world.publish("a")
     world.tick(0)
     world.running = False
-    until(subscriber, lambda: subscriber._session._requests.is_open)
+    until(subscriber, lambda: subscriber._session.subscribing._requests.is_open)
     world.running = True
     subscriber.unsubscribe()
     rest(subscriber)
@@ -498,7 +499,7 @@ def test_a_change_after_a_request_that_may_have_been_written_asks_for_it_again()
     admit(world, "d1")
     world.publish("c")
     transport.refused = {"d.control": BrokerUnavailable("silence")}
-    until(subscriber, lambda: subscriber._session._requests._request is not None)
+    until(subscriber, lambda: subscriber._session.subscribing._requests._request is not None)
     transport.refused = {}
     subscriber.subscribe(["c"])
     assert [grant.topics for grant in own(world)] == [("a", "b"), ("a", "b", "d1"), ("c",)]
@@ -525,9 +526,9 @@ def test_after_its_lease_ran_out_nothing_more_is_asked() -> None:
     world.sequencer.time_ms += 100_000
     world.publish("c")
     world.tick(0)
-    while not subscriber._session._requests.lapsed:
+    while not subscriber._session.subscribing._requests.lapsed:
         subscriber._session.pump(0)
-    assert subscriber._session.finished is None  # what is owed before has not come
+    assert subscriber._session.subscribing.finished is None  # what is owed before has not come
     admit(world, "d1")
     world.publish("c")
     for _ in range(20):
@@ -612,7 +613,7 @@ def test_who_holds_topics_begins_also_where_retention_has_taken_the_cut_that_nam
     world.running = True
     subscriber = subscriber_of(world, start_timeout_s=3)
     assert subscriber.topics == ("a", "b")
-    assert not subscriber._session._choosing._following.knows
+    assert not subscriber._session.subscribing.choosing._following.knows
     admit(world, "d1")
     for _ in range(6):
         world.publish("c")

@@ -248,7 +248,7 @@ def test_one_that_is_over_hands_nothing_out_when_another_has_begun(how: str) -> 
         world.publish("b")
         world.tick(0)
         world.running = False
-    while first._session.finished is None:
+    while first._session.subscribing.finished is None:
         first._session.pump(0.05)
     world.running = True
     assert len(first._session.ready) == 4
@@ -418,7 +418,7 @@ def test_a_change_that_a_lapse_overtakes_takes_nothing_back() -> None:
     first.resume()
 
     def answer_late(timeout_s: float) -> None:
-        world.running = first._session.finished is not None
+        world.running = first._session.subscribing.finished is not None
         world.tick(timeout_s)
 
     transport.on_poll = answer_late

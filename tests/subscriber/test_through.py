@@ -156,7 +156,7 @@ def test_a_subscriber_begins_and_goes_on_while_others_save_and_are_answered_all_
 
     def meanwhile() -> None:
         if topic == "d.grants":
-            other._session._requests.renew(other._session.generation, 2.0)
+            other._session.subscribing._requests.renew(other._session.subscribing.generation, 2.0)
             world.tick(0)
         else:
             other._session.save(always=True)
@@ -176,7 +176,7 @@ def test_what_is_there_may_take_longer_to_be_read_than_a_start_may_wait() -> Non
     world = World(stamps_partitions=1)
     other = world.subscriber("b", id="other")
     for _ in range(60):
-        other._session._requests.renew(other._session.generation, 2.0)
+        other._session.subscribing._requests.renew(other._session.subscribing.generation, 2.0)
         world.tick(0.01)
     slow = world.transport()
     slow.most = 1
@@ -196,7 +196,7 @@ def test_a_reader_waits_for_its_beginning_while_something_comes_and_not_for_ever
     world.publish("a")
     other = world.subscriber("a", id="other")
     for _ in range(60):
-        other._session._requests.renew(other._session.generation, 2.0)
+        other._session.subscribing._requests.renew(other._session.subscribing.generation, 2.0)
         world.publish("b")
         world.tick(0.01)
     other.close()
@@ -217,7 +217,7 @@ def test_a_subscriber_whom_answers_reach_late_begins_and_goes_on_while_others_ar
     other = world.subscriber("b", id="other")
 
     def meanwhile() -> None:
-        other._session._requests.renew(other._session.generation, 2.0)
+        other._session.subscribing._requests.renew(other._session.subscribing.generation, 2.0)
         world.tick(0)
 
     subscriber = world.subscriber("a", transport=Late(world, "d.grants", meanwhile), start_timeout_s=20)
@@ -234,7 +234,7 @@ def test_a_look_that_goes_on_covers_nothing_that_was_promised_since() -> None:
     other = world.subscriber("b", id="other")
 
     def meanwhile() -> None:
-        other._session._requests.renew(other._session.generation, 2.0)
+        other._session.subscribing._requests.renew(other._session.subscribing.generation, 2.0)
         world.tick(0)
 
     first = world.subscriber("a", transport=Late(world, "d.grants", meanwhile), save_interval_s=1e6)

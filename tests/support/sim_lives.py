@@ -241,7 +241,8 @@ class Lives:
         """Polls once; whether anything came."""
         assert process.subscriber is not None
         events = polled(process.subscriber, self._rng)
-        process.known.add(process.subscriber._session.generation)  # topics that came to a pattern have changed it
+        # Topics that came to a pattern have changed it.
+        process.known.add(process.subscriber._session.subscribing.generation)
         for event in events:
             process.seen_g = max(process.seen_g, event.g)
             process.handed.append(Handed(self._world.moment, event))
