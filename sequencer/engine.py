@@ -12,7 +12,6 @@ import numpy.typing as npt
 
 from totalorder.errors import StateError
 from totalorder.sequencer.batch import Batch
-from totalorder.sequencer.draft import Draft
 from totalorder.sequencer.invariants import check_step
 from totalorder.sequencer.order import SliceFalls, pi_order
 from totalorder.sequencer.registry import Registry
@@ -34,6 +33,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.numbering import present
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch, StampRows, first_digest
+from totalorder.sequencer.working_copy import WorkingCopy
 
 Ints = npt.NDArray[np.int64]
 
@@ -142,17 +142,17 @@ class _Run:
     ) -> None:
         self.before = state
         self.batch = batch
-        self.draft = draft = Draft(state)
-        self.source = _number_sources(draft, batch, _passed_over(draft, batch, signatures))
+        self.working = working = WorkingCopy(state)
+        self.source = _number_sources(working, batch, _passed_over(working, batch, signatures))
         self.late_before, self.late = late, 0
         self.in_pi = self._in_pi()
-        draft.number_topics(self._topics_shown(signatures))
-        self.topic = np.array([draft.topic_ids.get(name, -1) for name in batch.topics] + [-1])[batch.topic]
-        self.begins = _first_offsets(state.hot.next_offsets, draft, starts)
+        working.number_topics(self._topics_shown(signatures))
+        self.topic = np.array([working.topic_ids.get(name, -1) for name in batch.topics] + [-1])[batch.topic]
+        self.begins = _first_offsets(state.hot.next_offsets, working, starts)
         self.next_offsets = self.begins.copy()
-        self.stamper = Stamper(state.hot, draft)
+        self.stamper = Stamper(state.hot, working)
         self.registry = Registry(
-            draft,
+            working,
             self.stamper,
             starts,
             control_g=state.hot.control_g,
@@ -167,7 +167,7 @@ class _Run:
         seen = self.batch.offset[events] < self.next_offsets[self.source[events]]
         if seen.any():
             row = np.flatnonzero(events)[np.flatnonzero(seen)[0]]
-            topic, _, partition = self.draft.source(int(self.source[row]))
+            topic, _, partition = self.working.source(int(self.source[row]))
             raise StateError(
                 f"offset {self.batch.offset[row]} of {topic}[{partition}] comes a second time; "
                 f"{self.next_offsets[self.source[row]]} was to be next",
@@ -209,8 +209,8 @@ class _Run:
         try:
             return pi_order(
                 slice_=batch.slice,
-                rank=_ranks(self.draft, batch),
-                precedence=_precedences(self.draft, batch),
+                rank=_ranks(self.working, batch),
+                precedence=_precedences(self.working, batch),
                 partition=batch.partition,
                 offset=batch.offset,
                 timestamp_ms=batch.timestamp_ms,
@@ -244,7 +244,7 @@ class _Run:
     def finish(self) -> tuple[State, Effects]:
         """The state after the batch, and what is to be written."""
         batch, stamper = self.batch, self.stamper
-        cold, renewed = self.draft.finish()
+        cold, renewed = self.working.finish()
         events = self.source >= 0
         lost = np.flatnonzero(events & (self.topic < 0))
         if self._retires:
@@ -252,7 +252,7 @@ class _Run:
         np.maximum.at(self.next_offsets, self.source[lost], batch.offset[lost] + 1)
         advanced = np.flatnonzero(self.next_offsets != self.begins)
         rises = self.next_offsets[advanced] > self.begins[advanced]
-        assert rises.all(), f"the next offset of {self.draft.source(int(advanced[np.argmin(rises)]))} fell"
+        assert rises.all(), f"the next offset of {self.working.source(int(advanced[np.argmin(rises)]))} fell"
         frontier = StampedBatch(
             domain=cold.config.domain,
             partition=0,
@@ -264,7 +264,7 @@ class _Run:
             min_subscriptions=cold.config.min_subscriptions,
             g=stamper.g,
             control_g=self.registry.control_g,
-            sources=tuple(self.draft.source(index) for index in advanced.tolist()),
+            sources=tuple(self.working.source(index) for index in advanced.tolist()),
             ends=tuple(self.next_offsets[advanced].tolist()),
             names={},
             rows=StampRows.empty(),
@@ -317,12 +317,12 @@ class _Run:
     @property
     def _retires(self) -> bool:
         """Whether a topic is retired in this batch."""
-        return self.draft.retired is not self.before.cold.retired
+        return self.working.retired is not self.before.cold.retired
 
     def _retired_sources(self) -> npt.NDArray[np.bool_]:
         """Of each source, whether its topic is retired by now."""
-        ranks = np.array([rank for rank, _ in self.draft.sources], dtype=np.int64)
-        return np.isin(ranks, list(self.draft.retired))
+        ranks = np.array([rank for rank, _ in self.working.sources], dtype=np.int64)
+        return np.isin(ranks, list(self.working.retired))
 
     def _stamped(
         self, frontier: StampedBatch, advanced: Ints, partition: int, rows: StampRows, cold: Cold
@@ -380,45 +380,45 @@ def _late(cold: Cold, batch: Batch) -> list[int]:
     return found
 
 
-def _ranks(draft: Draft, batch: Batch) -> Ints:
+def _ranks(working: WorkingCopy, batch: Batch) -> Ints:
     """Rank of each row's Kafka topic; -1 for control, which goes before events of the same slice and τ."""
-    return np.array([draft.ranks.get(topic, -1) for topic in batch.kafka_topics], dtype=np.int64)[batch.kafka_topic]
+    return np.array([working.ranks.get(topic, -1) for topic in batch.kafka_topics], dtype=np.int64)[batch.kafka_topic]
 
 
-def _precedences(draft: Draft, batch: Batch) -> Ints:
+def _precedences(working: WorkingCopy, batch: Batch) -> Ints:
     """Place of each row's Kafka topic in `topic_order`, its length for a topic that is not there; -1 for control."""
     place = {name: at for at, name in enumerate(batch.topic_order)}
-    of_topic = [place.get(topic.name, len(place)) if topic in draft.ranks else -1 for topic in batch.kafka_topics]
+    of_topic = [place.get(topic.name, len(place)) if topic in working.ranks else -1 for topic in batch.kafka_topics]
     return np.array(of_topic, dtype=np.int64)[batch.kafka_topic]
 
 
-def _passed_over(draft: Draft, batch: Batch, signatures: Signatures | None) -> list[Source]:
+def _passed_over(working: WorkingCopy, batch: Batch, signatures: Signatures | None) -> list[Source]:
     """Event partitions of which requests of the batch pass something over, whether it has records of them or not."""
     skips = skips_in(batch.control.values(), signatures)
     sources = [Source(skip.topic, skip.topic_id, skip.partition) for skip in skips]
-    found = [source for source in sources if draft.ranks.get(source.kafka_topic, -1) not in draft.retired]
-    room = MAX_KAFKA_TOPICS - len(draft.kafka_topics)
-    return found if len({source.kafka_topic for source in found} - draft.ranks.keys()) <= room else []
+    found = [source for source in sources if working.ranks.get(source.kafka_topic, -1) not in working.retired]
+    room = MAX_KAFKA_TOPICS - len(working.kafka_topics)
+    return found if len({source.kafka_topic for source in found} - working.ranks.keys()) <= room else []
 
 
-def _number_sources(draft: Draft, batch: Batch, more: Sequence[Source]) -> Ints:
+def _number_sources(working: WorkingCopy, batch: Batch, more: Sequence[Source]) -> Ints:
     """Index of each row's event partition, -1 for control records; numbers what is seen for the first time, and these
     `more`.
     """
-    control = DomainTopics(domain=draft.config.domain).control
+    control = DomainTopics(domain=working.config.domain).control
     seen = [*batch.kafka_topics, *(source.kafka_topic for source in more)]
-    draft.number_kafka_topics(topic for topic in seen if topic.name != control)
+    working.number_kafka_topics(topic for topic in seen if topic.name != control)
     width = int(batch.partition.max()) + 1
     pairs, of_row = np.unique(batch.kafka_topic * width + batch.partition, return_inverse=True)
-    ranks = [draft.ranks.get(topic, -1) for topic in batch.kafka_topics]
+    ranks = [working.ranks.get(topic, -1) for topic in batch.kafka_topics]
     sources = [(ranks[pair // width], pair % width) for pair in pairs.tolist()]
-    passed = [(draft.ranks.get(source.kafka_topic, -1), source.partition) for source in more]
-    draft.number_sources(source for source in [*sources, *passed] if source[0] >= 0)
-    index = np.array([draft.source_ids.get(source, -1) for source in sources], dtype=np.int64)
+    passed = [(working.ranks.get(source.kafka_topic, -1), source.partition) for source in more]
+    working.number_sources(source for source in [*sources, *passed] if source[0] >= 0)
+    index = np.array([working.source_ids.get(source, -1) for source in sources], dtype=np.int64)
     return index[of_row]
 
 
-def _first_offsets(known: Ints, draft: Draft, starts: Mapping[Source, int]) -> Ints:
+def _first_offsets(known: Ints, working: WorkingCopy, starts: Mapping[Source, int]) -> Ints:
     """The next offset of each event partition before the batch; new ones begin where the domain recorded it."""
-    fresh = [starts.get(draft.source(index), 0) for index in range(len(known), len(draft.sources))]
+    fresh = [starts.get(working.source(index), 0) for index in range(len(known), len(working.sources))]
     return np.concatenate([known, np.array(fresh, dtype=np.int64)])

@@ -7,7 +7,6 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import LimitExceeded
-from totalorder.sequencer.draft import Draft
 from totalorder.sequencer.stamper import Stamper
 from totalorder.sequencer.state import Subscription
 from totalorder.sequencer.wire.control import (
@@ -33,6 +32,7 @@ from totalorder.sequencer.wire.control import (
 from totalorder.sequencer.wire.limits import MAX_KAFKA_TOPICS, MAX_SUBSCRIPTIONS
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
+from totalorder.sequencer.working_copy import WorkingCopy
 
 Ints = npt.NDArray[np.int64]
 _NEVER = Subscription(generation=0, nonce="", topics=(), lease_ms=0, expires_ms=0, g=0, lapsed=True)
@@ -58,7 +58,7 @@ class Registry:
 
     def __init__(
         self,
-        draft: Draft,
+        working: WorkingCopy,
         stamper: Stamper,
         starts: Mapping[Source, int],
         *,
@@ -67,7 +67,7 @@ class Registry:
         time_ms: int,
         signatures: Signatures | None = None,
     ) -> None:
-        self.draft = draft
+        self.working = working
         self.control_g = control_g
         self.answers: list[Answer] = []
         self.unsigned = 0
@@ -80,8 +80,8 @@ class Registry:
 
     def expire(self) -> None:
         """Ends, in id order, every subscription whose lease has run out by the batch's time."""
-        for id_ in self.draft.due(self._time_ms):
-            held = self.draft.subscriptions[id_]
+        for id_ in self.working.due(self._time_ms):
+            held = self.working.subscriptions[id_]
             self._end(id_, held, generation=held.generation, nonce=held.nonce, offset=-1, reason="expired")
 
     def handle(self, value: bytes, offset: int, next_offsets: Ints) -> None:
@@ -97,7 +97,7 @@ class Registry:
                 self._apply(request, offset, next_offsets)
         except BadRequest as bad:
             self.unsigned += isinstance(bad, Unsigned)
-            held = self.draft.subscriptions.get(bad.id or "", _NEVER)
+            held = self.working.subscriptions.get(bad.id or "", _NEVER)
             answer = Rejection(
                 id=bad.id or "",
                 nonce=bad.nonce or "",
@@ -114,9 +114,9 @@ class Registry:
     def _retire(self, request: Retire, offset: int, next_offsets: Ints) -> None:
         """Of one that is retired already this changes nothing, and says the same again."""
         topic = KafkaTopic(request.topic, request.topic_id)
-        if topic not in self.draft.ranks and len(self.draft.kafka_topics) >= MAX_KAFKA_TOPICS:
+        if topic not in self.working.ranks and len(self.working.kafka_topics) >= MAX_KAFKA_TOPICS:
             raise _bad(request, f"the domain has {MAX_KAFKA_TOPICS} Kafka topics, its limit")
-        self.draft.number_kafka_topics([topic])
+        self.working.number_kafka_topics([topic])
         reached = self._reached(next_offsets)
         first = {partition: reached.get(Source(*topic, partition), 0) for partition in request.seen}
         lost = {part: (first[part], end) for part, end in sorted(request.seen.items()) if end > first[part]}
@@ -127,17 +127,17 @@ class Registry:
             offset=offset,
             topic=request.topic,
             topic_id=request.topic_id,
-            lost=self.draft.retire(topic, lost),
+            lost=self.working.retire(topic, lost),
             **self._stem(),
         )
         self.answers.append(answer)
 
     def _skip(self, request: Skip, offset: int, next_offsets: Ints) -> None:
         """What lies below the next offset was stamped, or told as lost before."""
-        rank = self.draft.ranks.get(KafkaTopic(request.topic, request.topic_id), -1)
-        if rank in self.draft.retired:
+        rank = self.working.ranks.get(KafkaTopic(request.topic, request.topic_id), -1)
+        if rank in self.working.retired:
             raise _bad(request, "the topic was retired")
-        index = self.draft.source_ids.get((rank, request.partition))
+        index = self.working.source_ids.get((rank, request.partition))
         if index is None:
             raise _bad(request, f"no event topic, or one too many: the limit is {MAX_KAFKA_TOPICS} for a domain")
         first, next_offsets[index] = max(request.begin, int(next_offsets[index])), max(request.end, next_offsets[index])
@@ -155,11 +155,11 @@ class Registry:
 
     def _reached(self, next_offsets: Ints) -> dict[Source, int]:
         """The next offset of each event partition that was seen, or does not begin at 0."""
-        seen = {self.draft.source(index): offset for index, offset in enumerate(next_offsets.tolist())}
+        seen = {self.working.source(index): offset for index, offset in enumerate(next_offsets.tolist())}
         return {**self._starts, **seen}
 
     def _apply(self, request: Subscribe | Unsubscribe | Renew, offset: int, next_offsets: Ints) -> None:
-        held = self.draft.subscriptions.get(request.id, _NEVER)
+        held = self.working.subscriptions.get(request.id, _NEVER)
         if isinstance(request, Renew):
             self._renew(request, held, offset)
         elif (request.generation, request.nonce) == (held.generation, held.nonce):
@@ -177,7 +177,7 @@ class Registry:
             raise _bad(request, f"not the holder of the present generation, {held.generation}")
         expires_ms = self._time_ms + held.lease_ms
         if held.lease_ms:
-            self.draft.renew(request.id, expires_ms)
+            self.working.renew(request.id, expires_ms)
         g = self._position()
         self.answers.append(Renewed(**_who(request), g=g, offset=offset, expires_ms=expires_ms, **self._stem()))
 
@@ -198,7 +198,7 @@ class Registry:
     def _end(self, id_: str, held: Subscription, *, generation: int, nonce: str, offset: int, reason: str) -> None:
         g = self._position()
         self._regroup(held.topics, ())
-        self.draft.set(id_, Subscription(generation, nonce, (), held.lease_ms, 0, g, True))
+        self.working.set(id_, Subscription(generation, nonce, (), held.lease_ms, 0, g, True))
         ended = Ended(
             id=id_,
             generation=generation,
@@ -212,20 +212,20 @@ class Registry:
         self.answers.append(ended)
 
     def _subscribe(self, request: Subscribe, held: Subscription, offset: int, next_offsets: Ints) -> None:
-        if request.id not in self.draft.subscriptions and len(self.draft.subscriptions) >= MAX_SUBSCRIPTIONS:
+        if request.id not in self.working.subscriptions and len(self.working.subscriptions) >= MAX_SUBSCRIPTIONS:
             raise _bad(request, f"the domain holds {MAX_SUBSCRIPTIONS} subscriptions, its limit")
         self._number(request)
         g = self._position()
-        topics = tuple(self.draft.topic_ids[name] for name in request.topics)
+        topics = tuple(self.working.topic_ids[name] for name in request.topics)
         self._regroup(held.topics, topics)
         lease_ms = request.lease_s * 1000
         expires_ms = self._time_ms + lease_ms
-        self.draft.set(
+        self.working.set(
             request.id, Subscription(request.generation, request.nonce, topics, lease_ms, expires_ms, g, False)
         )
         both = sorted({*topics, *held.topics})
-        former = tuple(sorted(self.draft.topics[topic] for topic in held.topics))
-        config = self.draft.config
+        former = tuple(sorted(self.working.topics[topic] for topic in held.topics))
+        config = self.working.config
         grant = Grant(
             **_who(request),
             g=g,
@@ -234,7 +234,7 @@ class Registry:
             former=former,
             continuous=not held.lapsed,
             clock=self._clock(both),
-            ids={self.draft.topics[topic]: topic for topic in both},
+            ids={self.working.topics[topic]: topic for topic in both},
             next_offsets=self._bounds(request.topics, next_offsets),
             stamps_ends=request.stamps_ends,
             stamps_partitions=config.stamps_partitions,
@@ -248,18 +248,18 @@ class Registry:
     def _number(self, request: Subscribe) -> None:
         """Topics that no event has shown yet get their ids here."""
         try:
-            self.draft.number_topics(request.topics)
+            self.working.number_topics(request.topics)
             self._stamper.grow()
         except LimitExceeded as limit:
             raise _bad(request, limit.what) from None
 
     def _regroup(self, former: tuple[int, ...], topics: tuple[int, ...]) -> None:
-        self._stamper.apply(self.draft.regroup(former, topics))
+        self._stamper.apply(self.working.regroup(former, topics))
 
     def _bounds(self, topics: tuple[str, ...], next_offsets: Ints) -> dict[Source, int]:
         """Lower bounds of the next offsets of the event partitions that can hold the topics' events."""
-        retired = {self.draft.kafka_topics[rank] for rank in self.draft.retired}
-        by_topic = self.draft.config.topic_by == "topic"
+        retired = {self.working.kafka_topics[rank] for rank in self.working.retired}
+        by_topic = self.working.config.topic_by == "topic"
         return {
             source: offset
             for source, offset in self._reached(next_offsets).items()
@@ -267,14 +267,14 @@ class Registry:
         }
 
     def _clock(self, topics: Iterable[int]) -> dict[str, int]:
-        return {self.draft.topics[topic]: int(self._stamper.clocks[topic]) for topic in topics}
+        return {self.working.topics[topic]: int(self._stamper.clocks[topic]) for topic in topics}
 
     def _position(self) -> int:
         self.control_g = self._stamper.position()
         return self.control_g
 
     def _stem(self) -> _Stem:
-        return {"batch": self._batch, "incarnation": self.draft.config.incarnation}
+        return {"batch": self._batch, "incarnation": self.working.config.incarnation}
 
 
 def _who(request: Subscribe | Unsubscribe | Renew) -> _Who:

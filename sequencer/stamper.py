@@ -6,12 +6,12 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.sequencer.draft import Draft
 from totalorder.sequencer.groups import GroupChange
 from totalorder.sequencer.kernel import Groups, Recency, Stamped, gather, stamp_run
 from totalorder.sequencer.state import Hot
 from totalorder.sequencer.wire.numbering import numbered, sorted_order
 from totalorder.sequencer.wire.stamps import StampRows
+from totalorder.sequencer.working_copy import WorkingCopy
 
 Ints = npt.NDArray[np.int64]
 
@@ -30,7 +30,7 @@ class _Run:
 class Stamper:
     """Counters of all topics, and the stamps of the shard's own topics, as one batch moves them on."""
 
-    def __init__(self, hot: Hot, draft: Draft) -> None:
+    def __init__(self, hot: Hot, working: WorkingCopy) -> None:
         self.g = hot.g
         self.clocks = hot.clocks.copy()
         self.last_g = hot.last_g.copy()
@@ -39,7 +39,7 @@ class Stamper:
         self.opening = set(hot.opening)
         self._recency = Recency.of(self.last_g)
         self._runs: list[_Run] = []
-        self._draft = draft
+        self._working = working
         self._room = [self.clocks, self.last_g, *self._recency[1:]]
         self.grow()
 
@@ -47,7 +47,7 @@ class Stamper:
         """Gives topics that have just been numbered their counters. Each request of a batch may bring some, so there is
         room for more than are there.
         """
-        size = len(self._draft.topics)
+        size = len(self._working.topics)
         if size == len(self.clocks):
             return
         assert size > len(self.clocks), "topics are numbered for ever"
@@ -80,7 +80,7 @@ class Stamper:
         """Stamps a run of events, given in π."""
         distinct, of_group = numbered(topic, size=len(self.clocks))
         groups = self._groups(distinct)
-        every = self._draft.config.keyframe_every
+        every = self._working.config.keyframe_every
         stamped = stamp_run(of_group, groups, every, self.g, self.clocks, self.last_g, self._recency)
         before, self.g = self.g, self.g + len(topic)
         if len(stamped.g):
@@ -97,13 +97,13 @@ class Stamper:
 
     def _groups(self, distinct: Ints) -> Groups:
         """The sequencing groups of some topics, and what their next events owe."""
-        topics, draft = distinct.tolist(), self._draft
-        own = [draft.owns(topic) for topic in topics]
+        topics, working = distinct.tolist(), self._working
+        own = [working.owns(topic) for topic in topics]
         return Groups.of(
             distinct,
             own=np.array(own, dtype=np.bool_),
             rekey=np.array([topic in self.rekey for topic in topics], dtype=np.bool_),
-            members=[draft.members(topic) if mine else _NONE for topic, mine in zip(topics, own, strict=True)],
+            members=[working.members(topic) if mine else _NONE for topic, mine in zip(topics, own, strict=True)],
             forced=[self._forced(topic) if mine else _NONE for topic, mine in zip(topics, own, strict=True)],
             topics=len(self.clocks),
         )
@@ -111,7 +111,7 @@ class Stamper:
     def _forced(self, topic: int) -> Ints:
         forced = self._owed.get(topic, _NOTHING)
         if topic in self.opening:
-            forced = forced | self._draft.together(topic)
+            forced = forced | self._working.together(topic)
         return np.array(sorted(forced), dtype=np.int64)
 
     def rows(self) -> dict[int, StampRows]:
@@ -121,7 +121,7 @@ class Stamper:
         whole = _whole(self._runs)
         order = sorted_order(whole.topic, size=len(self.clocks))
         distinct, place = numbered(whole.topic[order], size=len(self.clocks))
-        of_topic = [self._draft.partition_of[topic] for topic in distinct.tolist()]
+        of_topic = [self._working.partition_of[topic] for topic in distinct.tolist()]
         partitions = np.array(of_topic, dtype=np.int64)[place]
         return {
             partition: _taken(whole, order[partitions == partition]) for partition in np.unique(partitions).tolist()

@@ -1,7 +1,7 @@
 """The engine's state: hot (counters, small, written every batch) and cold (names, subscriptions, groups, on change).
 
-A renewed lease is hot until the cold state is written for another reason, or until so many are that it pays (draft.py).
-Values are immutable by convention: a step makes new ones. The bytes carry a version and a checksum.
+A renewed lease is hot until the cold state is written for another reason, or until so many are that it pays
+(working_copy.py). Values are immutable by convention: a step makes new ones. The bytes carry a version and a checksum.
 """
 
 from collections.abc import Mapping, Sequence

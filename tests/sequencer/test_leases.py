@@ -8,7 +8,7 @@ from engine_world import DOMAIN, configs, run
 from hypothesis import given, strategies as st
 from reference import ReferenceLeases
 
-from totalorder.sequencer import draft
+from totalorder.sequencer import working_copy
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, initial_state, step
 from totalorder.sequencer.state import EngineConfig, State, decode_cold, decode_hot, encode_cold, encode_hot
@@ -110,7 +110,7 @@ def test_leases_end_when_the_twin_says_so_over_restarts(
 ) -> None:
     twin, job, time_ms = ReferenceLeases(), Job(configs()[0]), begun_ms
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(draft, "RENEWALS_ALWAYS_HOT", always_hot)
+        patch.setattr(working_copy, "RENEWALS_ALWAYS_HOT", always_hot)
         for later_ms, listed in history:
             time_ms += later_ms
             answers = [("expired", id_, 0) for id_ in twin.begin(time_ms)]

@@ -9,7 +9,7 @@ import pytest
 from engine_world import configs
 
 from totalorder.errors import LimitExceeded, StateError
-from totalorder.sequencer import draft, registry
+from totalorder.sequencer import registry, working_copy
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, initial_state, step
 from totalorder.sequencer.state import State
@@ -68,7 +68,7 @@ def test_the_page_has_the_limits() -> None:
 def test_a_domain_full_of_topics_refuses_requests_for_more_and_stops_at_an_event_of_one_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(draft, "MAX_TOPICS_PER_DOMAIN", 3)
+    monkeypatch.setattr(working_copy, "MAX_TOPICS_PER_DOMAIN", 3)
     state, effects = run(
         [event(0, "a"), asked(0, "s", ["a", "b", "c"])],
         [asked(1, "t", ["c", "d"]), asked(2, "u", ["c"]), event(1, "c")],

@@ -511,7 +511,7 @@ def test_a_change_that_the_sequencer_refuses_is_told(monkeypatch: pytest.MonkeyP
     admit(world, "d1")
     world.publish("c")
     world.tick(0)
-    monkeypatch.setattr("totalorder.sequencer.draft.MAX_TOPICS_PER_DOMAIN", 3)
+    monkeypatch.setattr("totalorder.sequencer.working_copy.MAX_TOPICS_PER_DOMAIN", 3)
     with pytest.raises(Rejected, match="more than 3 pub/sub topics"):
         until(subscriber, lambda: False)
 

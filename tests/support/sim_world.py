@@ -24,7 +24,7 @@ from sim_sequencer import Domain, SimSequencer
 from sim_stores import Stores
 from sim_turns import Turns
 
-from totalorder.sequencer import draft, kernel
+from totalorder.sequencer import kernel, working_copy
 from totalorder.sequencer.wire import codec
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.subscriber import receipts, subscriber
@@ -202,7 +202,7 @@ class World:
             smaller = partial(SessionSettings, max_waiting=self.rng.choice([1, 2, 5]))
             self._patches.enter_context(patch.object(subscriber, "SessionSettings", smaller))
             self._patches.enter_context(patch.object(receipts, "_MOST", self.rng.choice([2, 10])))
-            self._patches.enter_context(patch.object(draft, "RENEWALS_ALWAYS_HOT", 0))
+            self._patches.enter_context(patch.object(working_copy, "RENEWALS_ALWAYS_HOT", 0))
             self._patches.enter_context(patch.object(kernel, "_SPARSEST", self.rng.choice([0, 2])))
         if self.has("stores"):
             self._patches.enter_context(self.stores)

@@ -23,7 +23,7 @@ RENEWALS_ALWAYS_HOT = 64
 
 @dataclass(frozen=True, kw_only=True)
 class _Copies:
-    """The draft's own tables, which it may change."""
+    """The working copy's own tables, which it may change."""
 
     topics: list[str]
     topic_ids: dict[str, int]
@@ -34,7 +34,7 @@ class _Copies:
     """The rows of `counts` that are copies, each made at its first change."""
 
 
-class Draft:
+class WorkingCopy:
     """Names, subscriptions and groups while one batch moves them on; `finish()` is what they are after it."""
 
     def __init__(self, state: State) -> None:
@@ -202,7 +202,7 @@ class Draft:
         return Source(*self.kafka_topics[rank], partition)
 
     def _own(self) -> _Copies:
-        """The draft's own copies of the tables, made at the first change."""
+        """The working copy's own copies of the tables, made at the first change."""
         if self._copies is None:
             self._copies = own = _Copies(
                 topics=list(self.topics),
