@@ -1,9 +1,21 @@
-"""Ctrl-C while this process is in what must not be left by an exception at any place."""
+"""Ctrl-C while this process is in what must not be left by an exception at any place.
+
+The command imports this before it can see to Ctrl-C: nothing that takes a while may be imported here.
+"""
 
 import contextlib
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
+
+INTERRUPTED = 128 + 2
+"""What a shell reports for a process that SIGINT ended."""
+
+
+def end_at_once(*_: object) -> None:
+    """While nothing was begun that an end would tear. An exception amid an import may come out as any other one."""
+    os._exit(INTERRUPTED)
 
 
 @contextlib.contextmanager

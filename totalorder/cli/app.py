@@ -25,8 +25,8 @@ import typer
 
 from totalorder.cli.extras import problem_of
 from totalorder.defects import defect_in
-from totalorder.entry import INTERRUPTED, end_at_once
 from totalorder.errors import Defect, Error, SettingsError
+from totalorder.interrupts import INTERRUPTED, end_at_once
 
 COMMANDS = (
     *(
