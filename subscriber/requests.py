@@ -201,10 +201,10 @@ class Requests:
         with suppress(BrokerUnavailable):  # nothing more can be done; the lease will end it
             self._send(request, timeout_s)
 
-    def renew(self, generation: int, timeout_s: float | None) -> None:
-        """Asks for a longer lease; its answer is not waited for."""
+    def renew(self, generation: int, timeout_s: float | None) -> int:
+        """Asks for a longer lease, and tells where that stands on control; its answer is not waited for."""
         request = Renew(id=self._id, generation=generation, nonce=self._nonce)
-        self._send(request, timeout_s)
+        return self._send(request, timeout_s)
 
     def _send(self, request: Request, timeout_s: float | None = None) -> int:
         """Where it stands on control."""

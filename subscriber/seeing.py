@@ -81,6 +81,10 @@ class Seeing:
         """It was answered."""
         self._watch.answered()
 
+    def refused(self, why: str) -> None:
+        """It was refused."""
+        self._say(self._watch.refused(why))
+
     def holds_back(self, next_g: int | None) -> bool:
         """Whether a change has to be told before the event at `next_g` is handed out, or (None) while none is ready."""
         due = 0

@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 from totalorder.errors import BrokerUnavailable, Fenced, SubscriptionEnded
-from totalorder.sequencer.wire.control import Answer, Grant, Renewed, Subscribe, Unsubscribe
+from totalorder.sequencer.wire.control import Answer, Grant, Renewed, Subscribe, Unsubscribe, unsigned_in
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.subscriber.choosing import Choosing
 from totalorder.subscriber.delivery.effects import Finished, Granted
@@ -18,6 +18,8 @@ from totalorder.subscriber.transport import Partition, Transport
 from totalorder.subscriber.waiting import TIMED_SEND_S
 
 _GRANT = Wait(kind="grant")
+_UNSIGNED = "the renewal of its lease was refused as not signed with a key that the sequencer has"
+_ANOTHER_KEY = "Ask whoever runs `totalorder sequence` for the id's control_key, and make a new Subscriber with it"
 
 
 class Subscribing:
@@ -45,6 +47,10 @@ class Subscribing:
         """Whether this process has ended the subscription."""
         self.renew_at = math.inf
         """When the lease is renewed next; never, while there is none."""
+        self._renewal: int | None = None
+        """Where the last renewal stands on control: id and nonce anybody could write there."""
+        self._is_unsigned = False
+        """Whether the last one that was answered was refused as not signed."""
         self._transport, self._settings, self._seeing = transport, settings, seeing
         self._nonce, self._clock, self._names = nonce, clock, DomainTopics(domain=settings.domain)
         self._requests = Requests(
@@ -120,7 +126,7 @@ class Subscribing:
         """Asks for a longer lease when it is time; behind BrokerUnavailable that is soon again."""
         if now >= self.renew_at and self.finished is None:
             self.renew_at = now + min(self._settings.lease_s / 3, TIMED_SEND_S)
-            self._requests.renew(self.generation, TIMED_SEND_S)
+            self._renewal = self._requests.renew(self.generation, TIMED_SEND_S)
             self._seeing.asked()
             self.renew_at = now + self._settings.lease_s / 3
 
@@ -146,7 +152,11 @@ class Subscribing:
         self._requests.note(answer)
         self.choosing.note(answer)
         if isinstance(answer, Renewed) and answer.nonce == self._nonce:
+            self._is_unsigned = False
             self._seeing.answered()
+        elif answer.offset == self._renewal and unsigned_in([answer]):
+            self._is_unsigned = True
+            self._seeing.refused(f"{_UNSIGNED}. {_ANOTHER_KEY}")
         if (
             isinstance(answer, Grant)
             and answer.nonce == self._nonce
@@ -182,6 +192,8 @@ class Subscribing:
         at = f" at g {self.finished.g}" if self.finished is not None else ""
         if self.ending:
             how, remedy = "was unsubscribed by this process", "Make a new Subscriber to subscribe again"
+        elif self.finished is not None and self.finished.reason == "expired" and self._is_unsigned:
+            how, remedy = f"expired{at}: {_UNSIGNED}", _ANOTHER_KEY
         elif self.finished is not None and self.finished.reason == "expired":
             how = f"expired{at}: nothing renewed its lease of {self._settings.lease_s} s in time"
             remedy = "Make a new Subscriber to go on; call poll() more often, or give a longer lease_s"

@@ -163,6 +163,11 @@ class Watch:
         """It was."""
         self._asked_at = None
 
+    def refused(self, why: str) -> list[Word]:
+        """It was not, and that is an answer too."""
+        self.answered()
+        return [Word(level=logging.WARNING, text=f"{self._who} will end with its lease: {why}")]
+
     # --- what does not happen -----------------------------------------------------------------------------------------
 
     def look(self, now: float, waits: Iterable[Wait], *, silent_s: float = 0.0) -> list[Word]:

@@ -421,7 +421,7 @@ def test_of_two_drivers_without_a_lock_one_stops(spark: SparkSession, tmp_path: 
     assert one.frame("deliveries").count() == 2
     with pytest.raises(StateError, match="is that of domain d"):
         LineageTables(spark, str(tmp_path / "tables"), "another").open()
-    with patch.object(DeltaTable, "isDeltaTable", return_value=False), pytest.raises(StateError, match="of domain d"):
+    with patch("delta.tables.DeltaTable.isDeltaTable", return_value=False), pytest.raises(StateError, match="domain d"):
         LineageTables(spark, str(tmp_path / "tables"), "another").open()  # they were made just behind its look
 
 

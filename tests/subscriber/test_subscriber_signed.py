@@ -4,8 +4,8 @@ import pytest
 from sim_recovery import recover
 from sim_small import World, take
 
-from totalorder.errors import Error, Rejected, SettingsError
-from totalorder.sequencer.wire.control import Unsubscribe, encode_request
+from totalorder.errors import Rejected, SettingsError, SubscriptionEnded
+from totalorder.sequencer.wire.control import Renew, Unsubscribe, encode_request, parse_request
 from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.signing import Signatures, Signer, key_of
 from totalorder.subscriber.session_settings import SessionSettings
@@ -74,10 +74,21 @@ def test_whose_key_is_taken_back_is_told_why_its_lease_is_not_renewed(caplog: py
     world = signed_world()
     one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
     world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
-    with pytest.raises(Error) as ended:
+    with pytest.raises(SubscriptionEnded, match="refused as not signed"):
         one.poll(120)
-    assert "not signed" in f"{caplog.text}{ended.value}"
+    assert "will end with its lease: the renewal of its lease was refused as not signed" in caplog.text
     assert "Check that `totalorder sequence` runs" not in caplog.text
+
+
+def test_a_renewal_that_another_has_forged_frightens_nobody(caplog: pytest.LogCaptureFixture) -> None:
+    world = signed_world()
+    one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
+    one.poll(30)
+    copied = parse_request(world.kafka.logs[Partition("d.control", 0)][-1].value or b"")
+    assert isinstance(copied, Renew)
+    world.kafka.append(Partition("d.control", 0), value=encode_request(copied), timestamp_ms=0)
+    one.poll(30)
+    assert "not signed" not in caplog.text
 
 
 def test_a_recovery_does_not_grant_what_was_refused_before_its_key_was_known() -> None:
