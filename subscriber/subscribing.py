@@ -151,17 +151,15 @@ class Subscribing:
         """The next answer on grants."""
         self._requests.note(answer)
         self.choosing.note(answer)
-        if isinstance(answer, Renewed) and answer.nonce == self._nonce:
+        # A nonce is no secret: another tenant may ask with it under its own id.
+        is_own = (answer.id, answer.nonce) == (self._settings.id, self._nonce)
+        if isinstance(answer, Renewed) and is_own:
             self._is_unsigned = False
             self._seeing.answered()
         elif answer.offset == self._renewal and unsigned_in([answer]):
             self._is_unsigned = True
             self._seeing.refused(f"{_UNSIGNED}. {_ANOTHER_KEY}")
-        if (
-            isinstance(answer, Grant)
-            and answer.nonce == self._nonce
-            and (self.grant is None or answer.g > self.grant.g)
-        ):
+        if isinstance(answer, Grant) and is_own and (self.grant is None or answer.g > self.grant.g):
             self.grant = answer
 
     def granted(self, granted: Granted) -> None:

@@ -5,9 +5,10 @@ from sim_recovery import recover
 from sim_small import World, take
 
 from totalorder.errors import Rejected, SettingsError, SubscriptionEnded
-from totalorder.sequencer.wire.control import Renew, Unsubscribe, encode_request, parse_request
+from totalorder.sequencer.wire.control import Renew, Request, Subscribe, Unsubscribe, encode_request, parse_request
 from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.signing import Signatures, Signer, key_of
+from totalorder.subscriber import Subscriber
 from totalorder.subscriber.session_settings import SessionSettings
 from totalorder.subscriber.transport import Partition
 
@@ -62,6 +63,56 @@ def test_another_tenant_cannot_end_it() -> None:
     world.kafka.append(Partition("d.control", 0), value=encode_request(end, theirs), timestamp_ms=0)
     world.publish("a")
     assert [event.value for event in take(first, 1)] == [b"a1"]
+
+
+def another_tenant_holds(world: World, *topics: str) -> str:
+    """Under its own id and key, and the nonce of id s, which stands on grants for all to read; returns that."""
+    (nonce,) = {answer.nonce for answer in world.sequencer.answers if answer.id == "s"}
+    another_tenant_asks(world, Subscribe(id="t", generation=1, nonce=nonce, topics=topics, lease_s=0, stamps_ends={}))
+    return nonce
+
+
+def another_tenant_asks(world: World, request: Request) -> None:
+    theirs = Signer(key=key_of(KEY, domain="d", signer="t"), domain="d", signer="t")
+    world.kafka.append(Partition("d.control", 0), value=encode_request(request, theirs), timestamp_ms=0)
+
+
+def test_another_tenant_with_its_nonce_does_not_choose_what_is_left_of_its_topics() -> None:
+    world = signed_world()
+    one = world.subscriber("ab", control_key=OWN)
+    another_tenant_holds(world, "a", "c")
+    assert one.poll(5) is None
+    one.unsubscribe(["a"])
+    world.publish("c")
+    world.publish("b")
+    assert [event.value for event in take(one, 1)] == [b"b2"]
+
+
+def test_another_tenant_with_its_nonce_keeps_no_topic_from_its_pattern() -> None:
+    world = signed_world()
+    world.publish("c")
+    one = Subscriber(pattern="a.*", control_key=OWN, **world.settings("s", None))
+    another_tenant_holds(world, "a", "a2")
+    world.kafka.create("a2", 2)
+    world.sequencer.event_topics.append("a2")
+    for _ in range(3):
+        world.publish("c")
+        assert one.poll(5) is None
+    assert one.topics == ("a", "a2")
+
+
+def test_another_tenant_with_its_nonce_does_not_renew_for_it() -> None:
+    world = signed_world()
+    one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
+    nonce = another_tenant_holds(world, "a")
+    world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
+    assert one.poll(30) is None
+    another_tenant_asks(world, Renew(id="t", generation=1, nonce=nonce))
+    assert one.poll(1) is None
+    world.sequencer.time_ms += 60_000
+    world.publish("c")
+    with pytest.raises(SubscriptionEnded, match="refused as not signed"):
+        one.poll(5)
 
 
 def test_no_key_is_shown() -> None:
