@@ -109,10 +109,18 @@ def _nulls(head: dict[str, Any], record: Record) -> set[int]:
 def _about(head: dict[str, Any]) -> About:
     try:
         values = {name: text(head[name]) for name in _TEXTS}
-        numbers = {name: number(head[name]) for name in About.__dataclass_fields__ if name not in _TEXTS}
+        names = (name for name in About.__dataclass_fields__ if name not in _TEXTS)
+        numbers = {name: (_time if name == "timestamp_ms" else number)(head[name]) for name in names}
     except KeyError as error:
         raise ValueError(f"its header {HEADER} says nothing of {error}") from None
     return About(**values, **numbers)  # type: ignore[arg-type]
+
+
+def _time(value: object) -> int:
+    """An event's own is what its producer has said: -1 where it has none, or one from before 1970."""
+    if type(value) is not int:
+        raise ValueError(f"{value!r:.60} is no time")
+    return value
 
 
 class Parking:

@@ -212,6 +212,16 @@ def test_an_error_of_any_length_and_kind_of_text_is_kept_in_part(face: Face) -> 
     assert all(error.startswith("ValueError: ?xx") and len(error) == 1_000 for error in errors)
 
 
+@pytest.mark.parametrize("timestamp_ms", [-1, -(2**63)])
+def test_an_event_without_a_time_or_from_before_1970_comes_back(face: Face, timestamp_ms: int) -> None:
+    world = world_to_park(1)
+    world.kafka.append(Partition("b", 1), value=b"b2", timestamp_ms=timestamp_ms)
+    world.tick(0)
+    world.publish("c", "c3")
+    face.run(world, refuse(b"b2"), park=PARKING)
+    assert [found.about.timestamp_ms for found in parked(world)] == [timestamp_ms]
+
+
 def good() -> Record:
     about = About(
         domain="d", id="s", g=3, n=1, topic="b", kafka_topic="b", topic_id="i", partition=0, offset=4, timestamp_ms=5,
@@ -256,6 +266,7 @@ def with_head(**changes: Any) -> Record:
         (good()._replace(key=None), "its key is another event's"),
         (with_head(offset=-4), "-4 is not an integer"),
         (with_head(g=1.5), "1.5 is not an integer"),
+        (with_head(timestamp_ms=1.5), "1.5 is no time"),
         (with_head(topic=7), "7 is not text"),
         (with_head(error="absent"), "says nothing of 'error'"),
         (with_head(null_value=True), "null which is not empty"),
