@@ -30,6 +30,7 @@ from totalorder.sequencer.wire.control import (
     parse_request,
 )
 from totalorder.sequencer.wire.limits import MAX_KAFKA_TOPICS, MAX_SUBSCRIPTIONS
+from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.sequencer.working_copy import WorkingCopy
@@ -114,6 +115,8 @@ class Registry:
     def _retire(self, request: Retire, offset: int, next_offsets: Ints) -> None:
         """Of one that is retired already this changes nothing, and says the same again."""
         topic = KafkaTopic(request.topic, request.topic_id)
+        if topic.name == DomainTopics(domain=self.working.config.domain).control:
+            raise _bad(request, "control is no event topic")
         if topic not in self.working.ranks and len(self.working.kafka_topics) >= MAX_KAFKA_TOPICS:
             raise _bad(request, f"the domain has {MAX_KAFKA_TOPICS} Kafka topics, its limit")
         self.working.number_kafka_topics([topic])

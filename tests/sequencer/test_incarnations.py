@@ -252,3 +252,12 @@ def test_events_without_a_topic_are_late_too() -> None:
     _, (done,) = run([control(0, encode_request(retire(OLD)), 1), row(OLD, 0, 2, name="")])
     assert (done.late, done.unroutable, done.events) == (1, (), 0)
     assert done.stamps[0].next_offsets == {}
+
+
+def test_control_itself_is_not_retired() -> None:
+    """Else no request would be answered ever after."""
+    own = CONTROL._replace(topic_id="1")
+    request = Subscribe(id="s", generation=1, nonce="n", topics=("a",), lease_s=0, stamps_ends={})
+    values = enumerate(map(encode_request, (retire(own), request)))
+    _, effects = run(*([control(at, value)._replace(topic_id=own.topic_id)] for at, value in values))
+    assert [type(answer) for done in effects for answer in done.answers] == [Rejection, Grant]
