@@ -9,7 +9,7 @@ from typing import Any, Literal, Self, get_args
 from totalorder.config import Settings
 from totalorder.errors import StateError
 from totalorder.sequencer.state import EngineConfig
-from totalorder.sequencer.wire.stamps import Source
+from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.streaming.cut.offset import BatchEnd
 
 VERSION = 5
@@ -118,6 +118,11 @@ class DomainRecord:
             for topic in self.topics
         )
         return replace(self, topics=tuple(topics))
+
+    def retiring(self, retired: Collection[KafkaTopic]) -> Self:
+        """The same where these are retired. A request may say any name beside an id, and a step goes by both."""
+        ids = {topic.topic_id for topic in self.topics if KafkaTopic(topic.name, topic.topic_id) in retired}
+        return self.leaving(ids, "retired")
 
     def losing(self, lost: Mapping[Source, tuple[int, int]]) -> Self:
         """The same where these offsets of event partitions are lost too; what goes on from a former loss adds to it."""

@@ -22,7 +22,7 @@ from totalorder.control_keys import read_signatures
 from totalorder.errors import Error, PreflightFailed, StateError
 from totalorder.librdkafka_settings import consumer_settings
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.sequencer.wire.stamps import Source
+from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.streaming import claims, preflight
 from totalorder.streaming.batch_log import BatchLog
 from totalorder.streaming.checkpoint import (
@@ -546,7 +546,7 @@ class Sequencer:
                 g=topic["g"],
                 lost=topic["lost"] or "none that was seen",
             )
-        record = self._record.leaving({topic["topic_id"] for topic in retired}, "retired")
+        record = self._record.retiring({KafkaTopic(topic["topic"], topic["topic_id"]) for topic in retired})
         if record != self._record:
             self._store.write(RECORD, record.encode())
             self._hand_over(record)

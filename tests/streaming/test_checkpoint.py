@@ -12,7 +12,7 @@ from pyspark.sql import SparkSession
 
 from totalorder.config import make_settings
 from totalorder.errors import StateError
-from totalorder.sequencer.wire.stamps import Source
+from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.streaming.checkpoint import CheckpointLock, read_checkpoint, settle
 from totalorder.streaming.cut.offset import BatchEnd
 from totalorder.streaming.record import DomainRecord, EventTopic
@@ -71,6 +71,12 @@ def test_of_a_name_one_topic_at_most_is_read() -> None:
     retired = again.leaving({"id-a"}, "retired")
     assert retired.leaving({"id-a"}, "gone") == retired
     assert [topic.name for topic in retired.numbered()] == ["d.control", "a", "a"]
+
+
+def test_a_topic_is_not_retired_by_its_id_under_another_name() -> None:
+    """It would be read no longer, and no answer on grants would say so of it."""
+    assert RECORD.retiring({KafkaTopic("b", "id-a"), KafkaTopic("a", "id-b")}) == RECORD
+    assert RECORD.retiring({KafkaTopic("a", "id-a")}) == RECORD.leaving({"id-a"}, "retired")
 
 
 def test_two_checkpoints_never_have_one_identity() -> None:
