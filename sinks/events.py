@@ -6,6 +6,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
+from py4j.protocol import Py4JJavaError
 from pyspark.sql import (
     DataFrame,
     SparkSession,
@@ -16,13 +17,14 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import pieces
 from totalorder.sinks.decode import PLACE, event_ranges, matched, with_reads
 from totalorder.sinks.settings import LineageSettings
-from totalorder.sinks.source import read_range
+from totalorder.sinks.source import read_range, read_range_by_hand
 from totalorder.streaming.preflight import TopicFacts
 
 _HEAD_BYTES = 200
 """About what place, time and checksum of an event have in memory."""
 _NAMED_PLACE = ("kafka_topic", "partition", "offset")
 """The columns of PLACE that Spark's source has."""
+_TIME_TOO_LARGE = "java.lang.ArithmeticException"
 Ranges = dict[Source, tuple[int, int]]
 
 
@@ -84,8 +86,17 @@ class EventLog:
         for beside it; with topic_id.
         """
         by_name = {(topic, partition): ends for (topic, _, partition), ends in ranges.items()}
-        found = read_range(self._spark, self._settings, by_name).withColumnRenamed("topic", "kafka_topic")
-        return _of_topics(shaped(found).toArrow(), self._still_same(ranges))
+
+        def collected(found: DataFrame) -> pa.Table:
+            return shaped(found.withColumnRenamed("topic", "kafka_topic")).toArrow()
+
+        try:
+            rows = collected(read_range(self._spark, self._settings, by_name))
+        except Py4JJavaError as error:
+            if _TIME_TOO_LARGE not in str(error):
+                raise
+            rows = pa.concat_tables(map(collected, read_range_by_hand(self._spark, self._settings, by_name)))
+        return _of_topics(rows, self._still_same(ranges))
 
     def _still_same(self, ranges: Ranges) -> dict[str, str]:
         """The ids of the topics that are still there: Spark reads by name, and another may have had it by then."""

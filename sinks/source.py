@@ -6,6 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from kafka import TopicPartition
 from pyspark.sql import (
     DataFrame,
     SparkSession,
@@ -18,10 +19,22 @@ from totalorder.sinks import pieces
 from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.writer import Marks
+from totalorder.streaming import reading
 from totalorder.streaming.preflight import TopicFacts
 
 Offsets = dict[str, dict[int, int]]
 """Topic to partition to offset."""
+_BY_HAND = pa.schema(
+    {
+        "topic": pa.string(),
+        "partition": pa.int32(),
+        "offset": pa.int64(),
+        "timestamp": pa.timestamp("us", tz="UTC"),
+        "value": pa.binary(),
+    }
+)
+_ROW_BYTES, _HAND_BYTES = 500, 16_000_000
+"""What a record takes in Python beside its value, and how much of them is given to Spark at once."""
 _IN_TOPIC = ("partition", "offset")
 _BYTES_SQL = (
     "bigint(coalesce(octet_length(value), 0) + coalesce("
@@ -205,3 +218,25 @@ def read_range(
         .option("failOnDataLoss", "false")
         .load()
     )
+
+
+def read_range_by_hand(
+    spark: SparkSession, settings: LineageSettings, ranges: Mapping[tuple[str, int], tuple[int, int]]
+) -> Iterator[DataFrame]:
+    """As `read_range`, without keys and headers, in one or more pieces that the driver reads: Spark's source fails at a
+    record whose time has more than 64 bits in microseconds. Here such a time is null.
+    """
+    of_job = settings.of_sequencer()
+    wanted = {TopicPartition(*at): ends for at, ends in ranges.items()}
+    rows: list[dict[str, Any]] = []
+    size = 0
+    with reading.reader(of_job) as consumer:
+        for record in reading.records(consumer, wanted, of_job.broker_timeout_s, trimmed=True):
+            micros = record.timestamp * 1000
+            row = {name: getattr(record, name) for name in _BY_HAND.names}
+            rows.append(row | {"timestamp": micros if abs(micros) < 1 << 63 else None})
+            size += _ROW_BYTES + len(record.value or b"")
+            if size >= _HAND_BYTES:
+                yield spark.createDataFrame(pa.Table.from_pylist(rows, _BY_HAND))
+                rows, size = [], 0
+    yield spark.createDataFrame(pa.Table.from_pylist(rows, _BY_HAND))

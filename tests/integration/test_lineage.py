@@ -4,11 +4,14 @@ import os
 import signal
 import sys
 import threading
+import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -69,6 +72,8 @@ class KafkaWorld:
         self.settings = LineageSettings(
             tables=str(tables), domain=world.domain, bootstrap_servers=servers, interval_s=0
         )
+        self.times_ms: Iterator[int | None] = repeat(None)
+        """Of the events that are sent next."""
         self._producer = producer
         self._names = DomainTopics(domain=world.domain)
         self._sent: dict[str, int] = {}
@@ -77,7 +82,7 @@ class KafkaWorld:
         """Sends the events and records that are not in Kafka yet."""
         for topic, values in self.world.events.items():
             for value in values[self._new(topic, len(values)) :]:
-                self._producer.send(topic, value=value, partition=0)
+                self._producer.send(topic, value=value, partition=0, timestamp_ms=next(self.times_ms))
         for kind, records in self.world.logs.items():
             for record in records[self._new(kind, len(records)) :]:
                 headers = list(record.headers.items())
@@ -189,6 +194,22 @@ def test_the_tables_hold_what_the_log_says(make_world: MakeWorld, spark: SparkSe
         {"subscriber": "r", "events": 6, "last": 12},
         {"subscriber": "s", "events": 5, "last": 12},
     ]
+
+
+def test_an_event_whose_time_spark_cannot_hold_is_on_record_without_one(
+    make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nanoseconds in the place of milliseconds, for one; Kafka 4 itself refuses only what lies ahead."""
+    kafka = make_world()
+    now_ms = time.time_ns() // 1_000_000
+    kafka.times_ms = chain([-1_700_000_000_000_000_000, -1, -1_700_000_000_000_000], repeat(now_ms))
+    kafka.push()
+    monkeypatch.setattr("totalorder.sinks.source._HAND_BYTES", 1_000)
+    kafka.run(spark, payload=True)
+    events = kafka.frame(spark, "events").where("read_crc32 = crc32")
+    rows = events.selectExpr("unix_millis(event_time) AS ms", "payload").collect()
+    assert Counter(row["ms"] for row in rows) == {None: 1, -1: 1, -1_700_000_000_000_000: 1, now_ms: 5}
+    assert sorted(bytes(row["payload"]) for row in rows) == sorted(chain(*kafka.world.events.values()))
 
 
 class Collected:
