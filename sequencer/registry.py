@@ -249,9 +249,14 @@ class Registry:
         self.answers.append(grant)
 
     def _number(self, request: Subscribe) -> None:
-        """Topics that no event has shown yet get their ids here."""
+        """Topics that no event has shown yet get their ids here.
+
+        Names are never freed, and an event beyond their limit stops the job for good: so requests leave room for each
+        Kafka topic that may come. Where keys or headers name topics, producers can fill any room.
+        """
+        spare = MAX_KAFKA_TOPICS if self.working.config.topic_by == "topic" else 0
         try:
-            self.working.number_topics(request.topics)
+            self.working.number_topics(request.topics, spare=spare)
             self._stamper.grow()
         except LimitExceeded as limit:
             raise _bad(request, limit.what) from None

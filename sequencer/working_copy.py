@@ -106,12 +106,15 @@ class WorkingCopy:
             self.sources += fresh
             self.source_ids = {source: index for index, source in enumerate(self.sources)}
 
-    def number_topics(self, names: Iterable[str]) -> None:
-        """Ids for pub/sub topics seen for the first time, in byte order of name; LimitExceeded past the limit."""
+    def number_topics(self, names: Iterable[str], *, spare: int = 0) -> None:
+        """Ids for pub/sub topics seen for the first time, in byte order of name; LimitExceeded where that leaves fewer
+        than `spare` below the limit.
+        """
         fresh = sorted({name for name in names if name not in self.topic_ids}, key=str.encode)
-        if len(self.topics) + len(fresh) > MAX_TOPICS_PER_DOMAIN:
+        most = MAX_TOPICS_PER_DOMAIN - spare
+        if fresh and len(self.topics) + len(fresh) > most:
             raise LimitExceeded(
-                f"the domain would have more than {MAX_TOPICS_PER_DOMAIN} pub/sub topics, its limit",
+                f"the domain would have more than {most} pub/sub topics, its limit",
                 remedy="Name topics by something with fewer values: a topic is not meant for each entity",
             )
         if fresh:

@@ -82,6 +82,18 @@ def test_a_domain_full_of_topics_refuses_requests_for_more_and_stops_at_an_event
     assert after.hot.clocks.tolist() == [1, 1, 1]
 
 
+def test_invented_names_leave_room_for_every_kafka_topic(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else who may subscribe could stop the job for good, at the first event of a new topic."""
+    monkeypatch.setattr(working_copy, "MAX_TOPICS_PER_DOMAIN", 4)
+    monkeypatch.setattr(registry, "MAX_KAFKA_TOPICS", 2)
+    empty = initial_state(replace(CONFIG, topic_by="topic"))
+    state, effects = run([asked(0, "s", ["x", "y"]), asked(1, "t", ["z"])], state=empty)
+    assert answers(effects) == [Grant, Rejection]
+    events = [Row(name, 0, 0, 1, name, 7) for name in "ab"]
+    state, effects = run(events, [asked(2, "u", ["a", "x"])], state=state)
+    assert (state.cold.topics, answers(effects)) == (("x", "y", "a", "b"), [Grant])
+
+
 def test_a_subscription_of_a_thousand_topics_is_granted_and_of_one_more_refused() -> None:
     names = [f"t{number}" for number in range(MAX_TOPICS_PER_SUBSCRIPTION + 1)]
     _, effects = run([asked(0, "s", names[1:]), asked(1, "t", names)])

@@ -13,6 +13,7 @@ from sim_small import World, take
 
 from totalorder.errors import BrokerUnavailable, Fenced, Rejected, SequencerUnavailable, SettingsError
 from totalorder.sequencer.wire.control import Ended, Grant
+from totalorder.sequencer.wire.limits import MAX_KAFKA_TOPICS
 from totalorder.subscriber import AsyncSubscriber, Event, Reader, Retry, SqlitePositions, Subscriber
 from totalorder.subscriber.transport import Partition
 
@@ -511,7 +512,7 @@ def test_a_change_that_the_sequencer_refuses_is_told(monkeypatch: pytest.MonkeyP
     admit(world, "d1")
     world.publish("c")
     world.tick(0)
-    monkeypatch.setattr("totalorder.sequencer.working_copy.MAX_TOPICS_PER_DOMAIN", 3)
+    monkeypatch.setattr("totalorder.sequencer.working_copy.MAX_TOPICS_PER_DOMAIN", MAX_KAFKA_TOPICS + 3)
     with pytest.raises(Rejected, match="more than 3 pub/sub topics"):
         until(subscriber, lambda: False)
 
