@@ -178,7 +178,7 @@ class PositionStore(ABC):
 
     def _move(self, execute: Execute, holder: Holder, before: Position, position: Position) -> None:
         values = {**vars(holder), "place": str(position), "before": str(before)}
-        if execute(_MOVE, values)[0] == 1:
+        if before < position and execute(_MOVE, values)[0] == 1:  # never back, and not on the spot
             return
         row = check_held(holder, _row(execute, values))
         done = Position.parse(row.position)

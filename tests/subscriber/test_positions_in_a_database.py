@@ -239,6 +239,31 @@ def test_what_is_done_and_done_again_is_refused(shop: Shop) -> None:
     assert shop.effects == [*"12"]
 
 
+@pytest.mark.parametrize("again", [0, 1], ids=["an older one", "the last one"])
+def test_what_is_done_is_refused_also_when_kafka_has_followed_it(shop: Shop, again: int) -> None:
+    world = World()
+    with subscriber(world, shop) as mine:
+        publish(world, *"123")
+        events = handle(shop, mine, 2)
+        mine.save()
+        with pytest.raises(AlreadyDone):
+            shop.commit(mine, events[again])
+    with subscriber(world, shop) as mine:
+        handle(shop, mine, 1)
+    assert shop.effects == [*"123"]
+
+
+def test_an_ack_behind_giving_up_does_not_move_the_position_back(shop: Shop) -> None:
+    world = World()
+    with subscriber(world, shop) as mine:
+        publish(world, "1")
+        event = polled(mine)
+        mine.unsubscribe(drain=False)
+        with pytest.raises(AlreadyDone):
+            shop.commit(mine, event)
+    subscriber(world, shop).close()
+
+
 def test_many_events_in_one_transaction_are_one_step(shop: Shop) -> None:
     world = World()
     mine = subscriber(world, shop)
