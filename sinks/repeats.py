@@ -17,26 +17,52 @@ def unseen(table: str, known: pa.Table, incoming: pa.Table) -> pa.Table:
     Contradiction when two rows of one key differ in more than how they arrived (`Table.arrival`): `known` need not have
     the columns of that.
     """
+    rows, places, repeated = _by_key(table, known, incoming)
+    for name in rows.column_names:
+        if (differing := np.flatnonzero(repeated & ~_same_as_before(rows.column(name)))).size:
+            raise _contradiction(table, rows, name, int(differing[0]))
+    return _taken(incoming, places[~repeated])
+
+
+def unseen_and_contrary(table: str, known: pa.Table, incoming: pa.Table) -> tuple[pa.Table, pa.Table]:
+    """As `unseen`, of what anybody may write: nothing is raised, and the rows that differ from the first of their key
+    are given too.
+    """
+    rows, places, repeated = _by_key(table, known, incoming)
+    firsts = rows.take(pa.array(np.flatnonzero(~repeated)[np.cumsum(~repeated) - 1]))
+    same = np.logical_and.reduce([_same(_flat(rows[name]), _flat(firsts[name])) for name in rows.column_names])
+    return _taken(incoming, places[~repeated]), _taken(incoming, places[~same])
+
+
+def _by_key(
+    table: str, known: pa.Table, incoming: pa.Table
+) -> tuple[pa.Table, npt.NDArray[np.int64], npt.NDArray[np.bool_]]:
+    """The compared columns of both, sorted by key; each row's place in `incoming`, negative for a known one; and
+    whether its key is that of the row before.
+    """
     described = TABLES[table]
     compared = incoming.select(described.compared)
     both = pa.concat_tables([known.select(described.compared).cast(compared.schema), compared])
     order = pc.sort_indices(both, sort_keys=[(name, "ascending") for name in described.key])
     rows = both.take(order)
     repeated = np.logical_and.reduce([_same_as_before(rows.column(name)) for name in described.key])
-    for name in rows.column_names:
-        if (differing := np.flatnonzero(repeated & ~_same_as_before(rows.column(name)))).size:
-            raise _contradiction(table, rows, name, int(differing[0]))
-    positions = order.to_numpy()[~repeated]
-    return incoming.take(pa.array(np.sort(positions[positions >= len(known)]) - len(known)))
+    return rows, order.to_numpy().astype(np.int64) - len(known), repeated
+
+
+def _taken(incoming: pa.Table, places: npt.NDArray[np.int64]) -> pa.Table:
+    return incoming.take(pa.array(np.sort(places[places >= 0])))
 
 
 def _same_as_before(column: pa.ChunkedArray) -> npt.NDArray[np.bool_]:
     """Whether each value equals the one in the row before; false for the first."""
     values = _flat(column)
-    here, before = values[1:], values[:-1]
-    both_null = pc.and_(pc.is_null(here), pc.is_null(before))
-    same = pc.or_(pc.fill_null(pc.equal(here, before), False), both_null)
-    return np.concatenate([np.zeros(min(1, len(values)), dtype=np.bool_), same.to_numpy(zero_copy_only=False)])
+    return np.concatenate([np.zeros(min(1, len(values)), dtype=np.bool_), _same(values[1:], values[:-1])])
+
+
+def _same(these: pa.Array, those: pa.Array) -> npt.NDArray[np.bool_]:
+    both_null = pc.and_(pc.is_null(these), pc.is_null(those))
+    same = pc.or_(pc.fill_null(pc.equal(these, those), False), both_null)
+    return np.asarray(same.to_numpy(zero_copy_only=False), dtype=np.bool_)
 
 
 def _flat(column: pa.ChunkedArray) -> pa.Array:

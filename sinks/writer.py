@@ -18,7 +18,7 @@ from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sinks import decode, pieces
 from totalorder.sinks.decode import ChainEnd, CutsReader, LoggedBatch, LoggedCut, LogRecord, StampsReader
 from totalorder.sinks.groups import Interval, SequencingGroups
-from totalorder.sinks.repeats import unseen
+from totalorder.sinks.repeats import unseen, unseen_and_contrary
 
 _INTERVAL_BYTES = 100
 """About what an interval of `sequencing_groups` has in memory beside the names in it."""
@@ -94,7 +94,7 @@ class Written:
     unread: int = 0
     """Events that Kafka no longer had."""
     unusable: int = 0
-    """Receipts (records) that could not be read."""
+    """Receipts (records) that could not be read, or contradict former ones."""
 
     def add(self, more: "Written") -> None:
         """Counts `more` too."""
@@ -237,7 +237,7 @@ class LineageWriter:
 
     def write_receipts(self, records: Iterable[LogRecord], written: Written) -> None:
         """Takes records of the receipts topic. Any subscriber may write there: one that cannot be read is left out and
-        counted, and the first one is told.
+        counted, and the first one is told. Of two that differ about one delivery the first counts.
         """
         usable = self._usable(records, written)
         for chunk in pieces.chunks(usable, lambda one: decode.receipts_bytes(one[1]), pieces.AT_ONCE_BYTES):
@@ -261,10 +261,25 @@ class LineageWriter:
         rows = decode.delivery_rows(receipts)
         repeated = [one for one in receipts if self._is_repeated(one[1])]
         if repeated:
-            rows = unseen("deliveries", self._tables.known("deliveries", decode.delivery_rows(repeated)), rows)
+            known = self._tables.known("deliveries", decode.delivery_rows(repeated))
+            rows, contrary = unseen_and_contrary("deliveries", known, rows)
+            if len(contrary):
+                self._tell_contrary(contrary, written)
         self._tables.append("deliveries", rows)
         written.deliveries += len(rows)
         written.repeated += sum(len(one) for _, one in receipts) - len(rows)
+
+    def _tell_contrary(self, rows: pa.Table, written: Written) -> None:
+        """To stop here would let any subscriber end the lineage for good: each start would meet the record again."""
+        records = len(rows.group_by(["receipts_partition", "receipts_offset"]).aggregate([]))
+        written.unusable += records
+        (first,) = rows.slice(0, 1).to_pylist()
+        structlog.get_logger().error(
+            "receipt contradicts a former one, which the tables keep",
+            at=f"{self._domain}.receipts[{first['receipts_partition']}]@{first['receipts_offset']}",
+            **{name: first[name] for name in ("subscriber", "nonce", "delivery_index")},
+            records=records,
+        )
 
     def _is_repeated(self, receipts: Receipts) -> bool:
         process, last = (receipts.id, receipts.nonce), int(receipts.sequence[-1])

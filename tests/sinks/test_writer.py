@@ -499,13 +499,20 @@ def test_an_answer_with_another_content_is_a_contradiction() -> None:
         run_once(world, tables)
 
 
-def test_a_receipt_with_another_content_is_a_contradiction() -> None:
+@pytest.mark.parametrize("size", [1, 1000])
+def test_a_receipt_that_contradicts_a_former_one_is_told_and_left_out_and_stops_nothing(size: int) -> None:
+    """Any subscriber can write one, and each start would meet it again."""
     world, tables = busy_world(), MemoryTables()
-    run_once(world, tables)
     receipts = world.deliver("r", "ab")
     world.report(replace(receipts, g=receipts.g + 1))
-    with pytest.raises(Contradiction, match="deliveries: what Kafka has for subscriber r, nonce n, delivery_index 1"):
-        run_once(world, tables)
+    world.logs["receipts"].append(replace(world.logs["receipts"][0], offset=4))  # the true one once more
+    world.report(world.deliver("t", "a"))
+    with capture_logs() as said:
+        assert run_once(world, tables, size=size).unusable == 1
+    (line,) = said
+    assert (line["log_level"], line["at"], line["subscriber"]) == ("error", "d.receipts[0]@3", "r")
+    del world.logs["receipts"][3]
+    assert contents(tables) == written_at_once(world)
 
 
 def test_unusable_receipts_are_left_out_and_counted_and_the_first_is_named() -> None:
