@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from totalorder.errors import WireError
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved, encode_saved
 from totalorder.subscriber.transport import Partition, Record, Transport
@@ -36,7 +37,10 @@ class Positions:
         """Of all that is saved of the id; one is enough."""
 
     def newest(self, records: Iterable[Record]) -> tuple[SavedPosition | None, int]:
-        """Of all records of the partition: the newest position of the id, and how far any process promised to go."""
+        """Of all records of the partition: the newest position of the id, and how far any process promised to go.
+
+        WireError for one that cannot be read, unless a later generation has saved since, as one that began anew.
+        """
         prefix = f"{self._id}/".encode()
         values: dict[bytes, bytes] = {}
         for record in records:
@@ -45,7 +49,15 @@ class Positions:
                 if record.value is not None:
                     values[record.key] = record.value
         self._keys = set(values)
-        saves = [decode_saved(value) for value in values.values()]
+        saves: list[SavedPosition] = []
+        generations = {key: _generation(key[len(prefix) :]) for key in values}
+        last = max(generations.values(), default=0)
+        for key, value in values.items():
+            try:
+                saves.append(decode_saved(value))
+            except WireError:
+                if generations[key] == last:
+                    raise
         promised = max((saved.delivered_through for saved in saves), default=0)
         return max(saves, key=lambda saved: saved.age, default=None), promised
 
@@ -55,8 +67,7 @@ class Positions:
         """
         prefix = f"{self._id}/".encode()
         keys = (record.key for record in records if record.key is not None and record.key.startswith(prefix))
-        numbers = (key[len(prefix) :] for key in keys)
-        newest = max((int(number) for number in numbers if number.isdigit() and len(number) <= _MOST_DIGITS), default=0)
+        newest = max((_generation(key[len(prefix) :]) for key in keys), default=0)
         return newest if newest > generation else None
 
     def save(
@@ -79,3 +90,8 @@ class Positions:
         for key in sorted(self._keys - {saved.key}):
             self._transport.send(self.partition, key, None, timeout_s=timeout_s)
         self._keys = {saved.key}
+
+
+def _generation(number: bytes) -> int:
+    """What a key has behind the id; 0 where that is none."""
+    return int(number) if number.isdigit() and len(number) <= _MOST_DIGITS else 0

@@ -7,7 +7,7 @@ import pytest
 from sim_kafka import SimCrash, SimTransport
 from sim_small import World, await_ready, take
 
-from totalorder.errors import BrokerUnavailable, Fenced, SequencerUnavailable, SubscriptionEnded
+from totalorder.errors import BrokerUnavailable, Fenced, SequencerUnavailable, SubscriptionEnded, WireError
 from totalorder.sequencer.wire.control import Ended, Unsubscribe, decode_answer, encode_request
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.subscriber import Event, Subscriber
@@ -846,3 +846,27 @@ def test_an_old_batch_that_is_repeated_behind_the_noted_ends_is_passed_over() ->
     second = world.subscriber("a")
     publish(world, 1)
     assert everything(second) == [("a5", None)]
+
+
+@pytest.mark.parametrize("key", [b"s/1", b"s/none"])
+def test_beginning_anew_once_is_enough_behind_a_position_that_cannot_be_read(key: bytes) -> None:
+    world = World()
+    world.subscriber("a").close()
+    at = Partition("d.positions", stamps_partition("s", world.transport().partitions("d.positions")))
+    for damaged in {b"s/1", key}:
+        world.kafka.append(at, key=damaged, value=b"{}")
+    with pytest.raises(WireError):
+        world.subscriber("a")
+    world.subscriber("a", start="now").close()
+    world.publish("a", "owed")
+    with world.subscriber("a") as subscriber:
+        assert [event.value for event in take(subscriber, 1)] == [b"owed"]
+
+
+def test_a_position_that_cannot_be_read_is_not_passed_over_for_an_older_one() -> None:
+    world = World()
+    world.subscriber("a").close()
+    at = Partition("d.positions", stamps_partition("s", world.transport().partitions("d.positions")))
+    world.kafka.append(at, key=b"s/2", value=b"{}")
+    with pytest.raises(WireError):
+        world.subscriber("a")
