@@ -199,3 +199,12 @@ def test_what_was_retired_and_lost_is_told(run: Run, kafka: SimKafka) -> None:
     assert "skipped Kafka topic t (i), asked by job; lost, never stamped: t[1]@3 to 4" in told
     first, *_ = map(json.loads, run("--grants", "--json")[1].splitlines())
     assert (first["kind"], first["topic_id"], first["lost"]) == ("retired", "i", {"0": [7, 8], "2": [5, 9]})
+
+
+def test_a_topic_that_a_key_names_does_not_write_to_the_terminal(kafka: SimKafka, run: Run) -> None:
+    state = initial_state(EngineConfig(domain=DOMAIN, identity="test", stamps_partitions=PARTITIONS))
+    write(kafka, state, Batch.of(1_700_000_000_000, [Row("k", 0, 0, topic="a\x1b[2J")]))
+    code, out, _ = run()
+    assert code == 0
+    assert "\x1b[2J" not in out
+    assert r"a\x1b[2J#1" in out

@@ -5,7 +5,8 @@ import logging
 
 import pytest
 
-from totalorder.cli.subscribe import saying
+from totalorder.cli.subscribe import event_line, saying
+from totalorder.subscriber import Event, Lost
 
 LOG = logging.getLogger("totalorder.subscriber")
 
@@ -27,3 +28,11 @@ def test_waits_are_said_on_stderr_while_events_are_printed_and_what_ends_it_is_n
     said = [{"level": "warning", "said": "before 1"}, {"level": "info", "said": "waits"}]
     assert err.splitlines() == [json.dumps(each) if as_json else each["said"] for each in said]
     assert LOG.level == level
+
+
+def test_a_topic_that_a_key_names_writes_neither_lines_of_its_own_nor_to_the_terminal() -> None:
+    topic = "a\n\x1b[2J"
+    event = Event(topic, "k", "id", 0, 0, None, b"", (), 0, 1, 1, {}, None, 1)
+    lost = Lost(topic, "k", "id", 0, 0, 0, 1, 1, None, 1)
+    for each in (event, lost):
+        assert r"a\n\x1b[2J#1" in event_line(each, as_json=False)

@@ -20,6 +20,7 @@ from totalorder.cli.options import (
     kafka_settings,
 )
 from totalorder.cli.reading import records_of
+from totalorder.cli.subscribe import printable
 from totalorder.errors import Error, SettingsError
 
 if TYPE_CHECKING:
@@ -275,7 +276,8 @@ def _show_stamps(console: "Console", batch: "StampedBatch", record: "Record") ->
         shown = ", ".join(f"{name} {count}" for name, count in sorted(entries.items())[:_ENTRIES_SHOWN])
         more = f", … {len(entries) - _ENTRIES_SHOWN} more" if len(entries) > _ENTRIES_SHOWN else ""
         event = f"{named[source]}@{offset}"
-        table.add_row(f"    {g}", escape(f"{topic}#{n}"), escape(event), escape(f"{mark}{shown}{more}"))
+        cells = (f"{topic}#{n}", event, f"{mark}{shown}{more}")
+        table.add_row(f"    {g}", *(escape(printable(cell.encode())) for cell in cells))
     console.print(table)
 
 
@@ -301,7 +303,7 @@ def _show_answers(console: "Console", answers: Iterable[tuple["Answer", "Record"
         if as_json:
             print(json.dumps({"kafka_offset": record.offset} | json.loads(encode_answer(answer)), ensure_ascii=False))
         else:
-            console.print(escape(f"@{record.offset:<6} g {answer.g:<8} {_told(answer)}"))
+            console.print(escape(f"@{record.offset:<6} g {answer.g:<8} {printable(_told(answer).encode())}"))
     if not shown and not as_json:
         console.print("There is no answer there.")
 

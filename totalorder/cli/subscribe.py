@@ -193,7 +193,8 @@ def lost_line(lost: "Lost") -> str:
     """The like for what stands in the place of lost events."""
     place = f"{lost.kafka_topic}[{lost.partition}]@{lost.first_offset}"
     more = f" to {lost.last_offset}" if lost.last_offset > lost.first_offset else ""
-    name = "" if lost.topic is None else f"{lost.topic}{'' if lost.n is None else f'#{lost.n}'}  "
+    number = "" if lost.n is None else f"#{lost.n}"
+    name = "" if lost.topic is None else f"{printable(lost.topic.encode())}{number}  "
     mark = f", {lost.tag}" if lost.tag else ""
     return f"{lost.g:>8}  {name}{place}{more}  (lost{mark})"
 
@@ -215,7 +216,7 @@ def text_line(event: "Event") -> str:
     key = "" if event.key is None else f"{printable(event.key)}: "
     value = "(null)" if event.value is None else printable(event.value)
     mark = f" ({event.tag})" if event.tag else ""
-    return f"{event.g:>8}  {event.topic}#{event.n}  {place}  {key}{value}{mark}"
+    return f"{event.g:>8}  {printable(event.topic.encode())}#{event.n}  {place}  {key}{value}{mark}"
 
 
 def json_line(event: "Event") -> str:
