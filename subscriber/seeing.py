@@ -129,5 +129,6 @@ def lag_s(ready: Ready, machine: Delivery, hold: Hold | None, now_s: float) -> f
     times = [cast("Record", head).timestamp_ms for head in machine.heads]
     if ready and isinstance(ready.front, Event):
         times.append(ready.front.timestamp_ms)
+    times = [time_ms for time_ms in times if time_ms >= 0]  # -1: its producer gave none
     age_s = now_s - min(times) / 1000 if times else 0.0
     return max(0.0, age_s, hold.for_s if hold is not None else 0.0)

@@ -427,3 +427,11 @@ def test_events_that_are_kept_back_since_grants_cannot_be_read_to_their_end_are_
     assert subscriber.poll(1) is None
     assert stalls[-1].over
     subscriber.close()
+
+
+def test_a_record_without_a_time_is_not_as_old_as_1970() -> None:
+    world = World()
+    subscriber = world.subscriber("a")
+    world.kafka.append(Partition("a", 0), value=b"", timestamp_ms=-1)
+    await_ready(subscriber, 1)
+    assert subscriber.metrics().lag_s < 1
