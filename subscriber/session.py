@@ -91,7 +91,7 @@ class Session:
         )
         """Until there is a machine for this process."""
         self._save_at = self._pump_at = 0.0
-        self._handed_g = 0
+        self.handed_g = 0
         """How far events were handed out."""
         self._at_once_until = -math.inf
         """Until then events are handed out by `at_once`."""
@@ -268,8 +268,8 @@ class Session:
             return None
         _, item, at = self.ready.pop()
         self.handed = event.sequence
-        if event.g > self._handed_g:
-            self._handed_g = event.g
+        if event.g > self.handed_g:
+            self.handed_g = event.g
         self._receipt_log.note_next(item, at, self.subscribing.generation)
         return event
 
@@ -284,7 +284,7 @@ class Session:
         if self.ready.front.g > self._promising.allowed_g and not self._promise():
             return None
         event, item, at = self.ready.pop()
-        self.handed, self._handed_g = event.sequence, max(self._handed_g, event.g)
+        self.handed, self.handed_g = event.sequence, max(self.handed_g, event.g)
         now = self._clock()
         self._receipt_log.note(item, at, at + 1, self.subscribing.generation)
         self._go_on_at_once(now)
@@ -309,10 +309,10 @@ class Session:
             size = 1 if isinstance(item, DeliverLost) else len(item)
             if isinstance(item, DeliverLost):
                 lost.append(Lost.of(item, self.ready.origin))
-                self._handed_g = max(self._handed_g, item.g)
+                self.handed_g = max(self.handed_g, item.g)
             else:
                 parts.append(item)
-                self._handed_g = max(self._handed_g, int(item.rows.g.max()))
+                self.handed_g = max(self.handed_g, int(item.rows.g.max()))
             self._receipt_log.note(item, 0, size, self.subscribing.generation)
             most -= size
         batch = EventBatch(tuple(lost), parts, self.ready.origin)
@@ -466,7 +466,7 @@ class Session:
         try:
             self._receipt_log.send()
             if save and self.subscribing.generation:
-                self._saving.save_last(self._handed_g)
+                self._saving.save_last(self.handed_g)
         except BrokerUnavailable as error:
             # The position saved last still holds: a later process begins there.
             self.seeing.unsaved(error)

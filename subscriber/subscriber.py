@@ -341,6 +341,8 @@ class Subscriber(Generic[Handed]):
             return
         origin = self._session.ready.origin
         is_of_another = event.origin is not origin and event.origin != origin
+        if self._session.stored is not None and not is_of_another:  # a store takes the event's own position
+            is_of_another = event.position.g > self._session.handed_g
         if event.sequence > self._session.handed or is_of_another:
             what = event if isinstance(event, EventBatch) else place(event)
             raise Error(

@@ -264,6 +264,20 @@ def test_an_ack_behind_giving_up_does_not_move_the_position_back(shop: Shop) -> 
     subscriber(world, shop).close()
 
 
+def test_an_event_of_another_subscriber_does_not_move_the_position_past_what_is_owed(shop: Shop) -> None:
+    world = World()
+    mine, other = subscriber(world, shop), world.subscriber("b", id="other")
+    publish(world, *"12")
+    world.publish("b")
+    own, foreign = polled(mine), polled(other)
+    with pytest.raises(Error, match="has not handed out"):
+        shop.commit(mine, foreign)
+    shop.commit(mine, own)
+    kill(mine)
+    handle(shop, subscriber(world, shop), 1)
+    assert shop.effects == [*"12"]
+
+
 def test_many_events_in_one_transaction_are_one_step(shop: Shop) -> None:
     world = World()
     mine = subscriber(world, shop)
