@@ -5,7 +5,9 @@ import logging
 
 import pytest
 
+from totalorder.cli.options import place_of
 from totalorder.cli.subscribe import event_line, saying
+from totalorder.errors import SettingsError
 from totalorder.subscriber import Event, Lost
 
 LOG = logging.getLogger("totalorder.subscriber")
@@ -36,3 +38,8 @@ def test_a_topic_that_a_key_names_writes_neither_lines_of_its_own_nor_to_the_ter
     lost = Lost(topic, "k", "id", 0, 0, 0, 1, 1, None, 1)
     for each in (event, lost):
         assert r"a\n\x1b[2J#1" in event_line(each, as_json=False)
+
+
+def test_a_time_beyond_the_calendar_is_wrong_usage() -> None:
+    with pytest.raises(SettingsError, match="is unknown"):
+        place_of("--start", "9999-12-31T23:59-12:00", "now")

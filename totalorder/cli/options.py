@@ -94,7 +94,7 @@ def place_of(option: str, given: str, *words: str) -> Any:
         return Position.parse(given)
     try:
         return datetime.fromisoformat(given).astimezone()
-    except ValueError:
+    except (ValueError, OverflowError):
         raise SettingsError(
             f"{option} {given!r} is unknown",
             remedy=f"Give {', '.join(words)}, a position that was printed, or a time such as 2026-11-30T18:00Z",
