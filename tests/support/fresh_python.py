@@ -65,10 +65,13 @@ class FreshPython:
         }
 
     def _link(self, package: importlib.metadata.Distribution) -> None:
-        for name in {file.parts[0] for file in package.files or ()} - {"..", "__pycache__"}:
-            link = self.site / name
-            if not link.exists():
-                link.symlink_to(Path(str(package.locate_file(name))))
+        site = Path(str(package.locate_file("")))
+        # Of what an old pip has installed by setup.py, Python 3.11.2 lists the sources, and not the metadata.
+        names = {file.parts[0] for file in package.files or ()} - {"..", "__pycache__"}
+        for path in (*(site / name for name in names), *site.glob(f"{package.name}-*.egg-info")):
+            link = self.site / path.name
+            if path.exists() and not link.exists():
+                link.symlink_to(path)
 
     def run(self, *command: str, code: int = 0) -> str:
         """What a command says; it must end with this exit code."""
