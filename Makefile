@@ -64,11 +64,11 @@ simulate: setup
 		$(if $(STEPS),--steps=$(STEPS)) $(if $(JOBS),--jobs=$(JOBS))
 
 # Benchmarks at a size at which its figures mean nothing: it runs, and gives its JSON. Two at a time.
-SMOKED := kernel job peers subscriber
-SMOKED_WITH_FILES := bytes growth figures
+SMOKED := kernel job subscriber
+SMOKED_WITH_FILES := bytes growth
 # Those that start Spark to use it in the way of the others: make test-long
-SMOKED_LONG := shards start
-SMOKED_LONG_WITH_FILES := partitions order
+SMOKED_LONG := shards start peers
+SMOKED_LONG_WITH_FILES := partitions order figures
 bench-smoke: setup
 	@$(MAKE) --no-print-directory -j 2 $(addprefix smoke-,$(SMOKED) $(SMOKED_WITH_FILES))
 

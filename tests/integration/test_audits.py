@@ -100,6 +100,7 @@ IN_STEP = (
 """Audits that compare tables, or count."""
 
 
+@pytest.mark.long
 def test_a_lineage_that_began_late_is_judged_from_there_on(spark: SparkSession, world: World) -> None:
     cut = min(row["g"] for row in world["events"] if row["batch"] == 4)
     for table in ("events", "batches"):

@@ -196,6 +196,7 @@ def test_the_tables_hold_what_the_log_says(make_world: MakeWorld, spark: SparkSe
     ]
 
 
+@pytest.mark.long
 def test_an_event_whose_time_spark_cannot_hold_is_on_record_without_one(
     make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -227,6 +228,7 @@ class Collected:
         patched.setattr(frames, "toArrow", spied)
 
 
+@pytest.mark.long
 def test_values_and_records_of_any_size_come_in_parts(
     make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -673,6 +675,7 @@ class CatchingUp(LineageProcess):
     command = (*LineageProcess.command, "--until-caught-up")
 
 
+@pytest.mark.long
 def test_a_signal_ends_it_in_good_order_and_it_says_whether_it_has_caught_up(make_world: MakeWorld) -> None:
     kafka = make_world()
     kafka.push()
