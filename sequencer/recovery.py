@@ -33,7 +33,7 @@ from totalorder.sequencer.wire.stamps import Source, StampedBatch
 
 Ints = npt.NDArray[np.int64]
 _ANOTHER = "Other settings than the domain's were given, or something else than the sequencer writes to its topics"
-_FORMER_KEYS = "Hand the former keys in behind the present ones"
+_FORMER_KEYS = "Give control_key_file (--control-key-file), with the former keys behind the present ones"
 _GONE = (
     "Without all stamps since a snapshot, or since the domain began, the clocks cannot be known: restore a copy of the "
     "checkpoint that is newer than all that was stamped, or begin a new domain, and keep stamps longer"

@@ -15,11 +15,16 @@ from totalorder.sequencer.wire.control import (
     Request,
     Withdraw,
     encode_request,
+    unsigned_in,
 )
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signer
 from totalorder.subscriber.transport import Partition, Transport
 
+GET_A_KEY = (
+    "Ask whoever runs `totalorder sequence` for the id's control_key, or to start it with the public key of your pair; "
+    "then begin again"
+)
 _ATTEMPTS = 5
 """How often a request is asked again because another process changed the id's generation in between."""
 
@@ -179,7 +184,10 @@ class Requests:
                 remedy="Make a new Subscriber to go on; call poll() more often, or give a longer lease_s",
             )
         if rejection.generation + 1 == generation:
-            raise Rejected(f"the sequencer refused the request of subscriber id {self._id!r}: {rejection.reason}")
+            raise Rejected(
+                f"the sequencer refused the request of subscriber id {self._id!r}: {rejection.reason}",
+                remedy=GET_A_KEY if unsigned_in([rejection]) else "",
+            )
 
     def fenced(self, generation: int) -> Fenced:
         """What to tell when another process holds the id, with this generation, before this one began."""

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal, cast
 
+from totalorder.control_keys import keys_in
 from totalorder.sequencer.wire.signing import Signer
 from totalorder.subscriber.checks import check_count, check_lease, check_name, check_seconds
 from totalorder.subscriber.position import Position
@@ -49,4 +50,7 @@ class SessionSettings:
 
     def signer(self) -> Signer | None:
         """Who signs what is asked; SettingsError where the key is none of this id."""
-        return Signer(key=self.control_key, domain=self.domain, signer=self.id) if self.control_key else None
+        if not self.control_key:
+            return None
+        key = next(iter(keys_in(self.control_key)), "")  # it may be given as its file has it
+        return Signer(key=key, domain=self.domain, signer=self.id)

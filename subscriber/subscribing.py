@@ -11,7 +11,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.subscriber.choosing import Choosing
 from totalorder.subscriber.delivery.effects import Finished, Granted
 from totalorder.subscriber.delivery.waits import Wait
-from totalorder.subscriber.requests import Requests
+from totalorder.subscriber.requests import GET_A_KEY, Requests
 from totalorder.subscriber.seeing import Seeing
 from totalorder.subscriber.session_settings import SessionSettings
 from totalorder.subscriber.transport import Partition, Transport
@@ -19,7 +19,6 @@ from totalorder.subscriber.waiting import TIMED_SEND_S
 
 _GRANT = Wait(kind="grant")
 _UNSIGNED = "the renewal of its lease was refused as not signed with a key that the sequencer has"
-_ANOTHER_KEY = "Ask whoever runs `totalorder sequence` for the id's control_key, and make a new Subscriber with it"
 
 
 class Subscribing:
@@ -158,7 +157,7 @@ class Subscribing:
             self._seeing.answered()
         elif answer.offset == self._renewal and unsigned_in([answer]):
             self._is_unsigned = True
-            self._seeing.refused(f"{_UNSIGNED}. {_ANOTHER_KEY}")
+            self._seeing.refused(f"{_UNSIGNED}. {GET_A_KEY}")
         if isinstance(answer, Grant) and is_own and (self.grant is None or answer.g > self.grant.g):
             self.grant = answer
 
@@ -191,7 +190,7 @@ class Subscribing:
         if self.ending:
             how, remedy = "was unsubscribed by this process", "Make a new Subscriber to subscribe again"
         elif self.finished is not None and self.finished.reason == "expired" and self._is_unsigned:
-            how, remedy = f"expired{at}: {_UNSIGNED}", _ANOTHER_KEY
+            how, remedy = f"expired{at}: {_UNSIGNED}", GET_A_KEY
         elif self.finished is not None and self.finished.reason == "expired":
             how = f"expired{at}: nothing renewed its lease of {self._settings.lease_s} s in time"
             remedy = "Make a new Subscriber to go on; call poll() more often, or give a longer lease_s"

@@ -12,20 +12,26 @@ from totalorder.sequencer.wire.signing import Signatures
 _MOST_BYTES = 1_000_000
 
 
+def keys_in(text: str) -> tuple[str, ...]:
+    """The keys of a file's text; empty lines, and those that begin with #, are none."""
+    # Not splitlines(): what a tenant sends as one line must not be two.
+    lines = (line.strip() for line in text.split("\n"))
+    return tuple(line for line in lines if line and not line.startswith("#"))
+
+
 def read_keys(path: str) -> tuple[str, ...]:
-    """The keys of a file; empty lines, and those that begin with #, are none. SettingsError, which shows no key."""
+    """The keys of a file. SettingsError, which shows no key."""
     try:
         with Path(path).open("rb") as file:
             content = file.read(_MOST_BYTES + 1)
         if len(content) > _MOST_BYTES:
             raise SettingsError(f"control_key_file {path} has more than {_MOST_BYTES} bytes")
-        # Not splitlines(): what a tenant sends as one line must not be two.
-        lines = [line.strip() for line in content.decode("ascii").split("\n")]
+        keys = keys_in(content.decode("ascii"))
     except OSError as error:
         raise SettingsError(f"control_key_file {path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
         raise SettingsError(f"control_key_file {path} is not text") from None
-    if not (keys := tuple(line for line in lines if line and not line.startswith("#"))):
+    if not keys:
         raise SettingsError(f"control_key_file {path} has no key", remedy="Write one a line")
     return keys
 
@@ -48,7 +54,8 @@ def write_new_pair(path: str, id_: str) -> PublicKey:
         with open(path, "x", encoding="ascii", opener=partial(os.open, mode=0o600)) as file:
             file.write(f"{secret.line}\n# for the job: {secret.public.line}\n")
     except FileExistsError:
-        raise SettingsError(f"{path} is there already, and may hold a key", remedy="Name a new file") from None
+        remedy = "Name a new file; that of a pair has the line for the job in its comment"
+        raise SettingsError(f"{path} is there already, and may hold a key", remedy=remedy) from None
     except OSError as error:
         raise SettingsError(f"{path} cannot be written: {error.strerror}") from None
     return secret.public

@@ -23,7 +23,7 @@ def signed_world() -> World:
     return world
 
 
-@pytest.mark.parametrize("key", [KEY, OWN, PAIR.line])
+@pytest.mark.parametrize("key", [KEY, OWN, PAIR.line, f"{PAIR.line}\n# as in its file\n"])
 def test_who_has_a_key_lives_as_ever(key: str) -> None:
     """Subscribes, renews, changes, is taken over, ends."""
     world = signed_world()
@@ -46,7 +46,7 @@ def test_who_has_none_or_another_s_is_told() -> None:
     world = signed_world()
     with pytest.raises(Rejected, match=r"not signed with the control key of this id \(control_key\)"):
         world.subscriber("a")
-    with pytest.raises(Rejected, match="not signed"):
+    with pytest.raises(Rejected, match=r"not signed.*the public key of your pair"):
         world.subscriber("a", control_key="x" * 40)
     with pytest.raises(SettingsError, match="control_key is that of id 's', and not of id 't'"):
         world.subscriber("a", id="t", control_key=OWN)
