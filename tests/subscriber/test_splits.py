@@ -333,3 +333,17 @@ def test_the_earliest_lies_behind_two_splits_where_all_between_them_is_gone(who:
         assert values(list(reader(world, until="now"))) == expected
     else:
         assert rest(world.subscriber("abc", start="earliest")) == expected
+
+
+def test_stamps_before_a_split_are_not_walked_in_vain_where_new_partitions_have_lost_their_beginnings(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Walks are few, and for what retention takes meanwhile."""
+    monkeypatch.setattr("totalorder.subscriber.beginning._MOST_WALKS", 1)
+    world = World()
+    published(world, "abc")
+    split(world)
+    published(world, "abc")
+    expire(world, range(2, 8))
+    expected = published(world, "abc")
+    assert values(list(reader(world, until="now"))) == expected
