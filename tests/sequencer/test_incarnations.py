@@ -258,6 +258,6 @@ def test_control_itself_is_not_retired() -> None:
     """Else no request would be answered ever after."""
     own = CONTROL._replace(topic_id="1")
     request = Subscribe(id="s", generation=1, nonce="n", topics=("a",), lease_s=0, stamps_ends={})
-    values = enumerate(map(encode_request, (retire(own), request)))
+    values = enumerate([encode_request(retire(own)), encode_request(request)])
     _, effects = run(*([control(at, value)._replace(topic_id=own.topic_id)] for at, value in values))
     assert [type(answer) for done in effects for answer in done.answers] == [Rejection, Grant]
