@@ -46,7 +46,7 @@ FAULTS ?= 20
 torture: setup
 	@$(VENV)/python tests/support/torture.py --faults $(FAULTS) $(if $(SEED),--seed $(SEED))
 
-# Small faults in a copy of the tree, on all cores, for an hour: some test must find each. ARGS="--only delivery --jobs 1"
+# Small faults in a copy of the tree, on all cores, for an hour or two: some test must find each. ARGS="--only delivery --jobs 1"
 mutants: setup
 	@$(VENV)/python scripts/mutants.py $(ARGS)
 
