@@ -19,7 +19,7 @@ import totalorder.subscriber
 PAGE = Path(__file__).resolve().parents[1] / "docs/api.md"
 SECTIONS = {
     "Taking events": ("Subscriber", "AsyncSubscriber", "Reader"),
-    "What comes": ("Event", "TypedEvent", "Lost", "EventBatch", "Position"),
+    "What comes": ("Event", "TypedEvent", "Lost", "PassedOver", "EventBatch", "Position"),
     "Handlers and payloads": ("Retry", "payloads"),
     "Positions in a database": ("SqlitePositions", "SqlAlchemyPositions", "PositionStore"),
     "What callbacks and metrics tell": ("Granted", "Changed", "Stalled", "Wait", "Hold", "Metrics"),

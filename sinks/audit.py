@@ -82,7 +82,7 @@ mute AS (
   SELECT DISTINCT granted.subscriber, granted.nonce
   FROM owed JOIN granted ON granted.subscriber = owed.subscriber AND granted.g = owed.granted_g
     LEFT ANTI JOIN deliveries ON deliveries.subscriber = granted.subscriber AND deliveries.nonce = granted.nonce
-  WHERE NOT owed.was_received
+  WHERE NOT owed.was_received AND NOT owed.was_passed_over
 )
 SELECT DISTINCT subscriber FROM granted LEFT ANTI JOIN deliveries USING (subscriber)
 UNION ALL

@@ -13,6 +13,7 @@ asyncio, with a thread of its own as the caller.
 from totalorder.subscriber import payloads
 from totalorder.subscriber.async_subscriber import AsyncSubscriber
 from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.delivery.effects import PassedOver
 from totalorder.subscriber.event import Event, Lost, TypedEvent
 from totalorder.subscriber.handling import Retry
 from totalorder.subscriber.metrics import Metrics
@@ -32,6 +33,7 @@ __all__ = [
     "Hold",
     "Lost",
     "Metrics",
+    "PassedOver",
     "Position",
     "PositionStore",
     "Reader",

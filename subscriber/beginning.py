@@ -1,25 +1,30 @@
 """Where reading begins: which stamps and events follow a place in the order, found in Kafka alone."""
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
+from typing import TypeVar
 
 import numpy as np
 
 from totalorder.errors import BatchesMissing, EventsLost
-from totalorder.sequencer.wire.control import Answer, Grant
+from totalorder.sequencer.wire.control import Answer, Grant, Link
 from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.events import GONE
+from totalorder.subscriber.delivery.leap import Beyond
 from totalorder.subscriber.delivery.rows import groups
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.choice import Choice
 from totalorder.subscriber.reading.machine import losses_in
 from totalorder.subscriber.reading.search import Looked, Search
+from totalorder.subscriber.reading.stamps import UNKNOWN, Whole
 from totalorder.subscriber.stamps_log import Others, StampsLog
 from totalorder.subscriber.start import Start, ms_of
 from totalorder.subscriber.transport import Partition, Transport
 
+T = TypeVar("T")
 _MOST_WALKS = 5
 """So often stamps are walked through to find the earliest while retention takes some of them."""
 
@@ -107,13 +112,17 @@ class Beginning:
         replaced process of the job has written late, batches are missing behind that: what counts begins there. What
         retention takes meanwhile is before what is earliest.
         """
-        behind, after = 0, max((loss.g for loss in losses_in(answers, self._choice)), default=0)
-        walks = trimmed = 0
+        after = max((loss.g for loss in losses_in(answers, self._choice)), default=0)
+        return self._from_first(lambda marks, first: (marks, max(first, self._gone_through(marks, first, after))))
+
+    def _from_first(self, look: Callable[[Mapping[int, StampsMark], int], T]) -> T:
+        """What `look` finds from the first batch on behind which none is missing; it is given marks, and a g before."""
+        behind = walks = trimmed = 0
         while True:
             try:
                 self._go_back(behind, trimmed)
                 marks, first = self.log.first_marks(behind)
-                through = self._gone_through(marks, first, after)
+                found = look(marks, first)
                 self.log.require_there(marks)
             except BatchesMissing as missing:
                 behind = missing.batch - 1
@@ -123,7 +132,7 @@ class Beginning:
                     raise
                 trimmed = max([trimmed, *(source.partition for source in lost.gone)])
             else:
-                return marks, max(first, through)
+                return found
 
     def _gone_through(self, marks: Mapping[int, StampsMark], first: int, after: int) -> int:
         """Behind which g of all from the marks on, and behind `after`, Kafka has everything of the chosen topics."""
@@ -155,38 +164,74 @@ class Beginning:
         sources = {
             source: offset for source, offset in grant.next_offsets.items() if not named or source.topic in grant.topics
         }
-        seen: set[int] = set()
-        read = set[Source]()
-        for whole in self.log.walk(
-            marks, self._choice, partitions=self.partitions, after=after, through_batch=grant.batch
-        ):
-            rows = whole.rows.part(0, int(np.searchsorted(whole.rows.g, grant.g)))
-            for topic, at in groups(rows.topic) if len(rows) else ():
-                if topic not in seen:
-                    clock[topic] = int(rows.n[at][0]) - 1
-                    seen.add(topic)
-            for number, at in groups(rows.source) if len(rows) else ():
-                source = whole.sources[number]
-                if source not in read:
-                    sources[source] = int(rows.offset[at][0])
-                    read.add(source)
-        anew = self.log.anew
+        first_n, first_offsets = _firsts(self._walk(marks, after, grant), grant.g)
         return Progress(
             generation=grant.generation,
             switched_g=after,
             g=after,
             topics={grant.ids[name]: name for name in grant.topics},
-            clock=clock,
+            clock=clock | {topic: n - 1 for topic, n in first_n.items()},
             pending=(),
-            sources=sources,
-            stamps={
-                number: replace(mark, offset=self.log.begins[number], batch=anew[number]) if number in anew else mark
-                for number, mark in marks.items()
-            },
+            sources=sources | first_offsets,
+            stamps=self._as_walked(marks),
             stamps_partitions=self.partitions,
             min_subscriptions=grant.min_subscriptions,
             topic_by=grant.topic_by,
         )
+
+    def beyond(self, after: int, last: Link) -> Beyond | None:
+        """What is left of stamps behind g `after`, through the batch of the last change of a subscription.
+
+        Where not even that is left: None if it is a grant, since it takes a later one to go on.
+        """
+        found = self._from_first(lambda marks, _: self._beyond(marks, after, last))
+        if found is None and not isinstance(last, Grant):
+            return Beyond(g=last.g, last_g=last.g, partitions=self.partitions, marks={}, first_n={}, first_offsets={})
+        return found
+
+    def _beyond(self, marks: Mapping[int, StampsMark], after: int, last: Link) -> Beyond | None:
+        behind = max(mark.batch for mark in marks.values())
+        if behind >= last.batch or (behind == UNKNOWN and not isinstance(last, Grant)):
+            return None  # an end is followed by no batch that could be waited for
+        wholes = self._walk(marks, after, last)
+        first = next(wholes)
+        if first.batch > last.batch:
+            return None
+        first_n, first_offsets = _firsts(chain([first], wholes), last.g)
+        # Where the batch before this one ends, nothing says any more: but none of the chosen events lies between.
+        g = max(after, min(int(first.rows.g[0]) - 1 if len(first.rows) else first.g, last.g - 1))
+        return Beyond(
+            g=g,
+            last_g=last.g,
+            partitions=self.partitions,
+            marks=self._as_walked(marks),
+            first_n=first_n,
+            first_offsets=first_offsets,
+        )
+
+    def _walk(self, marks: Mapping[int, StampsMark], after: int, last: Link) -> Iterator[Whole]:
+        return self.log.walk(marks, self._choice, partitions=self.partitions, after=after, through_batch=last.batch)
+
+    def _as_walked(self, marks: Mapping[int, StampsMark]) -> dict[int, StampsMark]:
+        """The marks, but for those that the last walk has found misleading."""
+        anew, begins = self.log.anew, self.log.begins
+        return {
+            number: replace(mark, offset=begins[number], batch=anew[number]) if number in anew else mark
+            for number, mark in marks.items()
+        }
+
+
+def _firsts(wholes: Iterable[Whole], before: int) -> tuple[dict[int, int], dict[Source, int]]:
+    """Of what lies before a g: by topic id the number of its first event, and by event partition the offset."""
+    numbers: dict[int, int] = {}
+    offsets: dict[Source, int] = {}
+    for whole in wholes:
+        rows = whole.rows.part(0, int(np.searchsorted(whole.rows.g, before)))
+        for topic, at in groups(rows.topic) if len(rows) else ():
+            numbers.setdefault(topic, int(rows.n[at][0]))
+        for number, at in groups(rows.source) if len(rows) else ():
+            offsets.setdefault(whole.sources[number], int(rows.offset[at][0]))
+    return numbers, offsets
 
 
 def _first_whole(first: Looked | None) -> float:

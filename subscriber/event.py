@@ -6,7 +6,7 @@ from itertools import chain, repeat
 from typing import TYPE_CHECKING, Generic, NamedTuple, Self, cast
 
 from totalorder.errors import Error, PayloadError
-from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Tag
+from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, PassedOver, Tag
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.transport import Record
 
@@ -108,8 +108,9 @@ class Lost(NamedTuple):
     Either one event that was stamped (retention or a deletion removed it before this subscriber had it): `topic` and
     `n` are the event's. Or what was lost before it was stamped, a gap that all subscribers see at the same `g`: then
     `n` is None, since nobody knows how many events that were (transactions leave offsets that hold none), and `topic`
-    is None where keys or headers name topics, since they may have been of any. `tag`, `sequence`, `position` and
-    `origin` are as in Event.
+    is None where keys or headers name topics, since they may have been of any. Or stamps: then the offsets are of the
+    domain's topic of stamps, `topic` and `n` are None, and `passed_over` names the topics, partitions and offsets of
+    the events that do not come for want of their order. `tag`, `sequence`, `position` and `origin` are as in Event.
     """
 
     topic: str | None
@@ -123,6 +124,7 @@ class Lost(NamedTuple):
     tag: Tag | None
     sequence: int
     origin: Position | None = None
+    passed_over: PassedOver | None = None
 
     @property
     def position(self) -> Position:
@@ -144,6 +146,7 @@ class Lost(NamedTuple):
             tag=effect.tag,
             sequence=effect.sequence,
             origin=origin,
+            passed_over=effect.passed_over,
         )
 
 

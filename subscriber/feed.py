@@ -210,6 +210,13 @@ class Feed:
         self.event_partitions[source] = isinstance(effect, PauseEvents)
         self._let_flow(source)
 
+    def stop(self) -> None:
+        """Reads no stamps and no events any more."""
+        for number in list(self._assemblers):
+            self.apply(StopStamps(partition=number))
+        for source in list(self.event_partitions):
+            self.apply(StopEvents(source=source))
+
     def hold(self, *, holding: bool) -> None:
         """Reads no events while that is true, whatever the machine has paused."""
         if holding != self._holding:

@@ -40,7 +40,9 @@ class Saving:
         *,
         anew: bool,
     ) -> None:
-        self._machine, self._positions, self._receipt_log = machine, positions, receipt_log
+        self.machine = machine
+        """Behind stamps that are gone it is another one."""
+        self._positions, self._receipt_log = positions, receipt_log
         self._stored, self._former = stored, former
         self.begins_anew = anew
         """Whether the store is to begin with this process whatever it has, and does not yet."""
@@ -53,7 +55,7 @@ class Saving:
         if self.begins_anew:
             # The store comes behind a look at grants: who takes over from here on finds that it is to begin anew, and
             # who took over before has a store that this process leaves alone (docs/adr/0023).
-            self._write_position(self._machine.position(), 0, None, anew=True)
+            self._write_position(self.machine.position(), 0, None, anew=True)
         else:
             self._begin_stored(granted, anew=False)
 
@@ -88,16 +90,16 @@ class Saving:
         one that others have locked.
         """
         if self._stored is None:
-            return self._machine.position()
+            return self.machine.position()
         if self.begins_anew:
             return None
-        self._machine.acknowledge(self._stored.committed())
-        position = self._machine.position()
+        self.machine.acknowledge(self._stored.committed())
+        position = self.machine.position()
         place = position_of(self._origin, position.g)
         return position if self._stored.covers(place, waits=waits) else None
 
     def _write_position(self, position: Progress, through: int, timeout_s: float | None, *, anew: bool = False) -> None:
-        through = max(through, self._machine.delivered_through)
+        through = max(through, self.machine.delivered_through)
         self._positions.save(position, generation=self._generation, through=through, timeout_s=timeout_s, anew=anew)
 
     # --- the store ----------------------------------------------------------------------------------------------------
@@ -117,12 +119,16 @@ class Saving:
                 anew=anew,
             )
 
+    def is_committed(self) -> bool:
+        """Whether no transaction of the application's may be open that has acknowledged something."""
+        if self._stored is None:
+            return True
+        self.machine.acknowledge(self._stored.committed())
+        return not self._stored.is_open
+
     def require_committed(self) -> None:
         """A change claims the position's row in the store, which would wait for the application's own transaction."""
-        if self._stored is None:
-            return
-        self._machine.acknowledge(self._stored.committed())
-        if self._stored.is_open:
+        if not self.is_committed():
             raise SettingsError(
                 "the topics cannot change while a transaction is open that has acknowledged something, or has come to "
                 "nothing",
@@ -132,7 +138,7 @@ class Saving:
     def give_up(self) -> None:
         """What is not committed by now counts no longer."""
         if self._stored is not None:
-            self._machine.acknowledge(self._stored.committed())
+            self.machine.acknowledge(self._stored.committed())
             self._stored.give_up()
 
     def done_of(self, effect: Deliveries | DeliverLost) -> int:

@@ -13,7 +13,7 @@ from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.ready import Ready
 from totalorder.subscriber.transport import Record
-from totalorder.subscriber.watch import Hold, News, Watch, Word
+from totalorder.subscriber.watch import Hold, News, Watch, Word, named
 
 LOG = logging.getLogger("totalorder.subscriber")
 _LOOK_S = 1.0
@@ -63,7 +63,10 @@ class Seeing:
         """Something that is lost takes its place in the order."""
         place = f"{effect.source.topic}[{effect.source.partition}]@{effect.begin}"
         more = f" to {effect.end - 1}" if effect.end > effect.begin + 1 else ""
-        self._say(self._watch.lost(f"{place}{more}, at g {effect.g}", self._clock()))
+        at = f"at g {effect.g}"
+        if (passed := effect.passed_over) is not None:
+            at = f"and with them events of {named(passed.topics)} behind g {passed.after_g} through g {effect.g}"
+        self._say(self._watch.lost(f"{place}{more}, {at}", self._clock()))
 
     def unsaved(self, error: Error) -> None:
         """It is closed while nothing can be written."""

@@ -8,19 +8,21 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from totalorder.errors import BrokerUnavailable
+from totalorder.errors import BrokerUnavailable, EventsLost
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effect, Finished, Granted, Switched
 from totalorder.subscriber.delivery.events import GONE
+from totalorder.subscriber.delivery.leap import Hole
 from totalorder.subscriber.delivery.machine import Delivery
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.draining import Draining
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.feed import Feed
 from totalorder.subscriber.holding import Holding
+from totalorder.subscriber.leaping import Leaping
 from totalorder.subscriber.losses import GO_ON_WITHOUT
 from totalorder.subscriber.naming import block_of
 from totalorder.subscriber.pace import Pace
@@ -83,6 +85,7 @@ class Session:
         self.seeing = Seeing(watch, clock, lambda: transport.silent_s)
         self._unread = Unread(transport)
         self._draining: Draining | None = None
+        self._leaping: Leaping | None = None
         self.subscribing = Subscribing(transport, settings, self.seeing, nonce=nonce, clock=clock, wait=self._await)
         self._feed = Feed(transport, settings.domain, self)
         self._waiting = Waiting(transport, settings, self._feed, self.seeing, clock)
@@ -192,7 +195,11 @@ class Session:
         begun = self._clock()
         self._pump_at = begun + _NEWS_S
         self._throttle()
-        came = self._feed.pump(timeout_s)
+        try:
+            came = self._feed.pump(timeout_s)
+        except EventsLost as lost:
+            came = 0
+            self._halt(lost)
         self.seeing.look(lambda: [*waits, *self._waits()])
         self._pace.waited(self._clock() - begun)
         return came
@@ -217,6 +224,8 @@ class Session:
         The id may be another's by now. With nothing ready, `pump` is about to be called anyway.
         """
         self._at_once_until = -math.inf
+        if self._machine.is_halted:
+            self._leap()
         self.follow()
         if not self.ready:
             self.seeing.holds_back(None)
@@ -248,6 +257,8 @@ class Session:
 
     def is_drained(self) -> bool:
         """Whether all is handed out that was stamped when this was asked first."""
+        if self._machine.is_halted:
+            return False
         if self._draining is None:
             self._draining = Draining(self._transport, self._feed, self._grants, lambda: self._machine.known_g)
             self._pump_at = self._clock()  # however much is ready: what was stamped by now is to be known
@@ -348,6 +359,47 @@ class Session:
         self._machine.acknowledge(sequence)
         if self._settings.save_interval_s == 0:
             self.save()
+
+    # --- stamps that are gone -----------------------------------------------------------------------------------------
+
+    def _halt(self, lost: EventsLost) -> None:
+        """Raises it, unless it is of stamps that may be skipped. The rest is left to `tick`: others may be waiting."""
+        gone = sorted(
+            (source.partition, end) for source, end in lost.gone.items() if source.topic == self._names.stamps
+        )
+        if not gone:
+            raise lost
+        if not self.ready.skips_lost:
+            raise EventsLost(lost.what, remedy=f"Raise the retention of the topic. {GO_ON_WITHOUT}") from None
+        number, end = gone[0]
+        begin = self._transport.position(Partition(self._names.stamps, number))
+        self._machine.halt(Hole(Source(self._names.stamps, self._origin.log, number), begin, end))
+        self._feed.stop()
+        self._leaping = Leaping(self._transport, self._settings.domain, self.subscribing, lost, self._while_leaping)
+
+    def _leap(self) -> None:
+        """Goes on behind stamps that are gone, as soon as all changes of the subscription are known."""
+        assert self._leaping is not None
+        if self._feed.has_gap or self.subscribing.is_asking:
+            return
+        beyond = self._leaping.beyond(self._machine, self._renew_grant)
+        if beyond is not None:
+            self._machine, effects = self._machine.successor(beyond)
+            self._saving.machine, self._leaping, self._draining = self._machine, None, None
+            self._apply(effects)
+
+    def _renew_grant(self) -> bool:
+        if not self._saving.is_committed():
+            return False
+        self._waiting.anew()
+        self._require_awake()
+        assert self.subscribing.grant is not None
+        self.subscribing.change(self.subscribing.grant.topics)
+        return True
+
+    def _while_leaping(self, others: list[Record], came: bool) -> None:
+        self._waiting.meanwhile(others, came)
+        self._keep()
 
     # --- what the feed gives, and what the machine says to it ---------------------------------------------------------
 

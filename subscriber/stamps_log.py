@@ -72,6 +72,8 @@ class StampsLog:
         """The partitions in which places are looked for."""
         self.anew: Mapping[int, int] = {}
         """See Batches, of the last walk."""
+        self._walked: set[int] = set()
+        """A split may have made more partitions meanwhile."""
 
     # --- where something begins ---------------------------------------------------------------------------------------
 
@@ -193,12 +195,16 @@ class StampsLog:
         """Whether stamps alone are gone: then nothing is read any more, and partitions begin where they do by now."""
         if any(source.topic != self._topic for source in lost.gone):
             return False
-        for at in self._partitions:
-            self._transport.stop(at)
+        self.stop()
         begins = self._transport.beginning_offsets(self._partitions)
         self.begins = {at.number: begins[at] for at in self._partitions}
         self.ends = {number: max(end, self.begins[number]) for number, end in self.ends.items()}
         return True
+
+    def stop(self) -> None:
+        """Nothing is read any more, whatever was left halfway."""
+        for number in self.ends.keys() | self._walked:
+            self._transport.stop(Partition(self._topic, number))
 
     # --- what lies there ----------------------------------------------------------------------------------------------
 
@@ -264,6 +270,7 @@ class StampsLog:
                 offset = effect.offset if isinstance(effect, ReadStamps) else self.begins[effect.partition]
                 reading[effect.partition] = StampsAssembler(domain=self._domain, partition=effect.partition)
                 self._transport.read(at, offset)
+                self._walked.add(effect.partition)
                 moved.add(effect.partition)
             elif isinstance(effect, StopStamps):
                 reading.pop(effect.partition, None)

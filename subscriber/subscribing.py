@@ -99,6 +99,11 @@ class Subscribing:
             self.withdraw()
             raise self.ended()
 
+    @property
+    def is_asking(self) -> bool:
+        """Whether a request of a pattern waits for its answer."""
+        return self._requests.is_open
+
     def follow(self, is_awake: Callable[[], bool]) -> None:
         """Asks for topics that have come to a pattern, and does not wait: they join at their place in the order.
 

@@ -6,6 +6,6 @@
 -- judges: never
 SELECT subscriber, topic, count(*) AS events, min(g) AS first_g, max(g) AS last_g
 FROM owed
-WHERE NOT was_received AND g > last_received_g AND stretch < last_stretch
+WHERE NOT was_received AND NOT was_passed_over AND g > last_received_g AND stretch < last_stretch
 GROUP BY subscriber, stretch, topic
 ORDER BY subscriber, first_g

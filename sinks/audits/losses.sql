@@ -1,9 +1,9 @@
 -- title: What was lost
 -- proves: Nothing; it shows the offsets that Kafka had and that were never stamped, with Kafka topics that were retired and
 --   where retention was quicker than the job ("before it was stamped"), and those that a subscriber was told of in the
---   place of an event that was stamped.
+--   place of an event that was stamped, or went without since their stamps were gone.
 -- how: What the answers say; of a topic that was retired again, the first position and all that is lost. And the deliveries
---   with the tag "lost", once each, by subscriber.
+--   with the tag "lost", once each, by subscriber; and what was owed and passed over (owed.sql).
 -- limits: Offsets that hold no record, those of transactions, count too. A subscriber that stops at what is lost tells of
 --   nothing, nor one that gives up all that it is owed.
 -- judges: never
@@ -24,5 +24,10 @@ GROUP BY kind, kafka_topic, topic_id, part.partition, CASE kind WHEN 'skipped' T
 UNION ALL
 SELECT 'before it was received', subscriber, kafka_topic, topic_id, partition, min(offset), max(offset), count(*), min(g)
 FROM told
+GROUP BY subscriber, kafka_topic, topic_id, partition
+UNION ALL
+SELECT 'with its stamps', subscriber, kafka_topic, topic_id, partition, min(offset), max(offset), count(*), min(g)
+FROM owed
+WHERE was_passed_over AND n > 0
 GROUP BY subscriber, kafka_topic, topic_id, partition
 ORDER BY lost_g, kafka_topic, topic_id, partition, subscriber

@@ -4,7 +4,7 @@
 --   of the subscriber's next change, inclusive), and those to what was received. A stretch ends where a process may
 --   have given up a tail: a new process took over, or the holder ended its subscription. last_received_g is the last
 --   position received in the stretch; with min_subscriptions = 2 of the event's topic, since only there is the order
---   common to all.
+--   common to all. was_passed_over: the next that the subscriber has behind it is a notice that its stamps are gone.
 WITH changes AS (
   SELECT *,
     lead(g, 1, 9223372036854775807) OVER changed AS until_g,
@@ -30,14 +30,26 @@ owing AS (
 received AS (
   SELECT DISTINCT subscriber, kafka_topic, topic_id, partition, offset FROM deliveries
 ),
+leaps AS (
+  SELECT subscriber, after_g, g
+  FROM (
+    SELECT subscriber, g, kafka_topic = concat(domain, '.stamps') AS is_leap,
+      lag(g, 1, 0) OVER (PARTITION BY subscriber ORDER BY g) AS after_g
+    FROM deliveries
+    WHERE subscriber IN (SELECT subscriber FROM deliveries WHERE kafka_topic = concat(domain, '.stamps'))
+  )
+  WHERE is_leap
+),
 joined AS (
   SELECT held.*, owing.n, owing.g, owing.kafka_topic, owing.topic_id, owing.partition, owing.offset,
-    received.subscriber IS NOT NULL AS was_received
+    received.subscriber IS NOT NULL AS was_received,
+    received.subscriber IS NULL AND leaps.g IS NOT NULL AS was_passed_over
   FROM held
   JOIN owing ON owing.topic = held.topic AND owing.g > held.granted_g AND owing.g <= held.until_g
     AND owing.g <= (SELECT through_g FROM complete)
   LEFT JOIN received ON received.subscriber = held.subscriber AND received.kafka_topic = owing.kafka_topic
     AND received.topic_id = owing.topic_id AND received.partition = owing.partition AND received.offset = owing.offset
+  LEFT JOIN leaps ON leaps.subscriber = held.subscriber AND owing.g > leaps.after_g AND owing.g <= leaps.g
 )
 SELECT *,
   coalesce(max(CASE WHEN was_received THEN g END)

@@ -5,7 +5,8 @@
 -- how: Deliveries are joined to events by their place in the log, and to what was passed over. A receipt that names a position beyond all that is known
 --   may be ahead of stamps for a while; one that is older by an hour than stamps that are here never had a stamp. Both
 --   times are the brokers', whose clocks an hour is enough for.
--- limits: What was received from before lineage began, or from where it has yet to come, is not judged.
+-- limits: What was received from before lineage began, or from where it has yet to come, is not judged; nor is a notice
+--   that stamps are gone.
 -- subject: deliveries
 WITH published AS (
   SELECT kafka_topic, topic_id, partition, offset, topic, n, g FROM events
@@ -19,7 +20,7 @@ SELECT deliveries.subscriber, deliveries.generation, deliveries.delivery_index, 
 FROM deliveries LEFT JOIN published ON published.kafka_topic = deliveries.kafka_topic
   AND published.topic_id = deliveries.topic_id AND published.partition = deliveries.partition
   AND published.offset = deliveries.offset
-WHERE (published.g IS NULL
+WHERE (published.g IS NULL AND NOT (deliveries.kafka_topic = concat(deliveries.domain, '.stamps') AND deliveries.n = 0)
     AND (deliveries.g <= (SELECT through_g FROM complete)
       OR deliveries.receipt_time < (SELECT known_time FROM complete) - INTERVAL 1 HOUR)
     AND NOT (deliveries.g < (SELECT min(g) FROM events) AND (SELECT began_late FROM complete)))

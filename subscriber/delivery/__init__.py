@@ -37,4 +37,6 @@ has no stamp will have none: it is forgotten, and the topic's partitions are rea
 
 What was lost before it was stamped has a position of its own (`Skipped`). It comes when all that is owed before that is
 delivered, which frontiers tell, and nothing behind it comes earlier.
+
+A machine does not get past stamps that are gone. It is halted, and a successor begins where `leap` says.
 """

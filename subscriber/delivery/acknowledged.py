@@ -45,6 +45,10 @@ class Acknowledged:
         self.generation, self.switched_g, self.g = position.generation, position.switched_g, position.g
         self.topics, self.clock, self.sources = position.topics, dict(position.clock), dict(position.sources)
 
+    def count_on(self, delivered: int) -> None:
+        """So many deliveries were another machine's."""
+        self.delivered = self.sequence = self._settled = delivered
+
     def count(self, item: Rows | Skipped) -> int:
         """It is delivered now, and waits to be acknowledged; the number of its first. LimitExceeded: too many wait."""
         first, count = self.delivered + 1, _size(item)

@@ -51,12 +51,26 @@ class Deliveries:
         )
 
 
+class PassedOver(NamedTuple):
+    """What a subscriber goes without since its stamps are gone: all that it was owed behind position `after_g`, through
+    the g of the notice.
+
+    `topics` had events there, or may have. `offsets` says by event partition (Kafka topic, its id, partition) the first
+    and the last offset between which those lie, among others maybe; of a topic that was deleted since, or has left
+    the subscription, the last may be None, and a partition that had no event before may be missing.
+    """
+
+    after_g: int
+    topics: tuple[str, ...]
+    offsets: Mapping[Source, tuple[int, int | None]]
+
+
 class DeliverLost(NamedTuple):
     """Tell the application next that at this place of the order offsets `begin` to before `end` are lost.
 
     One event that was stamped and that Kafka has no longer: number `n` of its pub/sub topic. Or what was never stamped:
     then `n` is 0, and `topic` is None where these may have been events of any pub/sub topic. Reading went on at
-    `found`, which is GONE where the Kafka topic itself is not there any more.
+    `found`, which is GONE where the Kafka topic itself is not there any more. Or stamps, with what is `passed_over`.
     """
 
     topic: str | None
@@ -68,6 +82,7 @@ class DeliverLost(NamedTuple):
     tag: Tag | None
     sequence: int
     found: int
+    passed_over: PassedOver | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

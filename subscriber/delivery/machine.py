@@ -20,10 +20,13 @@ from totalorder.subscriber.delivery.effects import (
     Effect,
     Finished,
     Granted,
+    PassedOver,
+    Reads,
     Switched,
     Tag,
 )
 from totalorder.subscriber.delivery.events import HERE, LOST, EventBlock, Events, place, ranges
+from totalorder.subscriber.delivery.leap import Beyond, Hole, Reached, leap
 from totalorder.subscriber.delivery.order import Found, Line, Order, Pool
 from totalorder.subscriber.delivery.rows import Rows, groups
 from totalorder.subscriber.delivery.sets import Sets
@@ -83,6 +86,13 @@ class Delivery:
         self._order: Order = Line({})
         self._notices: deque[Skipped] = deque()
         """What was lost before it was stamped, from the place on that delivery has reached."""
+        self._of_topics: list[Retired | Skipped] = []
+        """What a successor must know."""
+        self._hole: Hole | None = None
+        self._former: Delivery | None = None
+        """The one before a leap, which has the position until all through the notice of the leap is acknowledged."""
+        self._former_through = 0
+        self._limits = {"max_buffered": max_buffered, "max_waiting": max_waiting}
         if position is not None:
             self._begin(position)
 
@@ -95,6 +105,10 @@ class Delivery:
     def answer(self, answer: Answer) -> list[Effect]:
         """The next record of grants. Fenced when another process has taken the id over."""
         self._answers_g = max(self._answers_g, answer.g)
+        if self._former is not None:
+            self._former.answer(answer)
+        if isinstance(answer, Retired | Skipped):
+            self._of_topics.append(answer)
         if not self._dropped and isinstance(answer, Grant | Ended) and answer.id == self._id:
             self._take_link(answer)
         elif isinstance(answer, Retired):
@@ -140,14 +154,93 @@ class Delivery:
     def acknowledge(self, sequence: int) -> None:
         """Everything through delivery number `sequence` is done with."""
         self._acked.acknowledge(sequence)
+        if self._former is not None:
+            self._former.acknowledge(sequence)
+            if sequence >= self._former_through:
+                self._former = None
 
     def drop(self) -> None:
         """Delivers nothing more: what was owed is given up, and the position is the end of the chain."""
         self._over = self._dropped = True
+        self._former = None
         self._sets.switches.clear()
         self._notices.clear()
         self._order = Line({})
         self._acked.drop(self._sets.generation, self._sets.chain_g)
+
+    # --- stamps that are gone -----------------------------------------------------------------------------------------
+
+    def halt(self, hole: Hole) -> None:
+        """From now on it takes answers and acknowledgements alone, and wants nothing read."""
+        assert self.follows_order, "with m = 2 nothing says what lies before a place"
+        self._hole = hole
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether something is owed yet, and it takes a `successor` to deliver that."""
+        return self._hole is not None and not self._over
+
+    @property
+    def changes(self) -> tuple[Switch, ...]:
+        """Those that lie ahead of delivery."""
+        return tuple(self._sets.switches)
+
+    def successor(self, beyond: Beyond) -> tuple["Delivery", list[Effect]]:
+        """A machine that goes on behind the hole, and what it does first: it tells what is passed over, if anything."""
+        position, passed_over = leap(self._reached(), self.changes, self._notices, beyond)
+        later = Delivery(
+            id=self._id,
+            nonce=self._nonce,
+            domain=self._domain,
+            position=position,
+            delivered_through=self._delivered_through,
+            **self._limits,
+        )
+        if passed_over is not None:
+            later._effects.append(self._passing(passed_over, position.g))
+        later._succeed(self, self._acked.delivered + (passed_over is not None))
+        return later, later._flush()
+
+    def _reached(self) -> Reached:
+        acked = self._acked
+        acked.settle()
+        return Reached(
+            generation=acked.passed[-1].answer.generation if acked.passed else acked.generation,
+            switched_g=acked.passed[-1].g if acked.passed else acked.switched_g,
+            g=self._g,
+            topics=self._sets.topics,
+            clock=self._clock,
+            sources={source: state.delivered_to for source, state in self._events.read.items()},
+            topic_by=self.topic_by,
+        )
+
+    def _passing(self, passed_over: PassedOver, g: int) -> DeliverLost:
+        assert self._hole is not None
+        source, begin, end = self._hole
+        return DeliverLost(
+            topic=None,
+            source=source,
+            begin=begin,
+            end=end,
+            n=0,
+            g=g,
+            tag=self._tag(passed_over.after_g + 1),
+            sequence=self._acked.delivered + 1,
+            found=end,
+            passed_over=passed_over,
+        )
+
+    def _succeed(self, former: "Delivery", delivered: int) -> None:
+        """Knows what the former one knew, and counts on behind so many deliveries."""
+        self._acked.count_on(delivered)
+        for answer in former._of_topics:
+            self._effects += self.answer(answer)
+        self._live, self._has_gap, self._answers_g = True, former._has_gap, former._answers_g
+        if former.acknowledged_sequence < delivered:
+            self._former, self._former_through = former, delivered
+        if passed := [switch for switch in former.changes if switch.g <= self._g]:
+            self._tell_switch(passed[-1])
+        self._advance()
 
     # --- what can be asked --------------------------------------------------------------------------------------------
 
@@ -174,6 +267,8 @@ class Delivery:
     @property
     def acknowledged_g(self) -> int:
         """Like `g`, of what is acknowledged."""
+        if self._former is not None:
+            return self._former.acknowledged_g
         self._acked.settle()
         return self._acked.g
 
@@ -195,7 +290,7 @@ class Delivery:
     @property
     def acknowledged_sequence(self) -> int:
         """The last delivery that was acknowledged."""
-        return self._acked.sequence
+        return self._acked.sequence if self._former is None else self._former.acknowledged_sequence
 
     def buffered(self) -> Buffered:
         """Counts of what is held."""
@@ -203,7 +298,7 @@ class Delivery:
         return Buffered(
             events=self._events.held,
             stamps=len(self._order) + sum(part.held_rows for part in parts),
-            unacknowledged=self._acked.delivered - self._acked.sequence,
+            unacknowledged=self._acked.delivered - self.acknowledged_sequence,
             repeated_batches=self._stamps.repeated,
         )
 
@@ -221,13 +316,15 @@ class Delivery:
         """What delivery waits for; nothing where no event is under way."""
         if self._over:
             return []
-        if not self._live:
+        if not self._live or self._hole is not None:
             return [Wait(kind="grant")]
         ahead = [notice.g for notice in self._notices] + [switch.g for switch in self._sets.switches]
         return waits(self._sets, self._stamps, self._events, self._order, min(ahead, default=None))
 
     def position(self) -> Progress:
         """The position as acknowledged."""
+        if self._former is not None:
+            return self._former.position()
         acked, sets = self._acked, self._sets
         acked.settle()
         switches = [*acked.passed, *sets.switches]
@@ -344,7 +441,10 @@ class Delivery:
         self._events.switched(switch.g, switch.next_offsets)
         self._order.switch(self._clock)
         self._settle()  # the partitions that are read are others now
-        if not switch.topics and not sets.switches:
+        self._tell_switch(switch)
+
+    def _tell_switch(self, switch: Switch) -> None:
+        if not switch.topics and not self._sets.switches:
             self._finish(switch)
         else:
             self._effects.append(Switched(g=switch.g, topics=self.topics))
@@ -358,7 +458,7 @@ class Delivery:
 
     def _advance(self) -> None:
         """Delivers and switches for as long as something can be done."""
-        while self._live and not self._over and not self._has_gap:
+        while self._live and not self._over and not self._has_gap and self._hole is None:
             self._release()
             notice = self._next_notice()
             self._deliver_what_may_go()
@@ -526,6 +626,6 @@ class Delivery:
     def _flush(self) -> list[Effect]:
         if not self._dropped and due():
             self._check_whole()
-        done = list(self._effects)
+        done = [effect for effect in self._effects if self._hole is None or not isinstance(effect, Reads)]
         self._effects.clear()  # the parts of the machine write to this very list
         return done

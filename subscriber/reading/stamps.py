@@ -142,6 +142,7 @@ class Batches:
         part.chain.go_on_behind(batch.batch, batch.digest)
         self.anew[part.number] = batch.batch
         self._behind = max(self._behind, batch.batch)
+        self._next_n.clear()  # numbers went on in what is passed
 
     # --- out ----------------------------------------------------------------------------------------------------------
 

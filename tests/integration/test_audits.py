@@ -675,6 +675,24 @@ def test_a_fault_about_a_loss_is_found(spark: SparkSession, name: str, plant: Pl
     assert [{key: row[key] for key in told} for row, told in zip(rows(result), expected, strict=True)] == expected
 
 
+def test_what_goes_with_its_stamps_is_listed_and_excuses_nothing_else(spark: SparkSession) -> None:
+    """r and s have lost the same stamps, and go on at different places; s has left out an event besides."""
+    world = honest_world([change("r", "ab"), change("s", "ab"), *events("abababab")])
+    stamps = f"{world['deliveries'][0]['domain']}.stamps"
+    notice = {"topic": stamps, "kafka_topic": stamps, "topic_id": "id", "partition": 0, "offset": 1, "n": 0}
+    for name, gone, through in (("r", [5, 6], 7), ("s", [4, 8], 5)):
+        for g in gone:
+            world["deliveries"].remove(world.find("deliveries", subscriber=name, g=g))
+        world.find("deliveries", subscriber=name, g=through).update(notice, tag="lost")
+    asked = ask(spark, world, "gaps", "losses", "published", "pairwise-order")
+    gaps, losses, *others = asked
+    assert [(row["subscriber"], row["g"]) for row in rows(gaps)] == [("s", 8)]
+    assert {row["how"] for row in rows(losses)} == {"with its stamps"}
+    counts = {name: sum(row["offsets"] for row in rows(losses) if row["subscriber"] == name) for name in "rs"}
+    assert counts == {"r": 3, "s": 2}
+    assert [result.verdict for result in others] == ["holds", "holds"]
+
+
 # --- what informs -----------------------------------------------------------------------------------------------------
 
 

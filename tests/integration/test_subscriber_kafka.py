@@ -214,6 +214,32 @@ def test_lost_events_stop_the_subscriber_by_name(
             assert take(subscriber, 1)[0].value == b"4"
 
 
+def test_goes_on_behind_stamps_that_are_gone(
+    broker: LocalBroker,
+    producer: KafkaProducer,
+    kafka_admin: KafkaAdminClient,
+    new_topic: NewTopic,
+    unique_name: Callable[[str], str],
+    client: Client,
+) -> None:
+    topic, domain, servers = new_topic("orders"), unique_name("domain"), broker.bootstrap_servers
+    settings: dict[str, Any] = {"domain": domain, "bootstrap_servers": servers, "client": client}
+    with ThreadSequencer(servers, domain, [topic]), Subscriber([topic], id="witness", **settings) as witness:
+        Subscriber([topic], id="s", **settings).close()
+        publish(producer, topic, *"123")
+        take(witness, 3)
+        with closing(transport_of(client)(servers)) as transport:
+            stamps = [Partition(f"{domain}.stamps", at) for at in range(transport.partitions(f"{domain}.stamps"))]
+            ends = transport.end_offsets(stamps)
+        kafka_admin.delete_records({TopicPartition(at.topic, at.number): end for at, end in ends.items()})
+        publish(producer, topic, *"45")
+        with Subscriber([topic], id="s", on_lost="skip", **settings) as subscriber:
+            lost, *events = take(subscriber, 3)
+    assert (lost.kafka_topic, lost.passed_over.topics) == (f"{domain}.stamps", (topic,))
+    assert list(lost.passed_over.offsets.values()) == [(0, 2)]
+    assert [(event.value, event.n) for event in events] == [(b"4", 4), (b"5", 5)]
+
+
 def test_goes_on_without_what_is_lost_and_nothing_else(
     broker: LocalBroker,
     producer: KafkaProducer,

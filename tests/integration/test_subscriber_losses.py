@@ -80,7 +80,7 @@ def test_the_range_that_retention_removed_is_named_for_every_partition(
     assert f"{topic}[0]@5 to 9 (5 offsets), {topic}[1]@5 to 24 (20 offsets): they were removed" in told.what
     assert told.gone == {src(topic, 0, ""): 10, src(topic, 1, ""): 25}
     assert "--start now" in told.remedy
-    assert "--on-lost" not in told.remedy, "of stamps and grants nothing can be skipped"
+    assert "--on-lost" not in told.remedy, "whether it can be skipped a transport does not know"
 
 
 @pytest.mark.parametrize("again", [0, 3, 10, 15])

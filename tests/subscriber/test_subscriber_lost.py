@@ -236,11 +236,3 @@ def test_a_loss_that_completes_a_change_may_drop_what_is_lost_beside_it() -> Non
     world.kafka.trim(b, 4)
     subscriber.resume()
     assert [(event.topic, type(event)) for event in everything(subscriber)] == [("a", Lost)]
-
-
-def test_lost_stamps_are_never_skipped() -> None:
-    world, _ = backlog()
-    for number in range(2):
-        world.kafka.trim(Partition("d.stamps", number), world.kafka.ends[Partition("d.stamps", number)] - 1)
-    with pytest.raises(EventsLost, match=r"d\.stamps|stamps"):
-        everything(world.subscriber("ab", on_lost="skip"))

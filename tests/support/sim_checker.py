@@ -10,7 +10,7 @@ from itertools import combinations, pairwise
 from sim_domain_checker import DomainChecker
 from sim_followers import Life
 from sim_lives import Slot
-from sim_process import Process
+from sim_process import Handed, Process, passed_over
 from sim_receipts import Receipt, receipts_of
 from sim_truth import Item, Told, Truth
 from sim_world import World
@@ -28,6 +28,11 @@ def place(event: Event | Lost) -> Place:
     return source, event.first_offset if isinstance(event, Lost) else event.offset
 
 
+def single(events: Sequence[Event | Lost]) -> list[Event | Lost]:
+    """All that has one place in the order for everybody: where one goes on behind stamps that are gone is its own."""
+    return [event for event in events if not passed_over(event)]
+
+
 @dataclass
 class Stream:
     """What an id is owed in an order that is its own: all of it, or with m = 2 each topic by itself."""
@@ -43,6 +48,16 @@ class Stream:
     def behind(self, g: int) -> int:
         """Index of the first one behind a position."""
         return next((at for at, (item, _) in enumerate(self.items) if item.g > g), len(self.items))
+
+    def run(self, events: Sequence[Event | Lost]) -> list[int]:
+        """Indexes of what was handed out; a notice that stamps are gone stands for all that it passes over."""
+        found: list[int] = []
+        for event in events:
+            if passed := passed_over(event):
+                found += range(self.behind(passed.after_g), self.behind(event.g))
+            elif place(event) in self.index:
+                found.append(self.index[place(event)])
+        return found
 
 
 class Checker:
@@ -75,9 +90,13 @@ class Checker:
     def _check_events(self, process: Process) -> None:
         """What was handed out is what was published, with a true timestamp."""
         first = process.events[0].sequence if process.events and self._stores(process) else 1
+        if self.world.domain.min_subscriptions == 1:
+            assert all(one.g < other.g for one, other in pairwise(process.events)), f"{process.nonce}: g does not rise"
         for number, event in enumerate(process.events, first):
-            true = self.truth.by_place[place(event)]
             assert event.sequence == number, f"{event} is delivery {number}"
+            if passed_over(event):
+                continue
+            true = self.truth.by_place[place(event)]
             if isinstance(event, Lost):
                 self._check_lost(event, true)
                 continue
@@ -121,21 +140,49 @@ class Checker:
             streams = [Stream.of([each for each in owed if each[0].topic == topic]) for topic in self.world.topics]
         known = {at for stream in streams for at in stream.index}
         for process in slot.processes:
-            strange = [event for event in process.events if place(event) not in known]
+            strange = [event for event in single(process.events) if place(event) not in known]
             assert not strange, f"{process.nonce} was not owed {strange[0]}"
+            for handed in process.handed:
+                if passed_over(handed.event):
+                    self._check_passed_over(handed, streams[0], chain)
         for stream in streams:
             self._check_stream(slot, stream)
-        self._check_tags(slot)
+        self._check_tags(slot, streams[0])
         self._check_receipts(slot)
         if slot.stores:
             self._check_effects(slot, streams[0])
+
+    def _check_passed_over(self, handed: Handed, stream: Stream, chain: Sequence[Told]) -> None:
+        """Its stamps are gone; it names all that it stands for, and that is no more than needs be."""
+        lost, kafka = handed.event, self.world.kafka
+        assert isinstance(lost, Lost)
+        assert lost.passed_over is not None
+        assert (lost.kafka_topic, lost.topic, lost.n) == (self.world.names.stamps, None, None), lost
+        assert lost.first_offset <= lost.last_offset < kafka.begin(Partition(lost.kafka_topic, lost.partition)), lost
+        items = [stream.items[at] for at in stream.run([lost])]
+        is_vague = self.world.compacts_grants or any(told.said == "expired" for told in chain)
+        assert items or is_vague, f"{lost} stands for nothing"
+        for item in (item for item, is_certain in items if is_certain):
+            # A partition that has nothing left does not show whether it has had the newest batch.
+            assert item.batch <= handed.trimmed + 1, f"{lost} passes over {item}, whose stamps were there"
+            assert item.lost_to or item.topic in lost.passed_over.topics, f"{lost} does not name {item}"
+            first, last = lost.passed_over.offsets.get(item.partition.source, (None, None))
+            if first is None:
+                topic = item.topic or item.partition.topic
+                has_left = any(told.g > item.g and topic not in told.topics for told in chain)
+                assert has_left or not kafka.has(item.partition), f"{lost} does not name the partition of {item}"
+            else:
+                assert first <= item.offset, f"{lost} does not name {item}"
+                assert last is None or item.offset <= last, f"{lost} does not name {item}"
 
     def _check_stream(self, slot: Slot, stream: Stream) -> None:
         """Each process delivers a gapless run of it, from where former ones were; the last one through its end."""
         runs = {}
         for process in slot.processes:
-            runs[process.nonce] = run = [stream.index[at] for at in map(place, process.events) if at in stream.index]
+            runs[process.nonce] = run = stream.run(process.events)
             begin, end = self._allowed(slot, stream, process, runs)
+            if slot.stores and process.events and passed_over(process.events[0]):
+                begin = 0  # Kafka's position lags behind the database's, and which events lay between nothing says
             if run:
                 assert run == self._gapless(stream, run), f"{process.nonce} is not in order, or leaves out: {run}"
                 assert begin <= run[0] <= end, f"{process.nonce} begins at {run[0]}, should be within {begin}..{end}"
@@ -216,7 +263,7 @@ class Checker:
     ) -> Iterator[tuple[int, int]]:
         """(moment, index): from then on all before the index is done with, for certain or perhaps."""
         for at, count in process.durable if certain else process.acking:
-            done = [stream.index[where] for where in map(place, process.events[:count]) if where in stream.index]
+            done = stream.run(process.events[:count])
             if done:
                 yield at, done[-1] + 1
         own = [told for told in self.truth.chain(process.id) if told.nonce == process.nonce]
@@ -230,18 +277,19 @@ class Checker:
             lapsed = own[-1].said == "expired" and not certain
             yield at, stream.behind(own[-1].g if not lapsed else min(later, default=10**9))
 
-    def _check_tags(self, slot: Slot) -> None:
+    def _check_tags(self, slot: Slot, stream: Stream) -> None:
         """Nothing comes twice without a tag; and none is tagged that no other process held ready."""
         untagged: dict[Place, str] = {}
         for process in slot.processes:
             held = max((other.seen_g for other in slot.processes if other is not process), default=0)
             for event in process.events:
-                if event.tag is None:
-                    where = place(event)
+                passed = passed_over(event)
+                if event.tag is not None:
+                    assert (passed.after_g + 1 if passed else event.g) <= held, f"{event} is tagged, and nobody held it"
+                    continue
+                for where in [stream.items[at][0].place for at in stream.run([event])] if passed else [place(event)]:
                     assert where not in untagged, f"{where} came untagged to {untagged[where]} and to {process.nonce}"
                     untagged[where] = process.nonce
-                else:
-                    assert event.g <= held, f"{event} is tagged, and nobody held it"
 
     def _stores(self, process: Process) -> bool:
         """Whether its application has the position: what that is done with is counted, and not handed out."""
@@ -250,15 +298,16 @@ class Checker:
     def _check_effects(self, slot: Slot, stream: Stream) -> None:
         """Each event has its effect once, in order, and all that is owed has one, unless it was given up."""
         effects = self.world.stores.effects(slot.id)
-        done = [(effect.source, effect.offset) for effect in effects]
+        done = [(effect.source, effect.offset, effect.g) for effect in effects]
         assert len(set(done)) == len(done), f"{slot.id}: an effect twice"
         assert [effect.g for effect in effects] == sorted(effect.g for effect in effects), f"{slot.id}: not in order"
-        for effect, where in zip(effects, done, strict=True):
-            event = self.world.by_nonce[effect.nonce].events[effect.delivery]
-            assert (place(event), event.g) == (where, effect.g), f"{effect} of {event}"
+        events = [self.world.by_nonce[effect.nonce].events[effect.delivery] for effect in effects]
+        for event, where in zip(events, done, strict=True):
+            assert (*place(event), event.g) == where, f"{where} of {event}"
         if any(process.anew or process.dropping_at for process in slot.processes):
             return
-        missing = [item for item, is_certain in stream.items if is_certain and item.place not in set(done)]
+        had = set(stream.run(events))
+        missing = [item for at, (item, is_certain) in enumerate(stream.items) if is_certain and at not in had]
         assert not missing, f"{slot.id}: no effect of {missing[0]}"
 
     def _check_receipts(self, slot: Slot) -> None:
@@ -276,7 +325,8 @@ class Checker:
                 own = [receipt for receipt in mine if handed and receipt.sequence >= handed[0].sequence]
                 known = {effect[2:4] for effect in self.world.stores.effects(slot.id)}
                 known |= {place(event) for other in slot.processes if other.dropping_at for event in other.events}
-                strange = [r for r in mine if r not in own and (r.source, r.offset) not in known]
+                others = [r for r in mine if r not in own and r.source.topic != self.world.names.stamps]
+                strange = [r for r in others if (r.source, r.offset) not in known]
                 assert not strange, f"{process.nonce}: {strange[0]} of what was not done"
                 mine = own
             assert process.receipts or not mine, f"{process.nonce}: receipts that were not asked for"
@@ -292,15 +342,19 @@ class Checker:
             if process.receipts and not slot.stores:
                 assert done <= len(mine), f"{process.nonce}: {len(mine)} receipts, and {done} deliveries were saved"
         assert not by_process, f"receipts of nobody: {by_process}"
-        self._check_told(slot, told)
+        self._check_told(slot, told, [one.g for one in receipts if one.source.topic == self.world.names.stamps])
 
-    def _check_told(self, slot: Slot, told: set[Place]) -> None:
-        """What was delivered and never given up is told, wherever its processes died: else it would have come again."""
+    def _check_told(self, slot: Slot, told: set[Place], leaps: Sequence[int]) -> None:
+        """What was delivered and never given up is told, wherever its processes died: else it would have come again,
+        or been passed over by one of the `leaps` to a g behind it.
+        """
         if any(process.anew or process.dropping_at or not process.receipts for process in slot.processes):
             return
         for process in slot.processes:
             for event in process.events:
-                assert place(event) in told, f"{process.nonce}: nobody told of {event}"
+                assert place(event) in told or event.g <= max(leaps, default=0), (
+                    f"{process.nonce}: nobody told of {event}"
+                )
 
     # --- Readers that follow ------------------------------------------------------------------------------------------
 
@@ -370,7 +424,7 @@ class Checker:
     def _sequences(self) -> list[tuple[str, list[Event | Lost]]]:
         """What each saw. With m = 2 subscribers agree on what they have in common, and not with a Reader."""
         lives = [(follower.name, life.given) for follower in self.world.followers.all for life in follower.lives]
-        processes = [(process.id, process.events) for process in self.processes]
+        processes = [(process.id, single(process.events)) for process in self.processes]
         return [*processes, *(lives if self.world.domain.min_subscriptions == 1 else ())]
 
     def _check_circles(self) -> None:

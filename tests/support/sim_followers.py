@@ -5,12 +5,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
 from sim_kafka import SimTransport
+from sim_retention import batch_of
 
 from totalorder.errors import BatchesMissing, BrokerUnavailable, EventsLost, SettingsError
 from totalorder.subscriber import Event, Lost, Position, Reader
 from totalorder.subscriber.reading.choice import Choice
 from totalorder.subscriber.stamps_log import LAST_RECORDS
-from totalorder.subscriber.transport import Partition, Record
+from totalorder.subscriber.transport import Partition
 
 if TYPE_CHECKING:
     from sim_world import World
@@ -108,22 +109,19 @@ class Follower:
             assert self._world.has("trims"), f"{life}: no stamps are gone"
             self._start = "now"
             return
-        life.begin_g, life.trimmed = self.reader.position.g, self._trimmed()
+        life.begin_g, life.trimmed = self.reader.position.g, self._world.retention.last_trimmed()
         self.lives.append(life)
-
-    def _trimmed(self) -> int:
-        kafka, count = self._world.kafka, self._world.domain.stamps_partitions
-        stamps = (Partition(self._world.names.stamps, number) for number in range(count))
-        return max((_batch(one) for at in stamps for one in kafka.ever(at) if one.offset < kafka.begin(at)), default=0)
 
     def _is_present_shown(self) -> bool:
         """Whether the last batch that all stamps partitions have had is where a Reader looks for the present."""
         kafka, count = self._world.kafka, self._world.domain.stamps_partitions
         stamps = [Partition(self._world.names.stamps, number) for number in range(count)]
-        over = min(max(map(_batch, kafka.ever(at)), default=self._world.domain.made_behind(at.number)) for at in stamps)
+        over = min(
+            max(map(batch_of, kafka.ever(at)), default=self._world.domain.made_behind(at.number)) for at in stamps
+        )
         choice = Choice(tuple(self._chosen.get("topics", ())), self._chosen.get("pattern"))
         read = [kafka.logs.get(stamps[number], []) for number in choice.partitions(count)]
-        return over <= max((_batch(record) for log in read for record in log[-LAST_RECORDS:]), default=0)
+        return over <= max((batch_of(record) for log in read for record in log[-LAST_RECORDS:]), default=0)
 
     def _take(self, reader: Reader[Event | Lost]) -> bool:
         life = self.lives[-1]
@@ -143,7 +141,11 @@ class Follower:
             self._start = "now"
             self._end("unordered")
             return True
-        except EventsLost:
+        except EventsLost as error:
+            if self._world.has("outruns") and self._world.names.stamps in error.what:
+                self._start = "earliest"
+                self._end("unordered")
+                return True
             # Of events that are not stamped yet it is not known where a Reader will want them.
             assert self._world.loses_events or self._world.has("trims"), f"{life}: nothing is lost"
             assert not self._skips, f"{life} skips what is lost"
@@ -161,10 +163,6 @@ class Follower:
         self.lives[-1].ended = how
         self.reader.close()
         self.reader = None
-
-
-def _batch(record: Record) -> int:
-    return int(dict(record.headers)["batch"] or 0)
 
 
 class Followers:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from greenlet import GreenletExit
 from sim_kafka import SimCrash
-from sim_process import Handed, Process, StormTransport, polled
+from sim_process import Handed, Process, StormTransport, passed_over, polled
 from sim_stores import end
 
 from totalorder.errors import (
@@ -143,6 +143,10 @@ class Lives:
         except EventsLost as error:
             if "cannot be put in an order that all share" in str(error):
                 process.ended, slot.must_begin_anew = "unordered", True
+            elif self._world.has("outruns") and self._world.names.stamps in error.what:
+                if process.skips and "cannot go on behind them" not in error.what:
+                    raise
+                process.ended, slot.must_skip = "outrun", True
             elif self._world.loses_events and not process.skips:
                 process.ended, slot.must_skip = "lost", True
             else:
@@ -245,7 +249,8 @@ class Lives:
         process.known.add(process.subscriber._session.subscribing.generation)
         for event in events:
             process.seen_g = max(process.seen_g, event.g)
-            process.handed.append(Handed(self._world.moment, event))
+            trimmed = self._world.retention.last_trimmed() if passed_over(event) else 0
+            process.handed.append(Handed(self._world.moment, event, trimmed))
         return bool(events)
 
     def _take_all(self, slot: Slot, process: Process) -> None:

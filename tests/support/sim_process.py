@@ -11,7 +11,7 @@ from sim_kafka import SimCrash, SimTransport
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber import Event, Lost, Subscriber
+from totalorder.subscriber import Event, Lost, PassedOver, Subscriber
 from totalorder.subscriber.transport import Partition, Record
 
 if TYPE_CHECKING:
@@ -30,12 +30,19 @@ def polled(subscriber: Subscriber[Handing], rng: random.Random) -> list[Handing]
     return [] if event is None else [event]
 
 
+def passed_over(event: Event | Lost) -> PassedOver | None:
+    """What it says of stamps that are gone."""
+    return event.passed_over if isinstance(event, Lost) else None
+
+
 @dataclass
 class Handed:
     """An event that the application was handed, or what stands in its place, at a moment of the world."""
 
     at: int
     event: Event | Lost
+    trimmed: int = 0
+    """Of a notice that stamps are gone: the last batch of which some were by then."""
 
 
 @dataclass(eq=False)

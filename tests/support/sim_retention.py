@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from totalorder.sequencer.wire.control import Grant, decode_answer
 from totalorder.sequencer.wire.position import SavedPosition, decode_saved
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.transport import Partition
+from totalorder.subscriber.transport import Partition, Record
 
 if TYPE_CHECKING:
     from sim_process import Process
@@ -16,9 +16,14 @@ Need = tuple[Mapping[int, int], Mapping[Source, int]]
 """From where on someone may need stamps, by partition, and events."""
 
 
+def batch_of(record: Record) -> int:
+    """Of a record of stamps."""
+    return int(dict(record.headers)["batch"] or 0)
+
+
 class Retention:
     """Of a world whose retention is long enough: who begins, or sleeps for minutes, finds all that it needs, but for
-    what `lose` takes."""
+    what `lose` and `outrun` take."""
 
     def __init__(self, world: "World") -> None:
         self._world = world
@@ -104,6 +109,20 @@ class Retention:
         topic = world.rng.choice(world.sequencer.event_topics)
         if topic in kafka.topics:
             self._trim_some(Partition(topic, world.rng.randrange(kafka.topics[topic])))
+
+    def outrun(self) -> None:
+        """Stamps are gone, whoever still needs them: of some partitions, each as far as it happens."""
+        world = self._world
+        for number in range(world.domain.stamps_partitions):
+            if world.rng.random() < 0.7:
+                self._trim_some(Partition(world.names.stamps, number))
+
+    def last_trimmed(self) -> int:
+        """The last batch of which some stamps are gone."""
+        kafka, count = self._world.kafka, self._world.domain.stamps_partitions
+        stamps = (Partition(self._world.names.stamps, number) for number in range(count))
+        gone = (one for at in stamps for one in kafka.ever(at) if one.offset < kafka.begin(at))
+        return max(map(batch_of, gone), default=0)
 
     def _trim_one(self, at: Partition, needed: list[int]) -> None:
         self._world.kafka.trim(at, min([*needed, *self._read_to(at)]))

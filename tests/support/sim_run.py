@@ -9,6 +9,7 @@ from types import FrameType
 
 from sim_checker import Checker
 from sim_lineage import check_lineage
+from sim_process import passed_over
 from sim_readers import check_readers
 from sim_world import FAULTS, World
 
@@ -49,6 +50,8 @@ class Outcome:
     delivered: int = 0
     lost: int = 0
     redelivered: int = 0
+    leaps: int = 0
+    """Notices that stamps are gone."""
     snapshots: int = 0
     """With which a recovery began."""
     failure: str = ""
@@ -72,7 +75,8 @@ def run(case: Case) -> Outcome:
     events = [event for process in world.by_nonce.values() for event in process.events]
     lost = sum(isinstance(event, Lost) for event in events)
     redelivered = sum(event.tag is not None for event in events)
-    return Outcome(case, delivered, lost, redelivered, world.sequencer.begun_behind)
+    leaps = sum(passed_over(event) is not None for event in events)
+    return Outcome(case, delivered, lost, redelivered, leaps, world.sequencer.begun_behind)
 
 
 def shrink(failed: Outcome, tell: Callable[[str], None] = lambda _: None) -> Outcome:

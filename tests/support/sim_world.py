@@ -64,6 +64,7 @@ FAULTS = {
     "open": 0.4,
     "compacts": 0.3,
     "trims": 0.4,
+    "outruns": 0.5,
     "loses": 0.3,
     "stands": 0.2,
     "fails": 0.5,
@@ -83,7 +84,8 @@ than subscribers; with `stands` the job is not told to go on then, until all hea
 subscribers, which a loss stops; the next one of the id is. `patterns`: subscriptions are by patterns too, and more
 Kafka topics come late. `signed`: requests must be, and others ask for what they may not.
 `stores`: some subscribers keep their positions in databases of their applications. `follows`: Readers
-read on while all that happens. `splits`: stamps get more partitions."""
+read on while all that happens. `splits`: stamps get more partitions. `outruns`: where stamps are trimmed, those too
+that somebody needs."""
 
 
 class World:
@@ -102,6 +104,8 @@ class World:
         if self.has("two"):
             self.faults -= {"deletes", "loses"}
             self.faults.discard("stores")  # there is no position there
+        if self.has("two") or not self.has("trims"):
+            self.faults.discard("outruns")
         # Patterns are of Kafka topics, which come late and one by one.
         if self.has("patterns"):
             self.faults -= {"wide", "grows"}
@@ -159,7 +163,7 @@ class World:
     @property
     def loses_events(self) -> bool:
         """Whether events may be gone before all have them."""
-        return self.has("deletes") or self.has("loses")
+        return self.has("deletes") or self.has("loses") or self.has("outruns")
 
     @property
     def by_nonce(self) -> dict[str, Process]:
@@ -268,6 +272,7 @@ class World:
             ("open", 0.1, self.producers.begin_or_end_transaction),
             ("compacts", 0.1, self.retention.compact),
             ("trims", 0.3, self.retention.trim),
+            ("outruns", 0.08, self.retention.outrun),
             ("loses", 0.03, self.retention.lose),
             ("grows", 0.1, self.producers.grow),
             ("patterns", 0.02, self.producers.admit),

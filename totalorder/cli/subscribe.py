@@ -25,12 +25,15 @@ from totalorder.cli.options import (
     place_of,
     said_if_long,
 )
+from totalorder.words import few
 
 if TYPE_CHECKING:
     from totalorder.subscriber import Event, Lost, Subscriber
     from totalorder.subscriber.clients import Client
 
 _POLL_S = 0.5
+_MOST_NAMED = 10
+_OFFSETS = ("kafka_topic", "topic_id", "partition", "first_offset", "last_offset")
 
 
 def register(app: typer.Typer) -> None:
@@ -196,12 +199,28 @@ def lost_line(lost: "Lost") -> str:
     number = "" if lost.n is None else f"#{lost.n}"
     name = "" if lost.topic is None else f"{printable(lost.topic.encode())}{number}  "
     mark = f", {lost.tag}" if lost.tag else ""
-    return f"{lost.g:>8}  {name}{place}{more}  (lost{mark})"
+    return f"{lost.g:>8}  {name}{place}{more}  (lost{mark}){_passed_over(lost)}"
+
+
+def _passed_over(lost: "Lost") -> str:
+    if lost.passed_over is None:
+        return ""
+    after_g, topics, offsets = lost.passed_over
+    names = few([printable(topic.encode()) for topic in topics], _MOST_NAMED)
+    places = [
+        f"{source.topic}[{source.partition}]@{first} to {'its end' if last is None else last}"
+        for source, (first, last) in offsets.items()
+    ]
+    within = f", within {few(places, _MOST_NAMED)}" if places else ""
+    return f"  and with these stamps the events of {names} behind g {after_g}{within}"
 
 
 def lost_json_line(lost: "Lost") -> str:
     """The like for a program."""
-    told = {name: value for name, value in lost._asdict().items() if name != "origin"}
+    told = {name: value for name, value in lost._asdict().items() if name not in ("origin", "passed_over")}
+    if (passed := lost.passed_over) is not None:
+        offsets = [dict(zip(_OFFSETS, (*source, *ends), strict=True)) for source, ends in passed.offsets.items()]
+        told["passed_over"] = {"after_g": passed.after_g, "topics": passed.topics, "offsets": offsets}
     return json.dumps({"lost": True, **told, "position": _position(lost)}, ensure_ascii=False)
 
 
