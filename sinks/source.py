@@ -228,15 +228,15 @@ def read_range_by_hand(
     """
     of_job = settings.of_sequencer()
     wanted = {TopicPartition(*at): ends for at, ends in ranges.items()}
-    rows: list[dict[str, Any]] = []
-    size = 0
     with reading.reader(of_job) as consumer:
-        for record in reading.records(consumer, wanted, of_job.broker_timeout_s, trimmed=True):
-            micros = record.timestamp * 1000
-            row = {name: getattr(record, name) for name in _BY_HAND.names}
-            rows.append(row | {"timestamp": micros if abs(micros) < 1 << 63 else None})
-            size += _ROW_BYTES + len(record.value or b"")
-            if size >= _HAND_BYTES:
-                yield spark.createDataFrame(pa.Table.from_pylist(rows, _BY_HAND))
-                rows, size = [], 0
-    yield spark.createDataFrame(pa.Table.from_pylist(rows, _BY_HAND))
+        rows = map(_row_of, reading.records(consumer, wanted, of_job.broker_timeout_s, trimmed=True))
+        for piece in pieces.chunks(rows, lambda row: _ROW_BYTES + len(row["value"] or b""), _HAND_BYTES):
+            yield spark.createDataFrame(pa.Table.from_pylist(piece, _BY_HAND))
+    # Where all is gone, the caller still needs the columns.
+    yield spark.createDataFrame(pa.Table.from_pylist([], _BY_HAND))
+
+
+def _row_of(record: Any) -> dict[str, Any]:
+    micros = record.timestamp * 1000
+    row = {name: getattr(record, name) for name in _BY_HAND.names}
+    return row | {"timestamp": micros if abs(micros) < 1 << 63 else None}
