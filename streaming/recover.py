@@ -12,6 +12,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from py4j.protocol import Py4JError
@@ -207,49 +208,49 @@ class _Recovering:
         is the beginning, if it is still there.
         """
         refused: Error | None = None
+        control = partial(self._control, stack, past.unsigned(self._settings, ranges))
         for mark in marks:
             try:
-                return self._behind(stack, ranges, mark)
+                return self._behind(control, ranges, mark)
             except BrokerUnavailable:
                 raise
             except Error as error:
                 self._say(f"the snapshot of batch {mark.batch:,} is left out: {error.what}")
                 refused = refused or error
         try:
-            return self._from_the_first(stack, ranges, identity)
+            return self._from_the_first(control, ranges, identity)
         except BrokerUnavailable:
             raise
         except Error as error:
             raise refused or error from None
 
     def _behind(
-        self, stack: contextlib.ExitStack, ranges: Ranges, mark: SnapshotMark
+        self, control: Callable[[int], ControlLog], ranges: Ranges, mark: SnapshotMark
     ) -> tuple[Recovery, StampsLog, Snapshot]:
         settings, names = self._settings, self._settings.own_topics
         snapshot = past.snapshot(settings, mark)
         self._say(f"begins with the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
         (goes_on,) = (offset for source, offset in mark.ends.items() if source.topic == names.control)
-        made = Recovery.behind(snapshot, self._config(""), self._control(stack, ranges, goes_on), self._signatures())
+        made = Recovery.behind(snapshot, self._config(""), control(goes_on), self._signatures())
         log = StampsLog(settings.domain, settings.stamps_partitions, behind=snapshot)
         require_all(settings.domain, self._stamps_in(ranges), behind=mark)
         self._absorb(made, log, past.behind(ranges, mark, names.stamps))
         return made, log, snapshot
 
     def _from_the_first(
-        self, stack: contextlib.ExitStack, ranges: Ranges, identity: str
+        self, control: Callable[[int], ControlLog], ranges: Ranges, identity: str
     ) -> tuple[Recovery, StampsLog, None]:
         settings = self._settings
         starts = self._starts(past.first_cut(settings, ranges))
-        control = self._control(stack, ranges, 0)
-        made = Recovery.from_the_first(self._config(identity), starts, control, self._signatures())
+        made = Recovery.from_the_first(self._config(identity), starts, control(0), self._signatures())
         log = StampsLog(settings.domain, settings.stamps_partitions)
         require_all(settings.domain, self._stamps_in(ranges))
         self._absorb(made, log, ranges)
         return made, log, None
 
-    def _control(self, stack: contextlib.ExitStack, ranges: Ranges, begin: int) -> ControlLog:
+    def _control(self, stack: contextlib.ExitStack, unsigned: frozenset[int], begin: int) -> ControlLog:
         requests = stack.enter_context(contextlib.closing(past.requests(self._settings, begin)))
-        return ControlLog(requests, past.unsigned(self._settings, ranges))
+        return ControlLog(requests, unsigned)
 
     def _stamps_in(self, ranges: Ranges) -> dict[int, tuple[int, int]]:
         """Where each stamps partition begins and ends. What goes after that was looked at is missed by the reader."""
