@@ -15,7 +15,7 @@ from totalorder.sequencer.wire.control import (
     Request,
     Withdraw,
     encode_request,
-    unsigned_in,
+    refuses_as_unsigned,
 )
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signer
@@ -186,7 +186,7 @@ class Requests:
         if rejection.generation + 1 == generation:
             raise Rejected(
                 f"the sequencer refused the request of subscriber id {self._id!r}: {rejection.reason}",
-                remedy=GET_A_KEY if unsigned_in([rejection]) else "",
+                remedy=GET_A_KEY if refuses_as_unsigned(rejection) else "",
             )
 
     def fenced(self, generation: int) -> Fenced:

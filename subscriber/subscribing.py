@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 from totalorder.errors import BrokerUnavailable, Fenced, SubscriptionEnded
-from totalorder.sequencer.wire.control import Answer, Grant, Renewed, Subscribe, Unsubscribe, unsigned_in
+from totalorder.sequencer.wire.control import Answer, Grant, Renewed, Subscribe, Unsubscribe, refuses_as_unsigned
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.subscriber.choosing import Choosing
 from totalorder.subscriber.delivery.effects import Finished, Granted
@@ -155,7 +155,7 @@ class Subscribing:
         if isinstance(answer, Renewed) and is_own:
             self._is_unsigned = False
             self._seeing.answered()
-        elif answer.offset == self._renewal and unsigned_in([answer]):
+        elif answer.offset == self._renewal and refuses_as_unsigned(answer):
             self._is_unsigned = True
             self._seeing.refused(f"{_UNSIGNED}. {GET_A_KEY}")
         if isinstance(answer, Grant) and is_own and (self.grant is None or answer.g > self.grant.g):

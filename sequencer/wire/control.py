@@ -342,9 +342,14 @@ def parse_request(value: bytes, signatures: Signatures | None = None) -> Request
     return request
 
 
+def refuses_as_unsigned(answer: Answer) -> bool:
+    """Whether it refuses its request for want of a signature."""
+    return isinstance(answer, Rejection) and answer.reason.startswith(_NOT_SIGNED)
+
+
 def unsigned_in(answers: Iterable[Answer]) -> frozenset[int]:
     """The offsets on control of the requests that these answers refuse for want of a signature."""
-    return frozenset(one.offset for one in answers if isinstance(one, Rejection) and one.reason.startswith(_NOT_SIGNED))
+    return frozenset(one.offset for one in answers if refuses_as_unsigned(one))
 
 
 def without_signature(value: bytes) -> bytes:
