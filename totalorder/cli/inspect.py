@@ -18,9 +18,9 @@ from totalorder.cli.options import (
     Json,
     Kafka,
     kafka_settings,
+    printable,
 )
 from totalorder.cli.reading import records_of
-from totalorder.cli.subscribe import printable
 from totalorder.errors import Error, SettingsError
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""What several commands share: options, how their values are read, a word on a long wait, a closed terminal.
+"""What several commands share: options and their values, a word on a long wait, what a terminal is shown, a closed one.
 
 Use options as annotations: `def run(servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS, kafka: Kafka = None)`.
 """
@@ -110,3 +110,9 @@ def on_hangup(handler: Callable[[int, FrameType | None], None]) -> None:
 def said_if_long(text: str) -> AbstractContextManager[None]:
     """Says `text` on stderr, once, when the block lasts long."""
     return when_long(lambda: print(text, file=sys.stderr, flush=True))
+
+
+def printable(value: bytes) -> str:
+    """On one line, and without control characters, which could write to the terminal."""
+    text = value.decode("utf-8", "backslashreplace")
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings
+from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings, printable
 from totalorder.errors import Error, SettingsError, WireError
 from totalorder.words import did_you_mean
 
@@ -301,6 +301,4 @@ def _json_line(where: str, parked: "Parked") -> str:
 
 def _shown(text: str) -> str:
     """Text of others, which could write to the terminal."""
-    from totalorder.cli.subscribe import printable
-
     return printable(text.encode("utf-8", "backslashreplace"))

@@ -23,6 +23,7 @@ from totalorder.cli.options import (
     OnLost,
     kafka_settings,
     place_of,
+    printable,
     said_if_long,
 )
 
@@ -248,9 +249,3 @@ def bytes_field(name: str, value: bytes | None) -> dict[str, str | None]:
         return {name: value.decode("utf-8")}
     except UnicodeDecodeError:
         return {f"{name}_base64": base64.b64encode(value).decode()}
-
-
-def printable(value: bytes) -> str:
-    """On one line, and without control characters, which could write to the terminal."""
-    text = value.decode("utf-8", "backslashreplace")
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
