@@ -11,20 +11,22 @@ earlier, in the same batch (`ready_batch` of the delivery machine). When a chang
 of it, look for one: break that rule, and run many.
 """
 FAILED_ONCE = (1379, 2635, 5531, 5645, 6870, 7335, 8785, 9632)
-SEEDS = (*range(200), *RARE, *FAILED_ONCE)
+CAME_LATER = ("tenants",)
+"""Faults that those worlds did not have, and that would make others of them."""
+CASES = (*map(Case, range(200)), *(Case(seed, without=CAME_LATER) for seed in (*RARE, *FAILED_ONCE)))
 
 
 @pytest.mark.timeout(1200)
 def test_promise_holds_in_every_world() -> None:
     delivered = lost = redelivered = snapshots = 0
-    for seed in SEEDS:
-        outcome = run(Case(seed))
+    for case in CASES:
+        outcome = run(case)
         if outcome.failure:
             pytest.fail(f"{outcome.case.command}\n{outcome.failure}", pytrace=False)
         delivered += outcome.delivered
         lost, redelivered = lost + outcome.lost, redelivered + outcome.redelivered
         snapshots += outcome.snapshots
-    assert delivered - lost > 50 * len(SEEDS)
-    assert lost > len(SEEDS)
-    assert redelivered > len(SEEDS)
-    assert snapshots > 0.1 * len(SEEDS)
+    assert delivered - lost > 50 * len(CASES)
+    assert lost > len(CASES)
+    assert redelivered > len(CASES)
+    assert snapshots > 0.1 * len(CASES)

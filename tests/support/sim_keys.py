@@ -27,6 +27,13 @@ def is_signed(request: Mapping[str, Any], keys: Sequence[str], domain: str) -> b
     return not keys or any(given == _signature(key, domain, str(signer), request) for key in keys)
 
 
+def signed(request: Request, key: str | None, domain: str) -> bytes:
+    """A tenant's request as it goes to control, signed with its own key that follows from the domain's."""
+    record = json.loads(encode_request(request))
+    signature = {"signature": _signature(key, domain, request.id, record)} if key is not None else {}
+    return json.dumps(record | signature).encode()
+
+
 def _signature(key: str, domain: str, signer: str, request: Mapping[str, Any]) -> str:
     content = {name: value for name, value in request.items() if name != "signature"}
     text = json.dumps(content, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
@@ -56,6 +63,11 @@ class Keys:
             return None
         given = [*keys, *(_key_of(key, name, id) for key in keys)]
         return given[sum(id.encode()) % len(given)]
+
+    def at_hand(self) -> str | None:
+        """One of the domain's keys, from which a tenant's follows."""
+        keys = self._world.domain.keys
+        return self._rng.choice(keys) if keys else None
 
     def forge(self) -> None:
         """Somebody who has the key of one tenant, and all that lies on control, asks for what is not his."""

@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from sim_tenants import TENANTS
+
 from totalorder.sequencer.wire.control import Grant, decode_answer
 from totalorder.sequencer.wire.position import SavedPosition, decode_saved
 from totalorder.sequencer.wire.stamps import Source
@@ -38,6 +40,7 @@ class Retention:
         """
         world = self._world
         granted = [answer for answer in world.sequencer.answers if isinstance(answer, Grant)]
+        granted = [answer for answer in granted if answer.id not in TENANTS]  # whose nonces are those of others
         newest = {answer.id: answer.nonce for answer in granted}
         nonces = {answer.nonce for answer in granted} - set(newest.values())
         replaced = [process for process in world.turns.alive if process.nonce in nonces]

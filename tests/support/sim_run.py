@@ -63,6 +63,7 @@ def run(case: Case) -> Outcome:
             world.heal()
             checker = Checker(world)
             delivered = checker.check()
+            world.tenants.check(checker.truth)
             if case.seed % LINEAGE_EVERY == 0:
                 check_lineage(world, checker.truth)
             if case.seed % READERS_EVERY == 0:

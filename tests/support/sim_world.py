@@ -22,6 +22,7 @@ from sim_recovery import recover
 from sim_retention import Retention
 from sim_sequencer import Domain, SimSequencer
 from sim_stores import Stores
+from sim_tenants import Tenants
 from sim_turns import Turns
 
 from totalorder.sequencer import kernel, working_copy
@@ -75,6 +76,7 @@ FAULTS = {
     "stores": 0.25,
     "follows": 0.25,
     "splits": 0.2,
+    "tenants": 0.25,
 }
 """What may happen in a world, and in how many of them it may. `wide`: few Kafka topics of eight partitions, by key;
 `lopsided`: producers fill one partition of each topic, then another. `tells`: the job tells snapshots of its state.
@@ -83,7 +85,8 @@ than subscribers; with `stands` the job is not told to go on then, until all hea
 subscribers, which a loss stops; the next one of the id is. `patterns`: subscriptions are by patterns too, and more
 Kafka topics come late. `signed`: requests must be, and others ask for what they may not.
 `stores`: some subscribers keep their positions in databases of their applications. `follows`: Readers
-read on while all that happens. `splits`: stamps get more partitions."""
+read on while all that happens. `splits`: stamps get more partitions. `tenants`: somebody asks under ids of his own,
+with the nonces of others."""
 
 
 class World:
@@ -141,6 +144,7 @@ class World:
         self.silent_until = 0.0
         self.late: list[Late] = []
         self.keys = Keys(self)
+        self.tenants = Tenants(self)
         self.retention = Retention(self)
         self.lives = Lives(self)
         self.stores = Stores(self)
@@ -274,6 +278,7 @@ class World:
             ("deletes", 0.03, self.producers.delete_or_create),
             ("stale", 0.1, self.lives.renew_late),
             ("signed", 0.1, self.keys.forge),
+            ("tenants", 0.3, self.tenants.ask),
             ("follows", 0.7, self.followers.go_on),
         ):
             if self.has(name) and rng.random() < share:
