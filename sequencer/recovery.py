@@ -9,7 +9,8 @@ there is an error (docs/adr/0016).
 """
 
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Self
@@ -25,7 +26,14 @@ from totalorder.sequencer.snapshot import Snapshot, SnapshotMark
 from totalorder.sequencer.state import EngineConfig, State
 from totalorder.sequencer.wire.chain import Chain
 from totalorder.sequencer.wire.codec import StampsAssembler, bytes_of
-from totalorder.sequencer.wire.control import Answer, claim_in, unsigned_in, without_signature
+from totalorder.sequencer.wire.control import (
+    Answer,
+    BadRequest,
+    claim_in,
+    parse_request,
+    unsigned_in,
+    without_signature,
+)
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.numbering import present
 from totalorder.sequencer.wire.signing import Signatures
@@ -265,16 +273,28 @@ class Recovery:
             self._begin({one.partition: one.previous_digest for one in stamped})
         self.in_incarnation(first.incarnation)
         batch = _past(self.state, stamped, self.control)
-        after, effects = self.run(batch)
-        made = {one.partition: one.digest for one in effects.stamps}
-        for one in stamped:
-            if made.get(one.partition) != one.digest:
-                raise StateError(
-                    f"batch {one.batch} of stamps partition {one.partition} is not what follows from control and from "
-                    "the batches before it",
-                    remedy=f"{_ANOTHER} (keyframe_every is {self.config.keyframe_every})",
-                )
-        self.go_on(after, effects)
+        for after, effects in self.outcomes(batch):
+            made = {one.partition: one.digest for one in effects.stamps}
+            other = next((one for one in stamped if made.get(one.partition) != one.digest), None)
+            if other is None:
+                self.go_on(after, effects)
+                return
+        raise StateError(
+            f"batch {first.batch} of stamps partition {(other or first).partition} is not what follows from control "
+            "and from the batches before it",
+            remedy=f"{_ANOTHER} (keyframe_every is {self.config.keyframe_every})",
+        )
+
+    def outcomes(self, batch: Batch, *, again: bool = False) -> Iterator[tuple[State, Effects]]:
+        """What `run` gives, and then what the batch gives without the last keys, where that refuses more.
+
+        Former keys are handed in behind the present ones. What one of them has signed in the last batch the job has
+        refused, and it may have died when stamps showed that, and grants did not yet.
+        """
+        yield self.run(batch, again=again)
+        judged = self._as_judged(batch)
+        for signatures in _stricter(self.signatures, list(judged.control.values())):
+            yield step(self.basis(again=again), judged, self.starts, signatures=signatures)
 
     def run(self, batch: Batch, *, again: bool = False) -> tuple[State, Effects]:
         """The state behind a batch, and what it writes; `go_on` takes it for what came next. With `again` it is the
@@ -366,6 +386,29 @@ def _require_keys(prints: Sequence[str], signatures: Signatures | None) -> None:
             "them are not in control_key_file",
             remedy=_FORMER_KEYS,
         )
+
+
+def _stricter(signatures: Signatures | None, requests: Sequence[bytes]) -> Iterator[Signatures]:
+    """Ever fewer of the first keys: those by which more of these requests are refused than by the ones before."""
+    if signatures is None:
+        return
+    taken = _taken(requests, signatures)
+    least = signatures.keys.index(signatures.control_keys[0]) + 1
+    while taken and len(signatures.keys) > least:
+        signatures = replace(signatures, keys=signatures.keys[:-1])
+        if (fewer := _taken(taken, signatures)) != taken:
+            taken = fewer
+            yield signatures
+
+
+def _taken(requests: Iterable[bytes], signatures: Signatures) -> list[bytes]:
+    """Those that are well-formed, and signed with one of the keys."""
+    found = []
+    for value in requests:
+        with suppress(BadRequest):
+            parse_request(value, signatures)
+            found.append(value)
+    return found
 
 
 def _past(state: State, stamped: Sequence[StampedBatch], control: ControlLog) -> Batch:

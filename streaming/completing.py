@@ -1,6 +1,6 @@
 """The last batch of a domain that is recovered: what of it is missing on grants and stamps, and where it ends."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from totalorder.config import Settings
@@ -99,10 +99,7 @@ class Completing:
         made, answered = self._made, self._answered
         time_ms = begun[0].time_ms if begun else _time_of(made, answered)
         number = made.batch + (not again)
-        last_first = reversed(candidates)
-        for cut in sorted(last_first, key=lambda cut: int(cut.ends.sum())):
-            batch = self._batch(cut, time_ms, made.basis(again=again))
-            after, effects = made.run(batch, again=again) if batch is not None else (made.state, Effects())
+        for cut, after, effects in self._outcomes(candidates, time_ms, again=again):
             if not _agrees(effects, begun, [answer for answer in answered.answers if answer.batch == number]):
                 continue
             if not again:
@@ -114,6 +111,13 @@ class Completing:
             f"batch {number} was begun, and what is there of it does not come out again from its events and requests",
             remedy=f"An event topic may have lost records, or was deleted. {AGAIN}",
         )
+
+    def _outcomes(self, cuts: Sequence[Cut], time_ms: int, *, again: bool) -> Iterator[tuple[Cut, State, Effects]]:
+        made, last_first = self._made, reversed(cuts)
+        for cut in sorted(last_first, key=lambda cut: int(cut.ends.sum())):
+            batch = self._batch(cut, time_ms, made.basis(again=again))
+            for after, effects in made.outcomes(batch, again=again) if batch is not None else [(made.state, Effects())]:
+                yield cut, after, effects
 
     def _batch(self, cut: Cut, time_ms: int, state: State) -> Batch | None:
         """The records of a cut, read again; None where it has none. Those of topics that are gone are left out, and

@@ -112,6 +112,23 @@ def test_a_missing_key_is_told_also_where_no_digest_shows_it(keys: tuple[str, ..
         lost.recovery()
 
 
+def test_a_key_that_was_taken_out_does_not_count_where_only_stamps_say_so() -> None:
+    """The job died before the rejection was on grants; the batches before it need the former key."""
+    rng, old = random.Random(0), Signatures(keys=(OLD,), domain="d")
+    lost = History(rng, config_of(rng), signatures=old)
+    for offset, topics in enumerate([("T", "X"), ("T", "X"), ("T", "Y")]):
+        request = Subscribe(id=f"a{offset}", generation=1, nonce="n", topics=topics, lease_s=0, stamps_ends={})
+        lost.control.append(encode_request(request, old.signer(request.id)))
+    rows = [Row("d.control", 0, offset, control=value) for offset, value in enumerate(lost.control)]
+    lost.write(Batch.of(1_000, [rows[0], Row("k", 0, 0, topic="T", topic_id="id")], cut=1), None)
+    lost.signatures, answered = Signatures(keys=(NEW,), domain="d"), len(lost.answers)
+    lost.write(Batch.of(2_000, [*rows[1:], Row("k", 0, 1, topic="T", topic_id="id")], cut=2), None)
+    del lost.answers[answered:]
+    lost.signatures = Signatures(keys=(NEW, OLD), domain="d")
+    made, _ = lost.recovery()
+    assert canonical(made.states) == canonical(lost.states)
+
+
 @pytest.mark.parametrize("seed", range(30))
 def test_a_batch_that_was_cut_anywhere_is_seen_and_comes_out_as_it_was(seed: int) -> None:
     lost = history(seed, batches=12)
