@@ -24,7 +24,8 @@ def spark(spark: SparkSession) -> SparkSession:
 
 @pytest.mark.parametrize("seed", [1, pytest.param(6, marks=pytest.mark.long)])
 def test_nothing_is_found_in_a_simulated_world(spark: SparkSession, seed: int) -> None:
-    with World(seed, without=["deletes"]) as world:  # what is lost with a topic is a gap
+    # What is lost with a topic is a gap; the other two came later than these seeds were chosen.
+    with World(seed, without=["deletes", "tenants", "rekeys"]) as world:
         world.run(STEPS)
         world.heal()
     tables = lineage_of(world)

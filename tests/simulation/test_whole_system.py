@@ -11,9 +11,11 @@ earlier, in the same batch (`ready_batch` of the delivery machine). When a chang
 of it, look for one: break that rule, and run many.
 """
 FAILED_ONCE = (1379, 2635, 5531, 5645, 6870, 7335, 8785, 9632)
-CAME_LATER = ("tenants",)
+CAME_LATER = ("tenants", "rekeys")
 """Faults that those worlds did not have, and that would make others of them."""
-CASES = (*map(Case, range(200)), *(Case(seed, without=CAME_LATER) for seed in (*RARE, *FAILED_ONCE)))
+REKEYED = 2861
+"""The checkpoint is lost amid a batch that refuses a former key's request; stamps show that, and grants do not yet."""
+CASES = (*map(Case, (*range(200), REKEYED)), *(Case(seed, without=CAME_LATER) for seed in (*RARE, *FAILED_ONCE)))
 
 
 @pytest.mark.timeout(1200)

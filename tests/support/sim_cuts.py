@@ -33,6 +33,8 @@ class Cut:
     """How far the batch went with each slice."""
     looks: tuple[Look, ...] = ()
     """Those that it took as a whole."""
+    keys: tuple[str, ...] = ()
+    """The control keys under which it ran, once it is over. No log has them."""
 
     def ends_elsewhere(self, other: "Cut") -> bool:
         """Whether the two end at different offsets of a partition that both have."""

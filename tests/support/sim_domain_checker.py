@@ -152,7 +152,7 @@ class DomainChecker:
         """The records of a cut, without those that its own requests pass over."""
         slices = taken(cut, self.kafka.ever)
         control = (record for records in slices for record in records if record.topic == self.names.control)
-        passed = passed_over(control, self.domain)
+        passed = passed_over(control, self.sequencer.batches[cut.cut - 1].keys, self.domain.name)
         return [
             [record for record in records if record.offset >= passed.get(record.at.source, 0)] for records in slices
         ]

@@ -55,19 +55,49 @@ class Keys:
         self._world, self._rng = world, world.rng
         self.forged: set[int] = set()
         """Where on control that stands which nobody may have asked for."""
+        self._changes = 0
+        """How many keys have come since the domain began."""
+        self._in_front_at = 0
+        """Where control ended when the job began to sign with its present key."""
 
     def of(self, id: str) -> str | None:  # noqa: A002
         """What a subscriber is given: the domain's key, the one before it, or its own alone."""
         keys, name = self._world.domain.keys, self._world.domain.name
         if not keys:
             return None
+        if self._world.has("rekeys") and not self._world.healing:
+            keys = (self._any_key(),)
         given = [*keys, *(_key_of(key, name, id) for key in keys)]
         return given[sum(id.encode()) % len(given)]
 
     def at_hand(self) -> str | None:
         """One of the domain's keys, from which a tenant's follows."""
         keys = self._world.domain.keys
+        if self._world.has("rekeys"):
+            return self._any_key()
         return self._rng.choice(keys) if keys else None
+
+    def _any_key(self) -> str:
+        """Some are given the next key before the job has it, and some keep one that was taken out."""
+        job, rng = self._world.sequencer, self._rng
+        return rng.choice(job.domain.keys if rng.random() < 0.7 else (self._coming, *job.former_keys[-1:]))
+
+    @property
+    def _coming(self) -> str:
+        return f"key{self._changes:02}" * 8
+
+    def change(self) -> None:
+        """The next step of docs/operating.md, "To change keys"; not while a batch is half written, which says so."""
+        world, job = self._world, self._world.sequencer
+        control = Partition(world.names.control, 0, world.kafka.ids[world.names.control])
+        if job.planned is not None:
+            return
+        if len(job.domain.keys) == 1:
+            job.rekey((self._coming, *job.domain.keys))
+            self._changes, self._in_front_at = self._changes + 1, world.kafka.end(control)
+        elif job.offsets.get(control, 0) >= self._in_front_at:  # what the job itself has signed with it is answered
+            job.rekey(job.domain.keys[:1])
+        world.domain = job.domain
 
     def forge(self) -> None:
         """Somebody who has the key of one tenant, and all that lies on control, asks for what is not his."""

@@ -26,6 +26,7 @@ from totalorder.sequencer.wire.control import (
     unsigned_in,
 )
 from totalorder.sequencer.wire.cuts import Cut as PublicCut, CutsAssembler
+from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.transport import Partition, Record
 
@@ -60,7 +61,7 @@ def recover(lost: SimSequencer, shards: int, *, split_by: int = 1) -> bool:
     """
     past = _read(lost, shards)
     last = _last(lost, past) if past is not None and past.newest else None
-    if past is None or last is None:
+    if past is None or last is None or _is_judged_anew(lost, past, last):
         return False
     lost.begun_behind += past.snapshot is not None
     claim = Claim(incarnation=lost.incarnation + 1, owner=identity_of(lost.incarnation + 1))
@@ -81,6 +82,18 @@ def recover(lost: SimSequencer, shards: int, *, split_by: int = 1) -> bool:
     past.made.config = replace(past.made.config, stamps_partitions=split_by * lost.domain.stamps_partitions)
     lost.take_over(past.made.states, dict(zip(places, ends.tolist(), strict=True)), claimed_at)
     return True
+
+
+def _is_judged_anew(lost: SimSequencer, past: _Past, last: _Last) -> bool:
+    """Whether a former key counts in the batch that was on its way, where nothing that is written says that it did not
+    (docs/adr/0016). That is another batch than the job's, which a world cannot go on with.
+    """
+    if not lost.former_keys or lost.planned is None or not last.is_over:
+        return False
+    refused = unsigned_in(
+        answer for _, effects in lost.results(last.batch or lost.planned) for answer in effects.answers
+    )
+    return bool(refused - past.made.control.unsigned - unsigned_in(past.made.answers))
 
 
 def _canonical(states: Sequence[State], lost: SimSequencer) -> object:
@@ -137,7 +150,7 @@ def _behind(lost: SimSequencer, shards: int, mark: SnapshotMark) -> _Past:
         assembler.add(record.value, _headers(record))
     snapshot = assembler.snapshot()
     (goes_on,) = (offset for source, offset in mark.ends.items() if source.topic == lost.names.control)
-    made = Recovery.behind(snapshot, _config(lost, shards), _requests(lost, goes_on), lost.signatures)
+    made = Recovery.behind(snapshot, _config(lost, shards), _requests(lost, goes_on), _handed_in(lost))
     # The job admits no topic whose beginning is gone, and that of a world does.
     later = {source: begin for source, begin in lost.starts.items() if source not in mark.ends}
     made.starts = {**mark.starts, **later}
@@ -160,7 +173,7 @@ def _from_the_first(lost: SimSequencer, shards: int) -> _Past:
     config = replace(_config(lost, shards), identity=identity_of(1), incarnation=1)
     # Of a topic that was gone before any cut named it, what is lost is told too large: nothing else hangs on its start.
     starts = lost.starts | _starts(cuts)
-    made = Recovery.from_the_first(config, starts, _requests(lost, 0), lost.signatures)
+    made = Recovery.from_the_first(config, starts, _requests(lost, 0), _handed_in(lost))
     log = StampsLog(lost.domain.name, lost.domain.stamps_partitions)
     require_all(lost.domain.name, _bounds(lost))
     _absorb(lost, made, log, (0,) * lost.domain.stamps_partitions)
@@ -169,6 +182,13 @@ def _from_the_first(lost: SimSequencer, shards: int) -> _Past:
 
 def _config(lost: SimSequencer, shards: int) -> EngineConfig:
     return replace(lost.config(0), shards=shards)
+
+
+def _handed_in(lost: SimSequencer) -> Signatures | None:
+    """Former keys behind the present ones, as docs/operating.md says."""
+    if not lost.former_keys:
+        return lost.signatures
+    return Signatures(keys=(*lost.domain.keys, *lost.former_keys), domain=lost.domain.name)
 
 
 def _requests(lost: SimSequencer, begin: int) -> ControlLog:
@@ -276,14 +296,14 @@ def _run_again(
         batch = Cut(cut.cut, time_ms, cut.topic_order, taken(cut, lost.kafka.ever), {}, [])
         if not any(batch.slices):
             continue
-        after, effects = made.run(lost.batch(batch), again=again)
-        given = {answer.g: encode_answer(answer) for answer in effects.answers}
-        found = {one.partition: one.digest for one in effects.stamps}
-        if digests.items() <= found.items() and there.items() <= given.items():
-            if not again:
-                made.control.take(effects.controls)
-                made.go_on(after, effects)
-            return _Last(cut, batch=batch, effects=effects, missed=missed)
+        for after, effects in made.outcomes(lost.batch(batch), again=again):
+            given = {answer.g: encode_answer(answer) for answer in effects.answers}
+            found = {one.partition: one.digest for one in effects.stamps}
+            if digests.items() <= found.items() and there.items() <= given.items():
+                if not again:
+                    made.control.take(effects.controls)
+                    made.go_on(after, effects)
+                return _Last(cut, batch=batch, effects=effects, missed=missed)
     raise AssertionError(f"what is there of batch {number} does not come out again")
 
 

@@ -129,6 +129,8 @@ class SimSequencer:
     """How often a recovery has begun with a snapshot."""
     published: dict[int, dict[Source, int]] = field(default_factory=dict)
     """By number, where each cut ends as it was made public last."""
+    former_keys: tuple[str, ...] = ()
+    """Those that were taken out, the oldest first."""
 
     def __post_init__(self) -> None:
         self.names = DomainTopics(domain=self.domain.name)
@@ -136,15 +138,25 @@ class SimSequencer:
             self.kafka.create(name, 1)
         for name in (self.names.stamps, self.names.positions, self.names.receipts):
             self.kafka.create(name, self.domain.stamps_partitions)
-        keys = self.domain.keys
-        self.signatures = Signatures(keys=keys, domain=self.domain.name) if keys else None
-        self._signer = self.signatures.signer(RETIRE) if self.signatures is not None else None
+        self._read_keys()
         self._encoder = CutEncoder(key_every=KEY_EVERY)
         self._published: Cut | None = None
         self._late_cuts: list[tuple[Cut, WireRecord]] = []
         """Of processes that died before their cuts were in the write-ahead log."""
         self.snapshots = Snapshots(self)
         self.go_on_with([initial_state(self.config(shard)) for shard in range(self.domain.shards)])
+
+    def _read_keys(self) -> None:
+        keys = self.domain.keys
+        self.signatures = Signatures(keys=keys, domain=self.domain.name) if keys else None
+        self._signer = self.signatures.signer(RETIRE) if self.signatures is not None else None
+
+    def rekey(self, keys: tuple[str, ...]) -> None:
+        """It is started anew, with these in its file."""
+        self.former_keys += tuple(key for key in self.domain.keys if key not in keys)
+        self.domain = replace(self.domain, keys=keys)
+        self._read_keys()
+        self.restart()
 
     def config(self, shard: int) -> EngineConfig:
         """What is fixed for a shard."""
@@ -380,7 +392,7 @@ class SimSequencer:
     def commit(self, cut: Cut, results: Sequence[tuple[State, Effects]]) -> None:
         """The batch is over."""
         self.states = [state for state, _ in results]
-        self.batches.append(cut)
+        self.batches.append(replace(cut, keys=self.domain.keys))
         self.answered += chain.from_iterable(effects.answers for _, effects in results)
         self.answers += [answer for _, effects in results for answer in effects.answers if isinstance(answer, LINKS)]
         self.planned = None

@@ -1,4 +1,4 @@
-"""A hostile tenant of a simulated domain: what it asks is well-formed, under ids of its own, and signed with their keys.
+"""A hostile tenant of a simulated domain: what it asks is well-formed, under ids of its own, and rightly signed.
 
 It reads control, so it knows nonces and generations of the others. The truth answers it as it answers anybody, and the
 others are owed what they would be without it.
@@ -15,7 +15,7 @@ from totalorder.subscriber.transport import Partition
 if TYPE_CHECKING:
     from sim_world import World
 
-TENANTS = ("s", "s00", "s0.", "s1:", "S0", "s9", "job", "renew", "reject")
+TENANTS = ("s", "s00", "s0.", "s1:", "S0", "sequencer", "job", "renew", "reject")
 """Like those of honest subscribers and of the job, and like the beginnings of keys on grants."""
 _MOST_CLIMBED = 4
 """So many generations it goes through at once, to be granted the same one as somebody else."""

@@ -149,6 +149,7 @@ class Truth:
         ]
         if not records:
             return
+        self._keys = cut.keys
         self._rank(record for _, record in records)
         self._number, self._time_ms = len(self.batches) + 1, cut.time_ms
         self._ends = ends = dict[Source, int]()
@@ -283,7 +284,7 @@ class Truth:
             self._tell("Rejection", id_, held.generation, nonce, record.offset)
 
     def _is_good(self, request: dict[str, Any]) -> bool:
-        return is_good(request, self.domain)
+        return is_good(request, self._keys, self.domain.name)
 
     def _lost_of(self, topic: KafkaTopic, seen: Mapping[str, int]) -> dict[int, tuple[int, int]]:
         ends = sorted((int(partition), end) for partition, end in seen.items())
@@ -417,19 +418,19 @@ def read_request(value: bytes | None) -> dict[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
-def is_good(request: dict[str, Any], domain: Domain) -> bool:
+def is_good(request: dict[str, Any], keys: Sequence[str], domain: str) -> bool:
     """Whether it has all that its kind must have, and nothing else but a signature; a good one, if there must be."""
     kind = request.get("kind")
     fields = _FIELDS.get(kind) if isinstance(kind, str) else None
     is_whole = request.keys() - {"signature"} == fields and request["v"] == 1
     has_names = is_whole and _text(request, "id") and _text(request, "nonce")
-    return bool(has_names) and is_signed(request, domain.keys, domain.name)
+    return bool(has_names) and is_signed(request, keys, domain)
 
 
-def passed_over(control: Iterable[Record], domain: Domain) -> dict[Source, int]:
+def passed_over(control: Iterable[Record], keys: Sequence[str], domain: str) -> dict[Source, int]:
     """By event partition the offset to before which requests say that all is lost."""
     requests = [read_request(record.value) for record in control]
-    skips = [request for request in requests if is_good(request, domain) and request["kind"] == "skip"]
+    skips = [request for request in requests if is_good(request, keys, domain) and request["kind"] == "skip"]
     passed: dict[Source, int] = {}
     for skip in skips:
         source = Source(skip["topic"], skip["topic_id"], skip["partition"])

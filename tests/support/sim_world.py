@@ -77,6 +77,7 @@ FAULTS = {
     "follows": 0.25,
     "splits": 0.2,
     "tenants": 0.25,
+    "rekeys": 0.5,
 }
 """What may happen in a world, and in how many of them it may. `wide`: few Kafka topics of eight partitions, by key;
 `lopsided`: producers fill one partition of each topic, then another. `tells`: the job tells snapshots of its state.
@@ -86,7 +87,7 @@ subscribers, which a loss stops; the next one of the id is. `patterns`: subscrip
 Kafka topics come late. `signed`: requests must be, and others ask for what they may not.
 `stores`: some subscribers keep their positions in databases of their applications. `follows`: Readers
 read on while all that happens. `splits`: stamps get more partitions. `tenants`: somebody asks under ids of his own,
-with the nonces of others."""
+with the nonces of others. `rekeys`, where requests are signed: keys are replaced, and checkpoints lost behind that."""
 
 
 class World:
@@ -111,6 +112,8 @@ class World:
         # Without all stamps nothing can be recovered, but from a snapshot.
         if self.has("trims") and not self.has("tells"):
             self.faults.discard("recovers")
+        if not self.has("signed"):
+            self.faults.discard("rekeys")
         self.kafka = SimKafka()
         self.now, self.moment = 0.0, 0
         self.domain = self._domain()
@@ -279,6 +282,8 @@ class World:
             ("stale", 0.1, self.lives.renew_late),
             ("signed", 0.1, self.keys.forge),
             ("tenants", 0.3, self.tenants.ask),
+            ("rekeys", 0.1, self.keys.change),
+            ("rekeys", 0.04, self._recover),
             ("follows", 0.7, self.followers.go_on),
         ):
             if self.has(name) and rng.random() < share:
