@@ -11,21 +11,32 @@ earlier, in the same batch (`ready_batch` of the delivery machine). When a chang
 of it, look for one: break that rule, and run many.
 """
 FAILED_ONCE = (1379, 2635, 5531, 5645, 6870, 7335, 8785, 9632)
-SEEDS = (*range(200), *RARE, *FAILED_ONCE)
+CAME_LATER = ("tenants", "rekeys", "outruns")
+"""Faults that those worlds did not have, and that would make others of them."""
+REKEYED = 2861
+"""The checkpoint is lost amid a batch that refuses a former key's request; stamps show that, and grants do not yet."""
+OUTRUN = (1041, 1458)
+"""A leap passes a loss that lies before where its partition was to be read; and a log of stamps that begins with a late
+copy, behind which batches are missing."""
+CASES = (
+    *map(Case, (*range(200), REKEYED)),
+    *(Case(seed, without=CAME_LATER) for seed in (*RARE, *FAILED_ONCE)),
+    *(Case(seed, without=("tenants", "rekeys")) for seed in OUTRUN),
+)
 
 
 @pytest.mark.timeout(1200)
 def test_promise_holds_in_every_world() -> None:
     delivered = lost = redelivered = leaps = snapshots = 0
-    for seed in SEEDS:
-        outcome = run(Case(seed))
+    for case in CASES:
+        outcome = run(case)
         if outcome.failure:
             pytest.fail(f"{outcome.case.command}\n{outcome.failure}", pytrace=False)
         delivered += outcome.delivered
         lost, redelivered = lost + outcome.lost, redelivered + outcome.redelivered
         leaps, snapshots = leaps + outcome.leaps, snapshots + outcome.snapshots
-    assert delivered - lost > 50 * len(SEEDS)
-    assert lost > len(SEEDS)
-    assert redelivered > len(SEEDS)
-    assert leaps > 0.1 * len(SEEDS)
-    assert snapshots > 0.1 * len(SEEDS)
+    assert delivered - lost > 50 * len(CASES)
+    assert lost > len(CASES)
+    assert redelivered > len(CASES)
+    assert leaps > 0.1 * len(CASES)
+    assert snapshots > 0.1 * len(CASES)

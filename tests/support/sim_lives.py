@@ -95,7 +95,7 @@ class Lives:
             before = len(process.handed)
             self._guarded(slot, process, lambda process=process: self._take_all(slot, process))  # type: ignore[misc]
             quiet = quiet + 1 if len(process.handed) == before and transport.at_ends() else 0
-            if quiet > 3:
+            if quiet > 3 and not process.ended:
                 return
         raise AssertionError(f"{slot.id} does not come to rest")
 

@@ -22,6 +22,7 @@ from sim_recovery import recover
 from sim_retention import Retention
 from sim_sequencer import Domain, SimSequencer
 from sim_stores import Stores
+from sim_tenants import Tenants
 from sim_turns import Turns
 
 from totalorder.sequencer import kernel, working_copy
@@ -76,6 +77,8 @@ FAULTS = {
     "stores": 0.25,
     "follows": 0.25,
     "splits": 0.2,
+    "tenants": 0.25,
+    "rekeys": 0.5,
 }
 """What may happen in a world, and in how many of them it may. `wide`: few Kafka topics of eight partitions, by key;
 `lopsided`: producers fill one partition of each topic, then another. `tells`: the job tells snapshots of its state.
@@ -84,8 +87,9 @@ than subscribers; with `stands` the job is not told to go on then, until all hea
 subscribers, which a loss stops; the next one of the id is. `patterns`: subscriptions are by patterns too, and more
 Kafka topics come late. `signed`: requests must be, and others ask for what they may not.
 `stores`: some subscribers keep their positions in databases of their applications. `follows`: Readers
-read on while all that happens. `splits`: stamps get more partitions. `outruns`: where stamps are trimmed, those too
-that somebody needs."""
+read on while all that happens. `splits`: stamps get more partitions. `tenants`: somebody asks under ids of his own,
+with the nonces of others. `rekeys`, where requests are signed: keys are replaced, and checkpoints lost behind that.
+`outruns`: where stamps are trimmed, those too that somebody needs."""
 
 
 class World:
@@ -112,6 +116,8 @@ class World:
         # Without all stamps nothing can be recovered, but from a snapshot.
         if self.has("trims") and not self.has("tells"):
             self.faults.discard("recovers")
+        if not self.has("signed"):
+            self.faults.discard("rekeys")
         self.kafka = SimKafka()
         self.now, self.moment = 0.0, 0
         self.domain = self._domain()
@@ -145,6 +151,7 @@ class World:
         self.silent_until = 0.0
         self.late: list[Late] = []
         self.keys = Keys(self)
+        self.tenants = Tenants(self)
         self.retention = Retention(self)
         self.lives = Lives(self)
         self.stores = Stores(self)
@@ -279,6 +286,9 @@ class World:
             ("deletes", 0.03, self.producers.delete_or_create),
             ("stale", 0.1, self.lives.renew_late),
             ("signed", 0.1, self.keys.forge),
+            ("tenants", 0.3, self.tenants.ask),
+            ("rekeys", 0.1, self.keys.change),
+            ("rekeys", 0.04, self._recover),
             ("follows", 0.7, self.followers.go_on),
         ):
             if self.has(name) and rng.random() < share:
