@@ -137,7 +137,9 @@ class Follower:
             # Stamps that were gone before it began, where the log begins with what was written late and hides that.
             assert self._world.has("trims"), f"{life}: no stamps are gone"
             assert self._world.has("late"), f"{life} began where stamps are gone"
-            assert isinstance(life.start, Position) or not life.is_shown, f"{life} needs nothing of before"
+            # Where each partition is trimmed by itself, such a copy may be all that one has, whatever others show.
+            is_misled = not life.is_shown or self._world.has("outruns")
+            assert isinstance(life.start, Position) or is_misled, f"{life} needs nothing of before"
             self._start = "now"
             self._end("unordered")
             return True
