@@ -179,17 +179,19 @@ class Beginning:
             topic_by=grant.topic_by,
         )
 
-    def beyond(self, after: int, last: Link) -> Beyond | None:
-        """What is left of stamps behind g `after`, through the batch of the last change of a subscription.
+    def beyond(self, after: int, changes: Sequence[Link]) -> Beyond | None:
+        """What is left of stamps behind g `after`, through the batch of the last of a subscription's changes.
 
         Where not even that is left: None if it is a grant, since it takes a later one to go on.
         """
-        found = self._from_first(lambda marks, _: self._beyond(marks, after, last))
+        last = changes[-1]
+        found = self._from_first(lambda marks, _: self._beyond(marks, after, changes))
         if found is None and not isinstance(last, Grant):
             return Beyond(g=last.g, last_g=last.g, partitions=self.partitions, marks={}, first_n={}, first_offsets={})
         return found
 
-    def _beyond(self, marks: Mapping[int, StampsMark], after: int, last: Link) -> Beyond | None:
+    def _beyond(self, marks: Mapping[int, StampsMark], after: int, changes: Sequence[Link]) -> Beyond | None:
+        last = changes[-1]
         behind = max(mark.batch for mark in marks.values())
         if behind >= last.batch or (behind == UNKNOWN and not isinstance(last, Grant)):
             return None  # an end is followed by no batch that could be waited for
@@ -199,7 +201,9 @@ class Beginning:
             return None
         first_n, first_offsets = _firsts(chain([first], wholes), last.g)
         # Where the batch before this one ends, nothing says any more: but none of the chosen events lies between.
-        g = max(after, min(int(first.rows.g[0]) - 1 if len(first.rows) else first.g, last.g - 1))
+        # Nor does a change, so that a later process, which has one more, comes to the same place.
+        nexts = [*first.rows.g[:1].tolist(), *(change.g for change in changes if change.batch >= first.batch)]
+        g = max(after, min(first.g, min(nexts) - 1))
         return Beyond(
             g=g,
             last_g=last.g,

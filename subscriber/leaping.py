@@ -1,51 +1,62 @@
 """A process that may skip what is lost, and whose stamps are gone: its way to those that are left (docs/adr/0032)."""
 
-from collections.abc import Callable
+import math
 
-from totalorder.errors import EventsLost
+from totalorder.errors import EventsLost, SequencerUnavailable
 from totalorder.sequencer.wire.control import Grant
 from totalorder.subscriber.beginning import Beginning
 from totalorder.subscriber.delivery.leap import Beyond
 from totalorder.subscriber.delivery.machine import Delivery
 from totalorder.subscriber.reading.choice import Choice
+from totalorder.subscriber.session_settings import SessionSettings
 from totalorder.subscriber.stamps_log import Others
 from totalorder.subscriber.subscribing import Subscribing
 from totalorder.subscriber.transport import Transport
 
 _MOST_ATTEMPTS = 5
 """So often in a row retention may take what was found before reading has gone on there."""
-_NEXT = "The next Subscriber of this id goes on behind what is gone"
 
 
 class Leaping:
-    """From a loss of stamps until `beyond` has found where to go on. `others`: see StampsLog."""
+    """From a loss of stamps, at which `machine` has halted, until `beyond` has found where to go on."""
 
     def __init__(
-        self, transport: Transport, domain: str, subscribing: Subscribing, lost: EventsLost, others: Others
+        self,
+        transport: Transport,
+        settings: SessionSettings,
+        subscribing: Subscribing,
+        machine: Delivery,
+        lost: EventsLost,
     ) -> None:
-        self._transport, self._domain, self._subscribing = transport, domain, subscribing
-        self._lost, self._others = lost, others
+        self._transport, self._settings, self._subscribing = transport, settings, subscribing
+        self._machine, self._lost = machine, lost
+        self._too_old = subscribing.generation
+        """The stamps of grants through this generation may be gone."""
         self._attempts = 0
+        self._drains_until = math.inf
 
-    def beyond(self, machine: Delivery, renew_grant: Callable[[], bool]) -> Beyond | None:
-        """What stamps say behind the hole at which a machine has halted; None where this is to be asked again.
+    @property
+    def needs_grant(self) -> bool:
+        """Only a change of the subscription tells the clock of a topic that has no event left: its end, or a grant."""
+        changes = self._machine.changes
+        has_ended = bool(changes) and not isinstance(changes[-1].answer, Grant)
+        return not has_ended and self._subscribing.generation == self._too_old
 
-        Only a grant tells the clock of a topic that has no event left, so `renew_grant` asks for one of the same set,
-        and says whether it could. EventsLost where this process cannot go on.
-        """
-        self._attempts += 1
-        if self._attempts > _MOST_ATTEMPTS:
-            raise self._stop("retention took more each time that it looked for what is left")
-        if not machine.changes or isinstance(machine.changes[-1].answer, Grant):
-            self._renew(machine, renew_grant)
-        changes = machine.changes
+    def beyond(self, others: Others) -> Beyond | None:
+        """What stamps say behind the hole; None where it takes another grant. `others`: see StampsLog."""
+        changes = self._machine.changes
         if changes[-1].lapse:
-            raise self._stop("its lease has run out")
-        topics = set(machine.topics).union(*(change.topics.values() for change in changes))
+            raise self.stop("its lease has run out")
+        self._attempts, self._too_old = self._attempts + 1, self._subscribing.generation
+        if self._attempts > _MOST_ATTEMPTS:
+            raise self.stop("retention took more each time that it looked for what is left")
+        topics = sorted(set(self._machine.topics).union(*(change.topics.values() for change in changes)))
         partitions = len(self._subscribing.stamps_ends())
-        beginning = Beginning(self._transport, self._domain, Choice(tuple(sorted(topics))), partitions, self._others)
+        beginning = Beginning(self._transport, self._settings.domain, Choice(tuple(topics)), partitions, others)
         try:
-            return beginning.beyond(machine.g, changes[-1].answer)
+            return beginning.beyond(self._machine.g, [change.answer for change in changes])
+        except SequencerUnavailable:
+            raise self.stop("the sequencer has not finished the batch of its last change") from None
         except EventsLost as error:
             if not error.gone:
                 raise
@@ -53,14 +64,15 @@ class Leaping:
         finally:
             beginning.log.stop()
 
-    def _renew(self, machine: Delivery, renew_grant: Callable[[], bool]) -> None:
-        known = len(machine.changes)
-        if not renew_grant():
-            raise self._stop("a transaction of the application's is open, for which a new grant would wait")
-        if any(not change.topics for change in machine.changes[known:-1]):
-            # Somebody ended it meanwhile, and nobody has asked for another.
-            self._subscribing.withdraw()
-            raise self._subscribing.ended()
+    def drains(self, now: float) -> None:
+        """A process that is to end waits for no job for ever: EventsLost when it has as long as a start would."""
+        self._drains_until = min(self._drains_until, now + self._settings.start_timeout_s)
+        if now >= self._drains_until:
+            raise self.stop("it is to stop, and has not got the grant that it needs")
 
-    def _stop(self, why: str) -> EventsLost:
-        return EventsLost(f"{self._lost.what}; this process cannot go on behind them: {why}", remedy=_NEXT)
+    def stop(self, why: str) -> EventsLost:
+        """What ends a process that leaves the leap to the next one."""
+        return EventsLost(
+            f"{self._lost.what}; this process cannot go on behind them: {why}",
+            remedy="The next Subscriber of this id goes on behind what is gone",
+        )

@@ -210,6 +210,8 @@ class Session:
         """
         if (self.ready and self._promising.is_kept_back) or self._feed.has_gap:
             return [Wait(kind="log", topic=self._names.grants)]
+        if self._machine.is_halted:
+            return [Wait(kind="grant")] if self.subscribing.is_asking else []
         if self._is_full:
             return []
         by_topic = self.subscribing.generation and self._machine.topic_by == "topic" and not self._transport.silent_s
@@ -224,8 +226,8 @@ class Session:
         The id may be another's by now. With nothing ready, `pump` is about to be called anyway.
         """
         self._at_once_until = -math.inf
-        if self._machine.is_halted:
-            self._leap()
+        if self._leaping is not None and self._machine.is_halted and not self.ready:
+            self._leap(self._leaping)
         self.follow()
         if not self.ready:
             self.seeing.holds_back(None)
@@ -257,7 +259,9 @@ class Session:
 
     def is_drained(self) -> bool:
         """Whether all is handed out that was stamped when this was asked first."""
-        if self._machine.is_halted:
+        if self._leaping is not None and self._machine.is_halted:
+            if not self.ready:
+                self._leaping.drains(self._clock())
             return False
         if self._draining is None:
             self._draining = Draining(self._transport, self._feed, self._grants, lambda: self._machine.known_g)
@@ -375,27 +379,20 @@ class Session:
         begin = self._transport.position(Partition(self._names.stamps, number))
         self._machine.halt(Hole(Source(self._names.stamps, self._origin.log, number), begin, end))
         self._feed.stop()
-        self._leaping = Leaping(self._transport, self._settings.domain, self.subscribing, lost, self._while_leaping)
+        self._leaping = Leaping(self._transport, self._settings, self.subscribing, self._machine, lost)
 
-    def _leap(self) -> None:
-        """Goes on behind stamps that are gone, as soon as all changes of the subscription are known."""
-        assert self._leaping is not None
+    def _leap(self, leaping: Leaping) -> None:
+        """The next step on the way behind stamps that are gone. All changes of the subscription must be known."""
         if self._feed.has_gap or self.subscribing.is_asking:
             return
-        beyond = self._leaping.beyond(self._machine, self._renew_grant)
-        if beyond is not None:
+        if leaping.needs_grant:
+            if not self._saving.is_committed():
+                raise leaping.stop("a transaction of the application's is open, for which a new grant would wait")
+            self.subscribing.ask_again(self._is_awake)
+        elif (beyond := leaping.beyond(self._while_leaping)) is not None and not self._feed.has_gap:
             self._machine, effects = self._machine.successor(beyond)
             self._saving.machine, self._leaping, self._draining = self._machine, None, None
             self._apply(effects)
-
-    def _renew_grant(self) -> bool:
-        if not self._saving.is_committed():
-            return False
-        self._waiting.anew()
-        self._require_awake()
-        assert self.subscribing.grant is not None
-        self.subscribing.change(self.subscribing.grant.topics)
-        return True
 
     def _while_leaping(self, others: list[Record], came: bool) -> None:
         self._waiting.meanwhile(others, came)

@@ -81,7 +81,8 @@ class Subscriber(Generic[Handed]):
     it in the order; with `on_lost="skip"` a `Lost` comes in its place, which names topic, partition and offsets, and is
     acknowledged like an event (to a checker of types that is a `Subscriber[Event | Lost]`). Stamps that are gone
     stop it at once; with "skip" it goes on at the first batch that is left of all its stamps, behind one `Lost` for all
-    that it passes over. The `poll` in which that happens waits for a new grant, and reads all stamps that are left.
+    that it passes over. That takes a new grant, which is waited for like stamps, and one `poll` that reads all stamps
+    that are left.
 
     The subscription ends when no process renews it for `lease_s` seconds (0: never). Acknowledged positions are saved
     within each `ack`, a few milliseconds: acknowledge every hundredth event where that is too slow. With

@@ -101,7 +101,7 @@ class Subscribing:
 
     @property
     def is_asking(self) -> bool:
-        """Whether a request of a pattern waits for its answer."""
+        """Whether a request that nobody waits for has no answer yet."""
         return self._requests.is_open
 
     def follow(self, is_awake: Callable[[], bool]) -> None:
@@ -114,11 +114,20 @@ class Subscribing:
         if self.grant is None or self._requests.is_open or self._requests.lapsed or self.is_over:
             return
         topics = self.choosing.due(self.grant.topics)
-        if topics is None:
-            return
+        if topics is not None:
+            self._begin(topics, is_awake)
+
+    def ask_again(self, is_awake: Callable[[], bool]) -> None:
+        """Asks for the set that was granted last, and does not wait; else as `follow`."""
+        assert self.grant is not None
+        self._begin(self.grant.topics, is_awake)
+
+    def _begin(self, topics: tuple[str, ...], is_awake: Callable[[], bool]) -> None:
         self._requests.check()
+        generation = self._requests.latest
         with suppress(BrokerUnavailable):  # how long an outage is borne, poll decides
-            if is_awake():
+            # That look reads answers: behind a change that it brings, these topics may not be the ones to ask for.
+            if is_awake() and self._requests.latest == generation:
                 ends = self.stamps_ends(once=True)
                 self._requests.begin(self._request(topics, ends), TIMED_SEND_S)
 

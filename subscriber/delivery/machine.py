@@ -233,6 +233,7 @@ class Delivery:
     def _succeed(self, former: "Delivery", delivered: int) -> None:
         """Knows what the former one knew, and counts on behind so many deliveries."""
         self._acked.count_on(delivered)
+        self._stamps.repeated_before, self._events.repeated = former._stamps.repeated, former._events.repeated
         for answer in former._of_topics:
             self._effects += self.answer(answer)
         self._live, self._has_gap, self._answers_g = True, former._has_gap, former._answers_g
@@ -316,7 +317,7 @@ class Delivery:
         """What delivery waits for; nothing where no event is under way."""
         if self._over:
             return []
-        if not self._live or self._hole is not None:
+        if not self._live:
             return [Wait(kind="grant")]
         ahead = [notice.g for notice in self._notices] + [switch.g for switch in self._sets.switches]
         return waits(self._sets, self._stamps, self._events, self._order, min(ahead, default=None))

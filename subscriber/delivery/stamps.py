@@ -34,6 +34,8 @@ class Stamps:
         self._marked = 0
         self._former: dict[int, dict[int, StampsPartition]] = {}
         """`parts` as they were before splits, by the number of partitions then: a position may lie there yet."""
+        self.repeated_before = 0
+        """How many batches the machines before this one have ignored."""
 
     def begin(self, number: int, mark: StampsMark) -> None:
         """Reads a partition from a mark on, unless it is read."""
@@ -175,7 +177,8 @@ class Stamps:
     @property
     def repeated(self) -> int:
         """How many batches were ignored."""
-        return sum(part.repeated for parts in (*self._former.values(), self.parts) for part in parts.values())
+        parts = (part for parts in (*self._former.values(), self.parts) for part in parts.values())
+        return self.repeated_before + sum(part.repeated for part in parts)
 
     # --- how far ------------------------------------------------------------------------------------------------------
 

@@ -12,11 +12,11 @@ from sim_retention import batch_of
 from sim_small import World, take
 
 from totalorder.cli.subscribe import event_line
-from totalorder.errors import EventsLost, SubscriptionEnded
-from totalorder.sequencer.wire.control import Unsubscribe, encode_request
+from totalorder.errors import BrokerUnavailable, EventsLost, SubscriptionEnded
+from totalorder.sequencer.wire.control import Grant, Unsubscribe, encode_request
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber import Changed, Event, Lost, PassedOver, SqlitePositions, Subscriber
+from totalorder.subscriber import Changed, Event, Lost, PassedOver, SqlitePositions, Stalled, Subscriber
 from totalorder.subscriber.transport import Partition
 
 
@@ -222,10 +222,10 @@ def test_a_subscription_that_somebody_ends_meanwhile_is_not_begun_again() -> Non
     expire(world)
     subscriber._session.pump(0)
     world.kafka.append(Partition("d.control", 0), value=encode_request(Unsubscribe(id="s", generation=2, nonce="x")))
+    assert isinstance(subscriber.poll(20), Lost)
     with pytest.raises(SubscriptionEnded, match="by somebody else"):
         rest(subscriber)
-    world.tick(0)
-    assert getattr(world.sequencer.answers[-1], "reason", "") == "unsubscribed"
+    assert sum(isinstance(answer, Grant) for answer in world.sequencer.answers) == 1
 
 
 def test_a_lease_that_has_run_out_leaves_the_leap_to_the_next_process() -> None:
@@ -263,6 +263,18 @@ def test_an_open_transaction_leaves_the_leap_to_the_next_process(tmp_path: Path)
                         subscriber.ack(one, within=connection)
 
 
+def test_a_grant_whose_stamps_are_gone_too_is_followed_by_another() -> None:
+    world = World()
+    subscriber = world.subscriber("ab", on_lost="skip")
+    outrun(world)
+    subscriber._session.pump(0)
+    subscriber.subscribe(["a", "b"])
+    publish(world, "b")
+    expire(world)
+    publish(world, "a")
+    assert told(rest(subscriber)) == [("a", "b"), "a5"]
+
+
 def test_retention_that_is_always_quicker_ends_with_an_error() -> None:
     world = away()
     transport = world.transport()
@@ -276,3 +288,117 @@ def test_retention_that_is_always_quicker_ends_with_an_error() -> None:
     transport.on_poll = tick
     with pytest.raises(EventsLost, match="retention took more each time"):
         rest(subscriber)
+
+
+def outrun(world: World) -> None:
+    publish(world, "ab")
+    expire(world)
+    publish(world, "a")
+
+
+def test_a_notice_has_its_effect_once_in_a_store(tmp_path: Path) -> None:
+    world, path = World(), tmp_path / "app.db"
+    subscriber = world.subscriber("ab", on_lost="skip", positions=SqlitePositions(path))
+    publish(world, "ab")
+    expire(world)
+    lost = subscriber.poll(20)
+    assert isinstance(lost, Lost)
+    with closing(sqlite3.connect(path)) as connection, connection:
+        subscriber.ack(lost, within=connection)
+    # Killed. Nothing is published, nothing more expires.
+    assert rest(world.subscriber("ab", on_lost="skip", positions=SqlitePositions(path))) == []
+
+
+def test_a_job_that_is_down_for_a_while_is_waited_for() -> None:
+    world = World()
+    stalls: list[Stalled] = []
+    subscriber = world.subscriber("ab", on_lost="skip", on_stalled=stalls.append)
+    outrun(world)
+    world.running = False
+    assert subscriber.poll(120) is None
+    assert stalls
+    world.running = True
+    assert len(rest(subscriber)) == 2
+
+
+def test_a_stop_that_drains_waits_for_no_job_for_ever() -> None:
+    world = World()
+    subscriber = world.subscriber("ab", on_lost="skip")
+    outrun(world)
+    world.running = False
+    subscriber.stop(drain=True)
+    with pytest.raises(EventsLost, match="has not got the grant"):
+        subscriber.poll(3_600)
+
+
+def test_a_stop_is_heard_while_the_grant_is_waited_for() -> None:
+    world = World()
+    transport = world.transport()
+    subscriber = world.subscriber("ab", on_lost="skip", transport=transport)
+    outrun(world)
+    world.running, begun = False, world.now
+
+    def tick(timeout_s: float) -> None:
+        world.tick(timeout_s)
+        if world.now > begun + 1:
+            subscriber.stop()
+
+    transport.on_poll = tick
+    assert list(subscriber) == []
+    assert world.now < begun + 5
+
+
+def with_pattern(world: World, transport: Any = None) -> Subscriber[Any]:
+    publish(world, "c")
+    subscriber: Subscriber[Any] = Subscriber(pattern="[abx]", on_lost="skip", **world.settings("s", transport))
+    assert rest(subscriber) == []
+    world.kafka.create("x", 2)
+    world.sequencer.event_topics.append("x")
+    publish(world, "x")
+    return subscriber
+
+
+def test_the_new_grant_takes_no_topic_from_a_pattern() -> None:
+    world = World()
+    transport = world.transport()
+    subscriber = with_pattern(world, transport)
+    transport.refused = {"d.control": BrokerUnavailable("for a moment")}
+    subscriber.poll(5)
+    transport.refused = {}
+    outrun(world)
+    subscriber._session.pump(0)
+
+    def tick(timeout_s: float) -> None:
+        world.publish("x")
+        world.tick(timeout_s)
+
+    transport.on_poll = tick
+    numbers = [one.n for one in take(subscriber, 60) if one.topic == "x"]
+    sets = [answer.topics for answer in world.sequencer.answers if isinstance(answer, Grant)]
+    assert numbers == list(range(numbers[0], numbers[-1] + 1)), sets
+
+
+def test_counts_do_not_go_back() -> None:
+    world = World()
+    subscriber = world.subscriber("ab", on_lost="skip")
+    publish(world, "ab")
+    for number in range(2):
+        at = Partition("d.stamps", number)
+        last = world.kafka.logs[at][-1]
+        world.kafka.append(at, key=last.key, value=last.value, headers=last.headers)
+    rest(subscriber)
+    before = subscriber.metrics().repeated_batches
+    assert before
+    outrun(world)
+    rest(subscriber)
+    assert subscriber.metrics().repeated_batches >= before
+
+
+def test_no_stall_is_told_of_a_grant_that_nobody_has_asked_for() -> None:
+    """While run() waits between two attempts."""
+    world, stalls = World(), list[Stalled]()
+    subscriber = world.subscriber("ab", on_lost="skip", on_stalled=stalls.append)
+    outrun(world)
+    subscriber._rest(30)
+    rest(subscriber)
+    assert stalls == []
