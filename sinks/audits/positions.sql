@@ -1,7 +1,8 @@
 -- title: Every position of the order is taken once
 -- proves: g counts 1, 2, 3 … over events and answers to control records together: nothing was taken out of the order, and
 --   nothing put into it.
--- how: Each position but the first must have its predecessor, and one holder. The last one of each batch must be there.
+-- how: Each position but the first must have its predecessor, and one holder. The last one of each batch must be there;
+--   a batch that takes no position has that of the one before, which may be 0 or from before lineage began.
 --   No window over the whole domain is needed, so the work is spread like the tables.
 -- limits: grants is compacted: answers may be missing where lineage began late.
 WITH holders AS (
@@ -23,6 +24,7 @@ WHERE here.g > (SELECT g FROM first_one)
 UNION ALL
 SELECT g, 'the last of a batch, and missing', CAST(NULL AS STRING)
 FROM (SELECT DISTINCT g FROM batches WHERE g <= (SELECT through_g FROM complete)) AS ends LEFT ANTI JOIN positions ON positions.g = ends.g
+WHERE ends.g >= (SELECT g FROM first_one)
 UNION ALL
 SELECT g, 'below the first', holders FROM positions WHERE g < (SELECT g FROM first_one)
 ORDER BY g
