@@ -1,16 +1,30 @@
-"""The audits, in Spark, of what was left by simulated worlds: no storm makes them find what is not there."""
+"""Spark says of simulated worlds what DuckDB says, which judges every tenth of them (sim_audits.py)."""
 
+import random
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
+from sim_audits import DuckAuditor, ask_all
 from sim_lineage import lineage_of
 from sim_world import World
 
-from totalorder.sinks.audit import FEW_ROWS, SQL_CONF, Auditor, audits
+from totalorder.sinks.audit import FEW_ROWS, SQL_CONF, Auditor, Result
 from totalorder.sinks.schema import TABLES
 
 pytestmark = pytest.mark.spark
 
 STEPS = 400
+EXCHANGED = {
+    "events": ("g", "offset", "crc32", "entries"),
+    "batches": ("digest",),
+    "deliveries": ("delivery_index", "offset", "topic"),
+}
+"""Columns in which some rows get each other's values."""
+HARDEST = ("common-order", "entries", "gaps", "latency", "missing-entries", "pairwise-order")
+"""To translate: they need a rule of our own, or compare structs, or use `owed`. `make test` has time for no more."""
 
 
 @pytest.fixture(scope="module")
@@ -22,15 +36,49 @@ def spark(spark: SparkSession) -> SparkSession:
     return own
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(6, marks=pytest.mark.long)])
-def test_nothing_is_found_in_a_simulated_world(spark: SparkSession, seed: int) -> None:
-    with World(seed, without=["deletes"]) as world:  # what is lost with a topic is a gap
+def tables_of(seed: int) -> dict[str, pa.Table]:
+    with World(seed) as world:
         world.run(STEPS)
         world.heal()
     tables = lineage_of(world)
-    for name in TABLES:
-        spark.createDataFrame(tables.rows(name)).createOrReplaceTempView(name)
-    auditor = Auditor.of_views(spark)
-    asked = [audit for audit in audits() if not audit.view and not audit.parameters]
-    results = [auditor.ask(audit, {}, most_rows=5) for audit in asked]
-    assert {result.audit.name: result.rows for result in results if result.verdict == "violated"} == {}
+    return {name: tables.rows(name) for name in TABLES}
+
+
+def damaged(name: str, table: pa.Table, rng: random.Random) -> pa.Table:
+    """Some rows less, and some values exchanged."""
+    rows = [row for row in table.to_pylist() if name == "subscriptions" or rng.random() > 0.05]
+    for column in EXCHANGED.get(name, ()):
+        for _ in range(len(rows) // 20):
+            one, other = rng.sample(rows, 2)
+            # Within one process: two deliveries with one index would be sorted as each engine likes.
+            if column != "delivery_index" or one["nonce"] == other["nonce"]:
+                one[column], other[column] = other[column], one[column]
+    return pa.Table.from_pylist(rows, schema=table.schema)
+
+
+def agreed(spark: SparkSession, tables: Mapping[str, pa.Table], names: Sequence[str] = ()) -> list[Result]:
+    """What the audits come to, in both."""
+    for name, rows in tables.items():
+        spark.createDataFrame(rows).createOrReplaceTempView(name)
+    with DuckAuditor(tables) as auditor:
+        translated = ask_all(auditor, names)
+    results = ask_all(Auditor.of_views(spark), names)
+    for true, found in zip(results, translated, strict=True):
+        assert (found.verdict, found.columns) == (true.verdict, true.columns), true.audit.name
+        assert Counter(found.rows) == Counter(true.rows), true.audit.name
+    return results
+
+
+@pytest.mark.parametrize(
+    ("seed", "names"), [(8, HARDEST), *(pytest.param(seed, (), marks=pytest.mark.long) for seed in (8, 36))]
+)
+def test_both_find_the_same_in_a_damaged_world(spark: SparkSession, seed: int, names: Sequence[str]) -> None:
+    """Damaged, since to agree on no rows says little. World 8 has a retired topic, 36 a loss before stamping."""
+    rng = random.Random(seed)
+    results = agreed(spark, {name: damaged(name, table, rng) for name, table in tables_of(seed).items()}, names)
+    assert sum(result.verdict == "violated" for result in results) >= 3
+
+
+@pytest.mark.long
+def test_neither_finds_anything_in_an_honest_world(spark: SparkSession) -> None:
+    assert [result.audit.name for result in agreed(spark, tables_of(1)) if result.verdict == "violated"] == []

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from typing import Any
 
+import pyarrow as pa
 from engine_world import BATCH_MS, DOMAIN, KAFKA_PARTITIONS, configs
 from pyspark.sql import SparkSession
 from reference import (
@@ -38,6 +39,7 @@ from totalorder.sequencer.wire.control import (
     encode_request,
 )
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
+from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.schema import TABLES
 
 TableRow = dict[str, Any]
@@ -62,6 +64,10 @@ class World:
     def find(self, table: str, **values: object) -> TableRow:
         """The first row with these values."""
         return next(row for row in self[table] if all(row[name] == value for name, value in values.items()))
+
+    def arrow(self) -> dict[str, pa.Table]:
+        """The tables as Arrow."""
+        return {name: pa.Table.from_pylist(self[name], schema=schema) for name, schema in SCHEMAS.items()}
 
     def register(self, spark: SparkSession) -> None:
         """Makes the tables views of a session."""

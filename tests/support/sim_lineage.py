@@ -1,8 +1,8 @@
 """The lineage of a finished simulated world: the tables that the job's own writer makes of its log, and whether they
 are true.
 
-What the audits ask of tables in SQL (tests/integration/test_audits_simulated.py asks it of some) is here compared
-row by row with what the records of the batches say (sim_truth.py), and with what applications were handed.
+They are compared row by row with what the records of the batches say (sim_truth.py), and with what applications were
+handed; then the audits are asked of them (sim_audits.py).
 """
 
 import random
@@ -13,6 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 from lineage_world import CrashedHere, MemoryTables
+from sim_audits import check_audits
 from sim_cuts import read_cuts
 from sim_kafka import SimKafka
 from sim_receipts import receipts_of
@@ -113,6 +114,7 @@ def check_lineage(world: World, truth: Truth) -> None:
     delivered = [row for slot in world.slots for row in _told_by(world.kafka, slot.id)]
     columns = ("subscriber", "nonce", "generation", "delivery_index", "topic", *PLACE, "n", "g", "tag")
     _require_equal("deliveries", sorted(_rows(tables, "deliveries", *columns)), sorted(delivered))
+    check_audits(world, {name: tables.rows(name) for name in SCHEMAS})
 
 
 def _rows(tables: MemoryTables, table: str, *columns: str) -> list[tuple[Any, ...]]:

@@ -1,0 +1,82 @@
+"""The audits as the simulation asks them, without Spark (sim_audits.py): each can fail, and by the right rows."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+import pytest
+import sim_world
+from audit_faults import FAULTS, FAULTS_OF_LOSSES, Planted, lossy_world
+from audit_world import World, history, honest_world
+from sim_audits import DuckAuditor, ask_all, check_audits, rows_of
+from sim_lineage import lineage_of
+from sim_run import STEPS
+
+from totalorder.sinks.audit import Result, choose
+from totalorder.sinks.schema import TABLES
+
+PLANTED = [
+    *((partial(honest_world, history(1)), *fault) for fault in FAULTS),
+    *((lossy_world, *fault) for fault in FAULTS_OF_LOSSES),
+]
+
+
+def ask(world: World, name: str) -> Result:
+    with DuckAuditor(world.arrow()) as auditor:
+        return auditor.ask(*choose([name]), most_rows=100)
+
+
+def test_each_audit_that_judges_has_a_planted_fault() -> None:
+    assert {name for _, name, _ in PLANTED} == {audit.name for audit in choose(()) if audit.judges != "never"}
+
+
+def test_all_hold_in_honest_tables() -> None:
+    with DuckAuditor(honest_world(history(1)).arrow()) as auditor:
+        assert {result.verdict for result in ask_all(auditor) if result.audit.judges != "never"} == {"holds"}
+
+
+@pytest.mark.parametrize(("honest", "name", "plant"), PLANTED, ids=[plant.__name__ for *_, plant in PLANTED])
+def test_a_planted_fault_is_found_and_nothing_else(honest: Callable[[], World], name: str, plant: Planted) -> None:
+    world = honest()
+    expected = plant(world)
+    result = ask(world, name)
+    assert result.verdict == "violated"
+    found = rows_of(result)
+    assert [sum(told.items() <= row.items() for row in found) > 0 for told in expected] == [True] * len(found), found
+
+
+@pytest.mark.parametrize("first", [1, 4])
+def test_a_first_batch_that_takes_no_position_misses_none(first: int) -> None:
+    """Its events name no topic, so it has the g from before: 0, or one that a lineage that began late has not seen."""
+    world = honest_world(history(1))
+    g = max((row["g"] for row in world["batches"] if row["batch"] < first), default=0)
+    for table in ("events", "batches", "subscriptions"):
+        world.tables[table] = [row | {"batch": row["batch"] + 1} for row in world[table] if row["batch"] >= first]
+    idle = {"batch": first, "g": g, "control_g": 0, "events": 0}
+    world["batches"].extend([row | idle for row in world["batches"] if row["batch"] == first + 1])
+    assert ask(world, "positions").verdict == "holds"
+    last = max(row["g"] for row in world["batches"])
+    world["events"].remove(world.find("events", g=last))
+    assert ask(world, "positions").rows == ((last, "the last of a batch, and missing", None),)
+
+
+def test_of_gaps_only_those_are_excused_that_a_process_without_receipts_was_handed() -> None:
+    world, tables, gaps = next(filter(None, map(with_gaps, (130, *range(1000)))))
+    check_audits(world, tables)
+    for process in world.by_nonce.values():
+        process.handed = [handed for handed in process.handed if handed.event.g != gaps[0]["g"]]
+    with pytest.raises(AssertionError, match="the audit gaps finds"):
+        check_audits(world, tables)
+
+
+def with_gaps(seed: int) -> tuple[sim_world.World, dict[str, pa.Table], list[dict[str, Any]]] | None:
+    """A world, its tables and what `gaps` shows of them, if anything: one in fifty has that, as 130 had."""
+    with sim_world.World(seed) as world:
+        world.run(STEPS)
+        world.heal()
+    lineage = lineage_of(world)
+    tables = {name: lineage.rows(name) for name in TABLES}
+    with DuckAuditor(tables) as auditor:
+        gaps = rows_of(auditor.ask(*choose(["gaps"])))
+    return (world, tables, gaps) if gaps else None
