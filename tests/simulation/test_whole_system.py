@@ -10,7 +10,7 @@ partition that is new to a subscriber with m = 2, one stamps partition names an 
 earlier, in the same batch (`ready_batch` of the delivery machine). When a change of the simulation makes another world
 of it, look for one: break that rule, and run many.
 """
-FAILED_ONCE = (1379, 2635, 5531, 5645, 6870, 7335, 8785, 9632)
+FAILED_ONCE = (1379, 2470, 2635, 5531, 5645, 6870, 7335, 8785, 9632)
 SEEDS = (*range(200), *RARE, *FAILED_ONCE)
 
 

@@ -24,7 +24,7 @@ PLANTED = [
 
 def ask(world: World, name: str) -> Result:
     with DuckAuditor(world.arrow()) as auditor:
-        return auditor.ask(*choose([name]), most_rows=100)
+        return ask_all(auditor, [name])[0]
 
 
 def test_each_audit_that_judges_has_a_planted_fault() -> None:
@@ -78,5 +78,5 @@ def with_gaps(seed: int) -> tuple[sim_world.World, dict[str, pa.Table], list[dic
     lineage = lineage_of(world)
     tables = {name: lineage.rows(name) for name in TABLES}
     with DuckAuditor(tables) as auditor:
-        gaps = rows_of(auditor.ask(*choose(["gaps"])))
+        gaps = rows_of(ask_all(auditor, ["gaps"])[0])
     return (world, tables, gaps) if gaps else None

@@ -13,6 +13,7 @@ import duckdb
 import pyarrow as pa
 import sqlglot
 from pyspark.sql import Row
+from sim_checker import Checker
 from sim_world import World
 from sqlglot import exp
 
@@ -28,20 +29,26 @@ def check_audits(world: World, tables: Mapping[str, pa.Table]) -> None:
     """AssertionError where an audit finds something in the tables of a world that kept its promises."""
     with DuckAuditor(tables) as auditor:
         results = ask_all(auditor)
-    untold = _untold(world)
     for result in results:
-        found = rows_of(result) if result.verdict == "violated" else []
-        if result.audit.name == "gaps":
-            found = [row for row in found if (row["subscriber"], row["g"]) not in untold]
-        assert not found, f"the audit {result.audit.name} finds {len(found)} rows, first {found[0]}"
+        name, rows = result.audit.name, rows_of(result) if result.verdict == "violated" else []
+        found = [row for row in rows if not (name in _EXCUSES and _EXCUSES[name](world, row))]
+        assert not found, f"the audit {name} finds {len(found)} rows, first {found[0]}"
 
 
-def _untold(world: World) -> set[tuple[str, int]]:
-    """(id, g) of what processes without receipts were handed: to `gaps` it looks left out, if a later one of the id
-    tells what came behind it (docs/audits.md, "Limits").
-    """
-    mute = [process for process in world.by_nonce.values() if not process.receipts]
-    return {(process.id, event.g) for process in mute for event in process.events}
+def _is_untold(world: World, row: Mapping[str, Any]) -> bool:
+    """A process without receipts was handed it: that looks left out, if a later one tells what came behind it."""
+    mute = [process for process in world.by_nonce.values() if process.id == row["subscriber"] and not process.receipts]
+    return any(event.g == row["g"] for process in mute for event in process.events)
+
+
+def _is_forgotten(world: World, row: Mapping[str, Any]) -> bool:
+    """Compaction took a change that no process saw, so the set before it went on; lineage has read it in time."""
+    is_fenced = row["taken_over_g"] is not None and row["g"] > row["taken_over_g"]
+    return not is_fenced and row["g"] in Checker(world).forgotten(row["subscriber"])
+
+
+_EXCUSES = {"gaps": _is_untold, "subscribed": _is_forgotten}
+"""By audit, which of its rows an honest world may have: docs/audits.md, "Limits"."""
 
 
 class DuckAuditor(Auditor):

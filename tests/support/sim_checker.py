@@ -167,6 +167,12 @@ class Checker:
             if at in got or stream.items[at][1] or not self.world.compacts_grants
         ]
 
+    def forgotten(self, id: str) -> set[int]:  # noqa: A002
+        """The g of what an id may get only because compaction took an answer that none of its processes had seen."""
+        chain = self.truth.chain(id)
+        perhaps = self.truth.owed(chain, self._is_vague, forgets=self.world.compacts_grants)
+        return {item.g for item, _ in perhaps} - {item.g for item, _ in self.truth.owed(chain)}
+
     def _is_vague(self, told: Told) -> bool:
         """Whether its process may not know of it, and so have saved nothing: then nobody else knows for certain."""
         process = self.world.by_nonce.get(told.nonce)
