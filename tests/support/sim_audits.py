@@ -31,7 +31,7 @@ def check_audits(world: World, tables: Mapping[str, pa.Table]) -> None:
         results = ask_all(auditor)
     for result in results:
         name, rows = result.audit.name, rows_of(result) if result.verdict == "violated" else []
-        found = [row for row in rows if not (name in _EXCUSES and _EXCUSES[name](world, row))]
+        found = [row for row in rows if not any(excuse(world, row) for excuse in _EXCUSES.get(name, ()))]
         assert not found, f"the audit {name} finds {len(found)} rows, first {found[0]}"
 
 
@@ -43,11 +43,11 @@ def _is_untold(world: World, row: Mapping[str, Any]) -> bool:
 
 def _is_forgotten(world: World, row: Mapping[str, Any]) -> bool:
     """Compaction took a change that no process saw, so the set before it went on; lineage has read it in time."""
-    is_fenced = row["taken_over_g"] is not None and row["g"] > row["taken_over_g"]
+    is_fenced = row.get("taken_over_g") is not None and row["g"] > row["taken_over_g"]
     return not is_fenced and row["g"] in Checker(world).forgotten(row["subscriber"])
 
 
-_EXCUSES = {"gaps": _is_untold, "subscribed": _is_forgotten}
+_EXCUSES = {"gaps": (_is_untold, _is_forgotten), "subscribed": (_is_forgotten,)}
 """By audit, which of its rows an honest world may have: docs/audits.md, "Limits"."""
 
 

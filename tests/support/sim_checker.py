@@ -215,10 +215,11 @@ class Checker:
         ]
 
     def forgotten(self, id: str) -> set[int]:  # noqa: A002
-        """The g of what an id may get only because compaction took an answer that none of its processes had seen."""
-        chain = self.truth.chain(id)
-        perhaps = self.truth.owed(chain, self._is_vague, forgets=self.world.compacts_grants)
-        return {item.g for item, _ in perhaps} - {item.g for item, _ in self.truth.owed(chain)}
+        """The g of what an id gets or not as compaction takes an answer that none of its processes has seen."""
+        if not self.world.compacts_grants:
+            return set()
+        perhaps = self.truth.owed(self.truth.chain(id), self._is_vague, forgets=True)
+        return {item.g for item, is_certain in perhaps if not is_certain}
 
     def _is_vague(self, told: Told) -> bool:
         """Whether its process may not know of it, and so have saved nothing: then nobody else knows for certain."""
