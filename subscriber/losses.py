@@ -3,6 +3,7 @@
 from totalorder.errors import EventsLost
 from totalorder.subscriber.delivery.effects import DeliverLost
 from totalorder.subscriber.delivery.events import GONE, place
+from totalorder.subscriber.watch import named
 
 GO_ON_WITHOUT = (
     'on_lost="skip" (--on-lost skip) goes on, and tells in its place what is lost, unless min_subscriptions = 2; '
@@ -29,3 +30,12 @@ def not_skipped(loss: DeliverLost, go_on: str) -> EventsLost:
         stamped = f"{place(source, loss.begin)} of topic {loss.topic!r} is stamped (g {loss.g}, n {loss.n})"
         what = f"{stamped}, but Kafka has it no longer: {why}"
     return EventsLost(what, remedy=f"{remedy}. {go_on}")
+
+
+def without_order(lost: EventsLost, topics: tuple[str, ...], after_g: int) -> EventsLost:
+    """The same of stamps, with what it means to a subscriber of these topics that has acknowledged through a g."""
+    return EventsLost(
+        f"{lost.what}. Without these stamps events of {named(topics)} after g {after_g} have no order, though Kafka "
+        "may still have them",
+        remedy=f"{GO_ON_WITHOUT}. For the future, raise the retention of the stamps topic",
+    )

@@ -65,7 +65,7 @@ class Seeing:
         more = f" to {effect.end - 1}" if effect.end > effect.begin + 1 else ""
         at = f"at g {effect.g}"
         if (passed := effect.passed_over) is not None:
-            at = f"and with them events of {named(passed.topics)} behind g {passed.after_g} through g {effect.g}"
+            at = f"so events of {named(passed.topics)} after g {passed.after_g} through g {effect.g} have no order"
         self._say(self._watch.lost(f"{place}{more}, {at}", self._clock()))
 
     def unsaved(self, error: Error) -> None:

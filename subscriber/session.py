@@ -23,7 +23,7 @@ from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.feed import Feed
 from totalorder.subscriber.holding import Holding
 from totalorder.subscriber.leaping import Leaping
-from totalorder.subscriber.losses import GO_ON_WITHOUT
+from totalorder.subscriber.losses import GO_ON_WITHOUT, without_order
 from totalorder.subscriber.naming import block_of
 from totalorder.subscriber.pace import Pace
 from totalorder.subscriber.promising import Promising
@@ -374,7 +374,7 @@ class Session:
         if not gone:
             raise lost
         if not self.ready.skips_lost:
-            raise EventsLost(lost.what, remedy=f"Raise the retention of the topic. {GO_ON_WITHOUT}") from None
+            raise without_order(lost, self._machine.topics, self._machine.acknowledged_g) from None
         number, end = gone[0]
         begin = self._transport.position(Partition(self._names.stamps, number))
         self._machine.halt(Hole(Source(self._names.stamps, self._origin.log, number), begin, end))

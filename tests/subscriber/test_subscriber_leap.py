@@ -70,6 +70,7 @@ def source(world: World, topic: str, partition: int) -> Source:
 def test_stamps_that_are_gone_stop_who_was_not_told_to_go_on() -> None:
     with pytest.raises(EventsLost, match=r"d\.stamps") as raised:
         rest(away().subscriber("ab"))
+    assert "events of topics a, b after g 2 have no order" in raised.value.what
     assert 'on_lost="skip"' in raised.value.remedy
 
 
@@ -90,15 +91,15 @@ def test_one_notice_stands_for_all_until_stamps_are_whole_again(caplog: pytest.L
     assert (lost.kafka_topic, lost.first_offset, lost.last_offset) == ("d.stamps", 2, 5)
     assert (lost.topic, lost.n, lost.g, lost.sequence) == (None, None, events[0].g - 1, 1)
     assert sum(receipt.is_of(lost) for receipt in receipts_of(world.kafka, "s")) == 1
-    assert "and with them events of topics a, b behind g 2 through g 6" in caplog.text
+    assert "so events of topics a, b after g 2 through g 6 have no order" in caplog.text
     assert rest(world.subscriber("ab")) == []
 
 
 def test_the_notice_is_printed_with_what_it_stands_for() -> None:
     lost = rest(away().subscriber("ab", on_lost="skip"))[0]
     assert event_line(lost, as_json=False).endswith(
-        "@2 to 5  (lost)  and with these stamps the events of a, b behind g 2, within a[0]@0 to 0, a[1]@1 to 1, "
-        "b[1]@0 to 0"
+        "@2 to 5  (lost)  events of a, b after g 2 through g 6 have no order, and are left out; Kafka may still have "
+        "them, within a[0]@0 to 0, a[1]@1 to 1, b[1]@0 to 0"
     )
     passed = json.loads(event_line(lost, as_json=True))["passed_over"]
     first = {"kafka_topic": "a", "topic_id": "id1", "partition": 0, "first_offset": 0, "last_offset": 0}

@@ -212,8 +212,8 @@ def _passed_over(lost: "Lost") -> str:
         f"{source.topic}[{source.partition}]@{first} to {'its end' if last is None else last}"
         for source, (first, last) in offsets.items()
     ]
-    within = f", within {few(places, _MOST_NAMED)}" if places else ""
-    return f"  and with these stamps the events of {names} behind g {after_g}{within}"
+    within = f"; Kafka may still have them, within {few(places, _MOST_NAMED)}" if places else ""
+    return f"  events of {names} after g {after_g} through g {lost.g} have no order, and are left out{within}"
 
 
 def lost_json_line(lost: "Lost") -> str:
