@@ -26,7 +26,7 @@ SELECT 'before it was received', subscriber, kafka_topic, topic_id, partition, m
 FROM told
 GROUP BY subscriber, kafka_topic, topic_id, partition
 UNION ALL
-SELECT 'with its stamps', subscriber, kafka_topic, topic_id, partition, min(offset), max(offset), count(*), min(g)
+SELECT 'before its stamps were read', subscriber, kafka_topic, topic_id, partition, min(offset), max(offset), count(*), min(g)
 FROM owed
 WHERE was_passed_over AND n > 0
 GROUP BY subscriber, kafka_topic, topic_id, partition

@@ -279,7 +279,7 @@ def test_what_goes_with_its_stamps_is_listed_and_excuses_nothing_else(spark: Spa
     asked = ask(spark, world, "gaps", "losses", "published", "pairwise-order")
     gaps, losses, *others = asked
     assert [(row["subscriber"], row["g"]) for row in rows(gaps)] == [("s", 8)]
-    assert {row["how"] for row in rows(losses)} == {"with its stamps"}
+    assert {row["how"] for row in rows(losses)} == {"before its stamps were read"}
     counts = {name: sum(row["offsets"] for row in rows(losses) if row["subscriber"] == name) for name in "rs"}
     assert counts == {"r": 3, "s": 2}
     assert [result.verdict for result in others] == ["holds", "holds"]
