@@ -17,13 +17,12 @@ REKEYED = 2861
 """The checkpoint is lost amid a batch that refuses a former key's request; stamps show that, and grants do not yet."""
 FORGOTTEN = 5190
 """Compaction takes a grant of more topics that nobody has seen, and the audit `gaps` misses their events."""
-OUTRUN = (1041, 1458)
-"""A leap passes a loss that lies before where its partition was to be read; and a log of stamps that begins with a late
-copy, behind which batches are missing."""
+OUTRUN = 1458
+"""A log of stamps begins with a late copy, behind which batches are missing."""
 CASES = (
     *map(Case, (*range(200), REKEYED, FORGOTTEN)),
     *(Case(seed, without=CAME_LATER) for seed in (*RARE, *FAILED_ONCE)),
-    *(Case(seed, without=("tenants", "rekeys")) for seed in OUTRUN),
+    Case(OUTRUN, without=("tenants", "rekeys")),
 )
 
 

@@ -196,6 +196,21 @@ def test_what_was_lost_before_it_was_stamped_is_told_with_the_rest() -> None:
     assert told(rest(world.subscriber("ab", on_lost="skip"))) == [("a",), "b2", None]
 
 
+def test_such_a_loss_is_named_though_its_partition_was_to_be_read_behind_it() -> None:
+    world = World()
+    world.sequencer.minds_losses = world.sequencer.records_losses = True
+    with world.subscriber("a", on_lost="skip") as subscriber:
+        publish(world, "aa")
+        take(subscriber, 2)
+        world.publish("a")
+        world.kafka.trim(Partition("a", 1), 2)
+        assert told(rest(subscriber, acks=False)) == [None]
+    publish(world, "c")
+    expire(world)
+    (lost,) = rest(world.subscriber("a", on_lost="skip"))
+    assert lost.passed_over.offsets == {source(world, "a", 1): (1, 1)}
+
+
 @pytest.mark.parametrize("left", ["", "a"])
 def test_a_subscription_that_drains_comes_to_its_end(left: str) -> None:
     world = World()

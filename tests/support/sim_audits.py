@@ -57,6 +57,7 @@ class DuckAuditor(Auditor):
     def __init__(self, tables: Mapping[str, pa.Table]) -> None:
         self._counts = {name: len(rows) for name, rows in tables.items()}
         self._duck = duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False})
+        self._duck.execute("SET enable_progress_bar = false")
         for name, rows in tables.items():
             self._duck.from_arrow(rows.combine_chunks()).create(name)
         for audit in audits():
