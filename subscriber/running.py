@@ -1,11 +1,12 @@
 """The loops behind `run`: one for threads, one for asyncio. What a failure means, `handling` says."""
 
+import asyncio
 import inspect
 import logging
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from totalorder.errors import Error
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_WAKE_S = 0.2
 
 
 def run(subscriber: "Subscriber[Handed]", handler: Callable[[Handed], object], plan: Plan, *, signals: bool) -> None:
@@ -60,7 +62,7 @@ async def run_async(
     """See AsyncSubscriber.run."""
     await subscriber._begin_run(plan)
     hand: list[Event | Lost] = []
-    with _ended_by_signals(subscriber.stop if signals else None, hand):
+    with _ended_by_signals(subscriber.stop if signals else None, hand), _waking() if signals else nullcontext():
         async for event in subscriber:
             with _at_hand(subscriber, event, hand) as done:
                 if not await _handled_async(subscriber, event, handler, plan):
@@ -137,6 +139,25 @@ def _at_hand(
     finally:
         for left in hand:
             subscriber._leave(left)
+
+
+@contextmanager
+def _waking() -> Iterator[None]:
+    """The loop wakes now and then. Python calls a signal's handler only when the main thread runs, and one that another
+    thread got, or that came just before the loop fell asleep, wakes nobody. The process has one wake-up descriptor,
+    which is left to the application.
+    """
+    loop = asyncio.get_running_loop()
+
+    def again() -> None:
+        nonlocal timer
+        timer = loop.call_later(_WAKE_S, again)
+
+    timer = loop.call_later(_WAKE_S, again)
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 @contextmanager

@@ -181,7 +181,9 @@ def test_a_second_signal_does_what_it_did_before(face: Face) -> None:
 
 
 def test_a_signal_says_what_is_waited_for(face: Face, caplog: pytest.LogCaptureFixture) -> None:
-    """As while an acknowledgement waits for a broker that is away: the handler's part is done then."""
+    """As while an acknowledgement waits for a broker that is away: the handler's part is done then. The signal
+    comes to the thread that waits, which need not be the main one.
+    """
     world = world_with(2)
     transport = world.transport()
     send = transport.send
@@ -189,7 +191,7 @@ def test_a_signal_says_what_is_waited_for(face: Face, caplog: pytest.LogCaptureF
     def slow(partition: Partition, *arguments: Any, **settings: Any) -> int:
         if partition.topic == "d.positions" and seen == [b"a1"]:
             seen.append(None)
-            os.kill(os.getpid(), signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
             wait_until(lambda: "run() ends" in caplog.text, "the signal is heard")
         return send(partition, *arguments, **settings)
 
