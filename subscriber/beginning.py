@@ -125,6 +125,8 @@ class Beginning:
                 found = look(marks, first)
                 self.log.require_there(marks)
             except BatchesMissing as missing:
+                if missing.batch - 1 <= behind:
+                    raise  # the same walk would end the same way
                 behind = missing.batch - 1
             except EventsLost as lost:
                 walks += 1

@@ -1,6 +1,7 @@
 """A domain's stamps as a log to look into: where something begins, and what lies from there to the present end."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 
 from totalorder.errors import Contradiction, EventsLost, WireError
 from totalorder.sequencer.wire.codec import StampsAssembler, decode_part
@@ -149,7 +150,10 @@ class StampsLog:
     def first_marks(self, behind: int) -> tuple[dict[int, StampsMark], int]:
         """Where to read each partition from the first batch on that all have, of those behind one, and a g before."""
         if any(self.begins[at] >= self.ends[at] and not self._has_had_nothing(at) for at in self.searched):
-            return self.last_marks()  # of that one all is gone
+            marks, g = self.last_marks()  # of that one all is gone
+            if behind:  # also some of what was written since the ends were looked at
+                marks = {number: replace(mark, batch=max(mark.batch, behind)) for number, mark in marks.items()}
+            return marks, g
         searches = self.search(lambda _: False)
         behind = max([behind, *(search.first.first_whole - 1 for search in searches.values() if search.first)])
         return {number: search.mark(behind) for number, search in searches.items()}, 0
