@@ -404,7 +404,7 @@ class Checker:
             # Of what retention has removed of stamps it is not known how far it goes.
             begin = life.given[0].g - 1 if life.given and self.world.has("trims") else begin
             if not life.given:
-                begin = max([begin, *(batch.g for batch in self.truth.batches if batch.number <= life.trimmed)])
+                present = max([begin, *(batch.g for batch in self.truth.batches if batch.number <= life.trimmed)])
             is_whole = not any(map(self.world.has, ("trims", "loses", "deletes", "starts")))
             assert begin == 0 or not is_whole, f"{life} begins behind what is there"
         else:

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from sim_cuts import read_cuts, taken
 from sim_sequencer import SimSequencer
-from sim_truth import Item, Told, Truth, passed_over
+from sim_truth import Item, Told, Truth, skipped_by
 
 from totalorder.sequencer.pi import Records, misplaced, ranked
 from totalorder.sequencer.wire.codec import StampsAssembler
@@ -18,6 +18,7 @@ from totalorder.sequencer.wire.control import (
     Repeated,
     Retired,
     Skipped,
+    claim_in,
     decode_answer,
 )
 from totalorder.sequencer.wire.cuts import Cut as PublicCut
@@ -152,7 +153,7 @@ class DomainChecker:
         """The records of a cut, without those that its own requests pass over."""
         slices = taken(cut, self.kafka.ever)
         control = (record for records in slices for record in records if record.topic == self.names.control)
-        passed = passed_over(control, self.sequencer.batches[cut.cut - 1].keys, self.domain.name)
+        passed = skipped_by(control, self.sequencer.batches[cut.cut - 1].keys, self.domain.name)
         return [
             [record for record in records if record.offset >= passed.get(record.at.source, 0)] for records in slices
         ]
@@ -180,8 +181,15 @@ class DomainChecker:
 
 
 def _places(slices: Sequence[Sequence[Record]]) -> list[list[tuple[Partition, int]]]:
-    """A look at which only what is gone by now had moved leaves an empty slice. One of two equal cuts may lack it."""
-    return [sorted((record.at, record.offset) for record in records) for records in slices if records]
+    """A look at which only what is gone by now had moved leaves an empty slice. One of two equal cuts may lack it, or a
+    claim, which has no position: a recovery then goes on from the shorter one, and the next cut has the claim.
+    """
+    found = [[(one.at, one.offset) for one in records if not _is_claim(one)] for records in slices]
+    return [sorted(places) for places in found if places]
+
+
+def _is_claim(record: Record) -> bool:
+    return record.topic.endswith(".control") and claim_in(record.value or b"") is not None
 
 
 def _told(answer: Answer) -> Told:

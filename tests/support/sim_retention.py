@@ -71,8 +71,7 @@ class Retention:
         """The last batch of which a stamps partition has nothing any more, at least."""
         at = Partition(self._world.names.stamps, number)
         log = self._world.kafka.logs.get(at, [])
-        batches = [int(value) for record in log for name, value in record.headers if name == "batch" and value]
-        return min(batches, default=1) - 1
+        return min(map(batch_of, log), default=1) - 1
 
     def trim(self) -> None:
         """Stamps, events, receipts and cuts of the past."""

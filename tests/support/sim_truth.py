@@ -427,7 +427,7 @@ def is_good(request: dict[str, Any], keys: Sequence[str], domain: str) -> bool:
     return bool(has_names) and is_signed(request, keys, domain)
 
 
-def passed_over(control: Iterable[Record], keys: Sequence[str], domain: str) -> dict[Source, int]:
+def skipped_by(control: Iterable[Record], keys: Sequence[str], domain: str) -> dict[Source, int]:
     """By event partition the offset to before which requests say that all is lost."""
     requests = [read_request(record.value) for record in control]
     skips = [request for request in requests if is_good(request, keys, domain) and request["kind"] == "skip"]
