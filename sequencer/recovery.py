@@ -10,7 +10,6 @@ there is an error (docs/adr/0016).
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Self
@@ -31,7 +30,7 @@ from totalorder.sequencer.wire.control import (
     BadRequest,
     claim_in,
     parse_request,
-    unsigned_in,
+    refuses_as_unsigned,
     without_signature,
 )
 from totalorder.sequencer.wire.names import DomainTopics
@@ -41,7 +40,7 @@ from totalorder.sequencer.wire.stamps import Source, StampedBatch
 
 Ints = npt.NDArray[np.int64]
 _ANOTHER = "Other settings than the domain's were given, or something else than the sequencer writes to its topics"
-_FORMER_KEYS = "Give control_key_file (--control-key-file), with the former keys behind the present ones"
+_FORMER_KEYS = "Give control_key_file as the sequencer has it, and the keys that were taken out by --former-key-file"
 _GONE = (
     "Without all stamps since a snapshot, or since the domain began, the clocks cannot be known: restore a copy of the "
     "checkpoint that is newer than all that was stamped, or begin a new domain, and keep stamps longer"
@@ -162,14 +161,51 @@ def _frame(one: StampedBatch) -> tuple[object, ...]:
     return (one.batch, one.incarnation, one.time_ms, one.cut, one.g, one.control_g, one.sources, one.ends)
 
 
+@dataclass(frozen=True, kw_only=True)
+class Verdicts:
+    """What grants say of the requests on control: the offsets of those that they refuse for want of a signature, since
+    compaction takes no rejection; and batch and offset of the `last` answer.
+    """
+
+    unsigned: frozenset[int]
+    last: tuple[int, int]
+
+    @classmethod
+    def of(cls, answers: Iterable[Answer]) -> Self:
+        """Of all answers that grants have."""
+        unsigned, last = set(), (0, -1)
+        for answer in answers:
+            last = max(last, (answer.batch, answer.offset))
+            if refuses_as_unsigned(answer):
+                unsigned.add(answer.offset)
+        return cls(unsigned=frozenset(unsigned), last=last)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Keys:
+    """The keys by which requests are judged: the `present` ones, which the job had last, and those with the `former`
+    ones, which were taken out, as `ever`.
+    """
+
+    present: Signatures
+    ever: Signatures
+
+    @classmethod
+    def of(cls, present: Signatures, former: Sequence[str] = ()) -> Self:
+        """SettingsError for a former one that is no key."""
+        return cls(present=present, ever=replace(present, keys=tuple(dict.fromkeys((*present.keys, *former)))))
+
+    def is_former(self, request: bytes) -> bool:
+        """Whether a former key has signed it, and no present one."""
+        return _holds(request, self.ever) and not _holds(request, self.present)
+
+
 class ControlLog:
     """The requests on control in order; claims, which have no position, are passed over."""
 
-    def __init__(self, records: Iterable[tuple[int, bytes]], unsigned: frozenset[int]) -> None:
-        """`records`: offset and value of each, from the first one on. `unsigned`: the offsets of those that grants
-        refuse for want of a signature.
-        """
-        self.unsigned = unsigned
+    def __init__(self, records: Iterable[tuple[int, bytes]], verdicts: Verdicts) -> None:
+        """`records`: offset and value of each, from the first one on."""
+        self.verdicts = verdicts
         self._requests = ((offset, value) for offset, value in records if claim_in(value) is None)
         self._ahead: list[tuple[int, bytes]] = []
         self.next_offset = 0
@@ -198,17 +234,17 @@ class Recovery:
     `config` says which shards are wanted; stamps do not depend on them, so all is done in one. Its stamps partitions
     are those wanted too: the past may have fewer, which were split or are to be.
 
-    `starts` are the offsets
-    at which event partitions begin that do not begin at 0; `control` has the requests from the beginning on. With
-    `signatures`, all of them must be signed. Batches do not tell with which keys they ran, and digests need not show
-    which request took effect: so what grants refuse as not signed stays refused, and what they do not, must hold.
+    `starts` are the offsets at which event partitions begin that do not begin at 0; `control` has the requests from the
+    beginning on. With `keys`, all of them must be signed. Batches do not tell with which keys they ran, and digests
+    need not show which request took effect: so what grants refuse as not signed stays refused, and what they do not,
+    must hold.
     """
 
     config: EngineConfig
     state: State
     starts: Mapping[Source, int]
     control: ControlLog
-    signatures: Signatures | None = None
+    keys: Keys | None = None
     cut: int = 0
     """The cut of the last batch, 0 for none."""
     before: State | None = None
@@ -224,16 +260,14 @@ class Recovery:
         config: EngineConfig,
         starts: Mapping[Source, int],
         control: ControlLog,
-        signatures: Signatures | None = None,
+        keys: Keys | None = None,
     ) -> Self:
         """Begins with the domain."""
         state = initial_state(_in_one(config, config.stamps_partitions))
-        return cls(config=config, state=state, starts=starts, control=control, signatures=signatures)
+        return cls(config=config, state=state, starts=starts, control=control, keys=keys)
 
     @classmethod
-    def behind(
-        cls, snapshot: Snapshot, config: EngineConfig, control: ControlLog, signatures: Signatures | None = None
-    ) -> Self:
+    def behind(cls, snapshot: Snapshot, config: EngineConfig, control: ControlLog, keys: Keys | None = None) -> Self:
         """Begins with a snapshot; `control` has the requests from where that says that control goes on. StateError for
         settings that are not the domain's, and control keys that are not those of the snapshot.
         """
@@ -241,7 +275,7 @@ class Recovery:
         for name in _FIXED:
             _require_setting(name, getattr(was, name), getattr(config, name))
         _require_split(was.stamps_partitions, config.stamps_partitions)
-        _require_keys(mark.keys, signatures)
+        _require_keys(mark.keys, keys)
         config = replace(config, identity=was.identity, incarnation=was.incarnation)
         (state,) = of_shards(snapshot.states, _in_one(config, was.stamps_partitions))
         return cls(
@@ -249,7 +283,7 @@ class Recovery:
             state=with_counts(state),
             starts=mark.starts,
             control=control,
-            signatures=signatures,
+            keys=keys,
             cut=mark.cut,
         )
 
@@ -261,7 +295,7 @@ class Recovery:
     @property
     def states(self) -> tuple[State, ...]:
         """The state by shard."""
-        state = split(self.state, self.config.stamps_partitions)
+        state = self._among(self.config.stamps_partitions)
         return of_shards([state], replace(self.config, incarnation=self.state.cold.config.incarnation))
 
     def absorb(self, stamped: Sequence[StampedBatch]) -> None:
@@ -286,43 +320,39 @@ class Recovery:
         )
 
     def outcomes(self, batch: Batch, *, again: bool = False) -> Iterator[tuple[State, Effects]]:
-        """What `run` gives, and then what the batch gives without the last keys, where that refuses more.
+        """What a batch may have given: the state behind it, and what it writes. `go_on` takes one for what came next.
+        With `again` it is the last batch once more.
 
-        Former keys are handed in behind the present ones. What one of them has signed in the last batch the job has
-        refused, and it may have died when stamps showed that, and grants did not yet.
-        """
-        yield self.run(batch, again=again)
-        judged = self._as_judged(batch)
-        for signatures in _stricter(self.signatures, list(judged.control.values())):
-            yield step(self.basis(again=again), judged, self.starts, signatures=signatures)
-
-    def run(self, batch: Batch, *, again: bool = False) -> tuple[State, Effects]:
-        """The state behind a batch, and what it writes; `go_on` takes it for what came next. With `again` it is the
-        last batch once more.
+        The job may have died before grants had all answers. What only a former key has signed of those requests is
+        refused, as the job does by now; it counts in a second outcome, for stamps that show that it did.
         """
         if not again:
             self._require_refused()
-        return step(self.basis(again=again), self._as_judged(batch), self.starts, signatures=self.signatures)
+        basis, keys, last = self.basis(again=again), self.keys, self.control.verdicts.last
+        refused = self._refused(batch)
+        unanswered = (row for row in batch.control if (basis.hot.batch + 1, int(batch.offset[row])) > last)
+        former = [row for row in unanswered if keys is not None and keys.is_former(batch.control[row])]
+        for rows in [refused + former, refused] if former else [refused]:
+            control = {**batch.control, **{row: without_signature(batch.control[row]) for row in rows}}
+            yield step(basis, replace(batch, control=control), self.starts, signatures=keys.ever if keys else None)
 
-    def _as_judged(self, batch: Batch) -> Batch:
-        """A key that came later signs nothing that was refused before."""
-        rows = [row for row in batch.control if int(batch.offset[row]) in self.control.unsigned]
-        if not rows:
-            return batch
-        if self.signatures is None:
+    def _refused(self, batch: Batch) -> list[int]:
+        """The rows that grants refuse as not signed: a key that came later does not sign them."""
+        rows = [row for row in batch.control if int(batch.offset[row]) in self.control.verdicts.unsigned]
+        if rows and self.keys is None:
             raise StateError(
                 f"the request at offset {batch.offset[rows[0]]} of control was refused as not signed, and no control "
                 "keys are given",
                 remedy="Give control_key_file as the sequencer had it",
             )
-        return replace(batch, control={**batch.control, **{row: without_signature(batch.control[row]) for row in rows}})
+        return rows
 
     def _require_refused(self) -> None:
         """Of the last batch, once another follows: only then grants are sure to have all its answers."""
-        if taken := unsigned_in(self.answers) - self.control.unsigned:
+        if taken := Verdicts.of(self.answers).unsigned - self.control.verdicts.unsigned:
             raise StateError(
-                f"the request at offset {min(taken)} of control counted as signed, and no key of control_key_file has "
-                "signed it",
+                f"the request at offset {min(taken)} of control counted as signed, and no key that is given has signed "
+                "it",
                 remedy=_FORMER_KEYS,
             )
 
@@ -338,14 +368,18 @@ class Recovery:
 
     def in_partitions(self, partitions: int) -> None:
         """From here on batches have so many stamps partitions; StateError where no split gives that."""
+        self.state = self._among(partitions)
+
+    def _among(self, partitions: int) -> State:
+        """Before the first batch there is nothing to split, and nothing would tell a later recovery of it."""
         config = self.state.cold.config
         if not self.batch and config.stamps_partitions != partitions:
-            self.state = initial_state(_in_one(config, partitions))
-        _require_split(self.state.cold.config.stamps_partitions, partitions)
-        self.state = split(self.state, partitions)
+            return initial_state(_in_one(config, partitions))
+        _require_split(config.stamps_partitions, partitions)
+        return split(self.state, partitions)
 
     def go_on(self, after: State, effects: Effects) -> None:
-        """Takes what `run` gave as the last batch."""
+        """Takes one of `outcomes` as the last batch."""
         self.before, self.state = self.state, after
         self.last, self.answers = effects.stamps, effects.answers
         self.cut = self.last[0].cut if self.last else self.cut
@@ -377,38 +411,24 @@ def _require_setting(name: str, found: object, given: object) -> None:
         raise StateError(f"the domain has {name} = {found!r}", remedy=f"Set it so; given is {given!r}")
 
 
-def _require_keys(prints: Sequence[str], signatures: Signatures | None) -> None:
+def _require_keys(prints: Sequence[str], keys: Keys | None) -> None:
     """StateError where a key is not given by which requests were judged when a snapshot was made."""
-    missing = set(prints) - set(signatures.prints if signatures else ())
+    missing = set(prints) - set(keys.ever.prints if keys else ())
     if missing:
         raise StateError(
             f"requests were judged by {len(prints)} control keys when the snapshot was made, and {len(missing)} of "
-            "them are not in control_key_file",
+            "them are not given",
             remedy=_FORMER_KEYS,
         )
 
 
-def _stricter(signatures: Signatures | None, requests: Sequence[bytes]) -> Iterator[Signatures]:
-    """Ever fewer of the first keys: those by which more of these requests are refused than by the ones before."""
-    if signatures is None:
-        return
-    taken = _taken(requests, signatures)
-    least = signatures.keys.index(signatures.control_keys[0]) + 1
-    while taken and len(signatures.keys) > least:
-        signatures = replace(signatures, keys=signatures.keys[:-1])
-        if (fewer := _taken(taken, signatures)) != taken:
-            taken = fewer
-            yield signatures
-
-
-def _taken(requests: Iterable[bytes], signatures: Signatures) -> list[bytes]:
-    """Those that are well-formed, and signed with one of the keys."""
-    found = []
-    for value in requests:
-        with suppress(BadRequest):
-            parse_request(value, signatures)
-            found.append(value)
-    return found
+def _holds(request: bytes, signatures: Signatures) -> bool:
+    """Whether it is well-formed, and signed with one of the keys."""
+    try:
+        parse_request(request, signatures)
+    except BadRequest:
+        return False
+    return True
 
 
 def _past(state: State, stamped: Sequence[StampedBatch], control: ControlLog) -> Batch:

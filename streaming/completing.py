@@ -141,7 +141,8 @@ class Completing:
             return list(reading.read(plan, verify=present_ids)) if ranges else []
 
         chunks = read([wanted for wanted in ranges if wanted.topic == control])
-        passed = _passed_over(chunks, self._made.signatures)
+        # Not by former keys: the job read what a request names that it refused, and where it is gone, reading says so.
+        passed = _passed_over(chunks, self._made.keys.present if self._made.keys else None)
         events = [wanted for wanted in ranges if wanted.topic != control]
         chunks += read([wanted for wanted in events if wanted.end > passed.get(wanted.source, 0)])
         if not chunks:

@@ -11,9 +11,9 @@ from kafka import KafkaConsumer, TopicPartition
 
 from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, StateError, WireError
-from totalorder.sequencer.recovery import StampsLog
+from totalorder.sequencer.recovery import StampsLog, Verdicts
 from totalorder.sequencer.snapshot import Snapshot, SnapshotAssembler, SnapshotMark, decode_mark
-from totalorder.sequencer.wire.control import Answer, Grant, answer_key, decode_answer, unsigned_in
+from totalorder.sequencer.wire.control import Answer, Grant, answer_key, decode_answer
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.stamps import StampedBatch
@@ -142,15 +142,17 @@ class Answered:
         return self.newest_g.get(answer_key(answer), 0) >= answer.g
 
 
-def unsigned(settings: Settings, ranges: Ranges) -> frozenset[int]:
-    """The offsets on control of the requests that grants refuse as not signed; compaction takes no rejection."""
+def verdicts(settings: Settings, ranges: Ranges) -> Verdicts:
+    """What grants say of the requests. WireError for what is no answer; BrokerUnavailable."""
+    return Verdicts.of(answer for answer, _ in _answers(settings, ranges))
+
+
+def _answers(settings: Settings, ranges: Ranges) -> Iterator[tuple[Answer, int]]:
+    """All that grants have, each with Kafka's time of it."""
+    grants = {at: bounds for at, bounds in ranges.items() if at.topic == settings.own_topics.grants}
     with reading.reader(settings) as consumer:
-        records = reading.records(consumer, _grants(settings, ranges), settings.broker_timeout_s)
-        return unsigned_in(decode_answer(record.value) for record in records)
-
-
-def _grants(settings: Settings, ranges: Ranges) -> Ranges:
-    return {at: bounds for at, bounds in ranges.items() if at.topic == settings.own_topics.grants}
+        for record in reading.records(consumer, grants, settings.broker_timeout_s):
+            yield decode_answer(record.value), record.timestamp
 
 
 def answers_since(settings: Settings, ranges: Ranges, batch: int) -> Answered:
@@ -158,14 +160,12 @@ def answers_since(settings: Settings, ranges: Ranges, batch: int) -> Answered:
     found: list[Answer] = []
     newest_g: dict[bytes, int] = {}
     topic_by, time_ms = None, 0
-    with reading.reader(settings) as consumer:
-        for record in reading.records(consumer, _grants(settings, ranges), settings.broker_timeout_s):
-            answer = decode_answer(record.value)
-            topic_by = answer.topic_by if isinstance(answer, Grant) else topic_by
-            if answer.batch >= batch:
-                found.append(answer)
-                newest_g[record.key] = max(answer.g, newest_g.get(record.key, 0))
-                time_ms = record.timestamp
+    for answer, written_ms in _answers(settings, ranges):
+        topic_by = answer.topic_by if isinstance(answer, Grant) else topic_by
+        if answer.batch >= batch:
+            key = answer_key(answer)
+            found.append(answer)
+            newest_g[key], time_ms = max(answer.g, newest_g.get(key, 0)), written_ms
     return Answered(answers=tuple(found), newest_g=newest_g, topic_by=topic_by, time_ms=time_ms)
 
 

@@ -19,13 +19,12 @@ from py4j.protocol import Py4JError
 from pyspark.errors import PySparkException
 
 from totalorder.config import Settings
-from totalorder.control_keys import read_signatures
+from totalorder.control_keys import read_keys, read_signatures
 from totalorder.errors import BrokerUnavailable, Error, PreflightFailed, SettingsError, StateError
-from totalorder.sequencer.recovery import ControlLog, Recovery, StampsLog, require_all
+from totalorder.sequencer.recovery import ControlLog, Keys, Recovery, StampsLog, Verdicts, require_all
 from totalorder.sequencer.snapshot import Snapshot, SnapshotMark, cut_of
 from totalorder.sequencer.state import EngineConfig
 from totalorder.sequencer.wire.cuts import Cut
-from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming import claims, past, preflight, recovered
 from totalorder.streaming.checkpoint import QUERY, RECORD, CheckpointLock
@@ -74,15 +73,18 @@ def recover(
     *,
     check: bool = False,
     splits: bool = False,
+    former_key_file: str | None = None,
     say: Callable[[str], None] = lambda _: None,
     settle_s: float = SETTLE_S,
 ) -> Report:
     """Makes `settings.checkpoint_dir` the domain's checkpoint; with `check` it writes nothing anywhere, and tells.
 
     With `splits` the domain gets `settings.stamps_partitions`, a multiple of what it has, or else SettingsError.
+    `former_key_file` has keys that were taken out of `settings.control_key_file`: they count for the past alone.
     `say` is given a line now and then. StateError, WireError or Contradiction where the past is not whole;
     PreflightFailed where the directory holds something, or topics are not as they must be; BrokerUnavailable.
     """
+    keys = _keys(settings, former_key_file)
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(_store(settings, check=check))
         if store.read(RECORD) is not None or store.names(f"{QUERY}/offsets"):
@@ -93,15 +95,38 @@ def recover(
         found = topics.facts(settings.own_topics.own())
         present = _before_split(settings, found) if splits else settings
         preflight.check_own(present, found)
-        return _Recovering(present, settings, topics, found, store, say).run(check=check, settle_s=settle_s)
+        return _Recovering(present, settings, keys, topics, found, store, say).run(check=check, settle_s=settle_s)
 
 
 def reshard(
-    settings: Settings, *, check: bool = False, say: Callable[[str], None] = lambda _: None, settle_s: float = SETTLE_S
+    settings: Settings,
+    *,
+    check: bool = False,
+    former_key_file: str | None = None,
+    say: Callable[[str], None] = lambda _: None,
+    settle_s: float = SETTLE_S,
 ) -> Report:
     """As `recover` with `splits`. A claim ends the use of the domain's checkpoint, so all is tried without first."""
-    report = recover(settings, check=True, splits=True, say=lambda text: say(f"trial: {text}"))
-    return report if check else recover(settings, splits=True, say=say, settle_s=settle_s)
+    split = partial(recover, settings, splits=True, former_key_file=former_key_file)
+    report = split(check=True, say=lambda text: say(f"trial: {text}"))
+    return report if check else split(say=say, settle_s=settle_s)
+
+
+def _keys(settings: Settings, former_key_file: str | None) -> Keys | None:
+    present = read_signatures(settings.control_key_file, settings.domain)
+    if former_key_file is None:
+        return Keys.of(present) if present else None
+    if present is None:
+        raise SettingsError(
+            "former keys are given, and no present ones",
+            remedy="Give control_key_file (--control-key-file) as the sequencer has it",
+        )
+    former = read_keys(former_key_file, "former_key_file")
+    try:
+        return Keys.of(present, former)
+    except SettingsError as error:
+        what = f"former_key_file {former_key_file}, counted on behind the present keys: {error.what}"
+        raise SettingsError(what, remedy=error.remedy) from None
 
 
 def _before_split(settings: Settings, own: Mapping[str, TopicFacts]) -> Settings:
@@ -146,13 +171,14 @@ class _Recovering:
         self,
         settings: Settings,
         wanted: Settings,
+        keys: Keys | None,
         topics: Topics,
         own: Mapping[str, TopicFacts],
         store: Store,
         say: Callable[[str], None],
     ) -> None:
         self._settings, self._topics, self._own, self._store, self._say = settings, topics, own, store, say
-        self._wanted = wanted
+        self._wanted, self._keys = wanted, keys
 
     def run(self, *, check: bool, settle_s: float) -> Report:
         """See `recover`."""
@@ -208,7 +234,7 @@ class _Recovering:
         is the beginning, if it is still there.
         """
         refused: Error | None = None
-        control = partial(self._control, stack, past.unsigned(self._settings, ranges))
+        control = partial(self._control, stack, past.verdicts(self._settings, ranges))
         for mark in marks:
             try:
                 return self._behind(control, ranges, mark)
@@ -231,7 +257,7 @@ class _Recovering:
         snapshot = past.snapshot(settings, mark)
         self._say(f"begins with the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
         (goes_on,) = (offset for source, offset in mark.ends.items() if source.topic == names.control)
-        made = Recovery.behind(snapshot, self._config(""), control(goes_on), self._signatures())
+        made = Recovery.behind(snapshot, self._config(""), control(goes_on), self._keys)
         log = StampsLog(settings.domain, settings.stamps_partitions, behind=snapshot)
         require_all(settings.domain, self._stamps_in(ranges), behind=mark)
         self._absorb(made, log, past.behind(ranges, mark, names.stamps))
@@ -242,15 +268,15 @@ class _Recovering:
     ) -> tuple[Recovery, StampsLog, None]:
         settings = self._settings
         starts = self._starts(past.first_cut(settings, ranges))
-        made = Recovery.from_the_first(self._config(identity), starts, control(0), self._signatures())
+        made = Recovery.from_the_first(self._config(identity), starts, control(0), self._keys)
         log = StampsLog(settings.domain, settings.stamps_partitions)
         require_all(settings.domain, self._stamps_in(ranges))
         self._absorb(made, log, ranges)
         return made, log, None
 
-    def _control(self, stack: contextlib.ExitStack, unsigned: frozenset[int], begin: int) -> ControlLog:
+    def _control(self, stack: contextlib.ExitStack, verdicts: Verdicts, begin: int) -> ControlLog:
         requests = stack.enter_context(contextlib.closing(past.requests(self._settings, begin)))
-        return ControlLog(requests, unsigned)
+        return ControlLog(requests, verdicts)
 
     def _stamps_in(self, ranges: Ranges) -> dict[int, tuple[int, int]]:
         """Where each stamps partition begins and ends. What goes after that was looked at is missed by the reader."""
@@ -267,9 +293,6 @@ class _Recovering:
 
     def _config(self, identity: str) -> EngineConfig:
         return EngineConfig(identity=identity, **{name: getattr(self._wanted, name) for name in FIXED})
-
-    def _signatures(self) -> Signatures | None:
-        return read_signatures(self._settings.control_key_file, self._settings.domain)
 
     def _starts(self, first: Cut) -> dict[Source, int]:
         """Where event partitions begin that do not begin at 0."""

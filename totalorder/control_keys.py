@@ -19,20 +19,20 @@ def keys_in(text: str) -> tuple[str, ...]:
     return tuple(line for line in lines if line and not line.startswith("#"))
 
 
-def read_keys(path: str) -> tuple[str, ...]:
-    """The keys of a file. SettingsError, which shows no key."""
+def read_keys(path: str, setting: str = "control_key_file") -> tuple[str, ...]:
+    """The keys of a file, which `setting` names. SettingsError, which shows no key."""
     try:
         with Path(path).open("rb") as file:
             content = file.read(_MOST_BYTES + 1)
         if len(content) > _MOST_BYTES:
-            raise SettingsError(f"control_key_file {path} has more than {_MOST_BYTES} bytes")
+            raise SettingsError(f"{setting} {path} has more than {_MOST_BYTES} bytes")
         keys = keys_in(content.decode("ascii"))
     except OSError as error:
-        raise SettingsError(f"control_key_file {path} cannot be read: {error.strerror}") from None
+        raise SettingsError(f"{setting} {path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise SettingsError(f"control_key_file {path} is not text") from None
+        raise SettingsError(f"{setting} {path} is not text") from None
     if not keys:
-        raise SettingsError(f"control_key_file {path} has no key", remedy="Write one a line")
+        raise SettingsError(f"{setting} {path} has no key", remedy="Write one a line")
     return keys
 
 

@@ -347,11 +347,6 @@ def refuses_as_unsigned(answer: Answer) -> bool:
     return isinstance(answer, Rejection) and answer.reason.startswith(_NOT_SIGNED)
 
 
-def unsigned_in(answers: Iterable[Answer]) -> frozenset[int]:
-    """The offsets on control of the requests that these answers refuse for want of a signature."""
-    return frozenset(one.offset for one in answers if refuses_as_unsigned(one))
-
-
 def without_signature(value: bytes) -> bytes:
     """A control record that no key has signed, and that says the same."""
     try:

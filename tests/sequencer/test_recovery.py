@@ -10,7 +10,7 @@ from recovery_world import History, Record, canonical, config_of
 from totalorder.errors import Contradiction, StateError
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import step
-from totalorder.sequencer.recovery import ControlLog, StampsLog
+from totalorder.sequencer.recovery import ControlLog, StampsLog, Verdicts
 from totalorder.sequencer.shards import of_shards
 from totalorder.sequencer.wire.control import (
     Answer,
@@ -83,7 +83,7 @@ def with_a_new_key(seed: int) -> History:
 @pytest.mark.parametrize("seed", range(10))
 def test_what_was_refused_before_its_key_was_known_stays_refused(seed: int) -> None:
     lost = with_a_new_key(seed)
-    lost.signatures = Signatures(keys=(NEW, OLD), domain="d")
+    lost.former_keys = (OLD,)
     made, _ = lost.recovery()
     assert canonical(made.states) == canonical(lost.states)
 
@@ -112,21 +112,48 @@ def test_a_missing_key_is_told_also_where_no_digest_shows_it(keys: tuple[str, ..
         lost.recovery()
 
 
-def test_a_key_that_was_taken_out_does_not_count_where_only_stamps_say_so() -> None:
-    """The job died before the rejection was on grants; the batches before it need the former key."""
+def signed_by_the_old_key(keys: tuple[str, ...], *, shown: bool, answered: bool) -> History:
+    """The last batch ran under these keys, and the job has the new one alone by now. `shown`: its stamps tell whether
+    the requests took effect; `answered`: grants do.
+    """
     rng, old = random.Random(0), Signatures(keys=(OLD,), domain="d")
-    lost = History(rng, config_of(rng), signatures=old)
-    for offset, topics in enumerate([("T", "X"), ("T", "X"), ("T", "Y")]):
+    lost = History(rng, config_of(rng), signatures=old, former_keys=(OLD,))
+    for offset, topics in enumerate([("T", "X"), ("T", "X"), ("T", "Y")] if shown else [("T",), ("T",)]):
         request = Subscribe(id=f"a{offset}", generation=1, nonce="n", topics=topics, lease_s=0, stamps_ends={})
         lost.control.append(encode_request(request, old.signer(request.id)))
     rows = [Row("d.control", 0, offset, control=value) for offset, value in enumerate(lost.control)]
     lost.write(Batch.of(1_000, [rows[0], Row("k", 0, 0, topic="T", topic_id="id")], cut=1), None)
-    lost.signatures, answered = Signatures(keys=(NEW,), domain="d"), len(lost.answers)
+    lost.signatures, before = Signatures(keys=keys, domain="d"), len(lost.answers)
     lost.write(Batch.of(2_000, [*rows[1:], Row("k", 0, 1, topic="T", topic_id="id")], cut=2), None)
-    del lost.answers[answered:]
-    lost.signatures = Signatures(keys=(NEW, OLD), domain="d")
+    if not answered:
+        del lost.answers[before:]
+    lost.signatures = Signatures(keys=(NEW,), domain="d")
+    return lost
+
+
+@pytest.mark.parametrize("shown", [False, True])
+def test_a_key_that_was_taken_out_does_not_count_where_the_job_died_before_it_said_so(shown: bool) -> None:
+    lost = signed_by_the_old_key((NEW,), shown=shown, answered=False)
     made, _ = lost.recovery()
     assert canonical(made.states) == canonical(lost.states)
+    assert list(made.state.cold.subscriptions) == ["a0"]
+
+
+@pytest.mark.parametrize(("shown", "answered"), [(False, True), (True, False)])
+def test_a_key_that_was_taken_out_counts_where_grants_or_stamps_say_that_it_did(shown: bool, answered: bool) -> None:
+    lost = signed_by_the_old_key((NEW, OLD), shown=shown, answered=answered)
+    made, _ = lost.recovery()
+    assert canonical(made.states) == canonical(lost.states)
+    assert "a1" in made.state.cold.subscriptions
+
+
+def test_a_split_before_the_first_batch_gives_the_state_that_a_later_recovery_finds() -> None:
+    rng = random.Random(0)
+    lost = History(rng, config_of(rng))
+    more = replace(lost.config, stamps_partitions=2 * lost.config.stamps_partitions)
+    (made, _), (later, _) = lost.recovery(), lost.recovery(more)
+    made.config = more
+    assert canonical(made.states) == canonical(later.states)
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -150,7 +177,7 @@ def test_a_batch_that_was_cut_anywhere_is_seen_and_comes_out_as_it_was(seed: int
     assert canonical(made.states) == before
     begun = log.begun()
     assert all((one.batch, one.time_ms, one.cut) == (made.batch + 1, batch.time_ms, batch.cut) for one in begun)
-    after, effects = made.run(batch)
+    after, effects = next(made.outcomes(batch))
     assert canonical(of_shards([after], lost.config)) == canonical(whole.states)
     digests = {one.partition: one.digest for one in effects.stamps}
     assert all(digests[one.partition] == one.digest for one in begun)
@@ -167,7 +194,7 @@ def test_goes_on_with_other_shards_as_the_lost_job_would_have(seed: int) -> None
     for _ in range(5):
         batch = lost.next_batch()
         lost.write(batch, None)
-        made.go_on(*made.run(batch))
+        made.go_on(*next(made.outcomes(batch)))
         if len(lost.stamped) == done:
             continue
         expected = {one.partition: one.digest for one in lost.stamped[done:]}
@@ -289,7 +316,7 @@ def test_a_job_whose_domain_was_taken_over_stops() -> None:
 
 
 def test_control_tells_what_comes_next_and_passes_claims_over() -> None:
-    log = ControlLog([(3, b"a"), (4, encode_claim(Claim(incarnation=1, owner="o"))), (7, b"b")], frozenset())
+    log = ControlLog([(3, b"a"), (4, encode_claim(Claim(incarnation=1, owner="o"))), (7, b"b")], Verdicts.of(()))
     assert log.upcoming() == 3
     assert log.take(1) == [(3, b"a")]
     assert (log.next_offset, log.upcoming()) == (4, 7)

@@ -118,7 +118,7 @@ def test_a_batch_that_was_cut_anywhere_comes_out_from_a_snapshot_as_it_was(seed:
         assert not log.begun()
         return
     assert canonical(made.states) == before
-    after, effects = made.run(batch)
+    after, effects = next(made.outcomes(batch))
     assert canonical(of_shards([after], lost.config)) == canonical(whole.states)
     digests = {one.partition: one.digest for one in effects.stamps}
     assert all(digests[one.partition] == one.digest for one in log.begun())
@@ -132,7 +132,7 @@ def test_other_shards_go_on_from_a_snapshot(seed: int) -> None:
     for _ in range(5):
         batch, done = lost.next_batch(), len(lost.stamped)
         lost.write(batch, None)
-        made.go_on(*made.run(batch))
+        made.go_on(*next(made.outcomes(batch)))
         if len(lost.stamped) > done:
             expected = {one.partition: one.digest for one in lost.stamped[done:]}
             assert {one.partition: one.digest for one in made.last} == expected
@@ -385,9 +385,9 @@ def test_former_control_keys_are_asked_for() -> None:
     assert "k" * 32 not in encode_mark(mark).value.decode()
     for keys in (("k" * 32,), ("new" * 11, "k" * 32)):
         lost.signatures = Signatures(keys=keys, domain="d")
-        with pytest.raises(StateError, match=r"judged by 2 control keys .* 1 of them are not in control_key_file"):
+        with pytest.raises(StateError, match=r"judged by 2 control keys .* 1 of them are not given"):
             lost.recovery(behind=mark)
-    lost.signatures = Signatures(keys=("new" * 11, "l" * 32, "k" * 32), domain="d")
+    lost.former_keys = ("l" * 32,)
     made, _ = lost.recovery(behind=mark)
     assert canonical(made.states) == canonical(lost.states)
 

@@ -19,10 +19,18 @@ FORGOTTEN = 5190
 """Compaction takes a grant of more topics that nobody has seen, and the audit `gaps` misses their events."""
 OUTRUN = 1458
 """A log of stamps begins with a late copy, behind which batches are missing."""
+LATER = (
+    Case(4376, 295, ("pauses", "bytes", "stands")),  # retention outruns a leap that has found a partition empty
+    Case(7145, 218, ("bytes",)),  # two contents of the last cut differ by a claim alone
+    Case(8057, 32, ("anew", "bytes", "stands", "fails")),  # two splits before the first batch
+    Case(9955, 23, ("pauses", "mixes")),  # a Reader stops at a loss in a batch that another partition has no more
+)
+"""Found among 10,000, and made small."""
 CASES = (
     *map(Case, (*range(200), REKEYED, FORGOTTEN)),
     *(Case(seed, without=CAME_LATER) for seed in (*RARE, *FAILED_ONCE)),
     Case(OUTRUN, without=("tenants", "rekeys")),
+    *LATER,
 )
 
 

@@ -681,3 +681,45 @@ def test_what_a_tenant_asked_before_the_job_had_its_key_stays_refused(begun: Job
     (file := tmp_path / "keys").write_text("\n".join(keys))
     report = recover(begun.settings.model_copy(update={"control_key_file": str(file)}), settle_s=SETTLE_S)
     assert_recovered(begun, begun.states, begun.cuts[-1], report)
+
+
+@pytest.mark.parametrize("command", ["recover", "reshard"])
+def test_a_key_that_was_taken_out_signs_for_the_past_alone(begun: Job, tmp_path: Path, command: str) -> None:
+    """The job dies before grants have its rejection, and no stamp shows it."""
+    settings, old, new = begun.settings, "o" * 32, "n" * 32
+    for key, id_ in ((old, "early"), (new, "late")):
+        begun.signatures = Signatures(keys=(key,), domain=settings.domain)
+        request = Subscribe(id=id_, generation=1, nonce="n", topics=("a",), lease_s=0, stamps_ends={})
+        begun.request(encode_request(request, Signer(key=old, domain=settings.domain, signer=id_)))
+        (tmp_path / id_).write_text(key)
+        if key == old:
+            begun.run("a")
+    states = begun.stamp(begun.cut("a"), answers=slice(0))
+    flags = ["--domain", settings.domain, "--bootstrap-servers", settings.bootstrap_servers, "--topic-by", "key"]
+    flags += ["--topics", settings.topics[0], "--keyframe-every", "3", "--checkpoint-dir", settings.checkpoint_dir]
+    flags += ["--shards", "2", "--stamps-partitions", "2", "--control-key-file", str(tmp_path / "late")]
+    with pytest.raises(SystemExit) as ended:
+        main([command, *flags, "--former-key-file", str(tmp_path / "early")])
+    assert not ended.value.code
+    subscriptions = recovered(settings)[1][0].cold.subscriptions
+    assert subscriptions == states[0].cold.subscriptions
+    assert {"early", "late"} & subscriptions.keys() == {"early"}
+
+
+@pytest.mark.parametrize(
+    ("present", "former", "said"),
+    [
+        (None, "o" * 32, "former keys are given, and no present ones"),
+        ("n" * 32, "short", "former_key_file .* not 32 to 512"),
+        ("n" * 32, "", "former_key_file .* has no key"),
+    ],
+)
+def test_former_keys_that_are_of_no_use_are_refused_before_anything_is_claimed(
+    job: Job, tmp_path: Path, present: str | None, former: str, said: str
+) -> None:
+    (tmp_path / "present").write_text(present or "")
+    (tmp_path / "former").write_text(former)
+    settings = job.settings.model_copy(update={"control_key_file": present and str(tmp_path / "present")})
+    with pytest.raises(SettingsError, match=said):
+        recover(settings, former_key_file=str(tmp_path / "former"))
+    assert claims.known(settings).keys() == {1}

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, EngineConfig, initial_state, step
-from totalorder.sequencer.recovery import ControlLog, Recovery, StampsLog
+from totalorder.sequencer.recovery import ControlLog, Keys, Recovery, StampsLog, Verdicts
 from totalorder.sequencer.snapshot import (
     Snapshot,
     SnapshotAssembler,
@@ -30,7 +30,6 @@ from totalorder.sequencer.wire.control import (
     encode_claim,
     encode_request,
     signer_of,
-    unsigned_in,
 )
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
@@ -62,6 +61,8 @@ class History:
     config: EngineConfig
     signatures: Signatures | None = None
     """Most requests are signed then."""
+    former_keys: tuple[str, ...] = ()
+    """A recovery is given these too."""
     to_come: Signatures | None = None
     """Some are signed by this, which the job does not know yet."""
     stamps: list[list[Record]] = field(default_factory=list)
@@ -291,13 +292,14 @@ class History:
         return made, log
 
     def _beginning(self, config: EngineConfig, behind: SnapshotMark | None) -> tuple[Recovery, StampsLog]:
-        requests, unsigned = list(enumerate(self.control)), unsigned_in(self.answers)
+        requests, verdicts = list(enumerate(self.control)), Verdicts.of(self.answers)
+        keys = Keys.of(self.signatures, self.former_keys) if self.signatures else None
         if behind is None:
-            made = Recovery.from_the_first(config, self.starts, ControlLog(requests, unsigned), self.signatures)
+            made = Recovery.from_the_first(config, self.starts, ControlLog(requests, verdicts), keys)
             return made, StampsLog(config.domain, self.config.stamps_partitions)
         snapshot = self.snapshot(behind)
         (goes_on,) = (offset for source, offset in snapshot.mark.ends.items() if source.topic == "d.control")
-        made = Recovery.behind(snapshot, config, ControlLog(requests[goes_on:], unsigned), self.signatures)
+        made = Recovery.behind(snapshot, config, ControlLog(requests[goes_on:], verdicts), keys)
         return made, StampsLog(config.domain, self.config.stamps_partitions, behind=snapshot)
 
     def snapshot(self, mark: SnapshotMark) -> Snapshot:

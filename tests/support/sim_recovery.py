@@ -11,7 +11,7 @@ from sim_sequencer import SimSequencer, identity_of
 
 from totalorder.errors import EventsLost, StateError
 from totalorder.sequencer.engine import Effects, EngineConfig
-from totalorder.sequencer.recovery import ControlLog, Recovery, StampsLog, require_all
+from totalorder.sequencer.recovery import ControlLog, Keys, Recovery, StampsLog, Verdicts, require_all
 from totalorder.sequencer.shards import of_shards
 from totalorder.sequencer.snapshot import Snapshot, SnapshotAssembler, SnapshotMark, cut_of, decode_mark
 from totalorder.sequencer.state import State
@@ -23,10 +23,8 @@ from totalorder.sequencer.wire.control import (
     decode_answer,
     encode_answer,
     encode_claim,
-    unsigned_in,
 )
 from totalorder.sequencer.wire.cuts import Cut as PublicCut, CutsAssembler
-from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.transport import Partition, Record
 
@@ -61,7 +59,7 @@ def recover(lost: SimSequencer, shards: int, *, split_by: int = 1) -> bool:
     """
     past = _read(lost, shards)
     last = _last(lost, past) if past is not None and past.newest else None
-    if past is None or last is None or _is_judged_anew(lost, past, last):
+    if past is None or last is None:
         return False
     lost.begun_behind += past.snapshot is not None
     claim = Claim(incarnation=lost.incarnation + 1, owner=identity_of(lost.incarnation + 1))
@@ -82,18 +80,6 @@ def recover(lost: SimSequencer, shards: int, *, split_by: int = 1) -> bool:
     past.made.config = replace(past.made.config, stamps_partitions=split_by * lost.domain.stamps_partitions)
     lost.take_over(past.made.states, dict(zip(places, ends.tolist(), strict=True)), claimed_at)
     return True
-
-
-def _is_judged_anew(lost: SimSequencer, past: _Past, last: _Last) -> bool:
-    """Whether a former key counts in the batch that was on its way, where nothing that is written says that it did not
-    (docs/adr/0016). That is another batch than the job's, which a world cannot go on with.
-    """
-    if not lost.former_keys or lost.planned is None or not last.is_over:
-        return False
-    refused = unsigned_in(
-        answer for _, effects in lost.results(last.batch or lost.planned) for answer in effects.answers
-    )
-    return bool(refused - past.made.control.unsigned - unsigned_in(past.made.answers))
 
 
 def _canonical(states: Sequence[State], lost: SimSequencer) -> object:
@@ -184,17 +170,14 @@ def _config(lost: SimSequencer, shards: int) -> EngineConfig:
     return replace(lost.config(0), shards=shards)
 
 
-def _handed_in(lost: SimSequencer) -> Signatures | None:
-    """Former keys behind the present ones, as docs/operating.md says."""
-    if not lost.former_keys:
-        return lost.signatures
-    return Signatures(keys=(*lost.domain.keys, *lost.former_keys), domain=lost.domain.name)
+def _handed_in(lost: SimSequencer) -> Keys | None:
+    return Keys.of(lost.signatures, lost.former_keys) if lost.signatures else None
 
 
 def _requests(lost: SimSequencer, begin: int) -> ControlLog:
     control = lost.kafka.logs.get(Partition(lost.names.control, 0), [])
     records = ((record.offset, record.value or b"") for record in control if record.offset >= begin)
-    return ControlLog(records, unsigned_in(answer for answer, _ in _answers(lost)))
+    return ControlLog(records, Verdicts.of(answer for answer, _ in _answers(lost)))
 
 
 def _newest_cuts(lost: SimSequencer, behind: PublicCut | None = None) -> tuple[PublicCut, ...]:

@@ -4,6 +4,7 @@ import json
 import sys
 from collections.abc import Iterable
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -84,12 +85,18 @@ def run(
     broker_timeout_s: BrokerTimeout = None,
     master: Master = None,
     control_key_file: JobControlKeyFile = None,
+    former_key_file: Annotated[
+        str | None,
+        typer.Option(
+            "--former-key-file", metavar="FILE", help="Keys that were taken out of that file: they count for the past."
+        ),
+    ] = None,
     kafka: JobKafka = None,
     check: Annotated[bool, typer.Option("--check", help="Change nothing: say what would be done.")] = False,
     as_json: Json = False,
 ) -> None:
     """Put the flags over file and environment, and run."""
-    given: dict[str, Any] = given_flags(locals(), without=("context", "config", "check", "as_json"))
+    given: dict[str, Any] = given_flags(locals(), without=("context", "config", "former_key_file", "check", "as_json"))
     from totalorder.config import load_settings
 
     command = str(context.info_name)
@@ -103,7 +110,8 @@ def run(
     from totalorder.streaming.recover import recover, reshard
 
     make = reshard if reshards else recover
-    report = make(settings, check=check, say=lambda text: print(text, file=sys.stderr, flush=True))
+    say = partial(print, file=sys.stderr, flush=True)
+    report = make(settings, check=check, former_key_file=former_key_file, say=say)
     if as_json:
         print(json.dumps(asdict(report)))
     else:
