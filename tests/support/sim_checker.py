@@ -349,19 +349,19 @@ class Checker:
             if process.receipts and not slot.stores:
                 assert done <= len(mine), f"{process.nonce}: {len(mine)} receipts, and {done} deliveries were saved"
         assert not by_process, f"receipts of nobody: {by_process}"
-        self._check_told(slot, told, [one.g for one in receipts if one.source.topic == self.world.names.stamps])
+        self._check_told(slot, told)
 
-    def _check_told(self, slot: Slot, told: set[Place], leaps: Sequence[int]) -> None:
+    def _check_told(self, slot: Slot, told: set[Place]) -> None:
         """What was delivered and never given up is told, wherever its processes died: else it would have come again,
-        or been passed over by one of the `leaps` to a g behind it.
+        or lies within what a notice that is told stands for.
         """
         if any(process.anew or process.dropping_at or not process.receipts for process in slot.processes):
             return
-        for process in slot.processes:
-            for event in process.events:
-                assert place(event) in told or event.g <= max(leaps, default=0), (
-                    f"{process.nonce}: nobody told of {event}"
-                )
+        events = [event for process in slot.processes for event in process.events]
+        leaps = [(passed.after_g, one.g) for one in events if (passed := passed_over(one)) and place(one) in told]
+        for event in events:
+            is_passed = any(after < event.g <= through for after, through in leaps)
+            assert place(event) in told or is_passed, f"{slot.id}: nobody told of {event}"
 
     # --- Readers that follow ------------------------------------------------------------------------------------------
 
