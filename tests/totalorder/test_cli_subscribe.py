@@ -4,10 +4,11 @@ import json
 import logging
 
 import pytest
+import typer
 
 from totalorder.cli.options import place_of
 from totalorder.cli.subscribe import event_line, saying
-from totalorder.errors import SettingsError
+from totalorder.errors import Error, SettingsError
 from totalorder.subscriber import Event, Lost
 
 LOG = logging.getLogger("totalorder.subscriber")
@@ -30,6 +31,21 @@ def test_waits_are_said_on_stderr_while_events_are_printed_and_what_ends_it_is_n
     said = [{"level": "warning", "said": "before 1"}, {"level": "info", "said": "waits"}]
     assert err.splitlines() == [json.dumps(each) if as_json else each["said"] for each in said]
     assert LOG.level == level
+
+
+@pytest.mark.parametrize(("kind", "code"), [(Error, 1), (SettingsError, 2)])
+def test_what_ends_it_is_json_too_for_a_program(
+    kind: type[Error], code: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    error = kind("it went wrong", remedy="Mend it")
+    with pytest.raises(typer.Exit) as ended, saying(as_json=True):
+        raise error
+    assert (ended.value.exit_code, json.loads(capsys.readouterr().err)) == (
+        code,
+        {"level": "error", "said": str(error)},
+    )
+    with pytest.raises(kind), saying(as_json=False):
+        raise error
 
 
 def test_a_topic_that_a_key_names_writes_neither_lines_of_its_own_nor_to_the_terminal() -> None:

@@ -26,6 +26,7 @@ from totalorder.cli.options import (
     printable,
     said_if_long,
 )
+from totalorder.errors import Defect, Error, SettingsError
 from totalorder.words import few
 
 if TYPE_CHECKING:
@@ -150,12 +151,19 @@ class _Said(logging.Handler):
 
 @contextmanager
 def saying(*, as_json: bool) -> Iterator[logging.Logger]:
-    """Warnings of the library are said within the block, and more if its logger's level is set so."""
+    """Warnings of the library are said within the block, and more if its logger's level is set so. For a program
+    the error that ends the block is such a line too.
+    """
     log, said = logging.getLogger("totalorder.subscriber"), _Said(as_json=as_json)
     level = log.level
     log.addHandler(said)
     try:
         yield log
+    except Error as error:
+        if not as_json or isinstance(error, Defect):
+            raise
+        print(json.dumps({"level": "error", "said": str(error)}), file=sys.stderr, flush=True)
+        raise typer.Exit(2 if isinstance(error, SettingsError) else 1) from None
     finally:
         log.removeHandler(said)
         log.setLevel(level)
