@@ -13,7 +13,7 @@ from totalorder.sequencer.wire.control import Answer, Grant, Link
 from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.events import GONE
-from totalorder.subscriber.delivery.leap import Beyond
+from totalorder.subscriber.delivery.leap import Beyond, offsets_of
 from totalorder.subscriber.delivery.rows import groups
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.choice import Choice
@@ -162,10 +162,7 @@ class Beginning:
         grant is put in order by frontiers. The clock is the grant's, less what lies between.
         """
         clock = {grant.ids[name]: grant.clock[name] for name in grant.topics}
-        named = grant.topic_by == "topic"
-        sources = {
-            source: offset for source, offset in grant.next_offsets.items() if not named or source.topic in grant.topics
-        }
+        sources = offsets_of(grant.next_offsets, set(grant.topics), grant.topic_by)
         first_n, first_offsets = _firsts(self._walk(marks, after, grant), grant.g)
         return Progress(
             generation=grant.generation,

@@ -148,6 +148,7 @@ def _waking() -> Iterator[None]:
     which is left to the application.
     """
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def again() -> None:
         nonlocal timer

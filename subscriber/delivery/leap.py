@@ -76,7 +76,7 @@ def leap(
         # Of a topic whose clock nothing tells no event comes before it leaves the set, by a change that is not exact.
         clock={topic: found.get(topic, clock[topic]) for topic in topics},
         pending=tuple(switch.answer for switch in ahead),
-        sources=_of(offsets, set(topics.values()), reached.topic_by),
+        sources=offsets_of(offsets, set(topics.values()), reached.topic_by),
         stamps={number: beyond.marks[number] for number in needed & beyond.marks.keys()},
         stamps_partitions=beyond.partitions,
         min_subscriptions=1,
@@ -117,7 +117,7 @@ def _next_offsets(later: Sequence[Switch]) -> dict[Source, int]:
     return {source: offset for switch in reversed(later) for source, offset in switch.next_offsets.items()}
 
 
-def _of(offsets: Mapping[Source, int], names: set[str], topic_by: str) -> dict[Source, int]:
+def offsets_of(offsets: Mapping[Source, int], names: set[str], topic_by: str) -> dict[Source, int]:
     """Those of the event partitions in which these topics may lie."""
     return {source: offset for source, offset in offsets.items() if topic_by != "topic" or source.topic in names}
 
@@ -127,9 +127,9 @@ def _begins(reached: Reached, passed: Sequence[Switch], losses: Sequence[Skipped
     first events since, and the place to read on may lie behind what was never stamped.
     """
     held = set(reached.topics.values())
-    begins = _of(reached.sources, held, reached.topic_by)
+    begins = offsets_of(reached.sources, held, reached.topic_by)
     for switch in passed:
-        begins = dict.fromkeys(_of(switch.next_offsets, held, reached.topic_by), 0) | begins
+        begins = dict.fromkeys(offsets_of(switch.next_offsets, held, reached.topic_by), 0) | begins
         begins = dict(switch.next_offsets) | begins
         held |= set(switch.topics.values())
     for source, begin, _ in (lost for loss in losses for lost in ranges(loss)):
@@ -141,7 +141,7 @@ def _ranges(
     begins: Mapping[Source, int], ends: Mapping[Source, int], missed: set[str], topic_by: str
 ) -> dict[Source, tuple[int, int | None]]:
     """See PassedOver."""
-    firsts = _of({**dict.fromkeys(ends, 0), **begins}, missed, topic_by)
+    firsts = offsets_of({**dict.fromkeys(ends, 0), **begins}, missed, topic_by)
     return {
         source: (first, ends[source] - 1 if source in ends else None)
         for source, first in sorted(firsts.items())
