@@ -192,8 +192,8 @@ class Beginning:
     def _beyond(self, marks: Mapping[int, StampsMark], after: int, changes: Sequence[Link]) -> Beyond | None:
         last = changes[-1]
         behind = max(mark.batch for mark in marks.values())
-        if behind >= last.batch or (behind == UNKNOWN and not isinstance(last, Grant)):
-            return None  # an end is followed by no batch that could be waited for
+        if behind >= last.batch or behind == UNKNOWN:
+            return None  # where nothing is left, its batch may be gone too, and would be waited for in vain
         wholes = self._walk(marks, after, last)
         first = next(wholes)
         if first.batch > last.batch:

@@ -418,3 +418,17 @@ def test_no_stall_is_told_of_a_grant_that_nobody_has_asked_for() -> None:
     subscriber._rest(30)
     rest(subscriber)
     assert stalls == []
+
+
+def test_a_grant_whose_stamps_are_gone_too_is_not_waited_for_in_a_quiet_domain() -> None:
+    world = World()
+    subscriber = world.subscriber("ab", on_lost="skip")
+    publish(world, "a")
+    expire(world)
+    for _ in range(100):
+        if subscriber.metrics().generation == 1:
+            subscriber._session.tick()
+            subscriber._session.pump(0)
+    assert subscriber.metrics().generation == 2
+    expire(world)
+    assert told(rest(subscriber)) == [("a",)]
