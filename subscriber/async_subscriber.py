@@ -55,7 +55,8 @@ class AsyncSubscriber(Generic[Handed]):
     `save_interval_s` so do their acknowledgements.
 
     Callbacks (`on_granted`, `on_change`, `on_stalled`) are called by that thread, while the task that takes events
-    waits: hand over to the loop by its `call_soon_threadsafe`.
+    waits: hand over to the loop by its `call_soon_threadsafe`, and never wait there for a call of this subscriber,
+    which that same thread would have to make.
 
     Cancellation loses nothing. What came for a call that was cancelled, the next one gets, in order. Any other call
     that was cancelled is done nevertheless. A task that is cancelled within `async with` leaves it as soon as `close`

@@ -1,5 +1,6 @@
 """What a Subscriber is given, looked at before anything is asked of a broker."""
 
+import inspect
 import re
 from collections.abc import Iterable
 from numbers import Real
@@ -48,6 +49,11 @@ def check_callback(name: str, callback: object) -> None:
     """Raises SettingsError for what is no function; None is none."""
     if callback is not None and not callable(callback):
         raise SettingsError(f"{name} is {callback!r}", remedy="Give a function of what it is told")
+    if inspect.iscoroutinefunction(callback):
+        raise SettingsError(
+            f"{name} is `async def`, and nobody would await it",
+            remedy="Give a plain function; it may hand work to a loop by asyncio.run_coroutine_threadsafe",
+        )
 
 
 def check_count(name: str, value: object) -> None:

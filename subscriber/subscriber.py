@@ -263,11 +263,13 @@ class Subscriber(Generic[Handed]):
     def _await(self, hand_out: Callable[[], Any], nothing: T, timeout_s: float) -> T:
         """What `hand_out` gives, as soon as there is something; else `nothing`, which counts as false."""
         deadline = self._clock() + timeout_s
-        pumped = False
+        pumped, was_closed = False, self._closed
         seeing = self._session.seeing
         while True:
             if seeing.news:
                 self._tell()
+                if self._closed and not was_closed:
+                    return nothing
             self._check()
             with self._guard:
                 while not seeing.news:
@@ -331,8 +333,8 @@ class Subscriber(Generic[Handed]):
         StateError (the row is gone), after which the Subscriber is of no more use; StoreUnavailable; AlreadyDone, an
         older event again; NotCommitted, where what was acknowledged before was rolled back.
 
-        Error for what another Subscriber gave, as far as its number and domain tell, and for anything else: nothing is
-        acknowledged, and this one is of use still.
+        Error for what another Subscriber gave, as far as its number, place and domain tell, and for anything else:
+        nothing is acknowledged, and this one is of use still.
         """
         self._check()
         if not isinstance(event, _ACKNOWLEDGED):
@@ -344,8 +346,8 @@ class Subscriber(Generic[Handed]):
             return
         origin = self._session.ready.origin
         is_of_another = event.origin is not origin and event.origin != origin
-        if self._session.stored is not None and not is_of_another:  # a store takes the event's own position
-            is_of_another = event.position.g > self._session.handed_g
+        if origin is not None and not is_of_another:
+            is_of_another = (event.position.g if isinstance(event, EventBatch) else event.g) > self._session.handed_g
         if event.sequence > self._session.handed or is_of_another:
             what = event if isinstance(event, EventBatch) else place(event)
             raise Error(
@@ -518,7 +520,9 @@ class Subscriber(Generic[Handed]):
 
         With `positions` it is as far as the store was seen to have committed: it may lag behind what you committed.
         """
-        return position_of(self._session.ready.origin, self._session.machine.acknowledged_g)
+        with self._guard:  # the question settles what is acknowledged, which no other call may be amid
+            g = self._session.machine.acknowledged_g
+        return position_of(self._session.ready.origin, g)
 
     @property
     def granted_g(self) -> int:

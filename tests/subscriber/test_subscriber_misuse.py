@@ -163,3 +163,37 @@ def test_in_a_fork_of_its_process_a_subscriber_is_refused_and_close_leaves_kafka
     assert [event.value for event in take(subscriber, 1)] == [b"a1"]
     subscriber.close()
     assert transport.closed
+
+
+def test_the_position_is_not_told_amid_another_call() -> None:
+    """To tell it changes what a call in another thread works on."""
+    subscriber = World().subscriber("a")
+    with subscriber._guard, pytest.raises(Error, match="in the middle of another call"):
+        _ = subscriber.position
+    assert subscriber.position.g == subscriber.granted_g
+
+
+def test_a_later_event_of_another_subscriber_acknowledges_nothing() -> None:
+    world = World()
+    mine, other = world.subscriber("a", id="mine"), world.subscriber("b", id="other")
+    for topic in "aabb":
+        world.publish(topic)
+        world.tick(0)
+    assert [mine.poll(20) is not None for _ in range(2)] == [True, True]
+    with pytest.raises(Error, match="has not handed out"):
+        mine.ack(take(other, 2)[-1])
+    mine.close()
+    assert [event.value for event in take(world.subscriber("a", id="mine"), 2)] == [b"a1", b"a2"]
+
+
+def test_close_in_a_callback_ends_the_iterator() -> None:
+    subscriber: Subscriber[Any] = World().subscriber("a", on_granted=lambda _: subscriber.close())
+    assert list(subscriber) == []
+
+
+def test_a_callback_that_nobody_would_await_is_refused() -> None:
+    async def on_change(_: object) -> None:
+        """It would never run."""
+
+    with pytest.raises(SettingsError, match="on_change is `async def`"):
+        World().subscriber("a", on_change=on_change)
