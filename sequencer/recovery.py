@@ -9,9 +9,9 @@ there is an error (docs/adr/0016).
 """
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Self
 
 import numpy as np
@@ -28,6 +28,7 @@ from totalorder.sequencer.wire.codec import StampsAssembler, bytes_of
 from totalorder.sequencer.wire.control import (
     Answer,
     BadRequest,
+    Unsigned,
     claim_in,
     parse_request,
     refuses_as_unsigned,
@@ -180,6 +181,19 @@ class Verdicts:
                 unsigned.add(answer.offset)
         return cls(unsigned=frozenset(unsigned), last=last)
 
+    def require_same(self, requests: Iterable[tuple[int, bytes]], signatures: Signatures) -> None:
+        """StateError where these keys judge otherwise than grants have, of requests (offset and value, in order) that
+        are to be answered once more. Subscribers may have either answer, and no digest need show the difference.
+        """
+        for offset, value in takewhile(lambda request: request[0] <= self.last[1], requests):
+            if _is_unsigned(value, signatures) != (offset in self.unsigned):
+                was = "was refused as not signed" if offset in self.unsigned else "counted as signed"
+                raise StateError(
+                    f"the request at offset {offset} of control {was} in a batch that is half written, and "
+                    "control_key_file says otherwise by now",
+                    remedy="Start it with the keys as they were, and change them when that batch is over",
+                )
+
 
 @dataclass(frozen=True, kw_only=True)
 class Keys:
@@ -197,7 +211,7 @@ class Keys:
 
     def is_former(self, request: bytes) -> bool:
         """Whether a former key has signed it, and no present one."""
-        return _holds(request, self.ever) and not _holds(request, self.present)
+        return _is_unsigned(request, self.present) and not _is_unsigned(request, self.ever)
 
 
 class ControlLog:
@@ -307,34 +321,31 @@ class Recovery:
             self._begin({one.partition: one.previous_digest for one in stamped})
         self.in_incarnation(first.incarnation)
         batch = _past(self.state, stamped, self.control)
-        for after, effects in self.outcomes(batch):
-            made = {one.partition: one.digest for one in effects.stamps}
-            other = next((one for one in stamped if made.get(one.partition) != one.digest), None)
-            if other is None:
-                self.go_on(after, effects)
-                return
-        raise StateError(
-            f"batch {first.batch} of stamps partition {(other or first).partition} is not what follows from control "
-            "and from the batches before it",
-            remedy=f"{_ANOTHER} (keyframe_every is {self.config.keyframe_every})",
-        )
+        after, effects = self.run(batch)
+        made = {one.partition: one.digest for one in effects.stamps}
+        other = next((one for one in stamped if made.get(one.partition) != one.digest), None)
+        if other is not None:
+            raise StateError(
+                f"batch {first.batch} of stamps partition {other.partition} is not what follows from control "
+                "and from the batches before it",
+                remedy=f"{_ANOTHER} (keyframe_every is {self.config.keyframe_every})",
+            )
+        self.go_on(after, effects)
 
-    def outcomes(self, batch: Batch, *, again: bool = False) -> Iterator[tuple[State, Effects]]:
-        """What a batch may have given: the state behind it, and what it writes. `go_on` takes one for what came next.
-        With `again` it is the last batch once more.
+    def run(self, batch: Batch, *, again: bool = False) -> tuple[State, Effects]:
+        """The state behind a batch, and what it writes; `go_on` takes it for what came next. With `again` it is the
+        last batch once more.
 
-        The job may have died before grants had all answers. What only a former key has signed of those requests is
-        refused, as the job does by now; it counts in a second outcome, for stamps that show that it did.
+        The job may have died before grants had all answers: of those requests former keys sign none.
         """
         if not again:
             self._require_refused()
         basis, keys, last = self.basis(again=again), self.keys, self.control.verdicts.last
-        refused = self._refused(batch)
         unanswered = (row for row in batch.control if (basis.hot.batch + 1, int(batch.offset[row])) > last)
         former = [row for row in unanswered if keys is not None and keys.is_former(batch.control[row])]
-        for rows in [refused + former, refused] if former else [refused]:
-            control = {**batch.control, **{row: without_signature(batch.control[row]) for row in rows}}
-            yield step(basis, replace(batch, control=control), self.starts, signatures=keys.ever if keys else None)
+        unsigned = {row: without_signature(batch.control[row]) for row in (*self._refused(batch), *former)}
+        judged = replace(batch, control={**batch.control, **unsigned})
+        return step(basis, judged, self.starts, signatures=keys.ever if keys else None)
 
     def _refused(self, batch: Batch) -> list[int]:
         """The rows that grants refuse as not signed: a key that came later does not sign them."""
@@ -379,7 +390,7 @@ class Recovery:
         return split(self.state, partitions)
 
     def go_on(self, after: State, effects: Effects) -> None:
-        """Takes one of `outcomes` as the last batch."""
+        """Takes what `run` gave as the last batch."""
         self.before, self.state = self.state, after
         self.last, self.answers = effects.stamps, effects.answers
         self.cut = self.last[0].cut if self.last else self.cut
@@ -422,13 +433,13 @@ def _require_keys(prints: Sequence[str], keys: Keys | None) -> None:
         )
 
 
-def _holds(request: bytes, signatures: Signatures) -> bool:
-    """Whether it is well-formed, and signed with one of the keys."""
+def _is_unsigned(request: bytes, signatures: Signatures) -> bool:
+    """Whether it is well-formed, and none of the keys has signed it."""
     try:
         parse_request(request, signatures)
-    except BadRequest:
-        return False
-    return True
+    except BadRequest as bad:
+        return isinstance(bad, Unsigned)
+    return False
 
 
 def _past(state: State, stamped: Sequence[StampedBatch], control: ControlLog) -> Batch:

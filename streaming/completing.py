@@ -116,8 +116,8 @@ class Completing:
         made, last_first = self._made, reversed(cuts)
         for cut in sorted(last_first, key=lambda cut: int(cut.ends.sum())):
             batch = self._batch(cut, time_ms, made.basis(again=again))
-            for after, effects in made.outcomes(batch, again=again) if batch is not None else [(made.state, Effects())]:
-                yield cut, after, effects
+            after, effects = made.run(batch, again=again) if batch is not None else (made.state, Effects())
+            yield cut, after, effects
 
     def _batch(self, cut: Cut, time_ms: int, state: State) -> Batch | None:
         """The records of a cut, read again; None where it has none. Those of topics that are gone are left out, and

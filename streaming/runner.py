@@ -23,7 +23,7 @@ from totalorder.errors import Error, PreflightFailed, StateError
 from totalorder.librdkafka_settings import consumer_settings
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-from totalorder.streaming import claims, preflight
+from totalorder.streaming import claims, past, preflight
 from totalorder.streaming.batch_log import BatchLog
 from totalorder.streaming.checkpoint import (
     QUERY,
@@ -233,6 +233,7 @@ class Sequencer:
         if record is None:
             record = self._begin_domain(facts)
         else:
+            self._require_same_verdicts(record, facts)
             record = self._claimed(record, facts)
             topics.create(own for own in preflight.missing_own(settings, facts) if own.name not in record.topic_ids)
             record = self._without_gone(record, topics, {name: topic.topic_id for name, topic in facts.topics.items()})
@@ -258,6 +259,15 @@ class Sequencer:
         )
         preflight.check(settings, facts)
         return facts
+
+    def _require_same_verdicts(self, record: DomainRecord, facts: Facts) -> None:
+        """StateError where the keys would answer a batch that runs again otherwise than grants have it."""
+        settings = self.settings
+        reached = facts.checkpoint.next_offsets.get(preflight.control_of(settings, record), 0)
+        if self._signatures is not None and facts.written.answered[1] >= reached:
+            verdicts = past.verdicts(settings, past.written_ranges(settings))
+            with contextlib.closing(past.requests(settings, reached)) as requests:
+                verdicts.require_same(requests, self._signatures)
 
     def _successor(self, checkpoint: CheckpointFacts) -> FirstClaim | None:
         """The claim of a checkpoint that took the domain over, as far as batches have not read control."""

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -11,17 +12,19 @@ from confluent_kafka import Producer
 from kafka import KafkaAdminClient
 from kafka.errors import TopicAlreadyExistsError
 from pyspark.sql import SparkSession
-from spark_job import read_log
+from spark_job import read_log, records
 from spark_shared import settings_for
 from structlog.testing import capture_logs
 from typer.testing import CliRunner
 from waiting import wait_until
 
+from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.cli.app import build_app
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed, StateError
-from totalorder.sequencer.wire.control import Retired
+from totalorder.sequencer.wire.control import Rejection, Retired, Subscribe, encode_request
+from totalorder.sequencer.wire.signing import Signer
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint import RECORD
 from totalorder.streaming.record import DomainRecord
@@ -261,3 +264,40 @@ def test_a_topic_is_retired_by_hand(world: World, spark: SparkSession, domain: s
         world.fill(b, 1)
         until_stamped(sequencer, world, Source(b, world.ids[b][0], 0))
     assert len(world.stamped(settings)[Source(a, world.ids[a][0], 0)]) == 2
+
+
+def test_a_batch_that_is_half_written_is_not_answered_again_by_other_keys(
+    world: World, spark: SparkSession, domain: str, tmp_path: Path
+) -> None:
+    """No stamp shows whether the request counted."""
+    a, keys, old, new = f"{domain}.a", tmp_path / "keys", "o" * 32, "n" * 32
+    world.make(a)
+    keys.write_text(old)
+    settings = settings_for(domain, world.servers, tmp_path / "state", topics=(a,), control_key_file=str(keys))
+    request = Subscribe(id="s", generation=1, nonce="n", topics=(a,), lease_s=0, stamps_ends={})
+    value, control = encode_request(request, Signer(key=new, domain=domain, signer="s")), settings.own_topics.control
+    offset = -1
+    with kafka_clients.producer(world.servers) as producer:
+        for _ in range(RACES):  # on a slow machine the job may ask for a snapshot behind the request
+            with Sequencer(settings, spark=spark):
+                offset = producer.send(control, value=value).get(BOUND_S).offset
+                wait_until(partial(is_answered, settings, offset), "it is refused", bound_s=BOUND_S)
+            if max(record.offset for record in records(world.servers, control)) == offset:
+                break
+    commits = tmp_path / "state" / "query" / "commits"
+    newest = max(int(path.name) for path in commits.iterdir() if path.name.isdecimal())
+    for name in (str(newest), f".{newest}.crc"):
+        (commits / name).unlink(missing_ok=True)
+    keys.write_text(f"{new}\n{old}")
+    with pytest.raises(StateError, match=f"offset {offset} of control was refused as not signed in a batch that is"):
+        Sequencer(settings, spark=spark).start()
+    keys.write_text(old)
+    with Sequencer(settings, spark=spark):
+        wait_until((commits / str(newest)).exists, "it has run again", bound_s=BOUND_S)
+    keys.write_text(f"{new}\n{old}")
+    with Sequencer(settings, spark=spark):
+        assert {type(answer) for answer in read_log(settings).answers} == {Rejection}
+
+
+def is_answered(settings: Settings, offset: int) -> bool:
+    return any(answer.offset == offset for answer in read_log(settings).answers)

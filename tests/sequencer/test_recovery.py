@@ -139,12 +139,33 @@ def test_a_key_that_was_taken_out_does_not_count_where_the_job_died_before_it_sa
     assert list(made.state.cold.subscriptions) == ["a0"]
 
 
-@pytest.mark.parametrize(("shown", "answered"), [(False, True), (True, False)])
-def test_a_key_that_was_taken_out_counts_where_grants_or_stamps_say_that_it_did(shown: bool, answered: bool) -> None:
-    lost = signed_by_the_old_key((NEW, OLD), shown=shown, answered=answered)
+@pytest.mark.parametrize("shown", [False, True])
+def test_a_key_that_was_taken_out_counts_where_grants_say_that_it_did(shown: bool) -> None:
+    lost = signed_by_the_old_key((NEW, OLD), shown=shown, answered=True)
     made, _ = lost.recovery()
     assert canonical(made.states) == canonical(lost.states)
     assert "a1" in made.state.cold.subscriptions
+
+
+def test_where_stamps_alone_say_so_it_takes_the_keys_under_which_the_job_died() -> None:
+    """To try all former ones would let a key sign that was taken out long before."""
+    lost = signed_by_the_old_key((NEW, OLD), shown=True, answered=False)
+    with pytest.raises(StateError, match="is not what follows from control"):
+        lost.recovery()
+    lost.signatures = Signatures(keys=(NEW, OLD), domain="d")
+    assert canonical(lost.recovery()[0].states) == canonical(lost.states)
+
+
+@pytest.mark.parametrize(
+    ("ran", "now", "said"), [((NEW,), (NEW, OLD), "was refused as not"), ((NEW, OLD), (NEW,), "counted as signed")]
+)
+def test_a_batch_is_not_answered_once_more_by_other_keys(ran: tuple[str, ...], now: tuple[str, ...], said: str) -> None:
+    lost = signed_by_the_old_key(ran, shown=False, answered=True)
+    requests, other = [(1, lost.control[1])], Signatures(keys=now, domain="d")
+    Verdicts.of(lost.answers).require_same(requests, Signatures(keys=ran, domain="d"))
+    Verdicts.of(lost.answers[:-1]).require_same(requests, other)
+    with pytest.raises(StateError, match=f"offset 1 of control {said}"):
+        Verdicts.of(lost.answers).require_same(requests, other)
 
 
 def test_a_split_before_the_first_batch_gives_the_state_that_a_later_recovery_finds() -> None:
@@ -177,7 +198,7 @@ def test_a_batch_that_was_cut_anywhere_is_seen_and_comes_out_as_it_was(seed: int
     assert canonical(made.states) == before
     begun = log.begun()
     assert all((one.batch, one.time_ms, one.cut) == (made.batch + 1, batch.time_ms, batch.cut) for one in begun)
-    after, effects = next(made.outcomes(batch))
+    after, effects = made.run(batch)
     assert canonical(of_shards([after], lost.config)) == canonical(whole.states)
     digests = {one.partition: one.digest for one in effects.stamps}
     assert all(digests[one.partition] == one.digest for one in begun)
@@ -194,7 +215,7 @@ def test_goes_on_with_other_shards_as_the_lost_job_would_have(seed: int) -> None
     for _ in range(5):
         batch = lost.next_batch()
         lost.write(batch, None)
-        made.go_on(*next(made.outcomes(batch)))
+        made.go_on(*made.run(batch))
         if len(lost.stamped) == done:
             continue
         expected = {one.partition: one.digest for one in lost.stamped[done:]}

@@ -118,7 +118,7 @@ def test_a_batch_that_was_cut_anywhere_comes_out_from_a_snapshot_as_it_was(seed:
         assert not log.begun()
         return
     assert canonical(made.states) == before
-    after, effects = next(made.outcomes(batch))
+    after, effects = made.run(batch)
     assert canonical(of_shards([after], lost.config)) == canonical(whole.states)
     digests = {one.partition: one.digest for one in effects.stamps}
     assert all(digests[one.partition] == one.digest for one in log.begun())
@@ -132,7 +132,7 @@ def test_other_shards_go_on_from_a_snapshot(seed: int) -> None:
     for _ in range(5):
         batch, done = lost.next_batch(), len(lost.stamped)
         lost.write(batch, None)
-        made.go_on(*next(made.outcomes(batch)))
+        made.go_on(*made.run(batch))
         if len(lost.stamped) > done:
             expected = {one.partition: one.digest for one in lost.stamped[done:]}
             assert {one.partition: one.digest for one in made.last} == expected

@@ -279,14 +279,14 @@ def _run_again(
         batch = Cut(cut.cut, time_ms, cut.topic_order, taken(cut, lost.kafka.ever), {}, [])
         if not any(batch.slices):
             continue
-        for after, effects in made.outcomes(lost.batch(batch), again=again):
-            given = {answer.g: encode_answer(answer) for answer in effects.answers}
-            found = {one.partition: one.digest for one in effects.stamps}
-            if digests.items() <= found.items() and there.items() <= given.items():
-                if not again:
-                    made.control.take(effects.controls)
-                    made.go_on(after, effects)
-                return _Last(cut, batch=batch, effects=effects, missed=missed)
+        after, effects = made.run(lost.batch(batch), again=again)
+        given = {answer.g: encode_answer(answer) for answer in effects.answers}
+        found = {one.partition: one.digest for one in effects.stamps}
+        if digests.items() <= found.items() and there.items() <= given.items():
+            if not again:
+                made.control.take(effects.controls)
+                made.go_on(after, effects)
+            return _Last(cut, batch=batch, effects=effects, missed=missed)
     raise AssertionError(f"what is there of batch {number} does not come out again")
 
 
