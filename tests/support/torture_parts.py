@@ -99,7 +99,7 @@ class Subscriber:
         self._take()
         if gone is not None:
             self.ends[gone] += 1
-            assert gone in (-signal.SIGKILL, 1), self._errors.read_text()
+            assert gone in (-signal.SIGKILL, torture_subscriber.OUTAGE), self._errors.read_text()
             self._rest = b""  # half a line: its process died before it had handed the event out
             self._cut()
             self._process = self._start()

@@ -8,9 +8,12 @@ import sys
 from typing import TextIO
 
 from totalorder.cli.subscribe import json_line
+from totalorder.errors import BrokerUnavailable
 from totalorder.subscriber import Subscriber
 
 SUBSCRIBED = "subscribed"
+OUTAGE = 75
+"""The exit code where Kafka was away for too long. No fault of a storm is a reason for another error."""
 
 
 def say(stream: TextIO, text: str) -> None:
@@ -38,4 +41,8 @@ def main(name: str, domain: str, servers: str, start_timeout_s: str, outage_time
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    try:
+        main(*sys.argv[1:])
+    except BrokerUnavailable as error:
+        say(sys.stderr, str(error))
+        sys.exit(OUTAGE)
