@@ -41,7 +41,9 @@ from totalorder.sequencer.wire.stamps import Source, StampedBatch
 
 Ints = npt.NDArray[np.int64]
 _ANOTHER = "Other settings than the domain's were given, or something else than the sequencer writes to its topics"
-_FORMER_KEYS = "Give control_key_file as the sequencer has it, and the keys that were taken out by --former-key-file"
+_FORMER_KEYS = (
+    "Give control_key_file as the sequencer last ran with it, and the keys that were taken out by --former-key-file"
+)
 _GONE = (
     "Without all stamps since a snapshot, or since the domain began, the clocks cannot be known: restore a copy of the "
     "checkpoint that is newer than all that was stamped, or begin a new domain, and keep stamps longer"
@@ -181,7 +183,7 @@ class Verdicts:
                 unsigned.add(answer.offset)
         return cls(unsigned=frozenset(unsigned), last=last)
 
-    def require_same(self, requests: Iterable[tuple[int, bytes]], signatures: Signatures) -> None:
+    def require_same(self, requests: Iterable[tuple[int, bytes]], signatures: Signatures | None) -> None:
         """StateError where these keys judge otherwise than grants have, of requests (offset and value, in order) that
         are to be answered once more. Subscribers may have either answer, and no digest need show the difference.
         """
@@ -328,7 +330,8 @@ class Recovery:
             raise StateError(
                 f"batch {first.batch} of stamps partition {other.partition} is not what follows from control "
                 "and from the batches before it",
-                remedy=f"{_ANOTHER} (keyframe_every is {self.config.keyframe_every})",
+                remedy=f"{_ANOTHER} (keyframe_every is {self.config.keyframe_every}). Where requests are signed, "
+                "control_key_file must be as the sequencer last ran with it",
             )
         self.go_on(after, effects)
 
@@ -433,8 +436,8 @@ def _require_keys(prints: Sequence[str], keys: Keys | None) -> None:
         )
 
 
-def _is_unsigned(request: bytes, signatures: Signatures) -> bool:
-    """Whether it is well-formed, and none of the keys has signed it."""
+def _is_unsigned(request: bytes, signatures: Signatures | None) -> bool:
+    """Whether it is well-formed, there are keys, and none of them has signed it."""
     try:
         parse_request(request, signatures)
     except BadRequest as bad:

@@ -264,7 +264,7 @@ class Sequencer:
         """StateError where the keys would answer a batch that runs again otherwise than grants have it."""
         settings = self.settings
         reached = facts.checkpoint.next_offsets.get(preflight.control_of(settings, record), 0)
-        if self._signatures is not None and facts.written.answered[1] >= reached:
+        if facts.written.answered[1] >= reached:
             verdicts = past.verdicts(settings, past.written_ranges(settings))
             with contextlib.closing(past.requests(settings, reached)) as requests:
                 verdicts.require_same(requests, self._signatures)

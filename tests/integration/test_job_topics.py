@@ -289,8 +289,9 @@ def test_a_batch_that_is_half_written_is_not_answered_again_by_other_keys(
     for name in (str(newest), f".{newest}.crc"):
         (commits / name).unlink(missing_ok=True)
     keys.write_text(f"{new}\n{old}")
-    with pytest.raises(StateError, match=f"offset {offset} of control was refused as not signed in a batch that is"):
-        Sequencer(settings, spark=spark).start()
+    for other in (settings, settings.model_copy(update={"control_key_file": None})):
+        with pytest.raises(StateError, match=f"offset {offset} of control was refused as not signed in a batch that"):
+            Sequencer(other, spark=spark).start()
     keys.write_text(old)
     with Sequencer(settings, spark=spark):
         wait_until((commits / str(newest)).exists, "it has run again", bound_s=BOUND_S)
