@@ -119,7 +119,7 @@ def _keys(settings: Settings, former_key_file: str | None) -> Keys | None:
     if present is None:
         raise SettingsError(
             "former keys are given, and no present ones",
-            remedy="Give control_key_file (--control-key-file) as the sequencer has it",
+            remedy="Give --control-key-file as the sequencer last ran with it; leave both out if it had none",
         )
     former = read_keys(former_key_file, "former_key_file")
     try:

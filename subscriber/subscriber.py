@@ -519,6 +519,7 @@ class Subscriber(Generic[Handed]):
         """Everything acknowledged lies at or before this place in the order; Error with min_subscriptions = 2.
 
         With `positions` it is as far as the store was seen to have committed: it may lag behind what you committed.
+        It is a call like any: Error amid another one, as in a second thread.
         """
         with self._guard:  # the question settles what is acknowledged, which no other call may be amid
             g = self._session.machine.acknowledged_g

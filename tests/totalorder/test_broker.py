@@ -76,7 +76,8 @@ time.sleep(600)
     wait_until(lambda: not Path(data_dir).exists(), "its temporary folder is removed")
 
 
-def test_command_says_its_address_and_stops_on_sigint_in_the_background_too() -> None:
+@pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGHUP])
+def test_command_says_its_address_and_stops_on_a_signal_in_the_background_too(sent: signal.Signals) -> None:
     """A shell starts what it puts in the background with SIGINT ignored, which the process inherits."""
     shell = 'trap "" INT; exec "$0" -m totalorder.cli broker --port 0 --json'
     process = subprocess.Popen(
@@ -86,7 +87,7 @@ def test_command_says_its_address_and_stops_on_sigint_in_the_background_too() ->
         assert process.stdout is not None
         said = json.loads(process.stdout.readline())
         kafka_clients.admin(said["bootstrap_servers"]).close()
-        process.send_signal(signal.SIGINT)
+        process.send_signal(sent)
         _, complaints = process.communicate(timeout=60)
     finally:
         process.kill()

@@ -40,6 +40,8 @@ _HELP = """Make the checkpoint of a domain anew from Kafka alone, where it is lo
 Stop the sequencer first, and give the settings that it had (a file, flags, or the environment, as for `sequence`), with
 an empty directory as checkpoint_dir. Then start it with that one: subscribers go on as if nothing had been.
 
+Try --check first. Without it the domain is claimed at once: the old checkpoint, and each copy of it, is of no more use.
+
 Leave out flags that are not listed here, as --spark and --trigger-ms; a file may keep those settings.
 """
 _RESHARD = """Give a domain another number of shards, or more stamps partitions, in a new checkpoint.
@@ -78,7 +80,7 @@ def run(
     ] = None,
     min_subscriptions: MinSubscriptions = None,
     shards: Annotated[
-        int | None, typer.Option("--shards", help="Parallel groups of the engine: as many as from now on.")
+        int | None, typer.Option("--shards", help="Parallel groups of the engine: how many there are to be.")
     ] = None,
     stamps_partitions: StampsPartitions = None,
     keyframe_every: KeyframeEvery = None,
@@ -88,7 +90,10 @@ def run(
     former_key_file: Annotated[
         str | None,
         typer.Option(
-            "--former-key-file", metavar="FILE", help="Keys that were taken out of that file: they count for the past."
+            "--former-key-file",
+            metavar="FILE",
+            help="All lines that were taken out of --control-key-file since the last snapshot: they count for the "
+            "past alone. No file or variable has this setting.",
         ),
     ] = None,
     kafka: JobKafka = None,
