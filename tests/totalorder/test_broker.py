@@ -79,6 +79,7 @@ time.sleep(600)
 @pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGHUP])
 def test_command_says_its_address_and_stops_on_a_signal_in_the_background_too(sent: signal.Signals) -> None:
     """A shell starts what it puts in the background with SIGINT ignored, which the process inherits."""
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup it would be ignored by what is started, too
     shell = 'trap "" INT; exec "$0" -m totalorder.cli broker --port 0 --json'
     process = subprocess.Popen(
         ["/bin/sh", "-c", shell, sys.executable], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
