@@ -22,7 +22,7 @@ from totalorder.control_keys import read_signatures
 from totalorder.errors import Error, PreflightFailed, StateError
 from totalorder.librdkafka_settings import consumer_settings
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.sequencer.wire.stamps import KafkaTopic, Source
+from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.streaming import claims, past, preflight
 from totalorder.streaming.batch_log import BatchLog
 from totalorder.streaming.checkpoint import (
@@ -263,18 +263,17 @@ class Sequencer:
     def _require_same_verdicts(self, record: DomainRecord, facts: Facts) -> None:
         """StateError where the keys would answer a batch that runs again otherwise than grants have it."""
         settings = self.settings
-        reached = facts.checkpoint.next_offsets.get(preflight.control_of(settings, record), 0)
-        if facts.written.answered[1] >= reached:
+        reached, control = facts.checkpoint.next_offsets, preflight.control_of(settings, record)
+        if facts.written.answers_are_past(reached, control):
             verdicts = past.verdicts(settings, past.written_ranges(settings))
-            with contextlib.closing(past.requests(settings, reached)) as requests:
+            with contextlib.closing(past.requests(settings, reached.get(control, 0))) as requests:
                 verdicts.require_same(requests, self._signatures)
 
     def _successor(self, checkpoint: CheckpointFacts) -> FirstClaim | None:
         """The claim of a checkpoint that took the domain over, as far as batches have not read control."""
         if checkpoint.record is None:
             return None
-        control = self.settings.own_topics.control
-        reached = checkpoint.next_offsets.get(Source(control, checkpoint.record.own_ids.get(control, ""), 0), 0)
+        reached = checkpoint.next_offsets.get(preflight.control_of(self.settings, checkpoint.record), 0)
         return claims.successor(self.settings, checkpoint.record, reached)
 
     def _with_own_topics(self, topics: Topics, facts: Facts) -> Facts:

@@ -57,16 +57,17 @@ class Written:
 
     def is_past(self, offsets: Mapping[Source, int], starts: Mapping[Source, int], control: Source) -> bool:
         """Whether a record from these offsets on is stamped or answered; a source without one begins at `starts`."""
-        return self._answers_are_past(offsets, control) or self.stamps_are_past(offsets, starts, control)
+        return self.answers_are_past(offsets, control) or self.stamps_are_past(offsets, starts, control)
 
     def stamps_are_past(self, offsets: Mapping[Source, int], starts: Mapping[Source, int], control: Source) -> bool:
         """The same of the newest batch on stamps alone; the control records of that one are told by its answers."""
         if any(end > offsets.get(at, starts.get(at, 0)) for at, end in self.next_offsets.items()):
             return True
         answered_in_it = self.stamped is not None and self.answered[0] == self.stamped.batch
-        return answered_in_it and self._answers_are_past(offsets, control)
+        return answered_in_it and self.answers_are_past(offsets, control)
 
-    def _answers_are_past(self, offsets: Mapping[Source, int], control: Source) -> bool:
+    def answers_are_past(self, offsets: Mapping[Source, int], control: Source) -> bool:
+        """Whether a control record from these offsets on is answered."""
         return self.answered[1] >= offsets.get(control, 0)
 
 
