@@ -21,6 +21,8 @@ COPY sequencer ./sequencer
 COPY subscriber ./subscriber
 COPY streaming ./streaming
 COPY sinks ./sinks
+COPY relay ./relay
+COPY edge ./edge
 COPY bench ./bench
 COPY conf ./conf
 RUN pip install --no-cache-dir --no-build-isolation --no-deps .

@@ -13,7 +13,7 @@ from pathlib import Path
 from zipfile import ZipFile
 
 ROOT = Path(__file__).resolve().parent.parent
-_ROOMS = ("bench", "sequencer", "sinks", "streaming", "subscriber", "totalorder", "tests/support")
+_ROOMS = ("bench", "edge", "relay", "sequencer", "sinks", "streaming", "subscriber", "totalorder", "tests/support")
 
 
 def add_bytecode(archive: Path) -> None:

@@ -29,22 +29,23 @@ from totalorder.errors import Defect, Error, SettingsError
 from totalorder.interrupts import INTERRUPTED, end_at_once
 
 COMMANDS = (
-    *(
-        "demo",
-        "broker",
-        "sequence",
-        "recover",
-        "lineage",
-        "publish",
-        "subscribe",
-        "parked",
-        "read",
-        "topics",
-        "inspect",
-        "audit",
-        "sql",
-    ),
-    *("control-key", "bench"),
+    "demo",
+    "broker",
+    "sequence",
+    "recover",
+    "lineage",
+    "publish",
+    "subscribe",
+    "parked",
+    "read",
+    "relay",
+    "edge",
+    "topics",
+    "inspect",
+    "audit",
+    "sql",
+    "control-key",
+    "bench",
 )
 
 UNREAD = 128 + 13

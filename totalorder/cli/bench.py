@@ -33,8 +33,13 @@ _BENCHMARKS = {
     "subscriber": "A backlog through a Subscriber, beside the clients that it reads by.",
     "start": "Delay of the first minute behind a start of everything, beside a plain consumer.",
     "order": "How often an event comes before the one that caused it, by how soon after it was published.",
+    "relay": "Fan-out, memory, latency and failover of relays, compared with a bare aiohttp server and NATS.",
+    "scribe": "Hops, delay penalty and stress of Scribe trees, simulated with the relay's routing code.",
+    "replication": "The nine on-demand replication protocols and the relay's protocol, simulated.",
+    "edge": "Latency, late deliveries and traffic of an edge group on real processes, compared with NATS.",
+    "epto": "The figures of the EpTO paper, simulated with the edge group's ordering code.",
 }
-_WRITING = ("bytes", "growth", "figures", "partitions", "order")
+_WRITING = ("bytes", "growth", "figures", "partitions", "order", "scribe", "replication", "epto")
 """Those that leave plots and data behind."""
 Quick = Annotated[bool, typer.Option("--quick", help="Smaller sizes: a minute to four, and rougher figures.")]
 Smoke = Annotated[bool, typer.Option("--smoke", help="Only prove that it runs: the figures mean nothing.")]

@@ -1,0 +1,1 @@
+"""Edge groups order events on a site without a broker."""

@@ -1,0 +1,1 @@
+"""The gateway from an edge group to Kafka."""

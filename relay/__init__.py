@@ -1,0 +1,1 @@
+"""Relays serve the order of a domain to browsers and light clients."""
