@@ -1,1 +1,9 @@
-"""The pure core of a relay."""
+"""The pure core of a relay: no clock, no I/O and no randomness.
+
+- `spans`: a span lists all events of one tree between two positions. It is true whoever made it, so a relay may take
+  spans from any source, in any order and any number of times.
+- `rings`: a relay keeps the recent events of each tree in a ring. All rings share one memory budget.
+- `views`: a view merges the rings of a client's topics by g, up to the position that all of them have reached, and
+  applies the client's filter. A client has a cursor into a view and no queue.
+- `frames`: the JSON frames between a relay and its clients.
+"""
