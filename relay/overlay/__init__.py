@@ -1,0 +1,1 @@
+"""The overlay of relays: Pastry routing and Scribe trees, without clocks, I/O or randomness."""
