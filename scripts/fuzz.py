@@ -17,7 +17,7 @@ _FOUND = Path(".cache") / "fuzz"
 
 def by_seed(seed: int, seconds: float, only: str) -> int:
     """Runs from this seed on for so long; the exit code."""
-    from hostile import TARGETS, attack, mutated
+    from builders.hostile_input import TARGETS, attack, mutated
 
     targets = [target for target in TARGETS if only in target.name]
     ends_s, tried, decoded = time.monotonic() + seconds, 0, 0
@@ -44,8 +44,8 @@ def by_coverage(seconds: float, only: str) -> None:
 
     import totalorder.sequencer.kernel  # noqa: F401  # first: numba cannot compile what is instrumented
 
-    with atheris.instrument_imports(include=["totalorder.sequencer", "totalorder.streaming.record"]):
-        from hostile import TARGETS, attack
+    with atheris.instrument_imports(include=["totalorder.sequencer", "totalorder.streaming.checkpoint.domain_record"]):
+        from builders.hostile_input import TARGETS, attack
 
     targets = [target for target in TARGETS if only in target.name]
     corpus = _FOUND / "corpus"

@@ -72,7 +72,7 @@ def install_packages() -> None:
     pip("--no-build-isolation", "--no-deps", "-r", str(CONSTRAINTS))
     pip("--no-build-isolation", "--no-deps", "-e", str(ROOT))
     say("compiling what stamps and what reads")
-    for module in ("sequencer import kernel", "streaming.cut import messages as kernel"):
+    for module in ("sequencer import kernel", "kafka.librdkafka import ffi_columns as kernel"):
         subprocess.run([str(VENV_PYTHON), "-c", f"from totalorder.{module}; kernel.warm()"], check=True)
     subprocess.run([str(VENV_PYTHON), str(ROOT / "scripts" / "bytecode.py")], check=True)
     STAMP.write_text(wanted)

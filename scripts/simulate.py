@@ -17,8 +17,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests" / "support"))
 
-from sim_run import STEPS, Case, Outcome, run, shrink
-from sim_world import FAULTS
+from sim.run import STEPS, Case, Outcome, run, shrink
+from sim.world import FAULTS
 
 _TELL_S = 10
 _WORLDS_EACH = 200

@@ -17,6 +17,7 @@ from totalorder.sequencer.order import SliceFalls, pi_order
 from totalorder.sequencer.registry import Registry
 from totalorder.sequencer.stamper import Stamper
 from totalorder.sequencer.state import NO_RENEWALS, Cold, EngineConfig, Hot, State
+from totalorder.sequencer.wire.arrays import present
 from totalorder.sequencer.wire.control import (
     Answer,
     BadRequest,
@@ -30,7 +31,6 @@ from totalorder.sequencer.wire.control import (
 from totalorder.sequencer.wire.invariants import due
 from totalorder.sequencer.wire.limits import MAX_KAFKA_TOPICS
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.numbering import present
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch, StampRows, first_digest
 from totalorder.sequencer.working_copy import WorkingCopy

@@ -3,8 +3,8 @@
 import numpy as np
 
 from totalorder.sequencer.shards import with_counts
-from totalorder.sequencer.sound import check_state
 from totalorder.sequencer.state import State
+from totalorder.sequencer.state_validation import check_state
 
 
 def check_step(before: State, after: State, events: int) -> None:

@@ -23,8 +23,8 @@ from totalorder.sequencer.engine import Effects, initial_state, step
 from totalorder.sequencer.shards import of_shards, split, with_counts
 from totalorder.sequencer.snapshot import Snapshot, SnapshotMark
 from totalorder.sequencer.state import EngineConfig, State
+from totalorder.sequencer.wire.arrays import present
 from totalorder.sequencer.wire.chain import Chain
-from totalorder.sequencer.wire.codec import StampsAssembler, bytes_of
 from totalorder.sequencer.wire.control import (
     Answer,
     BadRequest,
@@ -35,9 +35,9 @@ from totalorder.sequencer.wire.control import (
     without_signature,
 )
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.numbering import present
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
+from totalorder.sequencer.wire.stamps_codec import StampsAssembler, bytes_of
 
 Ints = npt.NDArray[np.int64]
 _ANOTHER = "Other settings than the domain's were given, or something else than the sequencer writes to its topics"

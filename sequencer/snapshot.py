@@ -16,11 +16,10 @@ from typing import Any
 import pyarrow as pa
 
 from totalorder.errors import LimitExceeded, StateError, WireError
-from totalorder.sequencer.sound import require_sound
 from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_cold, encode_hot
-from totalorder.sequencer.wire.budget import parse_json
-from totalorder.sequencer.wire.codec import WireRecord
+from totalorder.sequencer.state_validation import require_sound
 from totalorder.sequencer.wire.cuts import Cut
+from totalorder.sequencer.wire.json_limits import parse_json
 from totalorder.sequencer.wire.limits import (
     MAX_ANSWER_BYTES,
     MAX_CONTROL_KEYS,
@@ -36,6 +35,7 @@ from totalorder.sequencer.wire.limits import (
     MAX_TOPIC_ID_CHARS,
 )
 from totalorder.sequencer.wire.stamps import DIGEST_BYTES, Source
+from totalorder.sequencer.wire.stamps_codec import WireRecord
 
 VERSION = 1
 PART, MARK = "part", "mark"

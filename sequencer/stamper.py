@@ -9,7 +9,7 @@ import numpy.typing as npt
 from totalorder.sequencer.groups import GroupChange
 from totalorder.sequencer.kernel import Groups, Recency, Stamped, gather, stamp_run
 from totalorder.sequencer.state import Hot
-from totalorder.sequencer.wire.numbering import numbered, sorted_order
+from totalorder.sequencer.wire.arrays import numbered, sorted_order
 from totalorder.sequencer.wire.stamps import StampRows
 from totalorder.sequencer.working_copy import WorkingCopy
 

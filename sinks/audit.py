@@ -43,11 +43,11 @@ from pyspark.sql.types import (
 from pyspark.sql.udtf import UserDefinedTableFunction
 
 from totalorder.errors import Error, SettingsError
-from totalorder.sinks.audit_circles import FindCircle
+from totalorder.sinks.audit_cycles import CycleFinder
+from totalorder.sinks.local_reader import read_small
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.session import INTERPRETED
-from totalorder.sinks.small import read_small
-from totalorder.streaming.failures import explained
+from totalorder.streaming.spark.worker_errors import explained
 
 Verdict = Literal["holds", "violated", "empty", "information"]
 """What an audit comes to; "empty": there was nothing to judge."""
@@ -346,7 +346,7 @@ class Auditor:
 
     def _prepare(self, words: Set[str]) -> None:
         if _FIND_CIRCLE in words:
-            self._spark.udtf.register(_FIND_CIRCLE, UserDefinedTableFunction(FindCircle, FindCircle.RETURNS))
+            self._spark.udtf.register(_FIND_CIRCLE, UserDefinedTableFunction(CycleFinder, CycleFinder.RETURNS))
         for audit in audits():
             if audit.view and audit.view in words:
                 with _told(f"the view {audit.view}"):

@@ -10,7 +10,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from totalorder.errors import Contradiction, EventsLost, WireError
-from totalorder.sequencer.wire.codec import StampsAssembler
 from totalorder.sequencer.wire.control import (
     Answer,
     Ended,
@@ -26,7 +25,8 @@ from totalorder.sequencer.wire.cuts import Cut, CutsAssembler, is_key_cut
 from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
-from totalorder.sinks import pieces
+from totalorder.sequencer.wire.stamps_codec import StampsAssembler
+from totalorder.sinks import chunking
 from totalorder.sinks.schema import LOST, NEXT_OFFSETS, TABLES, TAKEN
 
 Ints = npt.NDArray[np.int64]
@@ -191,11 +191,11 @@ class StampsReader:
 def in_parts(batches: Iterable[LoggedBatch]) -> Iterator[list[LoggedBatch]]:
     """Batches, or parts of them, whose events are so many as may be in memory at once."""
     parts = (logged.part(start, end) for logged in batches for start, end in _runs(logged.stamped))
-    return pieces.chunks(parts, lambda part: part.bytes, pieces.AT_ONCE_BYTES)
+    return chunking.chunks(parts, lambda part: part.bytes, chunking.AT_ONCE_BYTES)
 
 
 def _runs(stamped: StampedBatch) -> Iterator[tuple[int, int]]:
-    return pieces.runs(_event_bytes(stamped), pieces.AT_ONCE_BYTES)
+    return chunking.runs(_event_bytes(stamped), chunking.AT_ONCE_BYTES)
 
 
 def _event_bytes(stamped: StampedBatch) -> Ints:

@@ -14,11 +14,11 @@ from pyspark.sql import (
 )
 
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sinks import pieces
+from totalorder.sinks import chunking
 from totalorder.sinks.decode import PLACE, event_ranges, matched, with_reads
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.source import read_range, read_range_by_hand
-from totalorder.streaming.preflight import TopicFacts
+from totalorder.streaming.driver.preflight import TopicFacts
 
 _HEAD_BYTES = 200
 """About what place, time and checksum of an event have in memory."""
@@ -48,11 +48,11 @@ class EventLog:
         large, parts = [], list(self._in_parts(event_ranges(events)))
         offsets = sum(end - first for ranges in parts for first, end in ranges.values())
         for ranges in parts:
-            heads = self._heads(ranges, pieces.AT_ONCE_BYTES // offsets)
+            heads = self._heads(ranges, chunking.AT_ONCE_BYTES // offsets)
             events = with_reads(events, heads.drop_columns("bytes"))
             large.append(heads.filter(pc.greater(heads.column("bytes"), 0)).select([*PLACE, "bytes"]))
         sizes = _sizes(events, large)
-        for start, end in pieces.runs(sizes, pieces.AT_ONCE_BYTES):
+        for start, end in chunking.runs(sizes, chunking.AT_ONCE_BYTES):
             part = events.slice(start, end - start)
             places = part.select(list(PLACE)).filter(pa.array(sizes[start:end] > 0))
             yield with_reads(part, self._values(places)) if len(places) else part
@@ -108,7 +108,7 @@ class EventLog:
         """What Kafka still has of the ranges, cut into parts of which the heads may be in memory at once."""
         facts = self._facts({source.topic for source in ranges})
         present = {source: kept for source, asked in ranges.items() for kept in _still_there(source, asked, facts)}
-        return _cut(present, pieces.AT_ONCE_BYTES // _HEAD_BYTES)
+        return _cut(present, chunking.AT_ONCE_BYTES // _HEAD_BYTES)
 
 
 def _sizes(events: pa.Table, large: list[pa.Table]) -> npt.NDArray[np.int64]:

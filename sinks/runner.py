@@ -19,24 +19,24 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.errors import Error, SettingsError, StateError
+from totalorder.kafka.retry import OUTAGE_S, retry_until
 from totalorder.sinks import source, tables
 from totalorder.sinks.decode import LogRecord
 from totalorder.sinks.events import EventLog
 from totalorder.sinks.session import QUICK, end_session, quietly, start_delta_session
 from totalorder.sinks.settings import LineageSettings
-from totalorder.sinks.source import Backlog
+from totalorder.sinks.source import CatchUpProgress
 from totalorder.sinks.tables import LineageTables, Stopped
-from totalorder.sinks.writer import LineageWriter, Written
-from totalorder.slow import while_long
-from totalorder.streaming.checkpoint import CheckpointLock
-from totalorder.streaming.failures import error_from, explained, is_no_room, say_trace
-from totalorder.streaming.patience import OUTAGE_S, borne
-from totalorder.streaming.preflight import TopicFacts
-from totalorder.streaming.service import configure_logging, end_process, listen
-from totalorder.streaming.session import StartStopped, is_local, is_submitted, prepare
-from totalorder.streaming.standstill import Standstill
-from totalorder.streaming.topics import Topics
-from totalorder.streaming.watchdog import Status, Watchdog, ask
+from totalorder.sinks.writer import LineageWriter, RowCounts
+from totalorder.streaming.checkpoint.directory import CheckpointLock
+from totalorder.streaming.driver.preflight import TopicFacts
+from totalorder.streaming.driver.topic_admin import TopicAdmin
+from totalorder.streaming.spark.process_io import configure_logging, end_process, listen
+from totalorder.streaming.spark.session import StartStopped, is_local, is_submitted, prepare
+from totalorder.streaming.spark.stall_detector import StallDetector
+from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
+from totalorder.streaming.spark.worker_errors import error_from, explained, is_no_room, say_trace
+from totalorder.wait_notice import while_long
 
 T = TypeVar("T")
 
@@ -79,7 +79,7 @@ class Lineage:
         on_abandoned: Callable[[Error], None] = lambda _: None,
     ) -> None:
         self.settings = settings
-        self.written = Written()
+        self.written = RowCounts()
         """What this run has written so far."""
         self._until_caught_up = until_caught_up
         self._given_spark = spark
@@ -87,7 +87,7 @@ class Lineage:
         self._stopping = threading.Event()
         self._writing = threading.Lock()
         self._failure: Error | None = None
-        self._backlog: Backlog | None = None
+        self._backlog: CatchUpProgress | None = None
         self._ended = False
         self._query: StreamingQuery | None = None
         self._ends = contextlib.ExitStack()
@@ -95,7 +95,7 @@ class Lineage:
         self._step: str | None = None
         self._watchdog = Watchdog(
             self,
-            Standstill(self._log, settings.standstill_timeout_s),
+            StallDetector(self._log, settings.standstill_timeout_s),
             self._log,
             owns_java=spark is None and not is_submitted(),
             works_here=True,
@@ -126,7 +126,7 @@ class Lineage:
         if self._given_spark is None:
             prepare(settings.master)
         fd = self._ends.enter_context(_lock(Path(settings.root))).fd if settings.is_local else None
-        topics = Topics(settings.of_sequencer())
+        topics = TopicAdmin(settings.of_sequencer())
         self._ends.callback(topics.close)
         own = settings.of_sequencer().own_topics
         facts = self._borne(lambda: topics.facts((own.cuts, own.stamps, own.grants, own.receipts)))
@@ -136,7 +136,7 @@ class Lineage:
             self._open(spark, topics)
             self._begin_query(spark, topics, facts)
 
-    def _open(self, spark: SparkSession, topics: Topics) -> None:
+    def _open(self, spark: SparkSession, topics: TopicAdmin) -> None:
         settings = self.settings
         log = EventLog(spark, settings, lambda names: self._borne(lambda: topics.facts(names)))
         self._log.info("opening the tables", tables=settings.root)
@@ -144,11 +144,11 @@ class Lineage:
         opened.open()
         self._writer = LineageWriter(settings.domain, opened, log.filled)
 
-    def _begin_query(self, spark: SparkSession, topics: Topics, facts: Mapping[str, TopicFacts]) -> None:
+    def _begin_query(self, spark: SparkSession, topics: TopicAdmin, facts: Mapping[str, TopicFacts]) -> None:
         settings = self.settings
         facts = self._borne(lambda: topics.facts(facts))  # Spark's start and the tables took their time
         begin = source.starts(settings.domain, self._writer.marks, facts)
-        self._backlog = Backlog(begin, facts)
+        self._backlog = CatchUpProgress(begin, facts)
         trigger: dict[str, Any] = {"processingTime": f"{settings.interval_s} seconds"}
         if self._until_caught_up:
             trigger = {"availableNow": True}
@@ -159,7 +159,7 @@ class Lineage:
         self._log.info(READY, tables=settings.root, begins=begin, left=self._backlog.total)
 
     def _borne(self, ask: Callable[[], T]) -> T:
-        return borne(ask, OUTAGE_S, self._stopping)
+        return retry_until(ask, OUTAGE_S, self._stopping)
 
     def _session(self, inherited_fd: int | None, facts: Mapping[str, TopicFacts]) -> SparkSession:
         records = sum(topic.latest[part] - first for topic in facts.values() for part, first in topic.earliest.items())
@@ -274,7 +274,7 @@ class Lineage:
 
     def _write_records(self, batch: DataFrame, number: int) -> None:
         begun = time.monotonic()
-        backlog, written, records = self._backlog, Written(), 0
+        backlog, written, records = self._backlog, RowCounts(), 0
         assert backlog is not None
         with while_long(lambda: self._log.info("writing", number=number, left=backlog.left, **vars(written))):
             for topic, found in source.records(batch.sparkSession, self.settings, batch):
@@ -285,7 +285,7 @@ class Lineage:
         took_ms = round((time.monotonic() - begun) * 1000)
         self._log.info("batch", number=number, records=records, left=backlog.left, **vars(written), took_ms=took_ms)
 
-    def _write_topic(self, topic: str, records: Sequence[LogRecord], written: Written) -> None:
+    def _write_topic(self, topic: str, records: Sequence[LogRecord], written: RowCounts) -> None:
         own = self.settings.of_sequencer().own_topics
         write = {
             own.cuts: self._writer.write_cuts,

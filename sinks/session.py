@@ -11,7 +11,7 @@ from pyspark.sql import SparkSession
 
 from totalorder.config import make_settings
 from totalorder.java import SHORT_RUN
-from totalorder.streaming.session import start_session, stop_session
+from totalorder.streaming.spark.session import start_session, stop_session
 
 INTERPRETED = {"spark.sql.codegen.wholeStage": "false", "spark.sql.codegen.factoryMode": "NO_CODEGEN"}
 """For few rows: to compile a query takes longer than to run it as it is."""

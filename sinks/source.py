@@ -14,13 +14,13 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import EventsLost, PreflightFailed, StateError
+from totalorder.kafka.kafka_python import ranges as reading
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sinks import pieces
+from totalorder.sinks import chunking
 from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.writer import Marks
-from totalorder.streaming import reading
-from totalorder.streaming.preflight import TopicFacts
+from totalorder.streaming.driver.preflight import TopicFacts
 
 Offsets = dict[str, dict[int, int]]
 """Topic to partition to offset."""
@@ -102,7 +102,7 @@ def _check_split(topic: str, marks: Marks, facts: TopicFacts) -> None:
             )
 
 
-class Backlog:
+class CatchUpProgress:
     """How far a run is through what was in Kafka when it began, in offsets of the four topics."""
 
     def __init__(self, begin: Offsets, facts: Mapping[str, TopicFacts]) -> None:
@@ -149,11 +149,11 @@ def records(spark: SparkSession, settings: LineageSettings, batch: DataFrame) ->
     Small ones come with the first look at them. For the others Kafka is asked once more, list by list: EventsLost where
     one is gone by then.
     """
-    found = _looked_at(batch, pieces.AT_ONCE_BYTES // settings.batch_records)
+    found = _looked_at(batch, chunking.AT_ONCE_BYTES // settings.batch_records)
     own = settings.of_sequencer().own_topics
     for topic in (own.cuts, own.stamps, own.grants, own.receipts):
         rows = found.filter(pc.equal(found.column("topic"), topic)).sort_by([(name, "ascending") for name in _IN_TOPIC])
-        for start, end in pieces.runs(rows.column("bytes").to_numpy(), pieces.AT_ONCE_BYTES):
+        for start, end in chunking.runs(rows.column("bytes").to_numpy(), chunking.AT_ONCE_BYTES):
             yield topic, _log_records(spark, settings, topic, rows.slice(start, end - start).to_pylist())
 
 
@@ -230,7 +230,7 @@ def read_range_by_hand(
     wanted = {TopicPartition(*at): ends for at, ends in ranges.items()}
     with reading.reader(of_job) as consumer:
         rows = map(_row_of, reading.records(consumer, wanted, of_job.broker_timeout_s, trimmed=True))
-        for piece in pieces.chunks(rows, lambda row: _ROW_BYTES + len(row["value"] or b""), _HAND_BYTES):
+        for piece in chunking.chunks(rows, lambda row: _ROW_BYTES + len(row["value"] or b""), _HAND_BYTES):
             yield spark.createDataFrame(pa.Table.from_pylist(piece, _BY_HAND))
     # Where all is gone, the caller still needs the columns.
     yield spark.createDataFrame(pa.Table.from_pylist([], _BY_HAND))

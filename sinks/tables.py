@@ -21,12 +21,12 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import SettingsError, StateError
-from totalorder.sinks import pieces
+from totalorder.sinks import chunking
 from totalorder.sinks.decode import SCHEMAS, ChainEnd
 from totalorder.sinks.groups import Interval
 from totalorder.sinks.schema import TABLES, Table
 from totalorder.sinks.writer import CHANGE, Marks
-from totalorder.streaming.store import HadoopStore
+from totalorder.streaming.checkpoint.files import HadoopStore
 
 APP_ID = "totalorder-lineage"
 _DOMAIN = "totalorder.domain"
@@ -216,7 +216,7 @@ class LineageTables:
         if name in self._empty:
             return
         rows_bytes = _only(frame.selectExpr(f"sum({row_bytes}) as bytes"))["bytes"] or 0
-        parts = -(-rows_bytes // pieces.AT_ONCE_BYTES)
+        parts = -(-rows_bytes // chunking.AT_ONCE_BYTES)
         cuts = ", ".join(str(part / parts) for part in range(1, parts))
         ends = _only(frame.selectExpr(f"percentile_approx({by}, array({cuts})) as ends"))["ends"] if cuts else []
         edges = [None, *sorted(set(ends)), None] if parts else []

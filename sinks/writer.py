@@ -15,10 +15,10 @@ import structlog
 from totalorder.errors import EventsLost, WireError
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.receipts import Receipts
-from totalorder.sinks import decode, pieces
+from totalorder.sinks import chunking, decode
 from totalorder.sinks.decode import ChainEnd, CutsReader, LoggedBatch, LoggedCut, LogRecord, StampsReader
+from totalorder.sinks.dedup import unseen, unseen_and_contrary
 from totalorder.sinks.groups import Interval, SequencingGroups
-from totalorder.sinks.repeats import unseen, unseen_and_contrary
 
 _INTERVAL_BYTES = 100
 """About what an interval of `sequencing_groups` has in memory beside the names in it."""
@@ -81,7 +81,7 @@ class Tables(Protocol):
 
 
 @dataclass(eq=False)
-class Written:
+class RowCounts:
     """What was written, in rows."""
 
     cuts: int = 0
@@ -96,7 +96,7 @@ class Written:
     unusable: int = 0
     """Receipts (records) that could not be read, or contradict former ones."""
 
-    def add(self, more: "Written") -> None:
+    def add(self, more: "RowCounts") -> None:
         """Counts `more` too."""
         for name, value in vars(more).items():
             setattr(self, name, getattr(self, name) + value)
@@ -123,10 +123,10 @@ class LineageWriter:
 
     # --- cuts ---------------------------------------------------------------------------------------------------------
 
-    def write_cuts(self, records: Iterable[LogRecord], written: Written) -> None:
+    def write_cuts(self, records: Iterable[LogRecord], written: RowCounts) -> None:
         """Takes records of the cuts topic. EventsLost where the tables lack a cut that Kafka no longer has."""
         found = (logged for record in records for logged in self._cuts.add(record))
-        for cuts in pieces.chunks(found, lambda logged: logged.bytes, pieces.AT_ONCE_BYTES):
+        for cuts in chunking.chunks(found, lambda logged: logged.bytes, chunking.AT_ONCE_BYTES):
             self._check_follow(cuts)
             rows = decode.cut_rows(cuts)
             if cuts[0].offset < self.marks.cuts_end:  # read again from the key cut before them
@@ -146,11 +146,11 @@ class LineageWriter:
 
     # --- stamps -------------------------------------------------------------------------------------------------------
 
-    def write_stamps(self, records: Iterable[LogRecord], written: Written) -> None:
+    def write_stamps(self, records: Iterable[LogRecord], written: RowCounts) -> None:
         """Takes records of the stamps topic; parts of a batch whose rest is still to come are kept."""
         logged = (self._reader(record.partition).add(record) for record in records)
         whole = (batch for batch in logged if batch is not None)
-        for batches in pieces.chunks(whole, lambda batch: batch.bytes, pieces.AT_ONCE_BYTES):
+        for batches in chunking.chunks(whole, lambda batch: batch.bytes, chunking.AT_ONCE_BYTES):
             self._write_batches(batches, written)
 
     def _reader(self, partition: int) -> StampsReader:
@@ -159,7 +159,7 @@ class LineageWriter:
             self._readers[partition] = StampsReader(domain=self._domain, partition=partition, end=end)
         return self._readers[partition]
 
-    def _write_batches(self, batches: list[LoggedBatch], written: Written) -> None:
+    def _write_batches(self, batches: list[LoggedBatch], written: RowCounts) -> None:
         for part in decode.in_parts(logged for logged in batches if not logged.repeated):
             self._write_events(decode.event_rows(part), written)
         rows = decode.batch_rows(batches)
@@ -169,7 +169,7 @@ class LineageWriter:
         written.batches += len(rows)
         written.repeated += len(batches) - len(rows)
 
-    def _write_events(self, events: pa.Table, written: Written) -> None:
+    def _write_events(self, events: pa.Table, written: RowCounts) -> None:
         fresh = self._without_orphans(events)
         for part in self._read_events(fresh) if len(fresh) else ():
             self._tables.append("events", part)
@@ -186,7 +186,7 @@ class LineageWriter:
 
     # --- grants -------------------------------------------------------------------------------------------------------
 
-    def write_answers(self, records: Iterable[LogRecord], written: Written) -> None:
+    def write_answers(self, records: Iterable[LogRecord], written: RowCounts) -> None:
         """Takes records of the grants topic."""
         answers = list(decode.decode_answers(records))
         if not answers:
@@ -235,15 +235,15 @@ class LineageWriter:
 
     # --- receipts -----------------------------------------------------------------------------------------------------
 
-    def write_receipts(self, records: Iterable[LogRecord], written: Written) -> None:
+    def write_receipts(self, records: Iterable[LogRecord], written: RowCounts) -> None:
         """Takes records of the receipts topic. Any subscriber may write there: one that cannot be read is left out and
         counted, and the first one is told. Of two that differ about one delivery the first counts.
         """
         usable = self._usable(records, written)
-        for chunk in pieces.chunks(usable, lambda one: decode.receipts_bytes(one[1]), pieces.AT_ONCE_BYTES):
+        for chunk in chunking.chunks(usable, lambda one: decode.receipts_bytes(one[1]), chunking.AT_ONCE_BYTES):
             self._write_deliveries(chunk, written)
 
-    def _usable(self, records: Iterable[LogRecord], written: Written) -> Iterator[tuple[LogRecord, Receipts]]:
+    def _usable(self, records: Iterable[LogRecord], written: RowCounts) -> Iterator[tuple[LogRecord, Receipts]]:
         for record in records:
             try:
                 yield record, decode.decode_receipt(self._domain, record)
@@ -257,7 +257,7 @@ class LineageWriter:
             place = f"{self._domain}.receipts[{record.partition}]@{record.offset}"
             structlog.get_logger().error("receipt left out", at=place, reason=reason, others="counted as unusable")
 
-    def _write_deliveries(self, receipts: list[tuple[LogRecord, Receipts]], written: Written) -> None:
+    def _write_deliveries(self, receipts: list[tuple[LogRecord, Receipts]], written: RowCounts) -> None:
         rows = decode.delivery_rows(receipts)
         repeated = [one for one in receipts if self._is_repeated(one[1])]
         if repeated:
@@ -269,7 +269,7 @@ class LineageWriter:
         written.deliveries += len(rows)
         written.repeated += sum(len(one) for _, one in receipts) - len(rows)
 
-    def _tell_contrary(self, rows: pa.Table, written: Written) -> None:
+    def _tell_contrary(self, rows: pa.Table, written: RowCounts) -> None:
         """To stop here would let any subscriber end the lineage for good: each start would meet the record again."""
         records = len(rows.group_by(["receipts_partition", "receipts_offset"]).aggregate([]))
         written.unusable += records
@@ -290,7 +290,7 @@ class LineageWriter:
 
 def _merged(turns: Iterable[Turn]) -> Iterator[dict[Interval, int | None]]:
     """Intervals with their last ends, so many at a time as one merge may hold."""
-    for chunk in pieces.chunks(turns, _turn_bytes, pieces.AT_ONCE_BYTES):
+    for chunk in chunking.chunks(turns, _turn_bytes, chunking.AT_ONCE_BYTES):
         yield dict(chunk)
 
 

@@ -4,6 +4,6 @@ The way of the data: source → rows by shard → state: sequencer.step → Kafk
 job decides before it starts is in `preflight`, and nothing here decides anything about the order.
 """
 
-from totalorder.streaming.installation import check_pyspark
+from totalorder.streaming.spark.environment import check_pyspark
 
 check_pyspark()

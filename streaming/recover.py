@@ -21,22 +21,23 @@ from pyspark.errors import PySparkException
 from totalorder.config import Settings
 from totalorder.control_keys import read_keys, read_signatures
 from totalorder.errors import BrokerUnavailable, Error, PreflightFailed, SettingsError, StateError
+from totalorder.kafka.kafka_python.ranges import Ranges
 from totalorder.sequencer.recovery import ControlLog, Keys, Recovery, StampsLog, Verdicts, require_all
 from totalorder.sequencer.snapshot import Snapshot, SnapshotMark, cut_of
 from totalorder.sequencer.state import EngineConfig
 from totalorder.sequencer.wire.cuts import Cut
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming import claims, past, preflight, recovered
-from totalorder.streaming.checkpoint import QUERY, RECORD, CheckpointLock
-from totalorder.streaming.completing import AGAIN, Completing, Last, write
-from totalorder.streaming.failures import explained
-from totalorder.streaming.preflight import TopicFacts
-from totalorder.streaming.reading import Ranges
-from totalorder.streaming.record import FIRST_INCARNATION, FIXED, DomainRecord
-from totalorder.streaming.session import prepare, start_session, stop_session
-from totalorder.streaming.store import HadoopStore, LocalStore, Store
-from totalorder.streaming.topics import Topics
-from totalorder.words import few
+from totalorder.streaming.checkpoint.directory import QUERY, RECORD, CheckpointLock
+from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION, FIXED, DomainRecord
+from totalorder.streaming.checkpoint.files import FileStore, HadoopStore, LocalStore
+from totalorder.streaming.driver import claims, log_reader, preflight
+from totalorder.streaming.driver.preflight import TopicFacts
+from totalorder.streaming.driver.topic_admin import TopicAdmin
+from totalorder.streaming.recovery import checkpoint_writer
+from totalorder.streaming.recovery.last_batch import AGAIN, LastBatch, LastBatchRepair, write
+from totalorder.streaming.spark.session import prepare, start_session, stop_session
+from totalorder.streaming.spark.worker_errors import explained
+from totalorder.text import few
 
 SETTLE_S = 5.0
 """How long nothing may have been written before what is there counts as all."""
@@ -91,11 +92,11 @@ def recover(
             away = "where that is damaged or old, move it away first"
             remedy = "leave it as it is, and give an empty directory for the new one" if splits else away
             raise PreflightFailed(f"{settings.checkpoint_dir} holds a checkpoint: {remedy}", remedy="")
-        topics = stack.enter_context(contextlib.closing(Topics(settings)))
+        topics = stack.enter_context(contextlib.closing(TopicAdmin(settings)))
         found = topics.facts(settings.own_topics.own())
         present = _before_split(settings, found) if splits else settings
         preflight.check_own(present, found)
-        return _Recovering(present, settings, keys, topics, found, store, say).run(check=check, settle_s=settle_s)
+        return _Recovery(present, settings, keys, topics, found, store, say).run(check=check, settle_s=settle_s)
 
 
 def reshard(
@@ -147,7 +148,7 @@ def _before_split(settings: Settings, own: Mapping[str, TopicFacts]) -> Settings
 
 
 @contextlib.contextmanager
-def _store(settings: Settings, *, check: bool) -> Iterator[Store]:
+def _store(settings: Settings, *, check: bool) -> Iterator[FileStore]:
     """The checkpoint's directory, locked where it is a local one."""
     if settings.checkpoint_is_local:
         directory = Path(settings.checkpoint_dir)
@@ -164,7 +165,7 @@ def _store(settings: Settings, *, check: bool) -> Iterator[Store]:
         stop_session(spark)
 
 
-class _Recovering:
+class _Recovery:
     """One run of it. `settings` have the stamps partitions that Kafka has, `wanted` those of the new checkpoint."""
 
     def __init__(
@@ -172,9 +173,9 @@ class _Recovering:
         settings: Settings,
         wanted: Settings,
         keys: Keys | None,
-        topics: Topics,
+        topics: TopicAdmin,
         own: Mapping[str, TopicFacts],
-        store: Store,
+        store: FileStore,
         say: Callable[[str], None],
     ) -> None:
         self._settings, self._topics, self._own, self._store, self._say = settings, topics, own, store, say
@@ -188,20 +189,20 @@ class _Recovering:
         if not check:
             record = replace(record, claim=claims.hold(settings, record).offset)
             self._say(f"incarnation {record.incarnation} of domain {settings.domain} is claimed")
-        ranges = past.written_ranges(settings) if check else past.settle(settings, settle_s, self._say)
-        newest = past.newest_cuts(settings, ranges)
-        marks = past.marks(settings, _MOST_SNAPSHOTS) if settings.own_topics.state in self._own else []
+        ranges = log_reader.written_ranges(settings) if check else log_reader.settle(settings, settle_s, self._say)
+        newest = log_reader.newest_cuts(settings, ranges)
+        marks = log_reader.marks(settings, _MOST_SNAPSHOTS) if settings.own_topics.state in self._own else []
         if not marks:
             self._require_cuts(newest)
         with contextlib.ExitStack() as stack:
             first = known.get(FIRST_INCARNATION)
             made, log, snapshot = self._past(stack, ranges, marks, first.owner if first else record.identity)
-            answered = past.answers_since(settings, ranges, made.batch)
+            answered = log_reader.answers_since(settings, ranges, made.batch)
             self._require_same_topics(answered.topic_by)
-            completing = Completing(settings, self._topics, made, answered, self._say)
+            completing = LastBatchRepair(settings, self._topics, made, answered, self._say)
             last = completing.last(log, self._newest(newest, ranges, made, snapshot))
             self._require_selected(last.cut, made)
-            begin = recovered.beginning(settings, made, last)
+            begin = checkpoint_writer.beginning(settings, made, last)
         if not check:
             self._require_quiet(ranges)
             write(settings, last)
@@ -209,7 +210,7 @@ class _Recovering:
             # Behind what the last batch lacked: a later recovery completes a batch in all partitions that there are.
             self._topics.grow(settings.own_topics.stamps, self._wanted.stamps_partitions, check=check)
         if not check:
-            recovered.write(self._store, self._wanted, made, last, record, begin)
+            checkpoint_writer.write(self._store, self._wanted, made, last, record, begin)
         return self._report(made, last, record, snapshot)
 
     def _record(self, incarnation: int) -> DomainRecord:
@@ -234,7 +235,7 @@ class _Recovering:
         is the beginning, if it is still there.
         """
         refused: Error | None = None
-        control = partial(self._control, stack, past.verdicts(self._settings, ranges))
+        control = partial(self._control, stack, log_reader.verdicts(self._settings, ranges))
         for mark in marks:
             try:
                 return self._behind(control, ranges, mark)
@@ -254,20 +255,20 @@ class _Recovering:
         self, control: Callable[[int], ControlLog], ranges: Ranges, mark: SnapshotMark
     ) -> tuple[Recovery, StampsLog, Snapshot]:
         settings, names = self._settings, self._settings.own_topics
-        snapshot = past.snapshot(settings, mark)
+        snapshot = log_reader.snapshot(settings, mark)
         self._say(f"begins with the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
         (goes_on,) = (offset for source, offset in mark.ends.items() if source.topic == names.control)
         made = Recovery.behind(snapshot, self._config(""), control(goes_on), self._keys)
         log = StampsLog(settings.domain, settings.stamps_partitions, behind=snapshot)
         require_all(settings.domain, self._stamps_in(ranges), behind=mark)
-        self._absorb(made, log, past.behind(ranges, mark, names.stamps))
+        self._absorb(made, log, log_reader.behind(ranges, mark, names.stamps))
         return made, log, snapshot
 
     def _from_the_first(
         self, control: Callable[[int], ControlLog], ranges: Ranges, identity: str
     ) -> tuple[Recovery, StampsLog, None]:
         settings = self._settings
-        starts = self._starts(past.first_cut(settings, ranges))
+        starts = self._starts(log_reader.first_cut(settings, ranges))
         made = Recovery.from_the_first(self._config(identity), starts, control(0), self._keys)
         log = StampsLog(settings.domain, settings.stamps_partitions)
         require_all(settings.domain, self._stamps_in(ranges))
@@ -275,7 +276,7 @@ class _Recovering:
         return made, log, None
 
     def _control(self, stack: contextlib.ExitStack, verdicts: Verdicts, begin: int) -> ControlLog:
-        requests = stack.enter_context(contextlib.closing(past.requests(self._settings, begin)))
+        requests = stack.enter_context(contextlib.closing(log_reader.requests(self._settings, begin)))
         return ControlLog(requests, verdicts)
 
     def _stamps_in(self, ranges: Ranges) -> dict[int, tuple[int, int]]:
@@ -285,7 +286,7 @@ class _Recovering:
     def _absorb(self, made: Recovery, log: StampsLog, ranges: Ranges) -> None:
         """Goes on to the last batch that all stamps partitions have; `log` has what there is besides."""
         said_s = time.monotonic()
-        for batch in past.batches(self._settings, ranges, log):
+        for batch in log_reader.batches(self._settings, ranges, log):
             made.absorb(batch)
             if time.monotonic() > said_s + _SAY_EVERY_S:
                 said_s = time.monotonic()
@@ -308,7 +309,7 @@ class _Recovering:
             self._require_cuts(found)
             return found
         own = cut_of(snapshot.mark)
-        found = found or past.newest_cuts(self._settings, ranges, behind=own)
+        found = found or log_reader.newest_cuts(self._settings, ranges, behind=own)
         if made.last or found[-1].cut != own.cut:
             return found
         if not any(_ends(own) == _ends(cut) for cut in found):
@@ -348,13 +349,13 @@ class _Recovering:
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def _require_quiet(self, ranges: Ranges) -> None:
-        if past.ends_of(past.written_ranges(self._settings)) != past.ends_of(ranges):
+        if log_reader.ends_of(log_reader.written_ranges(self._settings)) != log_reader.ends_of(ranges):
             raise StateError(
                 f"something was written to {self._settings.own_topics.stamps}, grants or cuts while they were read",
                 remedy="A sequencer of the domain still runs: stop it, and run this again",
             )
 
-    def _report(self, made: Recovery, last: Last, record: DomainRecord, snapshot: Snapshot | None) -> Report:
+    def _report(self, made: Recovery, last: LastBatch, record: DomainRecord, snapshot: Snapshot | None) -> Report:
         hot, cold = made.state.hot, made.state.cold
         return Report(
             domain=self._settings.domain,

@@ -20,12 +20,11 @@ from pyspark.sql.streaming.query import StreamingQuery
 from totalorder.config import Settings
 from totalorder.control_keys import read_signatures
 from totalorder.errors import Error, PreflightFailed, StateError
-from totalorder.librdkafka_settings import consumer_settings
+from totalorder.kafka.librdkafka.config import consumer_settings
+from totalorder.kafka.retry import BrokerMonitor, RetryDeadline, retry_until
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import KafkaTopic
-from totalorder.streaming import claims, past, preflight
-from totalorder.streaming.batch_log import BatchLog
-from totalorder.streaming.checkpoint import (
+from totalorder.streaming.checkpoint.directory import (
     QUERY,
     RECORD,
     CheckpointFacts,
@@ -34,22 +33,23 @@ from totalorder.streaming.checkpoint import (
     read_seeds,
     settle,
 )
-from totalorder.streaming.claims import FirstClaim
-from totalorder.streaming.failures import error_from, explained, is_passing, say_trace, text_of, words_of
-from totalorder.streaming.handover import Handover
-from totalorder.streaming.patience import BrokerWatch, Patience, borne
-from totalorder.streaming.preflight import Facts, TopicFacts
-from totalorder.streaming.progress import ProgressReader
-from totalorder.streaming.query import start_query
-from totalorder.streaming.record import FIRST_INCARNATION, DomainRecord, changed
-from totalorder.streaming.session import is_local, is_submitted, prepare, start_session, stop_session
-from totalorder.streaming.snapshots import Snapshots
-from totalorder.streaming.standstill import Standstill
-from totalorder.streaming.store import HadoopStore, LocalStore, Store
-from totalorder.streaming.topics import Topics
-from totalorder.streaming.warmup import await_worker
-from totalorder.streaming.watchdog import Status, Watchdog, ask
-from totalorder.streaming.written import Tail, Written, read_written
+from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION, DomainRecord, changed
+from totalorder.streaming.checkpoint.files import FileStore, HadoopStore, LocalStore
+from totalorder.streaming.checkpoint.mailbox import SourceMailbox
+from totalorder.streaming.checkpoint.output_tail import OutputTail, Tail, read_written
+from totalorder.streaming.driver import claims, log_reader, preflight
+from totalorder.streaming.driver.batch_log import BatchLog
+from totalorder.streaming.driver.claims import FirstClaim
+from totalorder.streaming.driver.preflight import Facts, TopicFacts
+from totalorder.streaming.driver.snapshots import Snapshots
+from totalorder.streaming.driver.topic_admin import TopicAdmin
+from totalorder.streaming.query.plan import start_query
+from totalorder.streaming.query.progress import ProgressReader
+from totalorder.streaming.query.warmup import await_worker
+from totalorder.streaming.spark.session import is_local, is_submitted, prepare, start_session, stop_session
+from totalorder.streaming.spark.stall_detector import StallDetector
+from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
+from totalorder.streaming.spark.worker_errors import error_from, explained, is_passing, say_trace, text_of, words_of
 
 READY = "sequencer ready"
 """Event of the log line that says that the first batch may come."""
@@ -102,18 +102,18 @@ class Sequencer:
         self._done = threading.Event()
         self._failure: Error | None = None
         self._lock: CheckpointLock | None = None
-        self._topics: Topics | None = None
+        self._topics: TopicAdmin | None = None
         self._signatures: Signatures | None = None
-        self._handover: Handover | None = None
+        self._handover: SourceMailbox | None = None
         self._query: StreamingQuery | None = None
         self._progress: ProgressReader | None = None
         self._watcher: threading.Thread | None = None
         self._refused: set[str] = set()
         self._compacted: set[str] = set()
         self._ready = False
-        self._revivals = Patience(_REVIVALS_S, apart_s=_REVIVALS_S)
-        self._broker = BrokerWatch(self._log)
-        self._standstill = Standstill(self._log, settings.standstill_timeout_s)
+        self._revivals = RetryDeadline(_REVIVALS_S, apart_s=_REVIVALS_S)
+        self._broker = BrokerMonitor(self._log)
+        self._standstill = StallDetector(self._log, settings.standstill_timeout_s)
         owns_java = spark is None and not is_submitted()
         self._watchdog = Watchdog(self, self._standstill, self._log, owns_java=owns_java)
         self._on_abandoned = on_abandoned
@@ -195,14 +195,14 @@ class Sequencer:
                 "no lock", checkpoint=settings.checkpoint_dir, reason="run one sequencer on a URI, no more"
             )
             self._session()
-        self._topics = Topics(settings)
+        self._topics = TopicAdmin(settings)
         self._store = self._make_store()
-        self._record, self._tails = borne(
+        self._record, self._tails = retry_until(
             partial(self._preflight, self._topics), settings.broker_timeout_s, self._stopping
         )
         settle(self._store, self._query_checkpoint())
 
-    def _make_store(self) -> Store:
+    def _make_store(self) -> FileStore:
         if self.settings.checkpoint_is_local:
             return LocalStore(Path(self.settings.checkpoint_dir))
         return HadoopStore(self._session(), self.settings.checkpoint_dir)
@@ -221,7 +221,7 @@ class Sequencer:
                 self._spark = start_session(self.settings, inherited_fd=fd, stopping=self._stopping)
         return self._spark
 
-    def _preflight(self, topics: Topics) -> tuple[DomainRecord, Mapping[int, Tail]]:
+    def _preflight(self, topics: TopicAdmin) -> tuple[DomainRecord, Mapping[int, Tail]]:
         """Vets, creates the domain's topics and writes its record; returns it, and the ends of stamps."""
         settings = self.settings
         checkpoint = read_checkpoint(self._store, settings.checkpoint_dir)
@@ -241,7 +241,7 @@ class Sequencer:
             record = self._admit(record, {name: facts.topics[name].topic_id for name in fit})
         return record, facts.written.tails
 
-    def _vetted_facts(self, topics: Topics, checkpoint: CheckpointFacts) -> Facts:
+    def _vetted_facts(self, topics: TopicAdmin, checkpoint: CheckpointFacts) -> Facts:
         """What there is now; PreflightFailed where the job may not run on it."""
         settings, record = self.settings, checkpoint.record
         names = settings.own_topics.own() | set(settings.topics) | topics.selected_ids().keys()
@@ -265,8 +265,8 @@ class Sequencer:
         settings = self.settings
         reached, control = facts.checkpoint.next_offsets, preflight.control_of(settings, record)
         if facts.written.answers_are_past(reached, control):
-            verdicts = past.verdicts(settings, past.written_ranges(settings))
-            with contextlib.closing(past.requests(settings, reached.get(control, 0))) as requests:
+            verdicts = log_reader.verdicts(settings, log_reader.written_ranges(settings))
+            with contextlib.closing(log_reader.requests(settings, reached.get(control, 0))) as requests:
                 verdicts.require_same(requests, self._signatures)
 
     def _successor(self, checkpoint: CheckpointFacts) -> FirstClaim | None:
@@ -276,7 +276,7 @@ class Sequencer:
         reached = checkpoint.next_offsets.get(preflight.control_of(self.settings, checkpoint.record), 0)
         return claims.successor(self.settings, checkpoint.record, reached)
 
-    def _with_own_topics(self, topics: Topics, facts: Facts) -> Facts:
+    def _with_own_topics(self, topics: TopicAdmin, facts: Facts) -> Facts:
         """The facts once the domain's own topics are there; another sequencer may have made some in the same moment,
         otherwise than these settings say.
         """
@@ -315,7 +315,7 @@ class Sequencer:
         self._store.write(RECORD, record.encode())
         return record
 
-    def _without_gone(self, record: DomainRecord, topics: Topics, present: Mapping[str, str]) -> DomainRecord:
+    def _without_gone(self, record: DomainRecord, topics: TopicAdmin, present: Mapping[str, str]) -> DomainRecord:
         """The record where topics that Kafka has no longer are gone, written if it changed; `present` has ids by name.
 
         StateError where the settings do not let them go.
@@ -333,7 +333,7 @@ class Sequencer:
         return record
 
     def _without_lost(
-        self, record: DomainRecord, found: Mapping[str, TopicFacts], checkpoint: CheckpointFacts, written: Written
+        self, record: DomainRecord, found: Mapping[str, TopicFacts], checkpoint: CheckpointFacts, written: OutputTail
     ) -> DomainRecord:
         """The record with what retention has removed before it was stamped, written if it changed. A batch that is
         planned, and takes some of that, is planned anew, or StateError.
@@ -383,7 +383,7 @@ class Sequencer:
     def _start_query(self, spark: SparkSession) -> None:
         if self._stopping.is_set():
             return
-        self._handover = Handover.make()
+        self._handover = SourceMailbox.make()
         self._handover.tell(self._record)
         self._handover.give_seeds(read_seeds(self._store, self._record, self.settings.checkpoint_dir))
         with self._within("the start of the query"):
@@ -565,7 +565,7 @@ class Sequencer:
         for loss in skipped:
             self._log.error("loss recorded", topic=loss["topic"], id=loss["topic_id"], g=loss["g"], lost=loss["lost"])
 
-    def _warn_of_compaction(self, topics: Topics) -> None:
+    def _warn_of_compaction(self, topics: TopicAdmin) -> None:
         """Names once each topic that is read and has become compacted: what it removes unread is never stamped."""
         policies = topics.policies(self._record.event_topics)
         compacted = {name for name, policy in policies.items() if "compact" in policy}
@@ -575,7 +575,7 @@ class Sequencer:
             )
         self._compacted = compacted
 
-    def _vetted(self, topics: Topics, new: dict[str, str]) -> dict[str, str]:
+    def _vetted(self, topics: TopicAdmin, new: dict[str, str]) -> dict[str, str]:
         """Those of the new topics that may be admitted; the others are named once, and the job runs on without them."""
         found = topics.facts(new) if new else {}
         problems = {name: (facts.topic_id, list(preflight.vet_new(name, facts))) for name, facts in found.items()}

@@ -11,18 +11,18 @@ asyncio, with a thread of its own as the caller.
 """
 
 from totalorder.subscriber import payloads
-from totalorder.subscriber.async_subscriber import AsyncSubscriber
+from totalorder.subscriber.api.async_subscriber import AsyncSubscriber
+from totalorder.subscriber.api.failure_policy import Retry
+from totalorder.subscriber.api.reader import Reader
+from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import PassedOver
 from totalorder.subscriber.event import Event, Lost, TypedEvent
-from totalorder.subscriber.handling import Retry
-from totalorder.subscriber.metrics import Metrics
+from totalorder.subscriber.monitoring.metrics import Metrics
+from totalorder.subscriber.monitoring.monitor import Changed, Granted, Hold, Stalled, Wait
 from totalorder.subscriber.position import Position
-from totalorder.subscriber.position_store import PositionStore
-from totalorder.subscriber.reader import Reader
-from totalorder.subscriber.sqlite_positions import SqlitePositions
-from totalorder.subscriber.subscriber import Subscriber
-from totalorder.subscriber.watch import Changed, Granted, Hold, Stalled, Wait
+from totalorder.subscriber.positions.sqlite import SqlitePositions
+from totalorder.subscriber.positions.store import PositionStore
 
 __all__ = [
     "AsyncSubscriber",

@@ -11,11 +11,11 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import Error
+from totalorder.kafka.transport import Record
 from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.delivery.rows import Rows
 from totalorder.subscriber.event import Event, Handed, Lost, TypedEvent, events_of, position_of
 from totalorder.subscriber.position import Position
-from totalorder.subscriber.transport import Record
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -6,9 +6,9 @@ from itertools import chain, repeat
 from typing import TYPE_CHECKING, Generic, NamedTuple, Self, cast
 
 from totalorder.errors import Error, PayloadError
+from totalorder.kafka.transport import Record
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, PassedOver, Tag
 from totalorder.subscriber.position import Position
-from totalorder.subscriber.transport import Record
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar

@@ -9,8 +9,8 @@ from kafka import KafkaAdminClient
 from kafka.errors import InvalidReplicationFactorError
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire import invariants
 
 NewTopic = Callable[..., str]

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
         TypedEvent as TypedEvent,
         payloads as payloads,
     )
-    from totalorder.subscriber.sqlalchemy_positions import SqlAlchemyPositions as SqlAlchemyPositions
+    from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions as SqlAlchemyPositions
 
 __version__ = "0.1.0"
 
@@ -80,7 +80,7 @@ _HOMES = {
     "PassedOver": "totalorder.subscriber",
     "Position": "totalorder.subscriber",
     "Retry": "totalorder.subscriber",
-    "SqlAlchemyPositions": "totalorder.subscriber.sqlalchemy_positions",
+    "SqlAlchemyPositions": "totalorder.subscriber.positions.sqlalchemy",
     "SqlitePositions": "totalorder.subscriber",
     "Reader": "totalorder.subscriber",
     "Subscriber": "totalorder.subscriber",

@@ -22,7 +22,7 @@ from typing import Self
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
 from totalorder.jars import jar_paths
 from totalorder.java import SHORT_RUN, find_java
-from totalorder.kafka_clients import admin
+from totalorder.kafka.kafka_python.clients import admin
 
 HOST = "127.0.0.1"
 

@@ -206,7 +206,7 @@ class Settings(BaseSettings):
             if reason := _REFUSED_KAFKA.get(key):
                 raise ValueError(f"{key} cannot be set: {reason}")
         if plain:
-            from totalorder.kafka_settings import check_for_java  # here: without such settings nothing needs Kafka yet
+            from totalorder.kafka.config import check_for_java  # here: without such settings nothing needs Kafka yet
 
             try:
                 check_for_java(plain)

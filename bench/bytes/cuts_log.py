@@ -5,17 +5,17 @@ from typing import Self
 
 import numpy as np
 
-from totalorder import kafka_clients
 from totalorder.bench.bytes.stamps_log import log_bytes
 from totalorder.bench.domain import EVENT_PARTITIONS
 from totalorder.config import make_settings
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.librdkafka.producer import Publisher
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.cut.publisher import Publisher
-from totalorder.streaming.preflight import own_topics
-from totalorder.streaming.topics import Topics
+from totalorder.streaming.driver.preflight import own_topics
+from totalorder.streaming.driver.topic_admin import TopicAdmin
 
 LOOK_MS = 5
 _TIMEOUT_S = 60.0
@@ -31,7 +31,7 @@ class CutsLog:
             domain=domain, bootstrap_servers=bootstrap_servers, topics=("events",), checkpoint_dir="unused"
         )
         self._domain, self._topic = domain, settings.own_topics.cuts
-        topics = Topics(settings)
+        topics = TopicAdmin(settings)
         topics.create(topic for topic in own_topics(settings) if topic.name == self._topic)
         topics.close()
         self._admin = kafka_clients.admin(bootstrap_servers)

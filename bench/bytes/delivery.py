@@ -15,13 +15,13 @@ from totalorder.bench.domain import EVENTS, Domain
 from totalorder.bench.timing import timed
 from totalorder.bench.workload import Workload
 from totalorder.sequencer.batch import Batch
-from totalorder.sequencer.wire.codec import StampsAssembler, WireRecord, encode_stamps
 from totalorder.sequencer.wire.control import Grant
 from totalorder.sequencer.wire.position import partitions_of
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
+from totalorder.sequencer.wire.stamps_codec import StampsAssembler, WireRecord, encode_stamps
 from totalorder.subscriber.delivery.effects import Deliveries, Effect
 from totalorder.subscriber.delivery.events import EventBlock
-from totalorder.subscriber.delivery.machine import Delivery
+from totalorder.subscriber.delivery.machine import DeliveryMachine
 
 Step = tuple[Batch, Sequence[StampedBatch]]
 """A batch of events and its stamps, one for each stamps partition."""
@@ -76,7 +76,7 @@ def _scalar(steps: Iterable[Step]) -> list[Step]:
     return bare
 
 
-def _cost(machines: Sequence[Delivery], steps: Sequence[Step]) -> ModeCost:
+def _cost(machines: Sequence[DeliveryMachine], steps: Sequence[Step]) -> ModeCost:
     events = sum(len(batch.offset) for batch, _ in steps)
     early = late = 0
     seconds = 0.0
@@ -95,9 +95,9 @@ def _cost(machines: Sequence[Delivery], steps: Sequence[Step]) -> ModeCost:
     )
 
 
-def _subscriber(grant: Grant, last: Grant, *, scalar: bool) -> Delivery:
+def _subscriber(grant: Grant, last: Grant, *, scalar: bool) -> DeliveryMachine:
     """A machine that has read its own grant and, as it must before it delivers, all answers up to the last one."""
-    machine = Delivery(id=grant.id, nonce=grant.nonce, domain="bench", max_buffered=10**9, max_waiting=10**9)
+    machine = DeliveryMachine(id=grant.id, nonce=grant.nonce, domain="bench", max_buffered=10**9, max_waiting=10**9)
     # The batches of the grants hold no event, and their stamps are not fed.
     machine.answer(replace(grant, batch=last.batch + 1))
     machine.answer(last)
@@ -106,7 +106,7 @@ def _subscriber(grant: Grant, last: Grant, *, scalar: bool) -> Delivery:
     return machine
 
 
-def _publish(machine: Delivery, batch: Batch) -> None:
+def _publish(machine: DeliveryMachine, batch: Batch) -> None:
     """All events of the batch, before any stamp: a subscriber of keyed topics reads whole Kafka partitions."""
     for partition in np.unique(batch.partition).tolist():
         at = np.flatnonzero(batch.partition == partition)
@@ -115,7 +115,7 @@ def _publish(machine: Delivery, batch: Batch) -> None:
         machine.events(Source(*EVENTS, partition), EventBlock(offsets, topics, crcs, [None] * len(at)))
 
 
-def _deliveries(machine: Delivery, batch: Batch, stamps: Iterable[StampedBatch], number: int) -> list[int]:
+def _deliveries(machine: DeliveryMachine, batch: Batch, stamps: Iterable[StampedBatch], number: int) -> list[int]:
     """How many come with each part of a batch's stamps, after its events."""
     _publish(machine, batch)
     return [_delivered(machine.stamped(each, offset=number, next_offset=number + 1)) for each in stamps]

@@ -6,12 +6,12 @@ from typing import Self
 
 from kafka import KafkaAdminClient
 
-from totalorder import kafka_clients
 from totalorder.config import make_settings
-from totalorder.sequencer.wire.codec import WireRecord
-from totalorder.streaming.preflight import own_topics
-from totalorder.streaming.query import sink_options
-from totalorder.streaming.topics import Topics
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.sequencer.wire.stamps_codec import WireRecord
+from totalorder.streaming.driver.preflight import own_topics
+from totalorder.streaming.driver.topic_admin import TopicAdmin
+from totalorder.streaming.query.plan import sink_options
 
 _DECIDED_BY_CLIENTS = {"kafka.bootstrap.servers", "kafka.acks", "kafka.enable.idempotence"}
 """kafka_clients sets these itself, to what the sink has."""
@@ -27,7 +27,7 @@ class StampsLog:
             domain=domain, bootstrap_servers=bootstrap_servers, topics=("events",), checkpoint_dir="unused"
         )
         self._topic = settings.own_topics.stamps
-        topics = Topics(settings)
+        topics = TopicAdmin(settings)
         topics.create(topic for topic in own_topics(settings) if topic.name == self._topic)
         topics.close()
         options = sink_options(settings)

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from totalorder import kafka_clients
 from totalorder.bench.figures.load import Arrival, publish_keys, receive_stamps
 from totalorder.bench.live.cluster import Cluster
 from totalorder.bench.live.load import Receiver, Worker
@@ -18,7 +17,8 @@ from totalorder.bench.outcome import Say
 from totalorder.bench.shards.command import topic_name
 from totalorder.bench.workload import Workload
 from totalorder.errors import Error
-from totalorder.sequencer.wire.codec import StampsAssembler
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
 Floats = npt.NDArray[np.float64]
 KAFKA_TOPICS = ("a", "b", "c", "d")

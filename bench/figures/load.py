@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from kafka import TopicPartition
 
-from totalorder import kafka_clients
 from totalorder.bench.live.load import VALUE_BYTES, fast_producer
 from totalorder.errors import Error
+from totalorder.kafka.kafka_python import clients as kafka_clients
 
 _POLL_S = 0.05
 _FLUSH_S = 30.0

@@ -21,13 +21,13 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from totalorder import kafka_clients
 from totalorder.bench.job.command import TOPICS, delays_between, percentiles_ms
 from totalorder.bench.live.load import READY_TIMEOUT_S, Floats, Worker, fill, publish_paced
 from totalorder.bench.live.progress import WHOLE, BatchTime, events_per_s, whole_batches
 from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
 from totalorder.broker import LocalBroker
 from totalorder.errors import Error, SettingsError
+from totalorder.kafka.kafka_python import clients as kafka_clients
 
 _READY = "sequencer ready"
 _LOOK_S = 0.2

@@ -15,16 +15,16 @@ import structlog
 from pyspark.sql import SparkSession, functions as F  # noqa: N812
 from pyspark.sql.streaming.query import StreamingQuery
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.config import Settings, make_settings
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.control import Subscribe, encode_request
-from totalorder.streaming import session
-from totalorder.streaming.preflight import own_topics
-from totalorder.streaming.query import sink_options
+from totalorder.streaming.driver.preflight import own_topics
+from totalorder.streaming.driver.topic_admin import TopicAdmin
+from totalorder.streaming.query.plan import sink_options
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.service import configure_logging
-from totalorder.streaming.topics import Topics
+from totalorder.streaming.spark import session
+from totalorder.streaming.spark.process_io import configure_logging
 
 _COPIES = "copy."
 _CHECKPOINT_FILES = {"spark.sql.streaming.checkpointFileManagerClass"}
@@ -99,7 +99,7 @@ class Cluster:
 
     def subscribe(self, settings: Settings, subscriptions: Sequence[Sequence[str]]) -> None:
         """Makes the domain's own topics, and asks for subscriptions before its job has ever run."""
-        topics = Topics(settings)
+        topics = TopicAdmin(settings)
         topics.create(own_topics(settings))
         topics.close()
         with kafka_clients.producer(self.servers) as producer:

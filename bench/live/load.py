@@ -18,8 +18,8 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import EnvironmentProblem, Error
+from totalorder.kafka.factory import Client
 from totalorder.subscriber import Subscriber
-from totalorder.subscriber.clients import Client
 
 Floats = npt.NDArray[np.float64]
 VALUE_BYTES = 200

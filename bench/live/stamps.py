@@ -7,12 +7,12 @@ from dataclasses import dataclass, fields
 import numpy as np
 from kafka import TopicPartition
 
-from totalorder import kafka_clients
 from totalorder.bench.workload import Ints
 from totalorder.config import Settings
 from totalorder.errors import Error
-from totalorder.sequencer.wire.codec import StampsAssembler
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
+from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
 _TIMEOUT_S = 60.0
 

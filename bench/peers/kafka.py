@@ -7,11 +7,11 @@ from typing import Any, Self
 
 from kafka import TopicPartition
 
-from totalorder import kafka_clients
 from totalorder.bench.peers.load import TOPICS, topic_name
 from totalorder.bench.peers.merge import Key, MergeBuffer
-from totalorder.sequencer.wire.codec import StampsAssembler
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
 SINGLE = "everything"
 DOMAIN = "bench"

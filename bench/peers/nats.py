@@ -15,7 +15,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from totalorder import _guard
+from totalorder import _reaper
 from totalorder.bench.peers.load import topic_name
 from totalorder.errors import EnvironmentProblem, Error
 
@@ -47,7 +47,7 @@ class NatsServer:
         self._log = self._folder / "server.log"
         # Port -1: a free one, which the server writes into a file.
         arguments = ["-js", "-sd", str(self._folder), "-a", HOST, "-p", "-1", "--ports_file_dir", str(self._folder)]
-        guard = [sys.executable, "-I", "-S", _guard.__file__, str(os.getpid()), str(_STOP_GRACE_S), str(self._folder)]
+        guard = [sys.executable, "-I", "-S", _reaper.__file__, str(os.getpid()), str(_STOP_GRACE_S), str(self._folder)]
         self._guard = subprocess.Popen(
             [*guard, str(self._log), program, *arguments],
             stdin=subprocess.PIPE,

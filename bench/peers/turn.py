@@ -14,7 +14,7 @@ from totalorder.bench.peers.load import CLOCKS_MS, Load, subscriptions
 from totalorder.bench.peers.nats import NatsServer
 from totalorder.demo.processes import Process, Processes
 from totalorder.demo.run import SEQUENCER_READY
-from totalorder.kafka_clients import admin, kafka_errors
+from totalorder.kafka.kafka_python.clients import admin, kafka_errors
 
 _WORKER = "totalorder.bench.peers.worker"
 _SEQUENCER_TIMEOUT_S = 300.0

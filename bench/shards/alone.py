@@ -13,14 +13,15 @@ from totalorder.bench.live.load import BACKLOG_RATE
 from totalorder.bench.workload import Ints
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import EngineConfig, State, initial_state, step
-from totalorder.sequencer.wire.codec import encode_stamps
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.cut import consumers, reading
-from totalorder.streaming.cut.batches import to_batch
-from totalorder.streaming.cut.chunk import MAX_EVENTS, Chunk, decode, encode
-from totalorder.streaming.cut.ranges import Range, ReadPlan, SliceEnd
+from totalorder.sequencer.wire.stamps_codec import encode_stamps
+from totalorder.streaming.checkpoint.offset_log import SliceEnd
+from totalorder.streaming.source.reading import pool, task
+from totalorder.streaming.source.reading.batches import to_batch
+from totalorder.streaming.source.reading.chunk import MAX_EVENTS, Chunk, decode, encode
+from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 
 TOPIC_BY = "key"
 _DOMAIN, _ID = "engine", "AAAAAAAA-AAAA-AAAA-AAAA-AAAAAAAAAAAA"
@@ -96,10 +97,10 @@ def reading_s(servers: str, kafka_topics: Sequence[str], *, events: int, size: i
         begin, end = first // len(kafka_topics), (first + size) // len(kafka_topics)
         plan = _plan(servers, kafka_topics, begin, end, silence_s)
         began_s = time.process_time()
-        for chunk in reading.read(plan):
+        for chunk in task.read(plan):
             encode(chunk)
         taken_s += time.process_time() - began_s if first else 0.0
-    consumers.close()
+    pool.close()
     return taken_s / (events - size)
 
 

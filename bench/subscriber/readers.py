@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from totalorder.subscriber.clients import CLIENTS, Client
+from totalorder.kafka.factory import CLIENTS, Client
 
 AT_ONCE = 1_000
 """So many events are taken at most at a time, by whatever hands out several."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from totalorder.errors import WireError
-from totalorder.sequencer.wire.budget import parse_json
+from totalorder.sequencer.wire.json_limits import parse_json
 from totalorder.sequencer.wire.limits import (
     MAX_ANSWER_BYTES,
     MAX_CONTROL_BYTES,

@@ -20,7 +20,7 @@ puts before it: not for the line, but for its entries, and what is before it in 
 
 Delivering the front of the line is delivering all that may be delivered: with m = 1 each event's entries hold it back
 until all that is before it in π is delivered, so whatever is behind one that has not come waits for that one.
-tests/subscriber/delivery/test_plain_twin.py compares this step by step with a machine that looks at entries alone.
+tests/subscriber/delivery/test_plain_reference.py compares this step by step with a machine that looks at entries alone.
 
 Why limits on what is buffered cannot block: let e be the π-least event owed. All events before e in its event
 partition are delivered or discarded, so e is the first that waits there; or it is the next to be read, and then none

@@ -123,7 +123,7 @@ class ReadStamps:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ReadStampsAnew:
+class RereadStamps:
     """Read this stamps partition from the first record on that Kafka has by now, with a fresh assembler."""
 
     partition: int
@@ -181,7 +181,7 @@ Reads = (
     | PauseEvents
     | ResumeEvents
     | ReadStamps
-    | ReadStampsAnew
+    | RereadStamps
     | StopStamps
     | PauseStamps
     | ResumeStamps

@@ -17,10 +17,10 @@ from totalorder.subscriber.delivery.effects import (
     ResumeEvents,
     StopEvents,
 )
-from totalorder.subscriber.delivery.owed import Owed
+from totalorder.subscriber.delivery.pending import PendingOffsets
 from totalorder.subscriber.delivery.rows import Rows, among, groups
-from totalorder.subscriber.delivery.sets import Sets
 from totalorder.subscriber.delivery.stamps import Stamps
+from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 Ints = npt.NDArray[np.int64]
 Bools = npt.NDArray[np.bool_]
@@ -56,7 +56,7 @@ class EventPartition:
     source: Source
     read_from: int
     received_to: int
-    owed: Owed
+    owed: PendingOffsets
     delivered_to: int = 0
     ready_batch: int = 0
     """0, or the batch through which all stamps must be known before the first offset to read is certain."""
@@ -129,7 +129,7 @@ class Events:
 
     def __init__(
         self,
-        sets: Sets,
+        sets: TopicSets,
         effects: list[Effect],
         stamps: Stamps,
         contradicts: Callable[[str], Contradiction],
@@ -140,7 +140,7 @@ class Events:
         self._max_buffered = max_buffered
         self.sources: list[Source] = []
         """By number, for as long as the machine lives."""
-        self.owed: list[Owed] = []
+        self.owed: list[PendingOffsets] = []
         """By number: what is stamped and not acknowledged, also of those that are read no longer."""
         self._numbers: dict[Source, int] = {}
         self.read: dict[Source, EventPartition] = {}
@@ -161,7 +161,7 @@ class Events:
         if number is None:
             number = self._numbers[source] = len(self.sources)
             self.sources.append(source)
-            self.owed.append(Owed())
+            self.owed.append(PendingOffsets())
         return number
 
     @property

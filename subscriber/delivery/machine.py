@@ -8,12 +8,12 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import Contradiction, Fenced
+from totalorder.sequencer.wire.arrays import differences
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Retired, Skipped
 from totalorder.sequencer.wire.invariants import due
-from totalorder.sequencer.wire.numbering import differences
 from totalorder.sequencer.wire.position import Progress
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
-from totalorder.subscriber.delivery.acknowledged import Acknowledged
+from totalorder.subscriber.delivery.ack_tracker import AckTracker
 from totalorder.subscriber.delivery.effects import (
     Deliveries,
     DeliverLost,
@@ -26,12 +26,12 @@ from totalorder.subscriber.delivery.effects import (
     Tag,
 )
 from totalorder.subscriber.delivery.events import HERE, LOST, EventBlock, Events, place, ranges
-from totalorder.subscriber.delivery.leap import Beyond, Hole, Reached, leap
 from totalorder.subscriber.delivery.order import Found, Line, Order, Pool
 from totalorder.subscriber.delivery.rows import Rows, groups
-from totalorder.subscriber.delivery.sets import Sets
+from totalorder.subscriber.delivery.stamp_gap import DeliveryProgress, Hole, StampsAfterGap, leap
 from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.switches import Switch
+from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
+from totalorder.subscriber.delivery.topic_sets import TopicSets
 from totalorder.subscriber.delivery.waits import Wait, waits
 
 Ints = npt.NDArray[np.int64]
@@ -40,7 +40,7 @@ _NEVER = 2**63 - 1
 
 
 @dataclass(frozen=True, kw_only=True)
-class Buffered:
+class BufferSizes:
     """What a machine holds at the moment."""
 
     events: int
@@ -49,7 +49,7 @@ class Buffered:
     repeated_batches: int
 
 
-class Delivery:
+class DeliveryMachine:
     """The machine of one process of a subscriber id. After an error it must not be used any more.
 
     `nonce` tells the process's own answers from others'. `position` is where to go on; without one it begins at the
@@ -79,17 +79,17 @@ class Delivery:
         self._g = 0
         self._clock: dict[int, int] = {}
         self._lagging = -1
-        self._sets = Sets(self._contradicts)
+        self._sets = TopicSets(self._contradicts)
         self._stamps = Stamps(domain, self._sets, self._effects, max_waiting=max_waiting)
         self._events = Events(self._sets, self._effects, self._stamps, self._contradicts, max_buffered=max_buffered)
-        self._acked = Acknowledged(self._sets, self._stamps, self._events)
+        self._acked = AckTracker(self._sets, self._stamps, self._events)
         self._order: Order = Line({})
         self._notices: deque[Skipped] = deque()
         """What was lost before it was stamped, from the place on that delivery has reached."""
         self._of_topics: list[Retired | Skipped] = []
         """What a successor must know."""
         self._hole: Hole | None = None
-        self._former: Delivery | None = None
+        self._former: DeliveryMachine | None = None
         """The one before a leap, which has the position until all through the notice of the leap is acknowledged."""
         self._former_through = 0
         self._limits = {"max_buffered": max_buffered, "max_waiting": max_waiting}
@@ -181,14 +181,14 @@ class Delivery:
         return self._hole is not None and not self._over
 
     @property
-    def changes(self) -> tuple[Switch, ...]:
+    def changes(self) -> tuple[TopicSetChange, ...]:
         """Those that lie ahead of delivery."""
         return tuple(self._sets.switches)
 
-    def successor(self, beyond: Beyond) -> tuple["Delivery", list[Effect]]:
+    def successor(self, beyond: StampsAfterGap) -> tuple["DeliveryMachine", list[Effect]]:
         """A machine that goes on behind the hole, and what it does first: it tells what is passed over, if anything."""
         position, passed_over = leap(self._reached(), self.changes, self._notices, beyond)
-        later = Delivery(
+        later = DeliveryMachine(
             id=self._id,
             nonce=self._nonce,
             domain=self._domain,
@@ -201,10 +201,10 @@ class Delivery:
         later._succeed(self, self._acked.delivered + (passed_over is not None))
         return later, later._flush()
 
-    def _reached(self) -> Reached:
+    def _reached(self) -> DeliveryProgress:
         acked = self._acked
         acked.settle()
-        return Reached(
+        return DeliveryProgress(
             generation=acked.passed[-1].answer.generation if acked.passed else acked.generation,
             switched_g=acked.passed[-1].g if acked.passed else acked.switched_g,
             g=self._g,
@@ -230,7 +230,7 @@ class Delivery:
             passed_over=passed_over,
         )
 
-    def _succeed(self, former: "Delivery", delivered: int) -> None:
+    def _succeed(self, former: "DeliveryMachine", delivered: int) -> None:
         """Knows what the former one knew, and counts on behind so many deliveries."""
         self._acked.count_on(delivered)
         self._stamps.repeated_before, self._events.repeated = former._stamps.repeated, former._events.repeated
@@ -293,10 +293,10 @@ class Delivery:
         """The last delivery that was acknowledged."""
         return self._acked.sequence if self._former is None else self._former.acknowledged_sequence
 
-    def buffered(self) -> Buffered:
+    def buffered(self) -> BufferSizes:
         """Counts of what is held."""
         parts = self._stamps.parts.values()
-        return Buffered(
+        return BufferSizes(
             events=self._events.held,
             stamps=len(self._order) + sum(part.held_rows for part in parts),
             unacknowledged=self._acked.delivered - self.acknowledged_sequence,
@@ -444,13 +444,13 @@ class Delivery:
         self._settle()  # the partitions that are read are others now
         self._tell_switch(switch)
 
-    def _tell_switch(self, switch: Switch) -> None:
+    def _tell_switch(self, switch: TopicSetChange) -> None:
         if not switch.topics and not self._sets.switches:
             self._finish(switch)
         else:
             self._effects.append(Switched(g=switch.g, topics=self.topics))
 
-    def _finish(self, switch: Switch) -> None:
+    def _finish(self, switch: TopicSetChange) -> None:
         assert isinstance(switch.answer, Ended)
         self._over = True
         self._effects.append(Finished(g=switch.g, reason=switch.answer.reason))

@@ -7,16 +7,16 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
+from totalorder.sequencer.wire.arrays import spans
 from totalorder.sequencer.wire.control import Grant
 from totalorder.sequencer.wire.names import stamps_partition
-from totalorder.sequencer.wire.numbering import spans
 from totalorder.sequencer.wire.position import StampsMark, partitions_of
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch, StampRows
 from totalorder.subscriber.delivery.effects import Effect, PauseStamps, ReadStamps, ResumeStamps, StopStamps
 from totalorder.subscriber.delivery.partition import BatchMark, StampsPartition
 from totalorder.subscriber.delivery.rows import Rows, among, counts, groups
-from totalorder.subscriber.delivery.sets import Sets
-from totalorder.subscriber.delivery.switches import Switch, topics_within
+from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, topics_within
+from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 Ints = npt.NDArray[np.int64]
 
@@ -24,7 +24,7 @@ Ints = npt.NDArray[np.int64]
 class Stamps:
     """All stamps partitions that the subscription has read; `effects` takes what is to be done."""
 
-    def __init__(self, domain: str, sets: Sets, effects: list[Effect], *, max_waiting: int) -> None:
+    def __init__(self, domain: str, sets: TopicSets, effects: list[Effect], *, max_waiting: int) -> None:
         self._domain, self._sets, self._effects, self._max_waiting = domain, sets, effects, max_waiting
         self.parts: dict[int, StampsPartition] = {}
         self.of_set: list[StampsPartition] = []
@@ -48,7 +48,7 @@ class Stamps:
             part.read_again(mark)
         self._effects.append(ReadStamps(partition=number, offset=mark.offset))
 
-    def join(self, switch: Switch) -> None:
+    def join(self, switch: TopicSetChange) -> None:
         """Reads what a set ahead needs; of one behind a split, once reading has come to that."""
         if isinstance(switch.answer, Grant) and switch.stamps_partitions <= self._sets.stamps_partitions:
             for number in sorted(self._sets.partitions_of(switch.topics)):
@@ -160,7 +160,9 @@ class Stamps:
             self.join(switch)
         self.set_changed()
 
-    def resume(self, topics: Mapping[int, str], switches: Sequence[Switch]) -> tuple[int, dict[int, StampsMark]]:
+    def resume(
+        self, topics: Mapping[int, str], switches: Sequence[TopicSetChange]
+    ) -> tuple[int, dict[int, StampsMark]]:
         """In how many partitions a later process reads on, and where, for this set and these changes behind it: behind
         the last split before which all is acknowledged.
         """

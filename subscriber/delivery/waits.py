@@ -6,8 +6,8 @@ from typing import Literal
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.events import EventPartition, Events, place
 from totalorder.subscriber.delivery.order import Order
-from totalorder.subscriber.delivery.sets import Sets
 from totalorder.subscriber.delivery.stamps import Stamps
+from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 Kind = Literal["grant", "answers", "stamps", "event", "renewal", "broker", "topic", "log", "history", "cuts"]
 
@@ -54,7 +54,7 @@ _SAID = {
 }
 
 
-def waits(sets: Sets, stamps: Stamps, events: Events, order: Order, through: int | None) -> list[Wait]:
+def waits(sets: TopicSets, stamps: Stamps, events: Events, order: Order, through: int | None) -> list[Wait]:
     """What delivery waits for: first what the π-least event that is stamped waits for, or what is due at position
     `through` of the order (a change, a loss); then, of each event partition, the first event if it has no stamp.
     """
@@ -88,7 +88,7 @@ def _stamps(stamps: Stamps, topic: str | None, source: Source | None, offset: in
     )
 
 
-def _unstamped(sets: Sets, stamps: Stamps, state: EventPartition) -> Wait | None:
+def _unstamped(sets: TopicSets, stamps: Stamps, state: EventPartition) -> Wait | None:
     offset, topic = int(state.held[0, 0]), int(state.held[1, 0])
     if topic not in sets.names or state.owed.next is not None:
         return None  # what is stamped is in the order

@@ -9,9 +9,9 @@ from totalorder.errors import Contradiction
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery.effects import Effect, PauseEvents, ReadEvents, ResumeEvents, StopEvents
 from totalorder.subscriber.delivery.events import NONE, EventBlock, EventPartition, by_source, place, source_name
-from totalorder.subscriber.delivery.owed import Owed
+from totalorder.subscriber.delivery.pending import PendingOffsets
 from totalorder.subscriber.delivery.rows import Rows, groups
-from totalorder.subscriber.reading.stamps import Whole
+from totalorder.subscriber.reading.stamps import CompleteBatch
 
 Ints = npt.NDArray[np.int64]
 _OFFSET_TOPIC_G = [4, 0, 2]
@@ -42,7 +42,7 @@ class Sources:
 
     # --- stamps -------------------------------------------------------------------------------------------------------
 
-    def owe(self, whole: Whole) -> Rows:
+    def owe(self, whole: CompleteBatch) -> Rows:
         """The batch's rows, with event partitions by their numbers here. Sees to it that these are read."""
         rows = whole.rows
         if len(rows):
@@ -61,7 +61,7 @@ class Sources:
         if number is None:
             number = self._numbers[source] = len(self.sources)
             self.sources.append(source)
-            self._states.append(EventPartition(source, offset, offset, Owed()))
+            self._states.append(EventPartition(source, offset, offset, PendingOffsets()))
             self._effects.append(ReadEvents(source=source, offset=offset))
         return number
 

@@ -16,15 +16,15 @@ from totalorder.subscriber.delivery.events import HERE, LOST, EventBlock, ranges
 from totalorder.subscriber.delivery.order import Found, Line
 from totalorder.subscriber.delivery.rows import Rows
 from totalorder.subscriber.delivery.waits import Wait
-from totalorder.subscriber.reading.choice import Choice
 from totalorder.subscriber.reading.events import Sources
-from totalorder.subscriber.reading.stamps import Batches, Whole
+from totalorder.subscriber.reading.stamps import Batches, CompleteBatch
+from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 _NEVER = 2**63 - 1
 """Behind all positions of π."""
 
 
-def losses_in(answers: Sequence[Answer], choice: Choice) -> list[Skipped]:
+def losses_in(answers: Sequence[Answer], choice: TopicFilter) -> list[Skipped]:
     """What answers tell of losses before stamping that may have been events of chosen topics.
 
     Where no grant says that Kafka topics name the topics, what is lost may have been events of any.
@@ -34,7 +34,7 @@ def losses_in(answers: Sequence[Answer], choice: Choice) -> list[Skipped]:
     return [loss for loss in losses if topic_by != {"topic"} or choice.selects(loss.topic)]
 
 
-class Reading:
+class ReaderMachine:
     """Delivers the events of `choice` behind g `after` and through g `through`, as they stand in π.
 
     `marks` say behind which batch each stamps partition that is needed is read; all of their batches end at or before
@@ -47,7 +47,7 @@ class Reading:
         *,
         domain: str,
         partitions: int,
-        choice: Choice,
+        choice: TopicFilter,
         marks: Mapping[int, StampsMark],
         after: int = 0,
         through: int = _NEVER,
@@ -216,7 +216,7 @@ class Reading:
             self._know_all()
         self._deliver_what_may_go()
 
-    def _take(self, whole: Whole) -> None:
+    def _take(self, whole: CompleteBatch) -> None:
         if whole.time_ms >= self._until_ms:
             self._know_all()
             return

@@ -11,7 +11,7 @@ _BACK = 16
 
 
 @dataclass(frozen=True, kw_only=True)
-class Looked:
+class StampsProbe:
     """A record of stamps that was looked at: its offset, which part of its batch it is, and what all parts tell."""
 
     offset: int
@@ -22,7 +22,7 @@ class Looked:
     partitions: int
 
     @classmethod
-    def at(cls, offset: int, part: int, batch: StampedBatch) -> "Looked":
+    def at(cls, offset: int, part: int, batch: StampedBatch) -> "StampsProbe":
         """Of a record at an offset."""
         return cls(
             offset=offset, part=part, batch=batch.batch, g=batch.g, time_ms=batch.time_ms, partitions=batch.partitions
@@ -42,17 +42,17 @@ class Search:
     misleads it, what it finds is another batch that ends before what is wanted: who reads on from there meets a gap.
     """
 
-    def __init__(self, begin: int, end: int, before: Callable[[Looked], bool]) -> None:
+    def __init__(self, begin: int, end: int, before: Callable[[StampsProbe], bool]) -> None:
         self.begin, self.end, self._before = begin, end, before
         self._low, self._high = begin, end
-        self.last: Looked | None = None
+        self.last: StampsProbe | None = None
         """The last one that is before; None when there is none, or none so far."""
-        self.first: Looked | None = None
+        self.first: StampsProbe | None = None
         """The first one of the log that is known not to be."""
         self.offset: int | None = end - 1 if begin < end else None
         """Where to look next."""
 
-    def found(self, looked: Looked | None) -> None:
+    def found(self, looked: StampsProbe | None) -> None:
         """What is at `offset` or behind it; None when there is no record before the end."""
         assert self.offset is not None
         left = self._high - self._low

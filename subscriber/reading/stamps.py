@@ -16,12 +16,12 @@ from totalorder.subscriber.delivery.effects import (
     Effect,
     PauseStamps,
     ReadStamps,
-    ReadStampsAnew,
+    RereadStamps,
     ResumeStamps,
     StopStamps,
 )
 from totalorder.subscriber.delivery.rows import Rows, among, groups
-from totalorder.subscriber.reading.choice import Choice
+from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 Ints = npt.NDArray[np.int64]
 UNKNOWN = -1
@@ -29,7 +29,7 @@ UNKNOWN = -1
 
 
 @dataclass(frozen=True, kw_only=True)
-class Whole:
+class CompleteBatch:
     """What all stamps partitions that are read say of a batch: `rows` are those of chosen topics, in the order of π,
     with their event partitions by the place in `sources`.
     """
@@ -66,7 +66,7 @@ class Batches:
         self,
         domain: str,
         partitions: int,
-        choice: Choice,
+        choice: TopicFilter,
         marks: Mapping[int, StampsMark],
         *,
         after: int,
@@ -133,7 +133,7 @@ class Batches:
 
     def _rewind(self, part: _Partition) -> None:
         self.anew[part.number] = self._marks[part.number].batch
-        self._effects.append(ReadStampsAnew(partition=part.number))
+        self._effects.append(RereadStamps(partition=part.number))
         part.paused = False
 
     def _pass(self, part: _Partition, batch: StampedBatch) -> None:
@@ -146,7 +146,7 @@ class Batches:
 
     # --- out ----------------------------------------------------------------------------------------------------------
 
-    def take(self, answers_g: int) -> Whole | None:
+    def take(self, answers_g: int) -> CompleteBatch | None:
         """The next batch that all partitions have told of, where all answers through its end are known too."""
         for part in self._parts.values():
             while part.ahead and part.ahead[0].batch <= self._behind:
@@ -167,7 +167,7 @@ class Batches:
             raise self._contradicts(f"batch {first.batch} ends at g {first.g} behind {before}, and stamps another one")
         self.g = first.g
         rows = rows.part(int(np.searchsorted(rows.g, self._after, side="right")), len(rows))
-        return Whole(
+        return CompleteBatch(
             batch=first.batch, time_ms=first.time_ms, g=first.g, sources=first.sources, ends=first.ends, rows=rows
         )
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from paper_model import PaperModel
+from models.paper import PaperModel
 
 from totalorder.bench.domain import Domain
 from totalorder.bench.figures.command import Found, Plan, summary as data_of, tables
@@ -25,7 +25,7 @@ from totalorder.bench.figures.size import (
 from totalorder.bench.outcome import Size
 from totalorder.bench.workload import SHAPES, Ints, Workload
 from totalorder.errors import Error
-from totalorder.sequencer.wire.codec import encode_stamps
+from totalorder.sequencer.wire.stamps_codec import encode_stamps
 
 WORKLOAD = Workload(topics=60, shape=0.349)
 

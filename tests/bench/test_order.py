@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 from kafka import TopicPartition
 
-from totalorder import kafka_clients
 from totalorder.bench.live.load import Worker
 from totalorder.bench.live.stamps import Stamps
 from totalorder.bench.order.command import GAPS_MS, TOPIC_ORDER, Plan, cases_of, drawn
@@ -19,6 +18,7 @@ from totalorder.bench.outcome import Size
 from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import Error
+from totalorder.kafka.kafka_python import clients as kafka_clients
 
 _BOUND_S = 60.0
 PLAIN, APPENDED = Variant(kind="plain", partitions=2), Variant(kind="log-append", partitions=64)

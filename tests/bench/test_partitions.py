@@ -13,7 +13,6 @@ import pytest
 from kafka import TopicPartition
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.bench.live.load import Receiver, Worker, _note, publish_paced, receive_plain
 from totalorder.bench.live.memory import Memory, descendants
 from totalorder.bench.live.progress import WHOLE, BatchTime
@@ -21,6 +20,7 @@ from totalorder.bench.outcome import Size
 from totalorder.bench.partitions.command import Layout, Plan
 from totalorder.bench.partitions.page import KINDS, Measured, Phase, page, summary, tables
 from totalorder.broker import LocalBroker
+from totalorder.kafka.kafka_python import clients as kafka_clients
 
 _BOUND_S = 30.0
 

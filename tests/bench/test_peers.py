@@ -236,7 +236,7 @@ class _Scripted:
 
 def test_a_partition_that_has_more_to_read_holds_the_others_back(monkeypatch: pytest.MonkeyPatch) -> None:
     consumer = _Scripted([("a", 0, 10)], [("a", 1, 20), ("b", 0, 15)], [("b", 1, 30)], ends={"a": 2, "b": 2})
-    monkeypatch.setattr("totalorder.kafka_clients.consumer", lambda *_, **__: consumer)
+    monkeypatch.setattr("totalorder.kafka.kafka_python.clients.consumer", lambda *_, **__: consumer)
     source = MergeSource("", ["a", "b"], wait_ms=0)
     source.open()
     assert list(source.poll(0)) == [], "nothing is known of b"

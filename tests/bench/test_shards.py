@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from engine_world import configs, run as run_engine
+from builders.engine_input import configs, run as run_engine
 
 from totalorder.bench.live.load import fill
 from totalorder.bench.live.progress import WHOLE, BatchTime
@@ -28,7 +28,7 @@ from totalorder.errors import BrokerUnavailable, Error
 from totalorder.sequencer.batch import Row
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.streaming.cut.chunk import decode
+from totalorder.streaming.source.reading.chunk import decode
 
 
 def stamps_of(shards: int, topics: str = "abcdefab") -> Stamps:

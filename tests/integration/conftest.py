@@ -4,11 +4,11 @@ from collections.abc import Callable
 from typing import cast
 
 import pytest
+from harness.spark_shared import shared_session
 from pyspark.sql import SparkSession
-from spark_shared import shared_session
 
-from totalorder.subscriber.clients import CLIENTS, Client, transport_of
-from totalorder.subscriber.kafka_transport import KafkaTransport
+from totalorder.kafka.base_transport import KafkaTransport
+from totalorder.kafka.factory import CLIENTS, Client, transport_of
 
 
 @pytest.fixture(scope="session")

@@ -11,19 +11,19 @@ from typing import Any, cast
 
 import pyarrow as pa
 import pytest
-from audit_faults import FAULTS, FAULTS_OF_LOSSES, NEW, OLD, Planted, lossy_world, received_by
-from audit_world import ANEW, World, history, honest_world
+from builders.audit_faults import FAULTS, FAULTS_OF_LOSSES, NEW, OLD, Planted, lossy_world, received_by
+from builders.audit_tables import ANEW, World, history, honest_world
+from models.reference import change, events
 from pyspark.sql import (
     SparkSession,
     functions as F,  # noqa: N812
 )
-from reference import change, events
 from rich.console import Console
 
 from totalorder.cli import app
 from totalorder.cli.audit import show_rows
 from totalorder.errors import SettingsError
-from totalorder.sinks import audit, pieces, session, small
+from totalorder.sinks import audit, chunking, local_reader, session
 from totalorder.sinks.audit import FEW_ROWS, KNOWN, SQL_CONF, Auditor, Result, audits, parse_audit
 from totalorder.sinks.report import LATENCIES
 from totalorder.sinks.schema import TABLES
@@ -504,7 +504,7 @@ def test_a_question_opens_what_it_names_and_nothing_else(
 
     def spied(root: str, name: str) -> pa.Table | None:
         opened.append(name)
-        return small.read_small(root, name)
+        return local_reader.read_small(root, name)
 
     monkeypatch.setattr(audit, "read_small", spied)
     assert run("sql", "--tables", delta, "SELECT count(*) FROM Events -- not batches", "--json") == 0
@@ -524,7 +524,7 @@ def test_large_tables_are_asked_as_small_ones_are_and_columns_before_rows(
     two = ("--only", "digests", "--only", "gaps")
     assert run("audit", "--tables", delta, *two, "--json") == 0
     as_small = [json.loads(line) | {"seconds": 0} for line in capfd.readouterr().out.splitlines()]
-    monkeypatch.setattr(small, "SMALL_BYTES", -1)
+    monkeypatch.setattr(local_reader, "SMALL_BYTES", -1)
     assert run("audit", "--tables", delta, *two, "--json") == 0
     assert [json.loads(line) | {"seconds": 0} for line in capfd.readouterr().out.splitlines()] == as_small
     with monkeypatch.context() as patched:
@@ -555,17 +555,17 @@ def test_small_files_may_hold_more_than_is_read_at_once(
         .withColumn("payload", F.expr("binary(repeat('x', 90000))"))
     )
     large.write.format("delta").save(str(tmp_path / "events"))
-    assert sum(path.stat().st_size for path in (tmp_path / "events").glob("*.parquet")) < small.SMALL_BYTES
-    monkeypatch.setattr(pieces, "AT_ONCE_BYTES", 1_000_000)
-    assert small.read_small(str(tmp_path), "events") is None
-    assert small.read_small(str(written), "events") is not None
+    assert sum(path.stat().st_size for path in (tmp_path / "events").glob("*.parquet")) < local_reader.SMALL_BYTES
+    monkeypatch.setattr(chunking, "AT_ONCE_BYTES", 1_000_000)
+    assert local_reader.read_small(str(tmp_path), "events") is None
+    assert local_reader.read_small(str(written), "events") is not None
 
 
 @pytest.mark.parametrize("name", ["a%20b", "a b", "a`b", "a#b?c*", "a\nb", "a\\b", "s3:x", "'\""])
 def test_a_root_of_any_name_is_read_as_it_is_or_left_to_spark(written: Path, tmp_path: Path, name: str) -> None:
     (tmp_path / "a b").mkdir()
     shutil.copytree(written / "batches", tmp_path / name / "batches")
-    rows = small.read_small(str(tmp_path / name), "batches")
+    rows = local_reader.read_small(str(tmp_path / name), "batches")
     assert (rows is None) == (name in ("a%20b", "a\nb", "a\\b"))
 
 
@@ -574,7 +574,7 @@ def test_a_relative_root_with_a_colon_is_no_uri(
 ) -> None:
     shutil.copytree(delta, tmp_path / "a:b")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(small, "SMALL_BYTES", -1)
+    monkeypatch.setattr(local_reader, "SMALL_BYTES", -1)
     assert run("sql", "--tables", "a:b", "SELECT count(*) AS n FROM events", "--json") == 0
     assert json.loads(capfd.readouterr().out) == {"n": 48}
 
@@ -586,7 +586,7 @@ def test_times_of_96_bits_are_read_as_they_are(spark: SparkSession, written: Pat
     spark.conf.set("spark.sql.parquet.outputTimestampType", "INT96")
     far.write.format("delta").save(str(tmp_path / "batches"))
     spark.conf.set("spark.sql.parquet.outputTimestampType", "TIMESTAMP_MICROS")
-    rows = small.read_small(str(tmp_path), "batches")
+    rows = local_reader.read_small(str(tmp_path), "batches")
     assert rows is not None
     assert set(rows.column("stamped_time").cast(pa.int64()).to_pylist()) == {1_796_058_000_000_000_000}
 
@@ -619,8 +619,8 @@ def test_tables_of_a_version_without_ids_are_refused(
     shutil.rmtree(tmp_path / "events")
     old = spark.read.format("delta").load(str(delta / "events")).drop("topic_id")
     old.write.format("delta").save(str(tmp_path / "events"))
-    for most in (small.SMALL_BYTES, -1):
-        monkeypatch.setattr(small, "SMALL_BYTES", most)
+    for most in (local_reader.SMALL_BYTES, -1):
+        monkeypatch.setattr(local_reader, "SMALL_BYTES", most)
         assert run("audit", "--tables", tmp_path) == 2
         told = " ".join(capfd.readouterr().err.split())
         assert "events was written by an earlier version of totalorder: it has no column topic_id" in told

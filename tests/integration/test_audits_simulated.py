@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
-from sim_audits import DuckAuditor, ask_all
-from sim_lineage import lineage_of
-from sim_world import World
+from sim.audits import DuckAuditor, ask_all
+from sim.lineage import lineage_of
+from sim.world import World
 
 from totalorder.sinks.audit import FEW_ROWS, SQL_CONF, Auditor, Result
 from totalorder.sinks.schema import TABLES

@@ -3,11 +3,11 @@
 from collections.abc import Callable, Iterator
 
 import pytest
+from harness.secure_broker import ACLS, LOGIN, USER, SecureBroker
 from kafka.admin import ACL, ACLOperation, ACLPermissionType, ResourcePattern, ResourceType
-from secure_broker import ACLS, LOGIN, USER, SecureBroker
 
-from totalorder import kafka_clients
-from totalorder.subscriber.kafka_transport import KafkaTransport
+from totalorder.kafka.base_transport import KafkaTransport
+from totalorder.kafka.kafka_python import clients as kafka_clients
 
 pytestmark = pytest.mark.broker
 POLICIES = {"parked": "compact", "events": "delete", "both": "compact,delete", "hidden": "compact"}

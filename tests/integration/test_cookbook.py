@@ -16,14 +16,14 @@ import pytest
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
+from fakes.schema_registry import SchemaRegistry
+from harness.thread_sequencer import ThreadSequencer
 from kafka import KafkaProducer
-from schema_registry import SchemaRegistry
-from sim_kafka_sequencer import ThreadSequencer
 from waiting import wait_until
 
 import totalorder as to
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
+from totalorder.kafka.kafka_python import clients as kafka_clients
 
 pytestmark = pytest.mark.broker
 SHOP = ("customers", "orders", "prices", "discounts", "invoices")

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Self
 
 import pytest
+from harness.spark_process import START_BOUND_S, SequencerProcess, uncommit
 from kafka import KafkaProducer, TopicPartition
-from spark_process import START_BOUND_S, SequencerProcess, uncommit
 from waiting import wait_until
 
 import totalorder as to
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(900)]

@@ -5,18 +5,18 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from harness.small_disk import Full, NotMounted, small_disk
+from harness.spark_job import by_engine, read_log
+from harness.spark_shared import settings_for
 from pyspark.sql import SparkSession
-from small_disk import Full, NotMounted, small_disk
-from spark_job import by_engine, read_log
-from spark_shared import settings_for
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error
-from totalorder.streaming.checkpoint import RECORD
-from totalorder.streaming.record import DomainRecord
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.streaming.checkpoint.directory import RECORD
+from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]

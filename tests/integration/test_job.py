@@ -8,25 +8,25 @@ from typing import Any
 
 import pytest
 from confluent_kafka import Producer
+from harness.spark_job import by_engine, read_log
+from harness.spark_process import uncommit
+from harness.spark_shared import settings_for
 from kafka import KafkaAdminClient, KafkaProducer
 from kafka.admin import ConfigResource
 from pyspark.sql import SparkSession
-from spark_job import by_engine, read_log
-from spark_process import uncommit
-from spark_shared import settings_for
 from structlog.testing import capture_logs
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, Error, PreflightFailed, StateError
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.control import Grant, Rejection, Subscribe, encode_request
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
-from totalorder.streaming.checkpoint import LOCK, RECORD
-from totalorder.streaming.record import DomainRecord
+from totalorder.streaming.checkpoint.directory import LOCK, RECORD
+from totalorder.streaming.checkpoint.domain_record import DomainRecord
+from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.topics import Topics
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]
 NewTopic = Callable[..., str]
@@ -264,7 +264,7 @@ def test_topics_and_partitions_come(
     with pytest.raises(PreflightFailed, match=f"topic {second} has cleanup.policy=compact,delete"):
         Sequencer(settings, spark=spark).start()
     kafka_admin.alter_configs([ConfigResource("topic", second, {"cleanup.policy": "delete"})])
-    with contextlib.closing(Topics(settings)) as topics:
+    with contextlib.closing(TopicAdmin(settings)) as topics:
         wait_until(lambda: topics.policies([second]) == {second: "delete"}, "it is as before")
     with capture_logs() as logs, Sequencer(settings, spark=spark) as sequencer:
         producer.send(first, value=b"5", partition=0).get(30)

@@ -5,23 +5,23 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from harness.spark_job import read_cuts, read_log
+from harness.spark_shared import settings_for
 from kafka import KafkaAdminClient, TopicPartition
 from kafka.admin import ConfigResource
 from pyspark.sql import SparkSession
-from spark_job import read_cuts, read_log
-from spark_shared import settings_for
 from structlog.testing import capture_logs
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import Error, EventsLost, PreflightFailed, StateError
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.control import Skipped
-from totalorder.streaming.checkpoint import read_checkpoint
+from totalorder.streaming.checkpoint.directory import read_checkpoint
+from totalorder.streaming.checkpoint.files import LocalStore
 from totalorder.streaming.recover import recover
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.store import LocalStore
 from totalorder.subscriber import Event, Lost, Subscriber
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]

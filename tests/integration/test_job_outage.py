@@ -5,20 +5,20 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from frozen import frozen
+from harness.frozen_broker import frozen
+from harness.spark_shared import settings_for
 from pyspark.sql import SparkSession
-from spark_shared import settings_for
 from structlog.testing import capture_logs
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.errors import BrokerUnavailable
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import load_lineage_settings
-from totalorder.streaming.preflight import TopicFacts
+from totalorder.streaming.driver.preflight import TopicFacts
+from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.topics import Topics
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]
 BOUND_S = 150.0
@@ -62,14 +62,14 @@ def test_lineage_asks_a_broker_again_that_does_not_answer_at_once(
         producer.send(topic, value=b"v").get(60)
     with Sequencer(settings_for(domain, broker.bootstrap_servers, tmp_path / "c", topics=(topic,)), spark=spark) as job:
         until(job, lambda: job.processed.events == 1)
-    facts, asked = Topics.facts, count()
+    facts, asked = TopicAdmin.facts, count()
 
-    def every_other(topics: Topics, names: Iterable[str]) -> dict[str, TopicFacts]:
+    def every_other(topics: TopicAdmin, names: Iterable[str]) -> dict[str, TopicFacts]:
         if next(asked) % 2 == 0:
             raise BrokerUnavailable("the broker elects a leader")
         return facts(topics, names)
 
-    monkeypatch.setattr(Topics, "facts", every_other)
+    monkeypatch.setattr(TopicAdmin, "facts", every_other)
     given = {"domain": domain, "bootstrap_servers": broker.bootstrap_servers, "tables": str(tmp_path / "tables")}
     with Lineage(load_lineage_settings(None, given), until_caught_up=True, spark=spark) as lineage:
         assert lineage.wait(BOUND_S)

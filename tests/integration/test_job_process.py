@@ -9,18 +9,18 @@ from pathlib import Path
 from typing import ClassVar
 
 import pytest
+from harness.spark_job import DomainLog, by_engine, read_log
+from harness.spark_process import SequencerProcess, uncommit
+from harness.spark_shared import QUICK_JAVA, settings_for
 from kafka import KafkaProducer
-from spark_job import DomainLog, by_engine, read_log
-from spark_process import SequencerProcess, uncommit
-from spark_shared import QUICK_JAVA, settings_for
 from waiting import is_alive, wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.errors import StateError
 from totalorder.java import find_java
-from totalorder.streaming.checkpoint import CheckpointLock, read_checkpoint
-from totalorder.streaming.store import LocalStore
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.streaming.checkpoint.directory import CheckpointLock, read_checkpoint
+from totalorder.streaming.checkpoint.files import LocalStore
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(600)]
 NewTopic = Callable[..., str]

@@ -9,25 +9,25 @@ from zlib import crc32
 
 import pytest
 from confluent_kafka import Producer
+from harness.spark_job import read_log, records
+from harness.spark_shared import settings_for
 from kafka import KafkaAdminClient
 from kafka.errors import TopicAlreadyExistsError
 from pyspark.sql import SparkSession
-from spark_job import read_log, records
-from spark_shared import settings_for
 from structlog.testing import capture_logs
 from typer.testing import CliRunner
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.cli.app import build_app
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed, StateError
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.control import Rejection, Retired, Subscribe, encode_request
 from totalorder.sequencer.wire.signing import Signer
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.checkpoint import RECORD
-from totalorder.streaming.record import DomainRecord
+from totalorder.streaming.checkpoint.directory import RECORD
+from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]

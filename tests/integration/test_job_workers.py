@@ -10,17 +10,17 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 
 import pytest
+from harness.spark_job import by_engine, read_log
+from harness.spark_shared import settings_for
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
-from spark_job import by_engine, read_log
-from spark_shared import settings_for
 from structlog.testing import capture_logs
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
-from totalorder.streaming.checkpoint import RECORD
-from totalorder.streaming.record import DomainRecord
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.streaming.checkpoint.directory import RECORD
+from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.runner import READY, Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from format_vectors import KEPT, READ_TOO, VERSIONS, read
-from kept_domain import (
+from harness.kept_domain import (
     ARCHIVE,
     AUDIT,
     BILLING,
@@ -22,12 +22,12 @@ from kept_domain import (
     take,
     unpacked,
 )
+from harness.spark_job import DomainLog, read_log
 from pyspark.sql import SparkSession
-from spark_job import DomainLog, read_log
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.errors import Error, StateError
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sinks.audit import Auditor, choose
 from totalorder.streaming.recover import recover
 from totalorder.streaming.runner import Sequencer

@@ -6,16 +6,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from harness.spark_process import START_BOUND_S
+from harness.spark_shared import settings_for
 from kafka import KafkaProducer
 from pyspark.sql import SparkSession
-from spark_process import START_BOUND_S
-from spark_shared import settings_for
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
+from totalorder.kafka.factory import CLIENTS
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.streaming.runner import Sequencer
 from totalorder.subscriber import Event, Subscriber
-from totalorder.subscriber.clients import CLIENTS
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(600)]
 

@@ -19,29 +19,29 @@ from unittest.mock import patch
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from builders.lineage_log import PARTITIONS, Anew, CrashedHere, DomainWorld, MemoryTables, busy_world, run_once
 from chispa import assert_df_equality
 from deltalake import DeltaTable as OutsideTable
+from harness.spark_process import SequencerProcess
+from harness.spark_shared import settings_for
 from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
-from lineage_world import PARTITIONS, Anew, CrashedHere, DomainWorld, MemoryTables, busy_world, run_once
+from models.reference import Change
 from pyspark.sql import (
     DataFrame,
     SparkSession,
     functions as F,  # noqa: N812
 )
-from reference import Change
-from spark_process import SequencerProcess
-from spark_shared import settings_for
 from structlog.testing import capture_logs
 from waiting import wait_until
 
 import totalorder as to
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.errors import Contradiction, Error, EventsLost, PreflightFailed, SettingsError, StateError
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sinks import pieces
+from totalorder.sinks import chunking
 from totalorder.sinks.audit import Auditor, choose
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.events import EventLog
@@ -49,11 +49,11 @@ from totalorder.sinks.runner import Lineage
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables, Stopped, compact
-from totalorder.streaming.preflight import TopicFacts
+from totalorder.streaming.driver.preflight import TopicFacts
+from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.standstill import GOES_ON, STANDS
-from totalorder.streaming.topics import Topics
-from totalorder.streaming.watchdog import java_process
+from totalorder.streaming.spark.stall_detector import GOES_ON, STANDS
+from totalorder.streaming.spark.watchdog import java_process
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(600)]
 
@@ -239,7 +239,7 @@ def test_values_and_records_of_any_size_come_in_parts(
     kafka.world.batch(Change("r", frozenset("ab")), *(("ab"[at % 2], value) for at, value in enumerate(values)))
     kafka.world.report(kafka.world.deliver("r", "ab"))
     kafka.push()
-    monkeypatch.setattr(pieces, "AT_ONCE_BYTES", 20_000)
+    monkeypatch.setattr(chunking, "AT_ONCE_BYTES", 20_000)
     collected = Collected(monkeypatch, type(spark.range(1)))
     assert kafka.run(spark, payload=True).written.events == len(values)
     assert max(collected.bytes) < 3 * 20_000
@@ -291,7 +291,7 @@ def test_a_topic_that_is_made_anew_while_it_is_read_gives_nothing(
     empty = [pa.nulls(len(memory.rows("events")), pa.int64())]
     events = memory.rows("events")
     events = events.set_column(events.schema.get_field_index("read_crc32"), events.schema.field("read_crc32"), empty)
-    with closing(Topics(kafka.settings.of_sequencer())) as topics:
+    with closing(TopicAdmin(kafka.settings.of_sequencer())) as topics:
         name = kafka.world.topics["a"]
         facts = topics.facts(kafka.world.topics.values())
         other = facts | {name: replace(facts[name], topic_id="another")}
@@ -527,7 +527,7 @@ def test_what_a_start_reads_comes_in_parts(
     tables.append("subscriptions", memory.rows("subscriptions"))
     tables.merge_groups(memory.intervals)
     (changes,), (groups,) = list(tables.changes()), list(tables.groups())
-    monkeypatch.setattr(pieces, "AT_ONCE_BYTES", 250)
+    monkeypatch.setattr(chunking, "AT_ONCE_BYTES", 250)
     parts = list(tables.changes())
     assert len(parts) > 1
     assert [row["g"] for part in parts for row in part.sort_by("g").to_pylist()] == sorted(

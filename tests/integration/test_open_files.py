@@ -7,16 +7,16 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from harness.spark_shared import settings_for
 from kafka import KafkaProducer
 from pyspark.sql import SparkSession
-from spark_shared import settings_for
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
-from totalorder.streaming import processes
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.watchdog import java_process
+from totalorder.streaming.spark import procfs
+from totalorder.streaming.spark.watchdog import java_process
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]
 WARM, COUNTED = 10, 40
@@ -27,7 +27,7 @@ def open_files() -> Counter[str]:
     """Sockets, pipes and files of Java and all processes below it, by what they are."""
     java, found = java_process(), Counter[str]()
     assert java is not None
-    for pid in (java, *(one.pid for one in processes.below(java))):
+    for pid in (java, *(one.pid for one in procfs.below(java))):
         for entry in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(FileNotFoundError):
                 found[os.readlink(entry).partition(":")[0]] += 1

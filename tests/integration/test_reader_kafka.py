@@ -5,15 +5,15 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from harness.thread_sequencer import ThreadSequencer
 from kafka import KafkaProducer
-from sim_kafka_sequencer import ThreadSequencer
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
 from totalorder.errors import Error
+from totalorder.kafka.factory import CLIENTS
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.subscriber import Event, Reader, Subscriber
-from totalorder.subscriber.clients import CLIENTS
 
 pytestmark = pytest.mark.broker
 

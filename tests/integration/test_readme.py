@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import ClassVar
 
 import pytest
-from spark_process import START_BOUND_S, SequencerProcess
+from harness.spark_process import START_BOUND_S, SequencerProcess
 from waiting import wait_until
 
 from totalorder.broker import LocalBroker

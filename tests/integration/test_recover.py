@@ -10,25 +10,25 @@ from pathlib import Path
 from typing import Self
 
 import pytest
+from harness.spark_job import records
+from harness.spark_process import START_BOUND_S
+from harness.spark_shared import settings_for
 from kafka import KafkaProducer
 from pyspark.sql import SparkSession
-from spark_job import records
-from spark_process import START_BOUND_S
-from spark_shared import settings_for
 from waiting import wait_until
 
 import totalorder as to
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed, StateError
+from totalorder.kafka.factory import CLIENTS, Client
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sinks.audit import Auditor, choose
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings
 from totalorder.streaming.recover import recover, reshard
 from totalorder.streaming.runner import Sequencer
-from totalorder.subscriber.clients import CLIENTS, Client
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(900)]
 

@@ -13,18 +13,18 @@ from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerialize
 from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
+from fakes.schema_registry import SchemaRegistry
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+from harness.thread_sequencer import ThreadSequencer
 from kafka import KafkaProducer, TopicPartition
-from schema_registry import SchemaRegistry
-from sim_kafka_sequencer import ThreadSequencer
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.errors import HandlerFailed, PayloadError
+from totalorder.kafka.factory import Client
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.transport import Record
 from totalorder.subscriber import AsyncSubscriber, Reader, Retry, Subscriber, TypedEvent, payloads
-from totalorder.subscriber.clients import Client
-from totalorder.subscriber.parked import Parked
-from totalorder.subscriber.transport import Record
+from totalorder.subscriber.api.dead_letter import ParkedEvent
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]
@@ -337,14 +337,14 @@ def test_it_is_tried_again_until_the_registry_answers(shop_of: MakeShop, trouble
     assert len(troubled.failed) == 2
 
 
-def only_one_on(topic: str, servers: str) -> Parked:
+def only_one_on(topic: str, servers: str) -> ParkedEvent:
     at = TopicPartition(topic, 0)
     with kafka_clients.consumer(servers) as consumer:
         consumer.assign([at])
         consumer.seek_to_beginning(at)
         (found,) = consumer.poll(timeout_ms=1_000 * BOUND_S)[at]
         assert consumer.end_offsets([at]) == {at: 1}
-    return Parked.read(Record(topic, 0, 0, found.key, found.value, tuple(found.headers), found.timestamp))
+    return ParkedEvent.read(Record(topic, 0, 0, found.key, found.value, tuple(found.headers), found.timestamp))
 
 
 @pytest.mark.parametrize("kind", ["down", "unknown id", "no magic byte"])

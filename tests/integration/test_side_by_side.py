@@ -4,15 +4,15 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from harness.spark_job import records
+from harness.thread_sequencer import ThreadSequencer
 from kafka import KafkaProducer
-from other_subscriber import OtherSubscriber, Replaced, Taken
-from sim_kafka_sequencer import ThreadSequencer
-from spark_job import records
+from models.independent_subscriber import OtherSubscriber, Replaced, Taken
 
 import totalorder as to
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.errors import Fenced
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.position import decode_saved
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 

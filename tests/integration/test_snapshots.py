@@ -4,22 +4,22 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from harness.spark_job import read_log
+from harness.spark_process import START_BOUND_S
+from harness.spark_shared import settings_for
 from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
 from pyspark.sql import SparkSession
-from spark_job import read_log
-from spark_process import START_BOUND_S
-from spark_shared import settings_for
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import StateError
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.control import Subscribe, encode_request
-from totalorder.streaming import past, snapshots
+from totalorder.streaming.driver import log_reader, snapshots
+from totalorder.streaming.driver.snapshots import Snapshots
 from totalorder.streaming.recover import recover
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.snapshots import Snapshots
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(900)]
 
@@ -62,7 +62,7 @@ def test_a_running_job_tells_its_state_and_is_recovered_from_that(
         """Whether there is a snapshot behind this position, alone: what was older is gone."""
         stamped = read_log(settings).stamped
         newest = max((one.batch for one in stamped if one.g >= g), default=0)
-        return bool(newest) and [mark.batch for mark in past.marks(settings, 9)] == [newest]
+        return bool(newest) and [mark.batch for mark in log_reader.marks(settings, 9)] == [newest]
 
     with kafka_clients.producer(broker.bootstrap_servers) as producer:
         with Sequencer(settings, spark=spark), monkeypatch.context() as patched:
@@ -72,7 +72,7 @@ def test_a_running_job_tells_its_state_and_is_recovered_from_that(
             producer.send(names.control, value=encode_request(request), partition=0)
             publish(producer, topic, range(10, 20))
             wait_until(lambda: is_told(21), "the state is told again", bound_s=START_BOUND_S)
-            (mark,) = past.marks(settings, 9)
+            (mark,) = log_reader.marks(settings, 9)
             assert mark.stamps_ends is not None
             assert (mark.shards, mark.topic_order) == (2, settings.topic_order)
             again = settings.model_copy(update={"checkpoint_dir": str(tmp_path / "again"), "shards": 1})

@@ -4,13 +4,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from harness.spark_shared import settings_for
 from kafka import KafkaProducer
 from pyspark.sql import SparkSession
-from spark_shared import settings_for
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]

@@ -10,19 +10,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from harness.spark_process import SequencerProcess
+from harness.spark_shared import settings_for
 from pyspark.sql import SparkSession
-from spark_process import SequencerProcess
-from spark_shared import settings_for
 from structlog.testing import capture_logs
 from waiting import is_alive, wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.errors import Error
-from totalorder.streaming import processes
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.standstill import GOES_ON, STANDS
-from totalorder.streaming.watchdog import java_process
+from totalorder.streaming.spark import procfs
+from totalorder.streaming.spark.stall_detector import GOES_ON, STANDS
+from totalorder.streaming.spark.watchdog import java_process
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]
 BOUND_S = 150.0
@@ -36,11 +36,11 @@ def publish(broker: LocalBroker, topic: str, count: int) -> None:
         producer.flush(60)
 
 
-def named(name: str) -> list[processes.Process]:
+def named(name: str) -> list[procfs.ProcessStatus]:
     """The job's processes of this name."""
     java = java_process()
     assert java is not None
-    return [one for one in processes.below(java) if one.name == name]
+    return [one for one in procfs.below(java) if one.name == name]
 
 
 def stop(name: str) -> list[int]:
@@ -128,8 +128,8 @@ def test_a_java_that_is_stopped_ends_the_process_with_words(
     with SequencerProcess(**given) as job:
         if when != "starting":
             job.until_ready()
-        job.until("its Java", lambda: processes.started_by(job.pid, "deploy.SparkSubmit") is not None)
-        java = processes.started_by(job.pid, "deploy.SparkSubmit")
+        job.until("its Java", lambda: procfs.started_by(job.pid, "deploy.SparkSubmit") is not None)
+        java = procfs.started_by(job.pid, "deploy.SparkSubmit")
         assert java is not None
         os.kill(java, signal.SIGSTOP)
         if when == "ending":

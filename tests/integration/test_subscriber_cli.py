@@ -6,12 +6,12 @@ import sys
 from collections.abc import Callable
 
 import pytest
+from harness.thread_sequencer import ThreadSequencer
 from kafka import KafkaProducer, TopicPartition
-from sim_kafka_sequencer import ThreadSequencer
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
+from totalorder.kafka.kafka_python import clients as kafka_clients
 
 pytestmark = pytest.mark.broker
 

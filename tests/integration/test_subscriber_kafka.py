@@ -9,23 +9,23 @@ from itertools import combinations
 from typing import Any
 
 import pytest
+from builders.odd_headers import NotUtf8
 from confluent_kafka import Producer
+from harness.thread_sequencer import ThreadSequencer
 from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
 from kafka.consumer.fetcher import ConsumerRecord
 from kafka.errors import MessageSizeTooLargeError
-from odd_headers import NotUtf8
-from sim_kafka_sequencer import ThreadSequencer
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.errors import EventsLost, Fenced, SequencerUnavailable
+from totalorder.kafka.base_transport import KafkaTransport
+from totalorder.kafka.factory import Client, transport_of
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost, Subscriber
-from totalorder.subscriber.clients import Client, transport_of
-from totalorder.subscriber.kafka_transport import KafkaTransport
-from totalorder.subscriber.transport import Partition, Record
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]

@@ -4,17 +4,17 @@ from collections.abc import Callable, Iterator
 
 import confluent_kafka
 import pytest
+from builders.sources import src
 from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
 from kafka.errors import TopicAlreadyExistsError
-from sources import src
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.errors import Error, EventsLost
-from totalorder.subscriber.kafka_identities import Place
-from totalorder.subscriber.kafka_transport import KafkaTransport
-from totalorder.subscriber.transport import Partition, Record
+from totalorder.kafka.base_transport import KafkaTransport
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.kafka.transport import Partition, Record
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]
@@ -305,7 +305,7 @@ def test_a_missing_offset_that_is_told_late_is_no_loss(
     broker: LocalBroker, producer: KafkaProducer, new_topic: NewTopic, is_read: bool, ahead: int
 ) -> None:
     """librdkafka tells what was amiss with a former reading once more to the present one."""
-    from totalorder.subscriber.librdkafka import LibrdkafkaTransport
+    from totalorder.kafka.librdkafka.transport import LibrdkafkaTransport
 
     topic = new_topic("orders")
     partition = Partition(topic, 0)
@@ -324,7 +324,7 @@ def test_a_missing_offset_that_is_told_late_is_no_loss(
             return
         read_on(transport, found, lambda: len(found) == 20)
         assert [record.offset for record in found] == list(range(20))
-        transport._others._flows[Place(topic, 0)].leader_epoch = 4
+        transport._others._flows[NamedPartition(topic, 0)].leader_epoch = 4
         transport._others._note([told(partition, 20)], {})
         assert f"{topic}[0]@20, and the log ends at 20" in lost(transport), "another leader may have cut it"
     finally:

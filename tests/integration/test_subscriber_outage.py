@@ -8,18 +8,18 @@ import time
 from collections.abc import Callable, Iterator
 
 import pytest
-from frozen import frozen
+from harness.frozen_broker import frozen
+from harness.thread_sequencer import ThreadSequencer
 from kafka.errors import KafkaTimeoutError
-from sim_kafka_sequencer import ThreadSequencer
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.errors import BrokerUnavailable, Error
+from totalorder.kafka.base_transport import KafkaTransport
+from totalorder.kafka.factory import Client, transport_of
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Event, Subscriber
-from totalorder.subscriber.clients import Client, transport_of
-from totalorder.subscriber.kafka_transport import KafkaTransport
-from totalorder.subscriber.transport import Partition
 
 pytestmark = pytest.mark.broker
 

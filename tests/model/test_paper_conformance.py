@@ -1,8 +1,8 @@
 """Where the paper is right, we agree with it: with static subscriptions and instantaneous messages, to the number."""
 
 from hypothesis import given, strategies as st
-from paper_model import PaperModel
-from reference import Event, Item, change, reference_stamps
+from models.paper import PaperModel
+from models.reference import Event, Item, change, reference_stamps
 
 TOPICS = "abcd"
 

@@ -14,9 +14,9 @@ import operator
 from collections.abc import Iterable, Iterator, Sequence
 
 import pytest
-from epto_model import EptoEvent, EptoProcess, Key, by_total_key, by_ts_alone
-from paper_model import PaperModel, Rule
-from reference import (
+from models.epto import EptoEvent, EptoProcess, Key, by_total_key, by_ts_alone
+from models.paper import PaperModel, Rule
+from models.reference import (
     Change,
     Event,
     GreedySubscriber,

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
-from reference import (
+from models.reference import (
     Change,
     Event,
     GreedySubscriber,

@@ -5,18 +5,10 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from engine_world import DOMAIN, configs, full_stamps, rows_of, run, same_rows
+from builders.engine_input import DOMAIN, configs, full_stamps, rows_of, run, same_rows
+from builders.sources import bare
 from hypothesis import given, strategies as st
-from reference import (
-    Change,
-    Event,
-    Item,
-    change,
-    events,
-    reference_clock,
-    reference_stamps,
-)
-from sources import bare
+from models.reference import Change, Event, Item, change, events, reference_clock, reference_stamps
 
 from totalorder.errors import StateError
 from totalorder.sequencer.batch import Batch, Row

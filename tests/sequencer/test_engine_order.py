@@ -4,9 +4,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 import pytest
-from engine_world import DOMAIN, configs
+from builders.engine_input import DOMAIN, configs
 from hypothesis import given, strategies as st
-from reference import Logged, reference_order
+from models.reference import Logged, reference_order
 
 from totalorder.errors import StateError
 from totalorder.sequencer.batch import Batch, Row

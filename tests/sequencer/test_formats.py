@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cut_runs import runs
-from engine_world import configs, rows_of, run
+from builders.cuts import runs
+from builders.engine_input import configs, rows_of, run
 from format_vectors import (
     VECTORS,
     VERSIONS,
@@ -27,7 +27,8 @@ from format_vectors import (
     stamps_content,
     stamps_of,
 )
-from formats_reader import (
+from hypothesis import given, settings, strategies as st
+from models.formats_reader import (
     answer_key,
     blake2b,
     columns_of,
@@ -45,12 +46,10 @@ from formats_reader import (
     unframed,
     written,
 )
-from hypothesis import given, settings, strategies as st
-from reference import Event, Item, change
+from models.reference import Event, Item, change
 
 from totalorder.sequencer.snapshot import SnapshotAssembler, decode_mark, encode_mark, encode_parts
 from totalorder.sequencer.state import decode_cold, decode_hot, encode_cold, encode_hot
-from totalorder.sequencer.wire.codec import StampsAssembler, decode_part, encode_stamps
 from totalorder.sequencer.wire.control import (
     claim_in,
     decode_answer,
@@ -66,9 +65,10 @@ from totalorder.sequencer.wire.position import decode_saved, encode_saved
 from totalorder.sequencer.wire.receipts import encode_receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import StampedBatch
-from totalorder.streaming.cut.offset import BatchEnd
-from totalorder.streaming.record import DomainRecord
-from totalorder.subscriber import parked
+from totalorder.sequencer.wire.stamps_codec import StampsAssembler, decode_part, encode_stamps
+from totalorder.streaming.checkpoint.domain_record import DomainRecord
+from totalorder.streaming.checkpoint.offset_log import BatchEnd
+from totalorder.subscriber.api import dead_letter
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "formats.md"
 FILES = read(VECTORS)
@@ -125,7 +125,7 @@ def test_the_page_has_the_versions() -> None:
         "cuts": VERSIONS["cuts"],
         "saved positions": VERSIONS["positions"],
         "receipts": VERSIONS["receipts"],
-        "parked events": parked.VERSION,
+        "parked events": dead_letter.VERSION,
         "state, hot and cold": VERSIONS["state"],
         "snapshots": VERSIONS["snapshots"],
         "`domain.json`": VERSIONS["domain"],

@@ -6,7 +6,7 @@ import json
 import random
 
 import pytest
-from hostile import TARGETS, Target, attack, mutated
+from builders.hostile_input import TARGETS, Target, attack, mutated
 from hypothesis import given, settings, strategies as st
 
 

@@ -5,10 +5,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 import pytest
-from engine_world import DOMAIN, configs
+from builders.engine_input import DOMAIN, configs
+from builders.sources import src
 from hypothesis import given, settings, strategies as st
-from reference import Logged, reference_order
-from sources import src
+from models.reference import Logged, reference_order
 
 from totalorder.errors import StateError
 from totalorder.sequencer import registry

@@ -5,8 +5,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from engine_world import configs, rows_of, run
-from reference import Change, Event, Item
+from builders.engine_input import configs, rows_of, run
+from models.reference import Change, Event, Item
 
 from totalorder.sequencer import groups
 from totalorder.sequencer.invariants import check_step

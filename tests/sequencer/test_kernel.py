@@ -167,8 +167,8 @@ def test_nothing_is_left_to_compile_after_warming() -> None:
     """A live batch of the engine needs no types that `warm` did not compile, and a second process loads those."""
     code = """
 from dataclasses import replace
-from engine_world import configs, rows_of
-from reference import Change, Event
+from builders.engine_input import configs, rows_of
+from models.reference import Change, Event
 from totalorder.sequencer.kernel import gather_into, stamp_while_room, warm
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.engine import initial_state, step

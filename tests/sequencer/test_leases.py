@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 import numpy as np
 import pytest
-from engine_world import DOMAIN, configs, run
+from builders.engine_input import DOMAIN, configs, run
 from hypothesis import given, strategies as st
-from reference import ReferenceLeases
+from models.reference import ReferenceLeases
 
 from totalorder.sequencer import working_copy
 from totalorder.sequencer.batch import Batch, Row

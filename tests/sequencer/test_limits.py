@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
-from engine_world import configs
+from builders.engine_input import configs
 
 from totalorder.errors import LimitExceeded, StateError
 from totalorder.sequencer import registry, working_copy
@@ -30,7 +30,7 @@ from totalorder.sequencer.wire.limits import (
     MAX_TOPICS_PER_DOMAIN,
     MAX_TOPICS_PER_SUBSCRIPTION,
 )
-from totalorder.streaming.cut.offset import MAX_PLACES
+from totalorder.streaming.checkpoint.offset_log import MAX_PLACES
 
 (CONFIG,) = configs(shards=1)
 

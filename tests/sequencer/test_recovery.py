@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
-from recovery_world import History, Record, canonical, config_of
+from builders.recovery_history import History, Record, canonical, config_of
 
 from totalorder.errors import Contradiction, StateError
 from totalorder.sequencer.batch import Batch, Row

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from engine_world import BATCH_MS, DOMAIN, configs, run
+from builders.engine_input import BATCH_MS, DOMAIN, configs, run
+from builders.sources import src
 from hypothesis import given, settings, strategies as st
-from sources import src
 
 from totalorder.errors import StateError
 from totalorder.sequencer import engine

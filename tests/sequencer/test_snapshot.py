@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from recovery_world import History, canonical, config_of
+from builders.recovery_history import History, canonical, config_of
 
 from totalorder.errors import Contradiction, Error, StateError, WireError
 from totalorder.sequencer.batch import Batch, Row

@@ -4,9 +4,9 @@ import random
 from dataclasses import replace
 
 import pytest
-from engine_world import configs, rows_of, run
+from builders.engine_input import configs, rows_of, run
 from hypothesis import given, strategies as st
-from reference import Event, Item, change, events
+from models.reference import Event, Item, change, events
 
 from totalorder.errors import StateError
 from totalorder.sequencer.batch import Batch

@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 import pytest
-from golden import run_script
+from harness.golden import run_script
 
 SCRIPTS = sorted((Path(__file__).parent / "traces").glob("*.txt"))
 

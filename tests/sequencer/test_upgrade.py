@@ -26,7 +26,7 @@ from format_vectors import (
     receipts_content,
     stamps_content,
 )
-from formats_reader import unframed
+from models.formats_reader import unframed
 
 from totalorder.errors import Error, StateError, WireError
 from totalorder.sequencer.batch import Batch, Row
@@ -34,7 +34,6 @@ from totalorder.sequencer.engine import step
 from totalorder.sequencer.shards import with_counts
 from totalorder.sequencer.snapshot import SnapshotAssembler, decode_mark, encode_mark
 from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_cold, encode_hot
-from totalorder.sequencer.wire.codec import StampsAssembler, decode_part
 from totalorder.sequencer.wire.control import (
     BadRequest,
     answer_key,
@@ -50,9 +49,10 @@ from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import decode_saved, encode_saved
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.cut.offset import BatchEnd
-from totalorder.streaming.record import DomainRecord
-from totalorder.subscriber.delivery.machine import Delivery
+from totalorder.sequencer.wire.stamps_codec import StampsAssembler, decode_part
+from totalorder.streaming.checkpoint.domain_record import DomainRecord
+from totalorder.streaming.checkpoint.offset_log import BatchEnd
+from totalorder.subscriber.delivery.machine import DeliveryMachine
 
 FOLDERS = sorted(path for path in KEPT.iterdir() if path.is_dir())
 FILES = {folder.name: read(folder) for folder in FOLDERS}
@@ -222,12 +222,12 @@ def test_a_subscriber_goes_on_from_a_position(folder: str, saved: str) -> None:
     last = files["history"][1]
     rows = [Row(topic, part, offset, 0, topic, crc, topic_id=id_) for topic, part, offset, crc, id_ in last["events"]]
     if not saved:
-        machine = Delivery(id="billing", nonce="billing-1", domain=DOMAIN)
+        machine = DeliveryMachine(id="billing", nonce="billing-1", domain=DOMAIN)
         assert deliver(machine, answers, stamps, rows) == last["delivered"]
         return
     (position,) = [decode_saved(value(one)).position for one in files["positions"] if one["name"] == saved]
     answers.append(decode_answer(json.dumps(last["takeover"]).encode()))
-    machine = Delivery(id="billing", nonce="billing-2", domain=DOMAIN, position=position)
+    machine = DeliveryMachine(id="billing", nonce="billing-2", domain=DOMAIN, position=position)
     delivered = deliver(
         machine,
         answers,

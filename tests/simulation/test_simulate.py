@@ -5,7 +5,7 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from sim_run import Case, run, shrink
+from sim.run import Case, run, shrink
 
 from totalorder.subscriber.delivery.order import Line
 

@@ -1,7 +1,7 @@
 """The whole system from one seed. A failure tells the command that repeats it; for more seeds: `make simulate`."""
 
 import pytest
-from sim_run import Case, run
+from sim.run import Case, run
 
 RARE = (2489, 16355)
 """Worlds that show what few do. 2489: a request to retire a topic, which is not signed as it must be, comes in the

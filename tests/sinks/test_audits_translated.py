@@ -6,12 +6,12 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-import sim_world
-from audit_faults import FAULTS, FAULTS_OF_LOSSES, Planted, lossy_world
-from audit_world import World, history, honest_world
-from sim_audits import DuckAuditor, ask_all, check_audits, rows_of
-from sim_lineage import lineage_of
-from sim_run import STEPS
+from builders.audit_faults import FAULTS, FAULTS_OF_LOSSES, Planted, lossy_world
+from builders.audit_tables import World, history, honest_world
+from sim import world as sim_world
+from sim.audits import DuckAuditor, ask_all, check_audits, rows_of
+from sim.lineage import lineage_of
+from sim.run import STEPS
 
 from totalorder.sinks.audit import Result, choose
 from totalorder.sinks.schema import TABLES

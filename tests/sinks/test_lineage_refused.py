@@ -8,7 +8,7 @@ from structlog.testing import capture_logs
 from totalorder.errors import BrokerUnavailable, PreflightFailed, SettingsError
 from totalorder.sinks.runner import Lineage, run_compaction
 from totalorder.sinks.settings import LineageSettings
-from totalorder.streaming.preflight import TopicFacts
+from totalorder.streaming.driver.preflight import TopicFacts
 
 NOWHERE = "127.0.0.1:1"
 

@@ -6,9 +6,9 @@ import pytest
 
 from totalorder.errors import EventsLost, PreflightFailed, StateError
 from totalorder.sinks.decode import ChainEnd, LogRecord
-from totalorder.sinks.source import Backlog, check_present, starts
+from totalorder.sinks.source import CatchUpProgress, check_present, starts
 from totalorder.sinks.writer import Marks
-from totalorder.streaming.preflight import TopicFacts
+from totalorder.streaming.driver.preflight import TopicFacts
 
 KINDS = ("cuts", "stamps", "grants", "receipts")
 
@@ -89,7 +89,7 @@ def test_a_missing_topic_is_named() -> None:
 
 def test_the_backlog_is_what_was_there_at_the_start() -> None:
     found = {"d.stamps": facts(3, 9)}
-    backlog = Backlog({"d.stamps": {0: 5, 1: 3}}, found)
+    backlog = CatchUpProgress({"d.stamps": {0: 5, 1: 3}}, found)
     assert (backlog.total, backlog.left) == (4 + 6, 4 + 6)
     backlog.advance({"d.stamps": [record(partition=1, offset=7)]})
     assert backlog.left == 4 + 1

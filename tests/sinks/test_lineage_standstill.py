@@ -8,7 +8,7 @@ from py4j.protocol import Py4JNetworkError
 from totalorder.errors import Error
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings
-from totalorder.streaming.watchdog import Status
+from totalorder.streaming.spark.watchdog import Status
 
 VERDICT = Error("the job stood still for 300 s in a batch")
 

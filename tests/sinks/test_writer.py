@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from lineage_world import (
+from builders.lineage_log import (
     Anew,
     CrashedHere,
     DomainWorld,
@@ -15,16 +15,16 @@ from lineage_world import (
     run_once,
     world_made_anew,
 )
-from reference import Change
+from models.reference import Change
 from structlog.testing import capture_logs
 
 from totalorder.errors import Contradiction, EventsLost, WireError
-from totalorder.sequencer.wire.codec import WireRecord
 from totalorder.sequencer.wire.control import Grant, Skipped
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
-from totalorder.sinks import pieces
+from totalorder.sequencer.wire.stamps_codec import WireRecord
+from totalorder.sinks import chunking
 from totalorder.sinks.decode import LogRecord, delivery_rows, subscription_rows
 
 EVERY_TABLE = ("cuts", "events", "batches", "subscriptions", "sequencing_groups", "deliveries")
@@ -135,7 +135,7 @@ def test_many_deliveries_are_written_in_several_appends_and_a_crash_between_them
 ) -> None:
     world, tables = busy_world(), MemoryTables()
     expected, deliveries = written_at_once(world), ("deliveries",) * len(world.logs["receipts"])
-    monkeypatch.setattr(pieces, "AT_ONCE_BYTES", 1)
+    monkeypatch.setattr(chunking, "AT_ONCE_BYTES", 1)
     run_once(world, whole := MemoryTables())
     assert whole.appended[-len(deliveries) :] == [*deliveries]
     tables.crash_after = len(whole.appended) + len(whole.merged) - len(deliveries) + 1
@@ -156,7 +156,7 @@ def test_what_is_written_at_once_is_bounded_by_its_bytes(monkeypatch: pytest.Mon
     for first in range(1, 300, 50):
         world.report(world.deliver("r", "abc", first=first, count=50))
     expected = written_at_once(world)
-    monkeypatch.setattr(pieces, "AT_ONCE_BYTES", most_bytes)
+    monkeypatch.setattr(chunking, "AT_ONCE_BYTES", most_bytes)
     tables = MemoryTables()
     run_once(world, tables)
     assert contents(tables) == expected
@@ -169,7 +169,7 @@ def test_what_is_written_at_once_is_bounded_by_its_bytes(monkeypatch: pytest.Mon
 def test_a_crash_between_two_parts_of_one_batch_heals(monkeypatch: pytest.MonkeyPatch) -> None:
     world, tables = busy_world(), MemoryTables()
     expected = written_at_once(world)
-    monkeypatch.setattr(pieces, "AT_ONCE_BYTES", 1)
+    monkeypatch.setattr(chunking, "AT_ONCE_BYTES", 1)
     for writes in range(1, 6):
         tables.crash_after = writes
         with pytest.raises(CrashedHere):

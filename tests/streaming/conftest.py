@@ -1,8 +1,8 @@
 """The shared Spark session as a fixture."""
 
 import pytest
+from harness.spark_shared import shared_session
 from pyspark.sql import SparkSession
-from spark_shared import shared_session
 
 
 @pytest.fixture(scope="session")

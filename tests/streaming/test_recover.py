@@ -10,22 +10,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from builders.recovery_history import canonical
+from harness.spark_job import read_log, records
 from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
-from recovery_world import canonical
-from spark_job import read_log, records
 from waiting import wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
 from totalorder.config import Settings, make_settings
 from totalorder.errors import Contradiction, PreflightFailed, SettingsError, StateError
+from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import EngineConfig, initial_state, step
 from totalorder.sequencer.shards import with_counts
 from totalorder.sequencer.snapshot import SnapshotMark, encode_mark, encode_parts
 from totalorder.sequencer.state import State, decode_cold, decode_hot
-from totalorder.sequencer.wire.codec import WireRecord, encode_stamps
 from totalorder.sequencer.wire.control import (
     Claim,
     Renew,
@@ -43,13 +42,14 @@ from totalorder.sequencer.wire.cuts import Cut, CutEncoder
 from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.signing import Signatures, Signer
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming import claims, past
-from totalorder.streaming.checkpoint import RECORD, read_checkpoint, read_seeds
-from totalorder.streaming.cut.rows import seed_in
-from totalorder.streaming.preflight import own_topics
-from totalorder.streaming.record import FIXED, DomainRecord
+from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
+from totalorder.streaming.checkpoint.directory import RECORD, read_checkpoint, read_seeds
+from totalorder.streaming.checkpoint.domain_record import FIXED, DomainRecord
+from totalorder.streaming.checkpoint.files import LocalStore
+from totalorder.streaming.driver import claims, log_reader
+from totalorder.streaming.driver.preflight import own_topics
 from totalorder.streaming.recover import Report, recover, reshard
-from totalorder.streaming.store import LocalStore
+from totalorder.streaming.source.rows import seed_in
 
 pytestmark = pytest.mark.broker
 SETTLE_S = 0.05
@@ -482,7 +482,7 @@ def test_an_older_snapshot_stands_in_for_one_that_is_of_no_use(job: Job) -> None
 def test_of_marks_the_newest_are_held_however_many_there_are(job: Job) -> None:
     """Who may write there must not fill a recovery's memory with marks."""
     told = [job.tell(keys=[str(number)]) for number in range(5)]
-    assert past.marks(job.settings, 3) == told[:1:-1]
+    assert log_reader.marks(job.settings, 3) == told[:1:-1]
 
 
 def test_a_snapshot_that_ends_elsewhere_than_its_cut_is_refused(job: Job) -> None:

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 from confluent_kafka.serialization import Deserializer, MessageField, SerializationContext
-from run_faces import Face, rest, world_with
-from sim_small import World, await_ready
+from harness.handler_apis import Face, rest, world_with
+from sim.small_domain import World, await_ready
 
 from totalorder.errors import HandlerFailed, PayloadError, SettingsError
+from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Event, Lost, Reader, Retry, Subscriber, TypedEvent, payloads
-from totalorder.subscriber.parked import Parked
-from totalorder.subscriber.transport import Partition
+from totalorder.subscriber.api.dead_letter import ParkedEvent
 
 
 @dataclass
@@ -240,7 +240,7 @@ def test_one_that_cannot_be_read_is_parked_with_its_bytes(face: Face) -> None:
     face.run(world, handle, settings=settings, retry=Retry(times=1), park="s.parked")
     assert seen == [0, 2]
     (record,) = world.kafka.ever(Partition("s.parked", 0))
-    parked = Parked.read(record)
+    parked = ParkedEvent.read(record)
     assert (parked.value, parked.about.attempts, parked.about.n) == (b"damaged", 2, 2)
 
 

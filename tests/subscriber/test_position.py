@@ -4,12 +4,12 @@ import pickle
 
 import pytest
 from hypothesis import given, strategies as st
-from sim_small import World, take
+from sim.small_domain import World, take
 
 from totalorder.errors import Error, SettingsError
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.subscriber import Position
-from totalorder.subscriber.subscriber import Subscriber
+from totalorder.subscriber.api.subscriber import Subscriber
 
 LOG = "0b428b26-2b39-414d-8c3a-ea9f07d8f88a"
 positions = st.builds(

@@ -3,8 +3,8 @@
     make vectors            # after a change of a format: read the difference, then see docs/formats.md
 
 Each file holds the examples of one format. An example has a name, the bytes as hex and what they say as JSON, in the
-form in which tests/support/formats_reader.py reads them. What is in a zstd frame is there unpacked too: another release
-of zstd packs otherwise.
+form in which tests/support/models/formats_reader.py reads them. What is in a zstd frame is there unpacked too:
+another release of zstd packs otherwise.
 
 tests/fixtures/written holds what former commits wrote, in the same form, and a whole domain (kept_domain.py). Files
 there are added and never changed: they are as the logs and checkpoints that users have (`--keep NAME` adds a folder).
@@ -20,17 +20,16 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from deliveries import Deliver
-from delivery_world import one_event, plain
-from formats_reader import unframed
+from builders.deliveries import Deliver
+from builders.delivery_input import one_event, plain
+from models.formats_reader import unframed
 
 from totalorder.sequencer import snapshot, state
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, initial_state, step
 from totalorder.sequencer.snapshot import SnapshotMark, encode_mark, encode_parts
 from totalorder.sequencer.state import EngineConfig, State, encode_cold, encode_hot
-from totalorder.sequencer.wire import codec, control, cuts, position, receipts
-from totalorder.sequencer.wire.codec import WireRecord, decode_part, encode_stamps
+from totalorder.sequencer.wire import control, cuts, position, receipts, stamps_codec
 from totalorder.sequencer.wire.control import (
     Answer,
     Claim,
@@ -59,12 +58,12 @@ from totalorder.sequencer.wire.position import Progress, SavedPosition, StampsMa
 from totalorder.sequencer.wire.receipts import Receipts, encode_receipts
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source, StampedBatch, StampRows
-from totalorder.streaming import record
-from totalorder.streaming.cut import offset
-from totalorder.streaming.cut.offset import BatchEnd, Looks
-from totalorder.streaming.record import DomainRecord, EventTopic
+from totalorder.sequencer.wire.stamps_codec import WireRecord, decode_part, encode_stamps
+from totalorder.streaming.checkpoint import domain_record as record, offset_log as offset
+from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic
+from totalorder.streaming.checkpoint.offset_log import BatchEnd, SampleColumns
 from totalorder.subscriber.delivery.effects import Effect
-from totalorder.subscriber.delivery.machine import Delivery
+from totalorder.subscriber.delivery.machine import DeliveryMachine
 
 ROOT = Path(__file__).resolve().parents[1]
 VECTORS = ROOT / "vectors"
@@ -72,7 +71,7 @@ KEPT = ROOT / "fixtures" / "written"
 VERSIONS = {
     "control": control.VERSION,
     "grants": control.ANSWER_VERSION,
-    "stamps": codec.VERSION,
+    "stamps": stamps_codec.VERSION,
     "cuts": cuts.VERSION,
     "positions": position.VERSION,
     "receipts": receipts.VERSION,
@@ -208,7 +207,7 @@ def batch_of(number: int) -> Batch:
 
 
 def deliver(
-    machine: Delivery, answers: Iterable[Answer], batches: Iterable[StampedBatch], rows: Iterable[Row]
+    machine: DeliveryMachine, answers: Iterable[Answer], batches: Iterable[StampedBatch], rows: Iterable[Row]
 ) -> list[list[int | str]]:
     """[topic, n, g, offset] of what a machine delivers once it has all that."""
     effects: list[Effect] = list(machine.start())
@@ -226,7 +225,7 @@ def deliver(
 def saved_after(batches: int, *, acknowledged: int) -> SavedPosition:
     """What `billing` saves when it has read so many batches, and acknowledged so many events."""
     history = History.of(batches)
-    machine = Delivery(id=BILLING, nonce="billing-1", domain=DOMAIN)
+    machine = DeliveryMachine(id=BILLING, nonce="billing-1", domain=DOMAIN)
     rows = [row for _, batch in BATCHES[:batches] for row in batch]
     delivered = deliver(machine, history.answers, history.stamps, rows)
     machine.acknowledge(acknowledged)
@@ -269,7 +268,7 @@ def stamps_of(content: Vector) -> StampedBatch:
         return np.array(list(values), dtype=np.int64)
 
     return StampedBatch(
-        **{name: content[name] for name in codec._SCALARS},
+        **{name: content[name] for name in stamps_codec._SCALARS},
         sources=tuple(Source(*source[:3]) for source in content["sources"]),
         ends=tuple(source[3] for source in content["sources"]),
         names={int(topic): name for topic, name in content["names"].items()},
@@ -606,7 +605,7 @@ def ends_vectors() -> list[Vector]:
     found = {
         "where a domain begins": BatchEnd(cut=0, order=0, ends={0: (0,), 2: (7,)}),
         "three slices": BatchEnd(
-            cut=2, order=1, ends={0: (4,), 1: (3, 0), 2: (9,)}, looks=Looks.of([[(0, 2)], [(1, 1), (3, 2)]])
+            cut=2, order=1, ends={0: (4,), 1: (3, 0), 2: (9,)}, looks=SampleColumns.of([[(0, 2)], [(1, 1), (3, 2)]])
         ),
     }
     return [vector(name, json.dumps(one.encode()).encode(), one.encode()) for name, one in found.items()]
@@ -632,8 +631,8 @@ def history_vectors() -> list[Vector]:
         ids={name: grants[-1].ids[name] for name in grants[-1].topics},
         batch=after.states[0].hot.batch + 1,
     )
-    first = Delivery(id=BILLING, nonce="billing-1", domain=DOMAIN)
-    second = Delivery(id=BILLING, nonce="billing-2", domain=DOMAIN, position=Progress.at(grants[0]))
+    first = DeliveryMachine(id=BILLING, nonce="billing-1", domain=DOMAIN)
+    second = DeliveryMachine(id=BILLING, nonce="billing-2", domain=DOMAIN, position=Progress.at(grants[0]))
     return [
         {
             "name": "the last batch",
@@ -696,7 +695,7 @@ def main() -> None:
     if kept:
         if (KEPT / kept).exists():
             parser.error(f"{KEPT / kept} is there: what was written once stays as it is")
-        from kept_domain import ARCHIVE, keep  # here: only this needs a broker and Spark
+        from harness.kept_domain import ARCHIVE, keep  # here: only this needs a broker and Spark
 
         write(KEPT / kept)
         keep(KEPT / kept / ARCHIVE)

@@ -20,11 +20,9 @@ from typing import Self
 
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
-from small_disk import NotMounted, small_disk
-from spark_process import SequencerProcess
-from torture_faults import EVERY, FAULTS, OF_DISKS, OF_LINEAGE
-from torture_judge import logs_of, pairs, violations
-from torture_parts import (
+from fault_injection.checker import logs_of, pairs, violations
+from fault_injection.faults import EVERY, FAULTS, OF_DISKS, OF_LINEAGE
+from fault_injection.participants import (
     DOMAIN,
     HEALED_S,
     LAST_LINES,
@@ -36,6 +34,8 @@ from torture_parts import (
     Publisher,
     Subscriber,
 )
+from harness.small_disk import NotMounted, small_disk
+from harness.spark_process import SequencerProcess
 from waiting import wait_until
 
 from totalorder.broker import LocalBroker

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from waiting import is_alive, wait_until
 
-from totalorder import kafka_clients
 from totalorder.broker import HOST, LocalBroker, _new_cluster_id
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
+from totalorder.kafka.kafka_python import clients as kafka_clients
 
 pytestmark = pytest.mark.broker
 

@@ -12,7 +12,7 @@ from totalorder.control_keys import read_keys, read_signatures
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.signing import Signer, key_of
-from totalorder.streaming.cut.source_settings import SourceSettings
+from totalorder.streaming.source.settings import SourceSettings
 
 KEY, OTHER = "k3y" * 20, "0ther" * 12
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from fresh_python import FreshPython
+from harness.fresh_python import FreshPython
 
 from totalorder.config import load_settings
 from totalorder.jars import cache_dir

@@ -8,7 +8,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from fresh_python import needed_by, split_extras
+from harness.fresh_python import needed_by, split_extras
 
 import totalorder
 

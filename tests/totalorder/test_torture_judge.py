@@ -1,7 +1,7 @@
 """What the judge of `make torture` finds."""
 
 import pytest
-from torture_judge import Delivered, Place, pairs, violations
+from fault_injection.checker import Delivered, Place, pairs, violations
 
 LOGS: dict[Place, int] = {("a", 0, 0): 1, ("a", 0, 1): 2, ("b", 0, 0): 3, ("b", 0, 1): 4}
 

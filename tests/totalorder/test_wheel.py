@@ -7,7 +7,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from fresh_python import FreshPython
+from harness.fresh_python import FreshPython
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]["package-dir"]

@@ -11,7 +11,7 @@ import typer
 from totalorder.cli.options import Json, pairs, said_if_long, spark_settings
 from totalorder.errors import SettingsError
 from totalorder.java import SHORT_RUN
-from totalorder.words import few
+from totalorder.text import few
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -127,7 +127,7 @@ def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> 
 
     from totalorder.sinks import session
     from totalorder.sinks.audit import SQL_CONF, Auditor, check_root
-    from totalorder.streaming.service import configure_logging
+    from totalorder.streaming.spark.process_io import configure_logging
 
     check_root(tables)
     configure_logging("console")

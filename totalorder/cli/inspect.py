@@ -20,15 +20,15 @@ from totalorder.cli.options import (
     kafka_settings,
     printable,
 )
-from totalorder.cli.reading import records_of
 from totalorder.errors import Error, SettingsError
+from totalorder.kafka.scan import records_of
 
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from totalorder.kafka.transport import Partition, Record, Transport
     from totalorder.sequencer.wire.control import Answer, Retired, Skipped
     from totalorder.sequencer.wire.stamps import Source, StampedBatch
-    from totalorder.subscriber.transport import Partition, Record, Transport
 
 T = TypeVar("T")
 _ENTRIES_SHOWN = 12
@@ -85,8 +85,8 @@ def run(
 
     from rich.console import Console
 
+    from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
     from totalorder.sequencer.wire.names import DomainTopics
-    from totalorder.subscriber.kafka_python import KafkaPythonTransport
 
     names = DomainTopics(domain=domain)
     transport = KafkaPythonTransport(bootstrap_servers, settings)
@@ -113,7 +113,7 @@ def _some(all_: Iterator[T], most: int | None, last: int | None) -> Iterable[T]:
 
 
 def _partitions(transport: "Transport", topic: str, chosen: int | None) -> list["Partition"]:
-    from totalorder.subscriber.transport import Partition
+    from totalorder.kafka.transport import Partition
 
     count = transport.partitions(topic)
     if not count:
@@ -130,7 +130,7 @@ def _partitions(transport: "Transport", topic: str, chosen: int | None) -> list[
 
 def _batches(records: Iterator["Record"], domain: str, partition: int) -> Iterator[tuple["StampedBatch", "Record"]]:
     """Each complete batch of a stamps partition, with the last of its records."""
-    from totalorder.sequencer.wire.codec import StampsAssembler
+    from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
     assembler = StampsAssembler(domain=domain, partition=partition)
     for record in records:

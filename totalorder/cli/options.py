@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import typer
 
 from totalorder.errors import SettingsError
-from totalorder.slow import when_long
+from totalorder.wait_notice import when_long
 
 DEFAULT_BOOTSTRAP_SERVERS = "localhost:9092"
 DEFAULT_DOMAIN = "totalorder"

@@ -11,12 +11,12 @@ import typer
 
 from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings, printable
 from totalorder.errors import Error, SettingsError, WireError
-from totalorder.words import did_you_mean
+from totalorder.text import did_you_mean
 
 if TYPE_CHECKING:
-    from totalorder.subscriber.clients import Client
-    from totalorder.subscriber.parked import Parked
-    from totalorder.subscriber.transport import Partition, Record, Transport
+    from totalorder.kafka.factory import Client
+    from totalorder.kafka.transport import Partition, Record, Transport
+    from totalorder.subscriber.api.dead_letter import ParkedEvent
 
 Topic = Annotated[str, typer.Argument(help="The Kafka topic that run() was given as `park`.")]
 Places = Annotated[
@@ -25,7 +25,7 @@ Places = Annotated[
 Everything = Annotated[bool, typer.Option("--all", help="All that lie there.")]
 _MOST_PASSED_OVER = 10
 """No more of what is none of ours is told one by one."""
-_Found = dict[str, tuple["Partition", "Parked"]]
+_Found = dict[str, tuple["Partition", "ParkedEvent"]]
 """By place: the partition, and what is parked there."""
 
 
@@ -57,7 +57,7 @@ def create(
     """One partition, compacted."""
     settings = kafka_settings(kafka)
 
-    from totalorder import kafka_clients
+    from totalorder.kafka.kafka_python import clients as kafka_clients
 
     with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
         if topic in admin.list_topics():
@@ -139,8 +139,8 @@ def _transport(
 ) -> "Iterator[Transport]":
     settings = kafka_settings(kafka)
 
-    from totalorder.subscriber.checks import check_choice
-    from totalorder.subscriber.clients import CLIENTS, transport_of
+    from totalorder.kafka.factory import CLIENTS, transport_of
+    from totalorder.subscriber.validation import check_choice
 
     check_choice("--client", client, *CLIENTS)
     transport = transport_of(cast("Client", client))(bootstrap_servers, settings)
@@ -153,7 +153,7 @@ def _transport(
 
 
 def _absent(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> Error:
-    from totalorder import kafka_clients
+    from totalorder.kafka.kafka_python import clients as kafka_clients
 
     with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
         meant = did_you_mean(topic, admin.list_topics())
@@ -168,7 +168,9 @@ def _check_chosen(places: Sequence[str] | None, *, everything: bool) -> None:
         )
 
 
-def _chosen(transport: "Transport", topic: str, places: Sequence[str] | None) -> "list[tuple[str, Partition, Parked]]":
+def _chosen(
+    transport: "Transport", topic: str, places: Sequence[str] | None
+) -> "list[tuple[str, Partition, ParkedEvent]]":
     """Without places all of them."""
     found = _parked(transport, topic)
     if not places and not found:
@@ -183,8 +185,8 @@ def _chosen(transport: "Transport", topic: str, places: Sequence[str] | None) ->
 
 def _parked(transport: "Transport", topic: str) -> _Found:
     """What lies there, in its order. A later record of the same key stands in the place of an earlier one."""
-    from totalorder.cli.reading import records_of
-    from totalorder.subscriber.transport import Partition
+    from totalorder.kafka.scan import records_of
+    from totalorder.kafka.transport import Partition
 
     _check_lasts(transport, topic)
     found: _Found = {}
@@ -231,19 +233,19 @@ def _tell_foreign(topic: str, count: int) -> None:
     )
 
 
-def _read(record: "Record") -> "Parked | WireError | None":
+def _read(record: "Record") -> "ParkedEvent | WireError | None":
     """None for what takes another one back; an error, for what is none of ours."""
-    from totalorder.subscriber.parked import Parked
+    from totalorder.subscriber.api.dead_letter import ParkedEvent
 
     if record.value is None:
         return None
     try:
-        return Parked.read(record)
+        return ParkedEvent.read(record)
     except WireError as error:
         return error
 
 
-def _require_writable(parked: "Parked") -> None:
+def _require_writable(parked: "ParkedEvent") -> None:
     """kafka-python 3.0.12 refuses what is rare."""
     if (parked.key is None and parked.value is None) or any(value is None for _, value in parked.headers):
         raise Error(
@@ -252,10 +254,10 @@ def _require_writable(parked: "Parked") -> None:
         )
 
 
-def _target(transport: "Transport", parked: "Parked", to: str | None) -> "Partition":
+def _target(transport: "Transport", parked: "ParkedEvent", to: str | None) -> "Partition":
     """Where an event is published again: its own partition, so that its key stays where it was."""
+    from totalorder.kafka.transport import Partition
     from totalorder.sequencer.wire.names import DomainTopics
-    from totalorder.subscriber.transport import Partition
 
     about = parked.about
     topic = about.kafka_topic if to is None else to
@@ -273,12 +275,12 @@ def _target(transport: "Transport", parked: "Parked", to: str | None) -> "Partit
     return Partition(topic, about.partition % count)
 
 
-def _event(parked: "Parked") -> str:
+def _event(parked: "ParkedEvent") -> str:
     about = parked.about
     return _shown(f"{about.topic}#{about.n} ({about.kafka_topic}[{about.partition}]@{about.offset}, g {about.g})")
 
 
-def _text_line(where: str, parked: "Parked") -> str:
+def _text_line(where: str, parked: "ParkedEvent") -> str:
     from datetime import UTC, datetime
 
     about = parked.about
@@ -291,7 +293,7 @@ def _text_line(where: str, parked: "Parked") -> str:
     )
 
 
-def _json_line(where: str, parked: "Parked") -> str:
+def _json_line(where: str, parked: "ParkedEvent") -> str:
     from totalorder.cli.subscribe import bytes_field
 
     headers = [{"name": name, **bytes_field("value", value)} for name, value in parked.headers]

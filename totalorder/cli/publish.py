@@ -18,7 +18,7 @@ from totalorder.cli.options import (
     kafka_settings,
 )
 from totalorder.errors import Error, SettingsError
-from totalorder.words import did_you_mean
+from totalorder.text import did_you_mean
 
 if TYPE_CHECKING:
     from kafka import KafkaProducer
@@ -55,7 +55,7 @@ def run(
     headers = [_header(text) for text in header or ()]
     settings = kafka_settings(kafka)
 
-    from totalorder import kafka_clients
+    from totalorder.kafka.kafka_python import clients as kafka_clients
 
     with _lines(file) as lines, kafka_clients.kafka_errors(bootstrap_servers):
         _require_topic(topic, bootstrap_servers, settings)
@@ -115,7 +115,7 @@ def _records(
 
 def _require_topic(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> None:
     """A producer would wait a minute for a topic that is not there; and would make it, where brokers allow that."""
-    from totalorder import kafka_clients
+    from totalorder.kafka.kafka_python import clients as kafka_clients
 
     with kafka_clients.admin(bootstrap_servers, settings) as admin:
         if topic not in (there := admin.list_topics()):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 import typer
 
-from totalorder import slow
+from totalorder import wait_notice
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     DEFAULT_DOMAIN,
@@ -26,8 +26,8 @@ from totalorder.cli.subscribe import event_line, saying
 from totalorder.errors import Error, SettingsError
 
 if TYPE_CHECKING:
+    from totalorder.kafka.factory import Client
     from totalorder.subscriber import Reader
-    from totalorder.subscriber.clients import Client
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _POLL_S = 0.5
@@ -135,6 +135,6 @@ def _print_all(reader: "Reader[Any]", end: object, most: int | None, timeout_s: 
                 f"no event came for {timeout_s:g} s, and {'the end' if end == 'now' else end} is not reached",
                 remedy="Go on later from the position that was read through, or give a longer --timeout",
             )
-        if not told and end not in (None, "now") and silent_s >= slow.LONG_S:
+        if not told and end not in (None, "now") and silent_s >= wait_notice.LONG_S:
             told = True
             _LOG.info("waits until the order reaches %s: that takes events … (Ctrl-C ends)", end)

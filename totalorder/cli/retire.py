@@ -19,13 +19,13 @@ from totalorder.cli.options import (
     said_if_long,
 )
 from totalorder.errors import Error, SettingsError
-from totalorder.words import did_you_mean
+from totalorder.text import did_you_mean
 
 if TYPE_CHECKING:
+    from totalorder.kafka.transport import Transport
     from totalorder.sequencer.wire.control import Rejection, Retired
     from totalorder.sequencer.wire.names import DomainTopics
     from totalorder.sequencer.wire.signing import Signer
-    from totalorder.subscriber.transport import Transport
 
 _POLL_S = 0.2
 
@@ -48,9 +48,9 @@ def run(
     settings = kafka_settings(kafka)
 
     from totalorder.control_keys import read_signatures
+    from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
     from totalorder.sequencer.wire.names import DomainTopics
     from totalorder.sequencer.wire.signing import RETIRE
-    from totalorder.subscriber.kafka_python import KafkaPythonTransport
 
     names = DomainTopics(domain=domain)
     if topic in names.own():
@@ -68,7 +68,7 @@ def run(
 
 
 def _id_of(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> str:
-    from totalorder import kafka_clients
+    from totalorder.kafka.kafka_python import clients as kafka_clients
 
     with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
         (found,) = admin.describe_topics([topic])
@@ -84,8 +84,8 @@ def _id_of(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> str:
 def _asked(
     transport: "Transport", names: "DomainTopics", topic: str, topic_id: str, wait_s: float, signer: "Signer | None"
 ) -> "Retired | Rejection":
+    from totalorder.kafka.transport import Partition
     from totalorder.sequencer.wire.control import Rejection, Retire, Retired, decode_answer, encode_request
-    from totalorder.subscriber.transport import Partition
 
     grants, control = Partition(names.grants, 0), Partition(names.control, 0)
     if not transport.partitions(names.control):

@@ -27,11 +27,11 @@ from totalorder.cli.options import (
     said_if_long,
 )
 from totalorder.errors import Defect, Error, SettingsError
-from totalorder.words import few
+from totalorder.text import few
 
 if TYPE_CHECKING:
+    from totalorder.kafka.factory import Client
     from totalorder.subscriber import Event, Lost, Subscriber
-    from totalorder.subscriber.clients import Client
 
 _POLL_S = 0.5
 _MOST_NAMED = 10

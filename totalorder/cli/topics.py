@@ -53,7 +53,7 @@ def run(
     wanted = dict(_name_and_partitions(text) for text in create or ())
     settings = kafka_settings(kafka)
 
-    from totalorder import kafka_clients
+    from totalorder.kafka.kafka_python import clients as kafka_clients
 
     with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
         if wanted:

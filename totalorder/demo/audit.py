@@ -9,13 +9,13 @@ import numpy.typing as npt
 from kafka import TopicPartition
 
 from totalorder.demo.journal import event_number
-from totalorder.demo.world import partitions
+from totalorder.demo.scenario import partitions
 from totalorder.errors import Error
-from totalorder.kafka_clients import consumer, kafka_errors
-from totalorder.sequencer.wire.codec import StampsAssembler
+from totalorder.kafka.kafka_python.clients import consumer, kafka_errors
 from totalorder.sequencer.wire.control import Grant, decode_answer
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import StampedBatch
+from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
 Ints = npt.NDArray[np.int64]
 

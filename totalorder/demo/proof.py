@@ -64,7 +64,7 @@ def prove(demo: "Link") -> None:
     from totalorder.sinks.session import QUICK, end_session, start_delta_session
     from totalorder.sinks.settings import load_lineage_settings
     from totalorder.sinks.tables import LineageTables
-    from totalorder.streaming.service import configure_logging
+    from totalorder.streaming.spark.process_io import configure_logging
 
     names = ("domain", "bootstrap_servers", "tables")
     settings = load_lineage_settings(None, {name: demo.spec[name] for name in names})

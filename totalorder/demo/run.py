@@ -18,10 +18,10 @@ from totalorder.demo.journal import read_journal
 from totalorder.demo.processes import Process, Processes
 from totalorder.demo.proof import Proof
 from totalorder.demo.report import Figures, expected_events, figures, timed
+from totalorder.demo.scenario import BOARDS, DOMAIN, KAFKA_TOPICS, PRODUCERS, Board, kafka_topic_of, producer_of
 from totalorder.demo.screen import BoardRow, Screen
-from totalorder.demo.world import BOARDS, DOMAIN, KAFKA_TOPICS, PRODUCERS, Board, kafka_topic_of, producer_of
 from totalorder.java import SHORT_RUN
-from totalorder.kafka_clients import admin, kafka_errors
+from totalorder.kafka.kafka_python.clients import admin, kafka_errors
 
 Rows = npt.NDArray[np.void]
 

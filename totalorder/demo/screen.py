@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from totalorder.demo.report import Figures, Side
-from totalorder.demo.world import BOARDS, Board
+from totalorder.demo.scenario import BOARDS, Board
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,7 +16,7 @@ from typing import Any, Self
 from totalorder.demo.journal import Journal, event_number, read_journal
 from totalorder.demo.link import Link
 from totalorder.demo.proof import prove
-from totalorder.demo.world import partitions
+from totalorder.demo.scenario import partitions
 
 _POLL_S = 0.2
 _FLUSH_TIMEOUT_S = 60.0
@@ -80,7 +80,7 @@ class _Publisher:
     """Sends events and writes down what Kafka acknowledged; SystemExit at the end if it did not acknowledge all."""
 
     def __init__(self, demo: Link) -> None:
-        from totalorder.kafka_clients import producer
+        from totalorder.kafka.kafka_python.clients import producer
 
         self.acknowledged = 0
         self._demo = demo

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from deliveries import Deliver
-from delivery_world import BEGIN, Feed, Row, ended, event, grant, one_event, positioned, stamped
-from sources import src
+from builders.deliveries import Deliver
+from builders.delivery_input import BEGIN, Feed, Row, ended, event, grant, one_event, positioned, stamped
+from builders.sources import src
 
 from totalorder.errors import Contradiction, EventsLost, Fenced, WireError
 from totalorder.sequencer.wire.control import Renewed
@@ -29,7 +29,7 @@ from totalorder.subscriber.delivery.effects import (
     StopStamps,
     Switched,
 )
-from totalorder.subscriber.delivery.machine import Delivery
+from totalorder.subscriber.delivery.machine import DeliveryMachine
 
 # Rows are (topic, n, g, offset, entries); topics a, b, c … have ids 0, 1, 2 … and one Kafka partition each.
 AB = ("a", "b")
@@ -420,7 +420,7 @@ def test_a_position_must_hold_what_it_needs() -> None:
     with pytest.raises(ValueError, match="stamps partition"):
         replace(position, stamps={})
     assert isinstance(position, Progress)
-    assert Delivery(id="s", nonce="me", domain="d", position=position).topics == AB
+    assert DeliveryMachine(id="s", nonce="me", domain="d", position=position).topics == AB
 
 
 def test_waits_with_a_new_event_partition_until_its_first_offset_is_certain() -> None:

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from delivery_world import BEGIN, Feed, Row, ended, grant, one_event, positioned, stamped
-from sources import src
+from builders.delivery_input import BEGIN, Feed, Row, ended, grant, one_event, positioned, stamped
+from builders.sources import src
 
 from totalorder.errors import Contradiction
 from totalorder.sequencer.wire.names import stamps_partition

@@ -4,9 +4,9 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from deliveries import Deliver
-from delivery_world import Feed, grant, positioned
-from sources import src
+from builders.deliveries import Deliver
+from builders.delivery_input import Feed, grant, positioned
+from builders.sources import src
 
 from totalorder.errors import Contradiction
 from totalorder.sequencer.wire.control import Answer, Skipped

@@ -4,9 +4,9 @@ import json
 from dataclasses import replace
 
 import pytest
-from deliveries import Deliver
-from delivery_world import Feed, Row, ended, grant, one_event, plain, positioned, stamped
-from sources import src
+from builders.deliveries import Deliver
+from builders.delivery_input import Feed, Row, ended, grant, one_event, plain, positioned, stamped
+from builders.sources import src
 
 from totalorder.errors import Contradiction, EventsLost, Fenced, WireError
 from totalorder.sequencer.wire.control import Renewed, encode_answer

@@ -7,9 +7,9 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from deliveries import Deliver
-from delivery_world import BEGIN, Feed, Row, grant, one_event, positioned, said, stamped
-from sources import src
+from builders.deliveries import Deliver
+from builders.delivery_input import BEGIN, Feed, Row, grant, one_event, positioned, said, stamped
+from builders.sources import src
 
 from totalorder.sequencer.wire.control import Retired
 from totalorder.sequencer.wire.names import stamps_partition
@@ -25,7 +25,7 @@ from totalorder.subscriber.delivery.effects import (
 )
 from totalorder.subscriber.delivery.events import GONE
 from totalorder.subscriber.delivery.partition import StampsPartition
-from totalorder.subscriber.losses import not_skipped
+from totalorder.subscriber.fetch.losses import not_skipped
 
 AB = ("a", "b")
 ZERO, ONE = (next(c for c in "abcdefgh" if stamps_partition(c, 2) == number) for number in (0, 1))

@@ -4,15 +4,15 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from delivery_world import Feed, grant
-from sources import src
+from builders.delivery_input import Feed, grant
+from builders.sources import src
 
 from totalorder.sequencer.wire import invariants
-from totalorder.subscriber.delivery.acknowledged import Acknowledged
+from totalorder.subscriber.delivery.ack_tracker import AckTracker
 from totalorder.subscriber.delivery.events import EventPartition, Events
-from totalorder.subscriber.delivery.machine import Delivery
+from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.order import Line
-from totalorder.subscriber.delivery.owed import Owed
+from totalorder.subscriber.delivery.pending import PendingOffsets
 from totalorder.subscriber.delivery.stamps import Stamps
 
 
@@ -24,17 +24,17 @@ def half_way() -> Feed:
     return feed
 
 
-def look(machine: Delivery) -> None:
+def look(machine: DeliveryMachine) -> None:
     """An input that changes nothing."""
     with invariants.looking(1):
         machine.gone(src("elsewhere"), 1)
 
 
-def part(machine: Delivery) -> Any:
+def part(machine: DeliveryMachine) -> Any:
     return machine._stamps.parts[0]
 
 
-def held(machine: Delivery) -> EventPartition:
+def held(machine: DeliveryMachine) -> EventPartition:
     return machine._events.read[src("a")]
 
 
@@ -77,9 +77,9 @@ def nothing(*_: object) -> None:
 
 FAULTS: list[tuple[type, str, str]] = [
     (Stamps, "deliver", "are counted"),
-    (Owed, "deliver", "is not what is owed of it"),
+    (PendingOffsets, "deliver", "is not what is owed of it"),
     (Line, "switch", "the line has come to"),
-    (Acknowledged, "switch", "deliveries have come to"),
+    (AckTracker, "switch", "deliveries have come to"),
     (Events, "_resume", "is paused for 0 events"),
 ]
 

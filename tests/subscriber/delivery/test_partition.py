@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from delivery_world import BEGIN, Row, stamped
+from builders.delivery_input import BEGIN, Row, stamped
 
 from totalorder.errors import Contradiction, EventsLost
 from totalorder.sequencer.wire.chain import REMEMBERED_BATCHES

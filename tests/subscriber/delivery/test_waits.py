@@ -1,7 +1,7 @@
 """What the machine says that it waits for, at each step of a delivery."""
 
-from delivery_world import Feed, grant
-from sources import src
+from builders.delivery_input import Feed, grant
+from builders.sources import src
 
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.subscriber.delivery.waits import Wait

@@ -4,30 +4,30 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from delivery_world import stamped
-from sources import src
+from builders.delivery_input import stamped
+from builders.sources import src
 
 from totalorder.sequencer.wire import invariants
 from totalorder.sequencer.wire.position import StampsMark
 from totalorder.subscriber.delivery.events import EventBlock
-from totalorder.subscriber.reading.choice import Choice
 from totalorder.subscriber.reading.events import Sources
-from totalorder.subscriber.reading.machine import Reading
+from totalorder.subscriber.reading.machine import ReaderMachine
+from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 FIRST = stamped([("a", 1, 2, 0, {}), ("b", 1, 3, 0, {}), ("a", 2, 4, 1, {})], partition=0, batch=1, g=4, control_g=0)
 
 
-def half_way() -> Reading:
+def half_way() -> ReaderMachine:
     """a1 is delivered; b1 has not come, for which a2 waits."""
     marks = {0: StampsMark(offset=0, batch=0)}
-    machine = Reading(domain="d", partitions=1, choice=Choice(pattern="[ab]"), marks=marks)
+    machine = ReaderMachine(domain="d", partitions=1, choice=TopicFilter(pattern="[ab]"), marks=marks)
     machine.stamped(FIRST)
     machine.events(src("a"), EventBlock([0, 1], [], [0, 0], ["a1", "a2"]))
     assert (machine.delivered, machine.held) == (1, (1, 2))
     return machine
 
 
-def look(machine: Reading) -> None:
+def look(machine: ReaderMachine) -> None:
     """An input that changes nothing."""
     with invariants.looking(1):
         machine.gone(src("elsewhere"), 1)

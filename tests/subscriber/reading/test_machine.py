@@ -4,8 +4,8 @@ import re
 from typing import Any
 
 import pytest
-from delivery_world import stamped
-from sources import src
+from builders.delivery_input import stamped
+from builders.sources import src
 
 from totalorder.errors import Contradiction, EventsLost
 from totalorder.sequencer.wire.control import Retired, Skipped
@@ -17,14 +17,14 @@ from totalorder.subscriber.delivery.effects import (
     PauseStamps,
     ReadEvents,
     ReadStamps,
-    ReadStampsAnew,
+    RereadStamps,
     ResumeStamps,
     StopEvents,
 )
 from totalorder.subscriber.delivery.events import EventBlock
-from totalorder.subscriber.losses import not_skipped
-from totalorder.subscriber.reading.choice import Choice
-from totalorder.subscriber.reading.machine import Reading
+from totalorder.subscriber.fetch.losses import not_skipped
+from totalorder.subscriber.reading.machine import ReaderMachine
+from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 Row = tuple[str, int, int, int]
 
@@ -35,7 +35,7 @@ class Feed:
     def __init__(self, **settings: Any) -> None:
         marks = {number: StampsMark(offset=0, batch=0) for number in range(2)}
         given: dict[str, Any] = {"marks": marks, **settings}
-        self.machine = Reading(domain="d", partitions=2, choice=Choice(pattern="[ab]"), **given)
+        self.machine = ReaderMachine(domain="d", partitions=2, choice=TopicFilter(pattern="[ab]"), **given)
         self.effects = self.machine.start()
         self.last: dict[int, StampedBatch] = {}
 
@@ -157,7 +157,7 @@ def test_a_retired_topic_is_read_no_longer_once_all_of_it_is_delivered() -> None
 def test_what_the_search_missed_is_found_from_the_beginning_on_and_else_it_is_lost() -> None:
     marks = {number: StampsMark(offset=7, batch=1) for number in range(2)}
     feed = Feed(marks=marks)
-    assert feed.stamps(3, 0, g=9) == [ReadStampsAnew(partition=0)]
+    assert feed.stamps(3, 0, g=9) == [RereadStamps(partition=0)]
     feed.last.clear()
     for batch in (1, 2, 3):
         feed.stamps(batch, 0, g=3 * batch)

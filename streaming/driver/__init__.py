@@ -1,0 +1,6 @@
+"""What the job's driver does before and beside the Spark query.
+
+`preflight` decides whether the job may start, from facts that `topic_admin` and `log_reader` collect. `claims` makes
+sure that one job owns the domain. While the job runs, `snapshots` saves its state to Kafka and `batch_log` logs
+progress.
+"""

@@ -1,0 +1,4 @@
+"""Rebuilds a lost checkpoint from Kafka, for `totalorder.streaming.recover`.
+
+`last_batch` completes a batch that the job wrote only in part. `checkpoint_writer` writes the new checkpoint.
+"""

@@ -1,0 +1,5 @@
+"""The classes that applications call: Subscriber, AsyncSubscriber and Reader.
+
+Each validates its arguments, admits one call at a time (`call_guard`) and delegates to a session. `handler_loop`
+implements `run()`; `failure_policy` decides whether a failed event is retried, parked (`dead_letter`) or raised.
+"""

@@ -1,0 +1,370 @@
+"""All ways to take events, by both clients, on a real broker: each gives the one order, through a restart, a takeover
+and a change of topics.
+"""
+
+import asyncio
+import inspect
+import json
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from confluent_kafka import Producer
+from harness.thread_sequencer import ThreadSequencer
+from kafka import KafkaProducer, TopicPartition
+from sim.small_domain import World
+from waiting import wait_until
+
+from totalorder.broker import LocalBroker
+from totalorder.cli.app import main
+from totalorder.errors import Fenced
+from totalorder.kafka.factory import Client
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.transport import Partition
+from totalorder.subscriber import AsyncSubscriber, Event, Subscriber
+
+EACH = 6
+ROOT = Path(__file__).parents[2]
+BOUND_S = 60
+
+
+@pytest.fixture(scope="module")
+def domain(broker: LocalBroker, kafka_admin: Any) -> Iterator[str]:
+    """A domain of the topics `faces-a` and `faces-b`, two partitions each."""
+    kafka_admin.create_topics({name: {"num_partitions": 2} for name in ("faces-a", "faces-b")})
+    kafka_admin.wait_for_topics(["faces-a", "faces-b"])
+    with ThreadSequencer(broker.bootstrap_servers, "faces", ["faces-a", "faces-b"]):
+        yield "faces"
+
+
+@pytest.fixture(scope="module")
+def producer(broker: LocalBroker) -> Iterator[KafkaProducer]:
+    with kafka_clients.producer(broker.bootstrap_servers) as made:
+        yield made
+
+
+# --- one life: takes so many events, and acknowledges them ------------------------------------------------------------
+
+
+def iterator(subscriber: Subscriber[Event], count: int) -> list[Event]:
+    events: list[Event] = []
+    for event in subscriber:
+        events.append(event)
+        subscriber.ack(event)
+        if len(events) == count:
+            break
+    return events
+
+
+def poll(subscriber: Subscriber[Event], count: int) -> list[Event]:
+    events: list[Event] = []
+    while len(events) < count:
+        event = subscriber.poll(BOUND_S)
+        assert event is not None
+        events.append(event)
+        subscriber.ack(event)
+    return events
+
+
+def poll_batch(subscriber: Subscriber[Event], count: int) -> list[Event]:
+    events: list[Event] = []
+    while len(events) < count:
+        batch = subscriber.poll_batch(count - len(events), BOUND_S)
+        assert batch
+        events += batch
+        subscriber.ack(batch)
+    return events
+
+
+def run(subscriber: Subscriber[Event], count: int) -> list[Event]:
+    events: list[Event] = []
+
+    def handle(event: Event) -> None:
+        events.append(event)
+        if len(events) == count:
+            subscriber.stop()
+
+    subscriber.run(handle)
+    return events
+
+
+async def async_for(subscriber: AsyncSubscriber[Event], count: int) -> list[Event]:
+    events: list[Event] = []
+    async for event in subscriber:
+        events.append(event)
+        await subscriber.ack(event)
+        if len(events) == count:
+            break
+    return events
+
+
+async def async_poll_batch(subscriber: AsyncSubscriber[Event], count: int) -> list[Event]:
+    """Each second call is cancelled, wherever it is."""
+    events: list[Event] = []
+    while len(events) < count:
+        call = asyncio.ensure_future(subscriber.poll_batch(count - len(events), BOUND_S))
+        await asyncio.sleep(0)
+        call.cancel()
+        await asyncio.wait([call])
+        batch = await subscriber.poll_batch(3, BOUND_S) if call.cancelled() else call.result()
+        if len(batch) > count - len(events):
+            batch, _ = batch.split(count - len(events))
+        events += batch
+        await subscriber.ack(batch)
+    return events
+
+
+async def async_run(subscriber: AsyncSubscriber[Event], count: int) -> list[Event]:
+    events: list[Event] = []
+
+    async def handle(event: Event) -> None:
+        events.append(event)
+        if len(events) == count:
+            subscriber.stop()
+
+    await subscriber.run(handle)
+    return events
+
+
+FACES = (iterator, async_for, poll, async_poll_batch, poll_batch, async_run, run)
+
+
+def life(take: Any, settings: dict[str, Any], count: int, begun: Callable[[], None] = lambda: None) -> list[Event]:
+    topics = ["faces-a", "faces-b"]
+    if not asyncio.iscoroutinefunction(take):
+        with Subscriber(topics, **settings) as subscriber:
+            begun()
+            return take(subscriber, count)  # type: ignore[no-any-return]
+
+    async def main() -> list[Event]:
+        async with AsyncSubscriber(topics, **settings) as subscriber:
+            begun()
+            return await take(subscriber, count)  # type: ignore[no-any-return]
+
+    return asyncio.run(asyncio.wait_for(main(), 2 * BOUND_S))
+
+
+@pytest.mark.broker
+def test_every_face_goes_on_with_the_one_order_where_another_one_was(
+    broker: LocalBroker, producer: KafkaProducer, domain: str, client: Client
+) -> None:
+    """One subscriber id, whose processes take events each in its own way."""
+    settings: dict[str, Any] = {
+        "id": f"faces-{client}",
+        "domain": domain,
+        "bootstrap_servers": broker.bootstrap_servers,
+        "client": client,
+    }
+
+    def publish(first: int) -> None:
+        for number in range(first, first + EACH):
+            producer.send(f"faces-{'ab'[number % 2]}", value=f"{client} {number}".encode())
+        producer.flush(10)
+
+    events = life(FACES[0], settings, EACH, lambda: publish(0))
+    for take in FACES[1:]:
+        publish(len(events))
+        before = len(events)
+        events += life(take, settings, EACH)
+        assert len(events) == before + EACH, take.__name__
+        assert [event.g for event in events] == sorted({event.g for event in events}), take.__name__
+    assert {event.value for event in events} == {f"{client} {number}".encode() for number in range(len(events))}
+
+
+# --- two lives that overlap -------------------------------------------------------------------------------------------
+
+
+def taken_over(take: Any, a: str, b: str, settings: Callable[[], dict[str, Any]], send: Callable[..., object]) -> None:
+    """A process of `a` has events that it has not acknowledged, when a second one begins, and changes to `b`. Both take
+    events in this way, and whichever that is, the same comes of it. `send(topic, value=…)` publishes to partition 0.
+    """
+    with asyncio.Runner() as runner, ExitStack() as stack:
+
+        def done(call: Any) -> Any:
+            return runner.run(asyncio.wait_for(call, 2 * BOUND_S)) if inspect.isawaitable(call) else call
+
+        def process() -> Any:
+            made: Any = (AsyncSubscriber if asyncio.iscoroutinefunction(take) else Subscriber)([a], **settings())
+            stack.callback(lambda: done(made.close()))
+            if isinstance(made, AsyncSubscriber):
+                done(made.start())
+            return made
+
+        old = process()
+        send(b, value=b"before the change")
+        for value in (b"1", b"2", b"3"):
+            send(a, value=value)
+        had = [done(old.poll(BOUND_S)) for _ in range(3)]
+        assert [(event.value, event.tag) for event in had] == [(b"1", None), (b"2", None), (b"3", None)]
+        done(old.ack(had[0]))
+
+        new = process()
+        done(new.subscribe([b]))
+        send(a, value=b"behind the change")
+        for value in (b"4", b"5"):
+            send(b, value=value)
+        with pytest.raises(Fenced, match="another process took over"):
+            done(take(old, 1))
+        events = done(take(new, 4))
+
+    assert [(event.topic, event.value, event.tag) for event in events] == [
+        (a, b"2", "redelivered"),
+        (a, b"3", "redelivered"),
+        (b, b"4", None),
+        (b, b"5", None),
+    ]
+    assert [event.g for event in events[:2]] == [event.g for event in had[1:]]
+    assert [event.g for event in events] == sorted({event.g for event in events})
+
+
+@pytest.mark.parametrize("take", FACES)
+def test_every_face_is_fenced_has_again_what_was_not_acknowledged_and_changes_topics_in_memory(take: Any) -> None:
+    world = World()
+
+    def send(topic: str, value: bytes) -> None:
+        world.kafka.append(Partition(topic, 0), value=value)
+        world.tick(0)
+
+    taken_over(take, "a", "b", lambda: world.settings("s", None), send)
+
+
+@pytest.mark.broker
+@pytest.mark.parametrize(  # a second and a half each
+    "take", [take if take in (poll_batch, async_for) else pytest.param(take, marks=pytest.mark.long) for take in FACES]
+)
+def test_every_face_is_fenced_has_again_what_was_not_acknowledged_and_changes_topics(
+    broker: LocalBroker, producer: KafkaProducer, domain: str, client: Client, take: Any
+) -> None:
+    def send(topic: str, value: bytes) -> None:
+        producer.send(topic, value=value, partition=0).get(BOUND_S)
+
+    settings = {
+        "id": f"{take.__name__}-{client}",
+        "domain": domain,
+        "bootstrap_servers": broker.bootstrap_servers,
+        "client": client,
+    }
+    taken_over(take, "faces-a", "faces-b", lambda: settings, send)
+
+
+# --- the README's examples, and parking -------------------------------------------------------------------------------
+
+
+def of_readme(word: str, domain: str, servers: str) -> subprocess.Popen[str]:
+    """Runs the example that has this word, on the topics and in the domain of these tests."""
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    (code,) = (block for block in blocks if word in block)
+    code = code.replace('"orders"', '"faces-a"').replace('"payments"', '"faces-b"')
+    code = code.replace('domain="shop"', f'domain="{domain}", bootstrap_servers="{servers}"')
+    grants = TopicPartition(f"{domain}.grants", 0)
+    with kafka_clients.consumer(servers) as consumer:
+        before = consumer.end_offsets([grants])[grants]
+        process = subprocess.Popen([sys.executable, "-u", "-c", code], stdout=subprocess.PIPE, text=True)
+        wait_until(
+            lambda: consumer.end_offsets([grants])[grants] > before or process.poll() is not None,
+            "the example subscribes",
+            bound_s=BOUND_S,
+        )
+    return process
+
+
+def said_until(process: subprocess.Popen[str], number: signal.Signals, lines: int) -> list[str]:
+    """What it prints; ended by a signal."""
+    assert process.stdout is not None
+    with process.stdout as stdout:
+        try:
+            said = [stdout.readline() for _ in range(lines)]
+            process.send_signal(number)
+            process.wait(BOUND_S)
+        finally:
+            process.kill()
+            process.wait(BOUND_S)
+    return said
+
+
+@pytest.mark.broker
+def test_the_readme_s_asyncio_example(broker: LocalBroker, producer: KafkaProducer, domain: str) -> None:
+    process = of_readme("AsyncSubscriber", domain, broker.bootstrap_servers)
+    producer.send("faces-b", value=b"seen")
+    producer.flush(10)
+    (said,) = said_until(process, signal.SIGINT, 1)
+    assert re.fullmatch(r"\d+ faces-b b'seen'\n", said)
+    assert process.returncode != 0  # KeyboardInterrupt, as of any program
+
+
+@pytest.mark.broker
+def test_the_readme_s_example_of_run(
+    broker: LocalBroker,
+    producer: KafkaProducer,
+    domain: str,
+    capsys: pytest.CaptureFixture[str],
+    kafka_admin: Any,
+) -> None:
+    kafka_admin.create_topics({"mailer.parked": {"num_partitions": 1, "configs": {"cleanup.policy": "compact"}}})
+    kafka_admin.wait_for_topics(["mailer.parked"])
+    process = of_readme("subscriber.run", domain, broker.bootstrap_servers)
+    for value in (b'{"amount": 7}', b"damaged", b'{"amount": 8}'):
+        producer.send("faces-a", value=value, partition=0)
+    producer.flush(10)
+    said = said_until(process, signal.SIGTERM, 2)
+    assert process.returncode == 0
+    assert [line.split()[1:] for line in said] == [["faces-a", "7"], ["faces-a", "8"]]
+    with pytest.raises(SystemExit):
+        main(["parked", "list", "mailer.parked", "--bootstrap-servers", broker.bootstrap_servers])
+    assert re.search(r"faces-a#\d+ .*attempt 6: PayloadError: .*JSONDecodeError", capsys.readouterr().out)
+
+
+@pytest.mark.broker
+def test_a_parked_event_comes_back(
+    broker: LocalBroker,
+    producer: KafkaProducer,
+    domain: str,
+    client: Client,
+    unique_name: Callable[[str], str],
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """With all that it had, as a new event; what it was is acknowledged."""
+    parking, servers = unique_name("parked"), broker.bootstrap_servers
+
+    def parked(*words: str) -> str:
+        with pytest.raises(SystemExit) as done:
+            main(["parked", words[0], parking, *words[1:], "--bootstrap-servers", servers])
+        captured = capsys.readouterr()
+        said = f"nothing is parked on {parking}\n" if words == ("list",) and not captured.out else ""
+        assert (done.value.code or 0, captured.err) == (0, said)
+        return captured.out
+
+    parked("create")
+    seen: list[tuple[Any, ...]] = []
+
+    def handle(event: Event) -> None:
+        seen.append((event.key, event.value, event.headers))
+        if len(seen) == 1:
+            raise ValueError("not today")
+        subscriber.stop()
+
+    headers: list[Any] = [("trace", b"7"), ("none", None), ("trace", b"\xff")]
+    settings: dict[str, Any] = {"id": f"parking-{client}", "domain": domain, "bootstrap_servers": servers}
+    with Subscriber(["faces-a"], client=client, **settings) as subscriber:
+        other = Producer({"bootstrap.servers": servers})  # kafka-python writes no header that is null
+        other.produce("faces-a", None, b"k", 1, headers=headers)
+        assert other.flush(30) == 0
+        producer.send("faces-a", value=b"last", partition=0)
+        producer.flush(10)
+        subscriber.run(handle, park=parking)
+    lies = json.loads(parked("list", "--json"))
+    assert (lies["error"], lies["attempts"], lies["value"]) == ("ValueError: not today", 1, None)
+    assert "a new event" in parked("replay", lies["at"], "--client", "confluent")
+    assert parked("list") == ""
+    with Subscriber(["faces-a"], client=client, **settings) as subscriber:
+        again = subscriber.poll(BOUND_S)
+        assert again is not None
+        assert (again.key, again.value, again.headers) == (b"k", None, tuple(headers)) == seen[0]
+        assert (again.partition, again.tag) == (1, None)
+        assert again.g > lies["g"]

@@ -1,0 +1,56 @@
+"""Which way of reading is taken."""
+
+from collections.abc import Iterator
+
+import confluent_kafka
+import pytest
+from structlog.testing import capture_logs
+
+from totalorder.errors import EnvironmentProblem
+from totalorder.kafka.librdkafka import ffi
+from totalorder.streaming.source.reading import pool
+from totalorder.streaming.source.reading.fallback import PythonRangeReader
+from totalorder.streaming.source.reading.native import NativeRangeReader
+
+SETTINGS = pool.client_settings("127.0.0.1:1", {})
+
+
+@pytest.fixture(autouse=True)
+def _asked_anew() -> Iterator[None]:
+    pool.is_fast.cache_clear()
+    yield
+    pool.is_fast.cache_clear()
+
+
+def test_the_installed_library_can_be_called() -> None:
+    with capture_logs() as logs:
+        made = pool.make(SETTINGS)
+    assert isinstance(made, NativeRangeReader)
+    assert logs == []
+    made.close()
+
+
+def test_another_library_is_read_the_plain_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One that is not the library that confluent-kafka has loaded; a log line says so once."""
+    ffi.library.cache_clear()
+    monkeypatch.setattr(confluent_kafka, "libversion", lambda: ("2.0.0", 0x020000FF))
+    try:
+        with capture_logs() as logs:
+            made = [pool.make(SETTINGS) for _ in range(2)]
+        assert [type(each) for each in made] == [PythonRangeReader, PythonRangeReader]
+        assert [(line["log_level"], line["event"]) for line in logs] == [("warning", "events are read the slow way")]
+        for each in made:
+            each.close()
+    finally:
+        ffi.library.cache_clear()
+
+
+def test_a_library_of_other_versions_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    present = ffi.library().version()
+    for name, value in (("LEAST_VERSION", present + 1), ("ABOVE_VERSION", present)):
+        ffi.library.cache_clear()
+        with monkeypatch.context() as patched:
+            patched.setattr(ffi, name, value)
+            with pytest.raises(EnvironmentProblem, match="which is not known here"):
+                ffi.library()
+    ffi.library.cache_clear()

@@ -1,0 +1,349 @@
+"""Stamps get more partitions while subscribers and Readers run, lag, or are away: all have what they would have had."""
+
+import random
+from functools import partial
+from typing import Any
+
+import pytest
+from sim.recovery import recover
+from sim.small_domain import World, take
+
+from totalorder.errors import EventsLost
+from totalorder.kafka.transport import Partition
+from totalorder.subscriber import Event, Reader, Subscriber
+from totalorder.subscriber.session.settings import SessionSettings
+
+
+def published(world: World, topics: str) -> list[bytes]:
+    """An event for each letter, in one batch."""
+    values = []
+    for topic in topics:
+        world.publish(topic)
+        values.append(f"{topic}{world.count}".encode())
+    world.sequencer.run()
+    return values
+
+
+def split(world: World, by: int = 4) -> None:
+    assert recover(world.sequencer, 1, split_by=by)
+
+
+def values(events: list[Event]) -> list[bytes | None]:
+    return [event.value for event in events]
+
+
+def rest(subscriber: Subscriber) -> list[bytes | None]:
+    return values(list(iter(lambda: subscriber.poll(20), None)))
+
+
+def reader(world: World, **more: Any) -> Reader:
+    return Reader(list("abc"), domain="d", transport=world.transport(), clock=lambda: world.now, **more)
+
+
+def expire(world: World, numbers: range) -> None:
+    for at in (Partition("d.stamps", number) for number in numbers):
+        world.kafka.trim(at, world.kafka.end(at))
+
+
+def test_a_subscriber_goes_on_in_the_partitions_that_have_its_topics_and_in_no_others() -> None:
+    world = World()
+    transport = world.transport()
+    subscriber = world.subscriber("a", transport=transport)
+    expected = published(world, "aa")
+    split(world)
+    expected += published(world, "aa")
+    assert rest(subscriber) == expected
+    (read,) = (at.number for at in transport.positions if at.topic == "d.stamps")
+    assert read >= 2
+
+
+@pytest.mark.parametrize("acknowledged", range(10))
+def test_the_next_process_goes_on_before_between_and_behind_splits(acknowledged: int) -> None:
+    world = World()
+    with world.subscriber("abc") as first:
+        expected = published(world, "abc")
+        for _ in range(2):
+            split(world, 2)
+            expected += published(world, "abc")
+        events = list(iter(lambda: first.poll(20), None))
+        for event in events[:acknowledged]:
+            first.ack(event)
+    assert values(events) == expected
+    assert rest(world.subscriber("abc")) == expected[acknowledged:]
+
+
+def test_who_has_passed_a_split_needs_nothing_of_before() -> None:
+    world = World()
+    with world.subscriber("ab") as first:
+        split(world)
+        take(first, len(published(world, "ab")))
+        assert rest(first) == []
+        expire(world, range(8))
+        first.subscribe(list("abc"))
+        expected = published(world, "abc")
+    assert rest(world.subscriber("abc")) == expected
+
+
+@pytest.mark.parametrize("ended", [False, True])
+def test_who_was_away_comes_back_with_other_topics(ended: bool) -> None:
+    world = World()
+    with world.subscriber("a") as first:
+        if ended:
+            first.unsubscribe()
+            assert rest(first) == []
+    owed = published(world, "a")
+    split(world)
+    owed += published(world, "abc")[:1]
+    second = world.subscriber("bc")
+    expected = ([] if ended else owed) + published(world, "abc")[1:]
+    assert rest(second) == expected
+
+
+def test_a_partition_that_goes_on_at_a_split_holds_back_no_other_that_is_before_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Behind a lapse frontiers decide, and that one has none yet; the other has no room to come to the split."""
+    world = World(stamps_partitions=4)
+    with world.subscriber("ab", lease_s=1_000) as first:
+        expected = [value for _ in range(30) for value in published(world, "aa")]
+        assert rest(first) == expected
+    split(world, 2)
+    world.tick(2_000)
+    monkeypatch.setattr("totalorder.subscriber.api.subscriber.SessionSettings", partial(SessionSettings, max_waiting=2))
+    assert rest(world.subscriber("ab")) == expected
+
+
+def test_a_drain_has_what_was_stamped_behind_a_split() -> None:
+    world = World()
+    subscriber = world.subscriber("abc")
+    split(world)
+    expected = [value for _ in range(40) for value in published(world, "abc")]
+    subscriber.stop(drain=True)
+    assert values(list(subscriber)) == expected
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_whatever_is_done_around_splits_each_event_comes_once_and_in_order(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With so little room that each partition waits for the others, and leases that run out: then frontiers decide."""
+    monkeypatch.setattr("totalorder.subscriber.api.subscriber.SessionSettings", partial(SessionSettings, max_waiting=2))
+    rng, world, topics = random.Random(seed), World(stamps_partitions=3 + seed % 3), "abc"
+    begin = partial(world.subscriber, max_buffered=1, lease_s=1_000)
+    subscriber, expected, got = begin(topics), list[bytes](), list[Event]()
+    for step in rng.sample(["split"] * 2 + ["change", "killed", "lapsed"] * 2 + ["publish", "take"] * 8, 24):
+        if step == "split":
+            split(world, 2)
+        elif step == "publish":
+            expected += [one for one in published(world, "".join(rng.choices("abc", k=4))) if chr(one[0]) in topics]
+        elif step == "take":
+            got += take(subscriber, min(rng.randint(1, 3), len(expected) - len(got)))
+        elif step == "change":
+            topics = "".join(rng.sample("abc", rng.randint(1, 3)))
+            subscriber.subscribe(list(topics))
+        else:
+            world.tick(2_000 if step == "lapsed" else 0)
+            subscriber = begin(topics)
+    assert values(got) + rest(subscriber) == expected
+
+
+def test_reading_begins_at_any_place_before_and_behind_splits() -> None:
+    world = World()
+    expected = published(world, "abc")
+    for _ in range(2):
+        split(world, 2)
+        assert values(list(reader(world, until="now"))) == expected, "also while the new ones are empty"
+        expected += published(world, "cba")
+    for at, event in enumerate(reader(world, until="now"), 1):
+        assert values(list(reader(world, start=event.position, until="now"))) == expected[at:]
+        assert rest(world.subscriber("abc", id=f"late{at}", start=event.position)) == expected[at:]
+
+
+def test_the_present_is_known_while_new_partitions_are_empty() -> None:
+    world = World()
+    published(world, "abc")
+    following = [reader(world, start="now")]
+    split(world, 16)
+    following.append(reader(world, start="now"))
+    expected = published(world, "abc")
+    for one in following:
+        assert one.position.g == 3
+        assert values(list(iter(partial(one.poll, 20), None))) == expected
+
+
+def test_what_retention_took_of_new_partitions_is_missed_by_those_who_need_it_alone() -> None:
+    world = World()
+    world.subscriber("abc").close()
+    published(world, "abc")
+    split(world)
+    published(world, "abc")
+    first = next(reader(world))
+    expire(world, range(2, 8))
+    expected = published(world, "abc") + published(world, "abc")
+    events = list(reader(world, until="now"))
+    assert values(events) == expected
+    assert values(list(reader(world, start=events[2].position, until="now"))) == expected[3:]
+    with pytest.raises(EventsLost):
+        list(reader(world, start=first.position, until="now"))
+    with pytest.raises(EventsLost):
+        rest(world.subscriber("abc"))
+
+
+# --- retention, and late writes ---------------------------------------------------------------------------------------
+# Topics a, b, c lie in stamps partition 1 of 2; in 3, 1, 3 of 4; in 7, 5, 3 of 8. A split by 1 is none.
+
+with_and_without = pytest.mark.parametrize("by", [1, 4])
+
+
+def stamps(number: int) -> Partition:
+    return Partition("d.stamps", number)
+
+
+def once_more(world: World, number: int, offset: int) -> None:
+    record = world.kafka.ever(stamps(number))[offset]
+    world.kafka.append(stamps(number), value=record.value, headers=record.headers)
+
+
+@with_and_without
+@pytest.mark.parametrize("who", ["reader", "subscriber"])
+@pytest.mark.parametrize("where", ["earliest", "position"])
+def test_retention_in_a_partition_of_other_topics_takes_nothing(by: int, who: str, where: str) -> None:
+    world = World()
+    expected = published(world, "abc") + published(world, "abc")
+    first = next(reader(world))
+    split(world, by)
+    expire(world, range(1))
+    expected += published(world, "abc")
+    start, expected = ("earliest", expected) if where == "earliest" else (first.position, expected[1:])
+    if who == "reader":
+        assert values(list(reader(world, start=start, until="now"))) == expected
+    else:
+        assert rest(world.subscriber("abc", start=start)) == expected
+
+
+@with_and_without
+def test_a_loss_is_told_while_new_partitions_are_empty(by: int) -> None:
+    world = World()
+    published(world, "abc")
+    published(world, "abc")
+    first = next(reader(world))
+    split(world, by)
+    expire(world, range(2))
+    with pytest.raises(EventsLost):
+        list(reader(world, start=first.position, until="now"))
+
+
+@with_and_without
+def test_the_earliest_is_what_comes_next_where_old_partitions_are_gone_and_new_ones_empty(by: int) -> None:
+    world = World()
+    published(world, "abc")
+    split(world, by)
+    expire(world, range(2))
+    one = reader(world)
+    expected = published(world, "abc")
+    assert values(list(iter(partial(one.poll, 20), None))) == expected
+
+
+@pytest.mark.parametrize("where", ["earliest", "position"])
+@pytest.mark.parametrize("more", [False, True])
+def test_retention_in_a_parent_takes_nothing_of_what_lies_behind_the_split(where: str, more: bool) -> None:
+    world = World()
+    published(world, "abc")
+    split(world)
+    expected = published(world, "abc") + published(world, "abc") + published(world, "abc")
+    place = list(reader(world, until="now"))[6].position
+    expire(world, range(1, 2))
+    expected += published(world, "abc") if more else []
+    start, expected = ("earliest", expected) if where == "earliest" else (place, expected[4:])
+    assert values(list(reader(world, start=start, until="now"))) == expected
+
+
+@with_and_without
+def test_a_late_write_in_a_parent_does_not_send_a_reader_to_offset_0_of_new_partitions(by: int) -> None:
+    world = World()
+    published(world, "abc")
+    split(world, by)
+    published(world, "abc")
+    expire(world, range(1, 2 * by))
+    expected = [value for _ in range(4) for value in published(world, "abc")]
+    place = list(reader(world, until="now"))[-4].position
+    once_more(world, 1, 0)
+    assert values(list(reader(world, start=place, until="now"))) == expected[-3:]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_who_has_not_come_to_a_split_adds_a_topic_of_a_partition_that_has_lost_its_beginning(restarts: bool) -> None:
+    world = World()
+    subscriber = world.subscriber("a")
+    split(world)
+    expected = published(world, "ab")[:1]
+    expire(world, range(5, 6))  # of b, before anybody asked for it
+    subscriber.subscribe(list("ab"))
+    expected += published(world, "ab")
+    assert rest(world.subscriber("ab") if restarts else subscriber) == expected
+
+
+@pytest.mark.parametrize("by", [1, 2])
+def test_a_drain_ends_where_the_job_died_twice_in_the_first_batch_behind_a_split(by: int) -> None:
+    world = World(stamps_partitions=4)
+    subscriber = world.subscriber("ab")
+    take(subscriber, len(published(world, "ab")))
+    split(world, by)
+    world.kafka.hold(stamps(1))  # the batch is not written here
+    published(world, "ab")
+    world.running = False
+    rest(subscriber)
+    once_more(world, 3, -1)
+    subscriber.stop(drain=True)
+    rest(subscriber)
+    assert subscriber.stopped
+
+
+def test_an_old_foreign_record_in_a_partition_of_other_topics_does_not_hinder_a_reader_of_the_present() -> None:
+    world = World()
+    world.kafka.append(stamps(0), value=b"hello")
+    published(world, "abc")
+    assert reader(world, start="now").position.g == 3
+
+
+@pytest.mark.parametrize("by", [1, 2])
+def test_who_unsubscribed_with_something_owed_comes_back_behind_two_splits(by: int) -> None:
+    world = World()
+    with world.subscriber("a") as first:
+        expected = published(world, "a")
+        first.unsubscribe()
+    for _ in range(2):
+        for _ in range(40):
+            published(world, "b")
+        split(world, by)
+    second = world.subscriber("a")
+    expected += published(world, "a")
+    assert values(list(iter(lambda: second.poll(200), None))) == expected
+
+
+@pytest.mark.parametrize("who", ["reader", "subscriber"])
+def test_the_earliest_lies_behind_two_splits_where_all_between_them_is_gone(who: str) -> None:
+    world = World(stamps_partitions=1)
+    for by in (2, 4):
+        published(world, "abc")
+        split(world, by)
+    expire(world, range(1, 2))
+    expected = published(world, "abc")
+    if who == "reader":
+        assert values(list(reader(world, until="now"))) == expected
+    else:
+        assert rest(world.subscriber("abc", start="earliest")) == expected
+
+
+def test_stamps_before_a_split_are_not_walked_in_vain_where_new_partitions_have_lost_their_beginnings(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Walks are few, and for what retention takes meanwhile."""
+    monkeypatch.setattr("totalorder.subscriber.fetch.seek._MOST_WALKS", 1)
+    world = World()
+    published(world, "abc")
+    split(world)
+    published(world, "abc")
+    expire(world, range(2, 8))
+    expected = published(world, "abc")
+    assert values(list(reader(world, until="now"))) == expected

@@ -1,0 +1,60 @@
+"""How many events a promise covers goes by the application's pace, and not by the broker's. All time is simulated."""
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+from sim.kafka import SimTransport
+from sim.small_domain import World
+
+from totalorder.kafka.transport import Partition
+from totalorder.subscriber.session.reservation_sizer import ReservationSizer
+
+EVENTS, EACH_S = 2_000, 0.001
+
+
+class Distant(SimTransport):
+    """Each write, and each question for ends, takes so long."""
+
+    def __init__(self, world: World, trip_s: float) -> None:
+        super().__init__(world.kafka, world.rng, world.tick, most=EVENTS, fair=True)
+        self._world, self._trip_s = world, trip_s
+        self.questions = 0
+
+    def send(self, partition: Partition, key: bytes | None, value: bytes | None, **rest: Any) -> int:
+        self._world.now += self._trip_s
+        return super().send(partition, key, value, **rest)
+
+    def end_offsets(self, partitions: Iterable[Partition], *, once: bool = False) -> dict[Partition, int]:
+        self._world.now += self._trip_s
+        self.questions += 1
+        return super().end_offsets(partitions, once=once)
+
+
+@pytest.mark.parametrize("save_interval_s", [0.1, 1])
+@pytest.mark.parametrize("trip_s", [0.001, 0.06, 0.3])
+def test_a_distant_broker_takes_no_more_trips_than_a_near_one(trip_s: float, save_interval_s: float) -> None:
+    """A hundred events are taken in a tenth of a second: twenty promises, as many again where a save has promised a
+    part, and some to come to that pace. One for each event would be 2,000.
+    """
+    world = World()
+    transport = Distant(world, trip_s)
+    subscriber = world.subscriber("a", transport=transport, save_interval_s=save_interval_s, lease_s=0)
+    for _ in range(EVENTS):
+        world.publish("a")
+    transport.questions = 0
+    for _ in range(EVENTS):
+        event = subscriber.poll(60)
+        assert event is not None
+        world.now += EACH_S
+        subscriber.ack(event)
+    assert 10 <= transport.questions <= 50
+    assert transport.sent.count("d.positions") <= 80
+
+
+def test_a_promise_that_is_tried_again_says_nothing_of_the_pace() -> None:
+    pace = ReservationSizer()
+    pace.suit(0.0, 0, 100)
+    pace.promised(2.0, 0)
+    pace.suit(2.1, 0, 1)
+    assert pace.ahead == 100

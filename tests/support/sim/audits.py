@@ -1,0 +1,143 @@
+"""The audits' own SQL, asked of a world's tables without Spark, which takes some eighty times as long.
+
+sqlglot translates each file once in a process, and DuckDB runs it. That this finds what is planted,
+tests/sinks/test_audits_translated.py shows; that it says what Spark says, tests/integration/test_audits_simulated.py.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any, Self
+
+import duckdb
+import pyarrow as pa
+import sqlglot
+from pyspark.sql import Row
+from sim.checker import Checker
+from sim.world import World
+from sqlglot import exp
+
+from totalorder.sinks.audit import Auditor, Result, audits, choose
+from totalorder.sinks.audit_cycles import CycleFinder
+
+_ALL_ROWS = 10**6
+_CIRCLE = re.compile(r"find_circle\(TABLE\((\w+)\) WITH SINGLE PARTITION ORDER BY \(([^)]*)\)\)$")
+"""A table function in Python, which only Spark has: here the query ends with the rows that it is given."""
+
+
+def check_audits(world: World, tables: Mapping[str, pa.Table]) -> None:
+    """AssertionError where an audit finds something in the tables of a world that kept its promises."""
+    with DuckAuditor(tables) as auditor:
+        results = ask_all(auditor)
+    for result in results:
+        name, rows = result.audit.name, rows_of(result) if result.verdict == "violated" else []
+        found = [row for row in rows if not any(excuse(world, row) for excuse in _EXCUSES.get(name, ()))]
+        assert not found, f"the audit {name} finds {len(found)} rows, first {found[0]}"
+
+
+def _is_untold(world: World, row: Mapping[str, Any]) -> bool:
+    """A process without receipts was handed it: that looks left out, if a later one tells what came behind it."""
+    mute = [process for process in world.by_nonce.values() if process.id == row["subscriber"] and not process.receipts]
+    return any(event.g == row["g"] for process in mute for event in process.events)
+
+
+def _is_forgotten(world: World, row: Mapping[str, Any]) -> bool:
+    """Compaction took a change that no process saw, so the set before it went on; lineage has read it in time."""
+    is_fenced = row.get("taken_over_g") is not None and row["g"] > row["taken_over_g"]
+    return not is_fenced and row["g"] in Checker(world).forgotten(row["subscriber"])
+
+
+_EXCUSES = {"gaps": (_is_untold, _is_forgotten), "subscribed": (_is_forgotten,)}
+"""By audit, which of its rows an honest world may have: docs/audits.md, "Limits"."""
+
+
+class DuckAuditor(Auditor):
+    """The Auditor, with its verdicts, over DuckDB; within `with`."""
+
+    def __init__(self, tables: Mapping[str, pa.Table]) -> None:
+        self._counts = {name: len(rows) for name, rows in tables.items()}
+        self._duck = duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False})
+        self._duck.execute("SET enable_progress_bar = false")
+        for name, rows in tables.items():
+            self._duck.from_arrow(rows.combine_chunks()).create(name)
+        for audit in audits():
+            if audit.view:
+                self._duck.execute(f"CREATE TABLE {audit.view} AS {_translated(audit.sql)}")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._duck.close()
+
+    def query(
+        self, sql: str, values: Mapping[str, str] = {}, *, most_rows: int | None = None, where: str = "the query"
+    ) -> tuple[tuple[str, ...], list[tuple[Any, ...]]]:
+        """As Spark would answer, but without parameters."""
+        assert not values
+        given, circles = _CIRCLE.subn(r"\1 ORDER BY \2", sql)
+        try:
+            found = self._duck.execute(_translated(given))
+            columns, rows = tuple(column[0] for column in found.description), found.fetchall()
+        except (duckdb.Error, sqlglot.errors.SqlglotError) as error:
+            error.add_note(f"in {where}: say it otherwise, or mend its translation in sim_audits.py")
+            raise
+        if circles:
+            columns, rows = _circle(columns, rows)
+        return columns, rows[:most_rows]
+
+
+def ask_all(auditor: Auditor, names: Sequence[str] = ()) -> list[Result]:
+    """What these audits come to, with all their rows; by default all that need no parameter."""
+    return [auditor.ask(audit, most_rows=_ALL_ROWS) for audit in choose(names)]
+
+
+def rows_of(result: Result) -> list[dict[str, Any]]:
+    """Its rows, by the names of the columns."""
+    return [dict(zip(result.columns, row, strict=True)) for row in result.rows]
+
+
+def _circle(columns: tuple[str, ...], rows: list[tuple[Any, ...]]) -> tuple[tuple[str, ...], list[tuple[Any, ...]]]:
+    function = CycleFinder()
+    for row in rows:
+        function.eval(Row(*columns)(*row))
+    return tuple(part.split()[0] for part in CycleFinder.RETURNS.split(",")), list(map(tuple, function.terminate()))
+
+
+@cache
+def _translated(sql: str) -> str:
+    tree = sqlglot.parse_one(sql, read="spark")
+    for mend in (_entries_exploded, _fields_named, _counted_from_one, _percentiles_exact):
+        tree = tree.transform(mend)
+    # All names in quotes: `at` and `offset` are DuckDB's own words.
+    return tree.sql("duckdb", identify=True, unsupported_level=sqlglot.ErrorLevel.RAISE)
+
+
+def _entries_exploded(node: exp.Expr) -> exp.Expr:
+    """DuckDB takes lists apart, and no maps: what explodes into two columns is a map."""
+    if not (isinstance(node, exp.Lateral) and type(node.this) is exp.Explode and len(node.alias_column_names) == 2):
+        return node
+    source, (key, value) = node.this.this.sql("duckdb"), node.alias_column_names
+    both = f"SELECT unnest(map_keys({source})) AS {key}, unnest(map_values({source})) AS {value}"
+    return exp.Join(this=exp.Lateral(this=sqlglot.parse_one(f"({both})", read="duckdb")), kind="CROSS")
+
+
+def _fields_named(node: exp.Expr) -> exp.Expr:
+    """ORDER BY knows `a.b` of the result as `b`: in DuckDB only if that is said, where `a` is a struct."""
+    if isinstance(node, exp.Column) and node.table and isinstance(node.parent, exp.Select) and not node.is_star:
+        return exp.alias_(node, node.name) if node.arg_key == "expressions" else node
+    return node
+
+
+def _counted_from_one(node: exp.Expr) -> exp.Expr:
+    """Spark's `a[0]` is DuckDB's `a[1]`: sqlglot shifts an index only where it knows that `a` is a list."""
+    if isinstance(node, exp.Bracket) and node.expressions[0].is_int:
+        return exp.Anonymous(this="list_extract", expressions=[node.this, node.expressions[0] + 1])
+    return node
+
+
+def _percentiles_exact(node: exp.Expr) -> exp.Expr:
+    """Of so few rows Spark's estimate is the true value, and DuckDB's is not."""
+    if isinstance(node, exp.ApproxQuantile):
+        return exp.Anonymous(this="quantile_disc", expressions=[node.this, node.args["quantile"]])
+    return node

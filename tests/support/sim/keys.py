@@ -1,0 +1,168 @@
+"""Keys of a simulated domain whose requests must be signed: who has which, who asks for what is not his, and which
+signatures are good, by docs/formats.md alone.
+"""
+
+import hashlib
+import hmac
+import json
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.control import Renew, Request, Retire, Skip, Subscribe, Unsubscribe, encode_request
+
+if TYPE_CHECKING:
+    from sim.world import World
+
+CONTROL_KEYS = ("newer" * 8, "older" * 8)
+"""Of a domain that is replacing its key."""
+_RETIRE = "/retire"
+_OF_TOPICS = ("retire", "skip")
+
+
+def is_signed(request: Mapping[str, Any], keys: Sequence[str], domain: str) -> bool:
+    """Whether a request is signed by who may ask for it; without keys each is."""
+    signer = _RETIRE if request.get("kind") in _OF_TOPICS else request.get("id")
+    given = request.get("signature")
+    return not keys or any(given == _signature(key, domain, str(signer), request) for key in keys)
+
+
+def signed(request: Request, key: str | None, domain: str) -> bytes:
+    """A tenant's request as it goes to control, signed with its own key that follows from the domain's."""
+    record = json.loads(encode_request(request))
+    signature = {"signature": _signature(key, domain, request.id, record)} if key is not None else {}
+    return json.dumps(record | signature).encode()
+
+
+def _signature(key: str, domain: str, signer: str, request: Mapping[str, Any]) -> str:
+    content = {name: value for name, value in request.items() if name != "signature"}
+    text = json.dumps(content, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
+    return _h(_key_of(key, domain, signer), "totalorder control", domain, text)
+
+
+def _key_of(key: str, domain: str, signer: str) -> str:
+    return f"{signer}:{_h(key, 'totalorder key', domain, signer)}"
+
+
+def _h(key: str, *parts: str) -> str:
+    return hmac.new(key.encode(), "\0".join(parts).encode(), hashlib.sha256).hexdigest()
+
+
+class Keys:
+    """Of a world. What others ask in a subscriber's or the job's name, and sign in vain, is noted."""
+
+    def __init__(self, world: "World") -> None:
+        self._world, self._rng = world, world.rng
+        self.forged: set[int] = set()
+        """Where on control that stands which nobody may have asked for."""
+        self._changes = 0
+        """How many keys have come since the domain began."""
+        self._in_front_at = 0
+        """Where control ended when the job began to sign with its present key."""
+
+    def of(self, id: str) -> str | None:  # noqa: A002
+        """What a subscriber is given: the domain's key, the one before it, or its own alone."""
+        keys, name = self._world.domain.keys, self._world.domain.name
+        if not keys:
+            return None
+        if self._world.has("rekeys") and not self._world.healing:
+            keys = (self._any_key(),)
+        given = [*keys, *(_key_of(key, name, id) for key in keys)]
+        return given[sum(id.encode()) % len(given)]
+
+    def at_hand(self) -> str | None:
+        """One of the domain's keys, from which a tenant's follows."""
+        keys = self._world.domain.keys
+        if self._world.has("rekeys"):
+            return self._any_key()
+        return self._rng.choice(keys) if keys else None
+
+    def _any_key(self) -> str:
+        """Some are given the next key before the job has it, and some keep one that was taken out."""
+        job, rng = self._world.sequencer, self._rng
+        return rng.choice(job.domain.keys if rng.random() < 0.7 else (self._coming, *job.former_keys[-1:]))
+
+    @property
+    def _coming(self) -> str:
+        return f"key{self._changes:02}" * 8
+
+    def change(self) -> None:
+        """The next step of docs/operating.md, "To change keys"; not while a batch is half written, which says so."""
+        world, job = self._world, self._world.sequencer
+        control = Partition(world.names.control, 0, world.kafka.ids[world.names.control])
+        if job.planned is not None:
+            return
+        if len(job.domain.keys) == 1:
+            job.rekey((self._coming, *job.domain.keys))
+            self._changes, self._in_front_at = self._changes + 1, world.kafka.end(control)
+        elif job.offsets.get(control, 0) >= self._in_front_at:  # what the job itself has signed with it is answered
+            job.rekey(job.domain.keys[:1])
+        world.domain = job.domain
+
+    def forge(self) -> None:
+        """Somebody who has the key of one tenant, and all that lies on control, asks for what is not his."""
+        world, rng = self._world, self._rng
+        control = Partition(world.names.control, 0)
+        request = json.loads(encode_request(rng.choice([self._change, self._of_topic])()))
+        signature, is_good = self._wrong(request)
+        if signature is not None:
+            request["signature"] = signature
+        value = json.dumps(request).encode()
+        if not is_good:
+            self.forged.add(world.kafka.end(control))
+        world.kafka.append(control, key=str(request["id"]).encode(), value=value)
+
+    def _change(self) -> Request:
+        """What would be the next change of a subscription, or a renewal, if it were signed."""
+        world, rng = self._world, self._rng
+        id_ = rng.choice(world.slots).id
+        held = next((answer for answer in reversed(world.sequencer.answers) if answer.id == id_), None)
+        generation, nonce = (held.generation, held.nonce) if held is not None else (0, "x")
+        kind = rng.random()
+        if kind < 0.2 and generation:
+            return Renew(id=id_, generation=generation, nonce=nonce)
+        new = rng.choice([nonce, "evil"])
+        if kind < 0.6:
+            return Unsubscribe(id=id_, generation=generation + 1, nonce=new)
+        at = [Partition(world.names.stamps, number) for number in range(world.domain.stamps_partitions)]
+        ends = {place.number: world.kafka.end(place) for place in at}
+        topics, lease_s = tuple(sorted(world.some_topics())), rng.choice([0, 1])
+        return Subscribe(id=id_, generation=generation + 1, nonce=new, topics=topics, lease_s=lease_s, stamps_ends=ends)
+
+    def _of_topic(self) -> Request:
+        """That a topic be passed over, which is there."""
+        world, rng = self._world, self._rng
+        topic = rng.choice(sorted(world.kafka.topics.keys() & set(world.kafka_topics)) or ["t0"])
+        id_, at = world.kafka.ids.get(topic, "id0"), Partition(topic, 0)
+        if rng.random() < 0.4:
+            return Retire(id="job", nonce="n", topic=topic, topic_id=id_, seen={0: world.kafka.end(at)})
+        begin = world.sequencer.offsets.get(at._replace(topic_id=id_), 0)
+        end = max(begin, world.kafka.end(at)) + rng.randint(1, 5)
+        return Skip(id="job", nonce="n", topic=topic, topic_id=id_, partition=0, begin=begin, end=end)
+
+    def _wrong(self, request: dict[str, Any]) -> tuple[str | None, bool]:
+        """A signature that is not one of this request; and whether it is by chance."""
+        world, rng = self._world, self._rng
+        domain, signer = world.domain, _RETIRE if request["kind"] in _OF_TOPICS else str(request["id"])
+        key, true = rng.choice(domain.keys), _signature(domain.keys[0], domain.name, signer, request)
+        found = rng.choice(
+            [
+                None,
+                "",
+                true.upper(),
+                true[:-1],
+                _signature("wrong" * 8, domain.name, signer, request),
+                _signature(key, "another", signer, request),
+                _signature(key, domain.name, "mallory", request),
+                _signature(key, domain.name, str(request["id"]) if signer == _RETIRE else _RETIRE, request),
+                _signature(key, domain.name, signer, request | {"nonce": "another"}),
+                self._copied(),
+            ]
+        )
+        return found, is_signed(request | {"signature": found}, domain.keys, domain.name)
+
+    def _copied(self) -> str | None:
+        """The signature of something that was asked before."""
+        log = self._world.kafka.logs.get(Partition(self._world.names.control, 0), [])
+        found = [json.loads(record.value) for record in log if record.value and b'"signature"' in record.value]
+        return str(self._rng.choice(found).get("signature")) if found else None

@@ -1,0 +1,96 @@
+"""A hostile tenant of a simulated domain: what it asks is well-formed, under ids of its own, and rightly signed.
+
+It reads control, so it knows nonces and generations of the others. The truth answers it as it answers anybody, and the
+others are owed what they would be without it.
+"""
+
+from typing import TYPE_CHECKING, Any
+
+from sim.keys import signed
+from sim.truth import Truth, read_request
+
+from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.control import Renew, Request, Subscribe, Unsubscribe, Withdraw
+
+if TYPE_CHECKING:
+    from sim.world import World
+
+TENANTS = ("s", "s00", "s0.", "s1:", "S0", "sequencer", "job", "renew", "reject")
+"""Like those of honest subscribers and of the job, and like the beginnings of keys on grants."""
+_MOST_CLIMBED = 4
+"""So many generations it goes through at once, to be granted the same one as somebody else."""
+
+
+class Tenants:
+    """Of a world."""
+
+    def __init__(self, world: "World") -> None:
+        self._world, self._rng = world, world.rng
+        self._control = Partition(world.names.control, 0)
+        self._ownership: set[tuple[str, str, int]] = set()
+        """Id and nonce of honest processes, and where they said that their grant lies."""
+
+    def ask(self) -> None:
+        """It copies what an honest process has asked of late."""
+        self._note_grants()
+        honest = self._honest()
+        if not honest:
+            return
+        id_, copied = self._rng.choice(TENANTS), self._rng.choice(honest[-3:])
+        for request in self._rng.choice([self._climbing, self._any])(id_, copied):
+            value = signed(request, self._world.keys.at_hand(), self._world.domain.name)
+            self._world.kafka.append(self._control, key=self._rng.choice([id_, copied["id"]]).encode(), value=value)
+
+    def _honest(self) -> list[dict[str, Any]]:
+        found = (read_request(record.value) for record in self._world.kafka.logs.get(self._control, [])[-40:])
+        asked = [(process.id, process.nonce) for process in self._world.by_nonce.values()]
+        return [one for one in found if (one.get("id"), one.get("nonce")) in asked and "generation" in one]
+
+    def _held(self, id_: str) -> tuple[int, str]:
+        """Generation and nonce, as far as it was answered."""
+        answers = reversed(self._world.sequencer.answers)
+        return next(((answer.generation, answer.nonce) for answer in answers if answer.id == id_), (0, "x"))
+
+    def _climbing(self, id_: str, copied: dict[str, Any]) -> list[Request]:
+        """Up to the generation that the other one has asked for, or will next."""
+        first = self._held(id_)[0] + 1
+        last = min(max(first, copied["generation"] + self._rng.randint(0, 1)), first + _MOST_CLIMBED)
+        return [self._subscribe(id_, generation, copied["nonce"]) for generation in range(first, last + 1)]
+
+    def _any(self, id_: str, copied: dict[str, Any]) -> list[Request]:
+        """Of any kind; half of them would be granted, the others are as they were copied."""
+        rng, (generation, nonce) = self._rng, self._held(id_)
+        kind = rng.choice([Subscribe, Renew, Unsubscribe, Withdraw])
+        if rng.random() < 0.5:
+            generation, nonce = copied["generation"], copied["nonce"]
+        elif kind is Renew:
+            generation = max(generation, 1)
+        else:
+            generation, nonce = generation + 1, nonce if kind is Withdraw else copied["nonce"]
+        if kind is Subscribe:
+            return [self._subscribe(id_, generation, nonce)]
+        return [kind(id=id_, generation=generation, nonce=nonce)]
+
+    def _subscribe(self, id_: str, generation: int, nonce: str) -> Subscribe:
+        """Also to what nobody publishes, and with ends that stamps never had, of partitions that they have not."""
+        rng = self._rng
+        topics = tuple(sorted({*self._world.some_topics(), *rng.sample(["t", "t00", "s0"], rng.randint(0, 1))}))
+        ends = {number: rng.choice([0, 1, 10**12]) for number in rng.sample(range(14), rng.randint(0, 4))}
+        lease_s = rng.choice([0, 1, 1, 5])
+        return Subscribe(id=id_, generation=generation, nonce=nonce, topics=topics, lease_s=lease_s, stamps_ends=ends)
+
+    def _note_grants(self) -> None:
+        """A process asks for its next set by the grant that it holds, but few do while a wrong one would show."""
+        alive = self._world.turns.alive
+        self._ownership |= {
+            (one.id, one.nonce, one.subscriber.granted_g) for one in alive if one.subscriber is not None
+        }
+
+    def check(self, truth: Truth) -> None:
+        """Nobody took for his own what the tenant was granted, or refused, under his nonce."""
+        strange = self._ownership - {(told.id, told.nonce, told.g) for told in truth.told if told.kind == "Grant"}
+        assert not strange, f"(id, nonce, g) {min(strange)} holds a grant that is not its own"
+        refused = {(told.id, told.nonce) for told in truth.told if told.kind == "Rejection"}
+        for process in self._world.by_nonce.values():
+            is_true = process.ended != "Rejected" or (process.id, process.nonce) in refused
+            assert is_true, f"{process}: rejected for a tenant's"
