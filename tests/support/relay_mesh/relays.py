@@ -1,0 +1,225 @@
+"""Simulated relays and clients around the product's overlay node, rings and views."""
+
+from dataclasses import dataclass
+
+from relay_mesh.network import WINDOW
+
+from totalorder.relay.core.rings import Outcome, RingStore
+from totalorder.relay.core.spans import WHOLE_DOMAIN, LossEntry, Span
+from totalorder.relay.core.views import View
+from totalorder.relay.overlay.ids import format_id
+from totalorder.relay.overlay.messages import Peer
+from totalorder.relay.overlay.node import OverlayNode
+
+ORDER = "shop/log"
+HISTORY_S = 3.0
+"""How far before the present a new root starts."""
+
+
+class Relay:
+    """The host and the store of one overlay node."""
+
+    def __init__(self, world, node_id, address, seeds):
+        self.world, self.clock, self.address = world, world.clock, address
+        self.peer = Peer(format_id(node_id), address, len(world.started))
+        self.place = world.rng.random()
+        self.up, self.vanished = True, False
+        self.backlog = None
+        """While the relay is stalled, the calls that it has yet to handle."""
+        self.send_delay, self.kafka_delay, self.kafka_up = 0.0, 0.0, True
+        self.links, self.cursors, self.sessions, self.events = {}, {}, [], []
+        self.rings = RingStore(world.ring_bytes)
+        self.node = OverlayNode(
+            self.peer, order=ORDER, seeds=seeds, store=self, host=self, now=self.clock.now, tuning=world.tuning
+        )
+        self._beat_at = 0.0
+        self.later(0, self._tick)
+
+    def later(self, delay, call, *args):
+        self.clock.after(delay, self._call, call, args)
+
+    def _call(self, call, args):
+        if self.backlog is not None:
+            self.backlog.append((self._call, (call, args)))
+        elif self.up:
+            call(*args)
+
+    def _tick(self):
+        now = self.clock.now
+        if self.node.replaced_by is not None:
+            self.world.count["replaced relays that stopped"] += 1
+            self.kill()
+            return
+        self.later(self.node.tuning.tick_s, self._tick)
+        self.node.tick(now)
+        if self.cursors:
+            self.poll_kafka()
+            if now >= self._beat_at and self.kafka_up:
+                self._beat_at = now + 0.99
+                for tree in list(self.cursors):
+                    self.node.read_beat(tree, now)
+
+    def kill(self, *, vanish=False):
+        """Ends the process. If its machine vanishes, no connection is closed and none is refused."""
+        self.up, self.vanished = False, vanish
+        self.resume()
+        if not vanish:
+            self.world.network.close_links_to(self.address)
+
+    def stall(self, seconds):
+        if self.backlog is None:
+            self.backlog = []
+            self.clock.after(seconds, self.resume)
+
+    def resume(self):
+        backlog, self.backlog = self.backlog or (), None
+        for call, args in backlog:
+            call(*args)
+
+    def link_down(self, address):
+        self.node.link_down(address, self.clock.now)
+
+    def link_drained(self, address):
+        self.node.link_drained(address, self.clock.now)
+
+    # The host
+
+    def send(self, address, message):
+        self.world.network.send(self, address, message)
+
+    def has_room(self, address):
+        link = self.world.network.link(self, address)
+        link.blocked = link.spans >= WINDOW
+        return not link.blocked
+
+    def start_reading(self, tree, after):
+        assert tree not in self.cursors
+        if any(tree in relay.cursors for relay in self.world.live()):
+            self.world.count["second roots"] += 1
+        self.cursors[tree] = self.world.domain.position_at(self.clock.now - HISTORY_S) if after is None else after
+        self.later(0.05, self.poll_kafka)
+
+    def stop_reading(self, tree):
+        del self.cursors[tree]
+
+    def report(self, event, **fields):
+        self.events.append((self.clock.now, event, fields))
+        self.world.count[f"{event}: {fields['reason']}" if "reason" in fields else event] += 1
+
+    def poll_kafka(self):
+        domain, rng = self.world.domain, self.world.rng
+        end = domain.position_at(self.clock.now - self.kafka_delay)
+        for tree, after in list(self.cursors.items()) if self.kafka_up else ():
+            if after < end or tree not in self.rings:
+                # A Reader that waits for an event stops in the middle of a batch.
+                through = max(after, rng.randint(min(after, end), end) if rng.random() < 0.1 else end)
+                entries = domain.entries(tree, after, through)
+                self.cursors[tree] = through
+                self.world.count["entries read from Kafka"] += len(entries)
+                self.node.read_span(Span(tree, after, through, entries), self.clock.now)
+
+    # The store
+
+    def deliver(self, span, *, oldest=False):
+        outcome = self.rings.add(span, oldest=oldest)
+        if outcome is not Outcome.ADVANCED:
+            self.world.count[outcome.name] += 1
+        for session in self.sessions:
+            if span.tree in session.view.trees:
+                self.serve(session)
+        return outcome
+
+    def beat(self, tree, *, current=True):
+        pass
+
+    # The clients
+
+    def open(self, session):
+        self.sessions.append(session)
+        for tree in sorted(session.view.trees):
+            self.node.want(tree, self.clock.now)
+        self.serve(session)
+
+    def close(self, session):
+        self.sessions.remove(session)
+        for tree in sorted(session.view.trees):
+            if not any(tree in other.view.trees for other in self.sessions):
+                self.node.release(tree)
+
+    def serve(self, session):
+        if session.busy:
+            return
+        if (page := session.view.page(self.rings, session.cursor, 4000)) is not None:
+            self._write(session, *page)
+        elif session.view.needs_replay(self.rings, session.cursor):
+            session.busy = True
+            self.later(0.2, self._replay, session)
+
+    def _replay(self, session):
+        if not self.kafka_up:
+            self.later(0.5, self._replay, session)
+            return
+        domain = self.world.domain
+        through = min(domain.g, session.cursor + 60)
+        self.world.count["replays"] += 1
+        self._write(session, through, session.view.select(domain.entries(WHOLE_DOMAIN, session.cursor, through)))
+
+    def _write(self, session, through, entries):
+        session.cursor, session.busy = through, True
+        self.later(0.002 + session.client.delay, self._written, session, through, entries)
+
+    def _written(self, session, through, entries):
+        if session is session.client.session:
+            session.busy = False
+            session.client.take(through, entries)
+            self.serve(session)
+
+
+@dataclass(eq=False)
+class Session:
+    client: "Client"
+    relay: Relay
+    view: View
+    cursor: int
+    busy: bool = False
+
+
+class Client:
+    """Resumes at a random relay from its position. `history` has each subscription and what arrived under it."""
+
+    def __init__(self, world, topics, above=None, relay=None):
+        self.world, self.position, self.delay = world, world.domain.g if relay else 0, 0.0
+        self.session, self.history = None, []
+        self.subscribe(topics, above, relay)
+
+    def subscribe(self, topics, above, relay=None):
+        self.history.append((self.position, topics, above, []))
+        trees = {WHOLE_DOMAIN} if self.world.one_tree else topics
+        self.view = View(frozenset(trees), frozenset(topics), None if above is None else AmountAbove(above))
+        self.connect(relay)
+
+    def connect(self, relay=None):
+        self.disconnect()
+        relay = relay or self.world.rng.choice(self.world.live())
+        self.session, self.moved_at = Session(self, relay, self.view, self.position), self.world.clock.now
+        relay.later(0, relay.open, self.session)
+
+    def disconnect(self):
+        if self.session is not None:
+            self.session.relay.later(0.001, self.session.relay.close, self.session)
+        self.session = None
+
+    def take(self, through, entries):
+        self.position, self.moved_at = through, self.world.clock.now
+        self.history[-1][3].extend(
+            (e.g, e.topic, e.first_offset, None) if isinstance(e, LossEntry) else (e.g, e.topic, e.offset, e.value)
+            for e in entries
+        )
+
+
+@dataclass(frozen=True)
+class AmountAbove:
+    limit: int
+
+    def matches(self, *, topic, key, value, headers):
+        return int(value[10:-1]) > self.limit
