@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
-from itertools import chain, repeat
+from itertools import chain, groupby, islice, repeat
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Generic, cast
 
@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 Ints = npt.NDArray[np.int64]
-_KEY, _VALUE, _TIMESTAMP_MS = (itemgetter(Record._fields.index(name)) for name in ("key", "value", "timestamp_ms"))
+_KEY, _VALUE, _HEADERS, _TIMESTAMP_MS = (
+    itemgetter(Record._fields.index(name)) for name in ("key", "value", "headers", "timestamp_ms")
+)
 
 
 class EventBatch(Generic[Handed]):
@@ -77,6 +79,18 @@ class EventBatch(Generic[Handed]):
                 tail.append(part.part(taken, len(part)))
         rest = self.lost[len(lost) :]
         return self._with(lost, head), self._with(rest, tail)
+
+    def select(self, mask: Iterable[bool]) -> "EventBatch[Handed]":
+        """Return a batch with every `Lost` and the events for which `mask` is true."""
+        flags, parts = iter(mask), []
+        for part in self._parts:
+            start = 0
+            for keep, run in groupby(islice(flags, len(part))):
+                end = start + len(list(run))
+                if keep:
+                    parts.append(part.part(start, end))
+                start = end
+        return self._with(self.lost, parts)
 
     def _with(self, lost: tuple[Lost, ...], parts: Sequence[Deliveries]) -> "EventBatch[Handed]":
         return EventBatch(lost, parts, self.origin, self._deserializer)
@@ -138,6 +152,11 @@ class EventBatch(Generic[Handed]):
     def value(self) -> list[bytes | None]:
         """Values."""
         return list(map(_VALUE, self._records))
+
+    @cached_property
+    def headers(self) -> list[tuple[tuple[str, bytes | None], ...]]:
+        """The headers of each event, as pairs of name and value."""
+        return list(map(_HEADERS, self._records))
 
     @property
     def n(self) -> Ints:

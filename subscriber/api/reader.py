@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import Any, Generic, Literal, Self
+from typing import Any, Generic, Literal, Self, TypeVar
 
 from totalorder.errors import Error
 from totalorder.kafka.factory import CLIENTS, Client, transport_of
@@ -11,8 +11,9 @@ from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.subscriber.api.call_guard import CallGuard
 from totalorder.subscriber.api.display import format_repr
+from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Handed, with_payload
+from totalorder.subscriber.event import Event, Handed, Lost, with_payload
 from totalorder.subscriber.monitoring.monitor import Monitor, Wait, named
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.monitoring.topic_checks import UnstampedPartitions
@@ -28,6 +29,7 @@ from totalorder.subscriber.validation import (
     checked_choice,
 )
 
+T = TypeVar("T")
 _ITERATE_S = 0.5
 
 
@@ -56,6 +58,7 @@ class Reader(Generic[Handed]):
     are gone stop it always: without them there is no order.
     What is waited for, Python's log says, "totalorder.subscriber": events that are published and that no sequencer
     stamps, for `stalled_after_s` seconds, are a warning. A quiet topic is none: nothing of it is owed.
+    `where` is a content filter (docs/reference/filters.md): only matching events and every `Lost` are returned.
     `entries` of its events are empty, `tag` is None. At most about `max_buffered` events wait per Kafka partition.
     `deserializer`, `client`, `kafka` and `outage_timeout_s` are as for a Subscriber. For use by one thread, but for
     `stop`. `transport`, `clock` and `wall_clock` are for tests.
@@ -77,6 +80,7 @@ class Reader(Generic[Handed]):
         bootstrap_servers: str = "localhost:9092",
         start: Start = "earliest",
         until: Until = None,
+        where: str | None = None,
         on_lost: Literal["fail", "skip"] = "fail",
         outage_timeout_s: float = 60.0,
         max_buffered: int = 1_000,
@@ -97,6 +101,7 @@ class Reader(Generic[Handed]):
         check_start(start, "earliest", "now")
         check_until(until)
         choice = checked_choice("a Reader", topics, pattern)
+        self._selection = None if where is None else Selection(where)
         settings = ReaderSettings(
             domain=domain,
             choice=choice,
@@ -140,16 +145,28 @@ class Reader(Generic[Handed]):
         """
         self._check(timeout_s)
         with self._guard:
-            found = self._session.hand_out() if self._await(timeout_s) else None
+            found = self._await(self._next_event, timeout_s)
         return found if self._deserializer is None else with_payload(found, self._deserializer)  # type: ignore[return-value]
 
-    def poll_batch(self, max_events: int = 1_000, timeout_s: float = 0.0) -> EventBatch[Handed]:
-        """At most `max_events` of the next events, as soon as there is one; none when `poll` would give None."""
+    def poll_batch(
+        self, max_events: int = 1_000, timeout_s: float = 0.0, *, progress: bool = False
+    ) -> EventBatch[Handed]:
+        """Return the next events as soon as there is one.
+
+        Args:
+            max_events: The most events to return.
+            timeout_s: How long to wait for the first event.
+            progress: Also return, with an empty batch, as soon as `frontier` has advanced.
+
+        Returns:
+            The events, or an empty batch when `poll` would return None.
+        """
         check_count("max_events", max_events)
         self._check(timeout_s)
         with self._guard:
-            self._await(timeout_s)
-            found: EventBatch[Handed] = self._session.hand_out_batch(max_events)
+            frontier = self._session.frontier if progress else None
+            taken = self._await(lambda: self._next_batch(max_events), timeout_s, frontier)
+        found: EventBatch[Handed] = taken or EventBatch((), (), self._session.ready.origin)
         return found if self._deserializer is None else found.with_deserializer(self._deserializer)
 
     def _check(self, timeout_s: float) -> None:
@@ -159,16 +176,28 @@ class Reader(Generic[Handed]):
         if self._closed:
             raise Error("this Reader is closed", remedy="Make a new one, from the last position")
 
-    def _await(self, timeout_s: float) -> bool:
-        """Whether something is ready, at the latest after `timeout_s`."""
-        deadline = self._clock() + timeout_s
-        while not self._session.ready and not self._session.finished:
-            remaining = deadline - self._clock()
-            self._session.pump(max(0.0, min(remaining, _ITERATE_S)))
+    def _await(self, take: Callable[[], T], timeout_s: float, frontier: Position | None = None) -> T | None:
+        """Return the first true result of `take`, or None at the timeout, the end, or a move away from `frontier`."""
+        session, deadline, is_over = self._session, self._clock() + timeout_s, False
+        while True:
+            if session.ready and (found := take()):
+                return found
+            if is_over or session.finished or (frontier is not None and session.frontier != frontier):
+                return None
+            session.pump(0.0 if session.ready else max(0.0, min(deadline - self._clock(), _ITERATE_S)))
             self._look()
-            if self._stopped or self._clock() >= deadline:
-                break
-        return bool(self._session.ready)
+            is_over = self._stopped or self._clock() >= deadline
+
+    def _next_event(self) -> Event | Lost | None:
+        if self._selection is None:
+            return self._session.hand_out()
+        return self._selection.next_event(self._session.hand_out, len(self._session.ready))
+
+    def _next_batch(self, most: int) -> EventBatch[Any]:
+        batch = self._session.hand_out_batch(most)
+        while self._selection is not None and not (batch := self._selection.of_batch(batch)) and self._session.ready:
+            batch = self._session.hand_out_batch(most)
+        return batch
 
     def _look(self) -> None:
         self._reporter.look(self._waits)
@@ -207,6 +236,19 @@ class Reader(Generic[Handed]):
     def position(self) -> Position:
         """Behind the last event that was handed out; before the first one, where it begins."""
         return self._session.position
+
+    @property
+    def frontier(self) -> Position:
+        """The position through which every event of the topics has been delivered.
+
+        Unlike `position`, it also advances while the topics are idle. A Reader that starts here misses nothing.
+        """
+        return self._session.frontier
+
+    @property
+    def silent_s(self) -> float:
+        """For how many seconds no broker has responded; 0 while Kafka is reachable."""
+        return self._transport.silent_s
 
     @property
     def stopped(self) -> bool:

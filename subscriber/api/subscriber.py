@@ -24,6 +24,7 @@ from totalorder.subscriber.api.dead_letter import DeadLetterWriter
 from totalorder.subscriber.api.display import format_repr
 from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
 from totalorder.subscriber.api.handler_loop import run
+from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, place, position_of, with_payload
 from totalorder.subscriber.monitoring.metrics import Metrics
@@ -68,6 +69,10 @@ class Subscriber(Generic[Handed]):
     batch or two later; what it had before is not delivered, and the log says how much that was. One topic at least must
     be there to begin with. One that leaves the
     domain leaves the set with its next change. Not with topics by keys or headers (`topic_by`), nor with `positions`.
+
+    `where` is a content filter (docs/reference/filters.md). Only matching events, and every `Lost`, are returned. The
+    others count as delivered in receipts, and are acknowledged automatically, never ahead of a returned event. With
+    `positions`, the next `ack` covers them.
 
     `id` names the subscription; one process holds it at a time, and the newest wins: an older one stops with Fenced. A
     process that starts goes on after the last acknowledged event, and what a former one may have delivered without
@@ -134,6 +139,7 @@ class Subscriber(Generic[Handed]):
         domain: str,
         bootstrap_servers: str = "localhost:9092",
         start: Start | Literal["saved"] = "saved",
+        where: str | None = None,
         on_lost: Literal["fail", "skip"] = "fail",
         lease_s: int = 86_400,
         start_timeout_s: float = 60.0,
@@ -164,6 +170,8 @@ class Subscriber(Generic[Handed]):
         for name, callback in (("on_granted", on_granted), ("on_change", on_change), ("on_stalled", on_stalled)):
             check_callback(name, callback)
         choice = _choice(topics, pattern, stores=positions is not None)
+        self._selection = None if where is None else Selection(where)
+        self._acknowledged = 0
         settings = SessionSettings(
             id=id,
             domain=domain,
@@ -233,11 +241,11 @@ class Subscriber(Generic[Handed]):
         check_timeout(timeout_s)
         self._check()
         found: Event | Lost | None = None
-        if not self._drains:
+        if not self._drains and self._selection is None:
             with self._guard:
                 found = self._session.at_once()
         if found is None:
-            found = self._await(self._session.hand_out, None, timeout_s)
+            found = self._await(self._next_event, None, timeout_s)
         if self._deserializer is not None:
             found = with_payload(found, self._deserializer)
         return cast("Handed | None", found)
@@ -246,7 +254,7 @@ class Subscriber(Generic[Handed]):
         """As `poll`, where that takes nothing of Kafka and calls nobody back; else None."""
         self._check()
         with self._guard:
-            found = None if self._drains else self._session.at_once()
+            found = None if self._drains or self._selection else self._session.at_once()
         return cast("Handed | None", found if self._deserializer is None else with_payload(found, self._deserializer))
 
     def poll_batch(self, max_events: int = 1_000, timeout_s: float = 0.0) -> EventBatch[Handed]:
@@ -257,8 +265,31 @@ class Subscriber(Generic[Handed]):
         check_count("max_events", max_events)
         check_timeout(timeout_s)
         nothing: EventBatch[Handed] = EventBatch((), ())
-        found = self._await(lambda: self._session.hand_out_batch(max_events), nothing, timeout_s)
+        found = self._await(lambda: self._next_batch(max_events), nothing, timeout_s)
         return found if self._deserializer is None else found.with_deserializer(self._deserializer)
+
+    def _next_event(self) -> Event | Lost | None:
+        if self._selection is None:
+            return self._session.hand_out()
+        try:
+            return self._selection.next_event(self._session.hand_out, len(self._session.ready))
+        finally:
+            self._acknowledge_dropped(self._selection)
+
+    def _next_batch(self, most: int) -> EventBatch[Any]:
+        if self._selection is None:
+            return self._session.hand_out_batch(most)
+        while True:
+            batch = self._session.hand_out_batch(most)
+            selected = self._selection.of_batch(batch)
+            self._acknowledge_dropped(self._selection)
+            if selected or not batch or not self._session.ready:
+                return selected
+
+    def _acknowledge_dropped(self, selection: Selection) -> None:
+        """Advance the position past filtered events, unless a returned event before them is unacknowledged."""
+        if self._session.stored is None and self._acknowledged >= selection.returned:
+            self._session.acknowledge_filtered()
 
     def _await(self, hand_out: Callable[[], Any], nothing: T, timeout_s: float) -> T:
         """What `hand_out` gives, as soon as there is something; else `nothing`, which counts as false."""
@@ -273,6 +304,7 @@ class Subscriber(Generic[Handed]):
             self._check()
             with self._guard:
                 while not reporter.news:
+                    handed = self._session.handed
                     if found := self._next(hand_out, nothing):
                         return found
                     if reporter.news:
@@ -280,7 +312,9 @@ class Subscriber(Generic[Handed]):
                     over = self.finished or (self._drains and self._stopped)
                     if over or (pumped and (self._clock() >= deadline or self._stopped)):
                         return nothing
-                    self._session.pump(max(0.0, min(deadline - self._clock(), _ITERATE_S)))
+                    wait_s = max(0.0, min(deadline - self._clock(), _ITERATE_S))
+                    # If a filter dropped what was taken, more may be ready.
+                    self._session.pump(wait_s if self._session.handed == handed else 0.0)
                     pumped = True
 
     def _tell(self) -> None:
@@ -361,6 +395,9 @@ class Subscriber(Generic[Handed]):
                 )
             with self._guard:
                 self._session.acknowledge(event.sequence)
+                if self._selection is not None:
+                    self._acknowledged = max(self._acknowledged, event.sequence)
+                    self._acknowledge_dropped(self._selection)
             return
         if within is None:
             raise SettingsError(
@@ -541,8 +578,10 @@ class Subscriber(Generic[Handed]):
         machine = self._session.machine
         held = machine.buffered()
         lag_events, lag_s = self._session.lag()
+        filtered = self._selection.dropped if self._selection else 0
         return Metrics(
-            delivered=self._session.handed - self._session.already_done,
+            delivered=self._session.handed - self._session.already_done - filtered,
+            filtered=filtered,
             unacknowledged=held.unacknowledged - len(self._session.ready),
             ready=len(self._session.ready),
             buffered_events=held.events,

@@ -16,7 +16,7 @@ class Metrics:
     events, of which a store of positions says that they are. `hold` is what has been waited for the longest, and for
     how long, looked at about once in a second while events are polled for; None where nothing is. `stalled`: that was
     told as a stall. At least `lag_events` are behind; of the oldest that is here and was not handed out, `lag_s` is the
-    age by its record's time. No broker has answered for `silent_s` seconds.
+    age by its record's time. No broker has answered for `silent_s` seconds. `filtered` events were dropped by `where`.
     """
 
     delivered: int
@@ -34,3 +34,4 @@ class Metrics:
     lag_events: int
     lag_s: float
     silent_s: float
+    filtered: int = 0

@@ -84,6 +84,8 @@ class ReaderMachine:
         """The number of the last delivery."""
         self.g = after
         """The last position of π that was passed."""
+        self._complete_g = after
+        """Every wanted event through this position is delivered or waits in line."""
         self._all_known = self._stopped = self._has_gap = False
 
     # --- inputs -------------------------------------------------------------------------------------------------------
@@ -154,6 +156,12 @@ class ReaderMachine:
     def done(self) -> bool:
         """Whether all that is wanted is delivered, and nothing more will come."""
         return self._stopped
+
+    @property
+    def frontier(self) -> int:
+        """The position through which everything wanted is delivered. It also advances while the topics are idle."""
+        waiting = (self._line.first_g, self._notices[0].g if self._notices else None)
+        return min([self._complete_g, *(g - 1 for g in waiting if g is not None)])
 
     @property
     def partitions(self) -> int:
@@ -231,6 +239,7 @@ class ReaderMachine:
             notice = self._skipped.pop(key)
             if self._concerns(notice):
                 self._notices.append(notice)
+        self._complete_g = max(self._complete_g, min(whole.g, self._through))
         over = {topic for topic, g in self._retiring.items() if g <= whole.g}
         self._retiring = {topic: g for topic, g in self._retiring.items() if topic not in over}
         self._events.close(over)

@@ -188,6 +188,12 @@ class ReaderSession:
         return self._origin.at(self.handed_g)
 
     @property
+    def frontier(self) -> Position:
+        """The position through which everything has been delivered to the application."""
+        g = self.machine.frontier
+        return self._origin.at(min(g, self.ready.first_g - 1) if self.ready else g)
+
+    @property
     def finished(self) -> bool:
         """Whether everything was handed out, and nothing more will come."""
         return self.machine.done and not self.ready

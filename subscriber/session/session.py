@@ -366,6 +366,11 @@ class Session:
         if self._settings.save_interval_s == 0:
             self.save()
 
+    def acknowledge_filtered(self) -> None:
+        """Acknowledge everything delivered so far. The save can wait, since a filter would drop the events again."""
+        self._machine.acknowledge(self.handed)
+        self._save_at = min(self._save_at, self._clock() + (self._settings.save_interval_s or _FOLLOW_S))
+
     # --- stamps that are gone -----------------------------------------------------------------------------------------
 
     def _halt(self, lost: EventsLost) -> None:

@@ -56,6 +56,12 @@ ControlKeyFile = Annotated[
         help="A file whose first line is the key that signs requests, where the domain wants that.",
     ),
 ]
+Where = Annotated[
+    str | None,
+    typer.Option(
+        "--where", metavar="CONDITION", help="Print only matching events, such as: amount > 100 AND region = 'EU'."
+    ),
+]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON, one value a line, for programs.")]
 
 

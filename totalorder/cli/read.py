@@ -18,6 +18,7 @@ from totalorder.cli.options import (
     Json,
     Kafka,
     OnLost,
+    Where,
     kafka_settings,
     place_of,
     said_if_long,
@@ -72,6 +73,7 @@ def run(
             help="Stop when no event came for this long; before the end of what was to be read that is a failure.",
         ),
     ] = None,
+    where: Where = None,
     on_lost: OnLost = "fail",
     client: Annotated[
         str,
@@ -100,6 +102,7 @@ def run(
             reader: Reader[Any] = Reader(
                 topics or None,
                 pattern=pattern,
+                where=where,
                 domain=domain,
                 bootstrap_servers=bootstrap_servers,
                 start=place_of("--start", start, "earliest", "now"),

@@ -21,6 +21,7 @@ from totalorder.cli.options import (
     Json,
     Kafka,
     OnLost,
+    Where,
     kafka_settings,
     place_of,
     printable,
@@ -70,6 +71,7 @@ def run(
             "2026-11-30T18:00Z. All but the first give up what is owed before.",
         ),
     ] = "saved",
+    where: Where = None,
     on_lost: OnLost = "fail",
     end: Annotated[
         bool,
@@ -114,6 +116,7 @@ def run(
             subscriber = Subscriber(
                 topics or None,
                 pattern=pattern,
+                where=where,
                 id=id,
                 domain=domain,
                 bootstrap_servers=bootstrap_servers,
