@@ -70,7 +70,7 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.subscriber.api import dead_letter
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "formats.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "formats.md"
 FILES = read(VECTORS)
 names = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=40)
 

@@ -100,7 +100,7 @@ def test_a_line_that_is_nearly_a_public_key_is_refused_by_its_number(line: str) 
 
 def test_the_examples_of_the_page_are_signed_as_it_says() -> None:
     """The page has its signatures from openssl, and the pair from RFC 8032, 7.1."""
-    page = (Path(__file__).parents[3] / "docs" / "formats.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "formats.md").read_text(encoding="utf-8")
     example = dict(re.findall(r"^    (content|control key|HMAC|secret key|public key|Ed25519) +(\S+)$", page, re.M))
     signatures = Signatures(keys=(example["control key"], example["public key"]), domain="shop")
     content = example["content"].encode()
