@@ -120,7 +120,7 @@ def test_the_page_has_the_versions() -> None:
     found = {what: int(version) for what, version in rows}
     assert found == {
         "requests, claims": VERSIONS["control"],
-        "answers": VERSIONS["grants"],
+        "responses": VERSIONS["grants"],
         "stamps": VERSIONS["stamps"],
         "cuts": VERSIONS["cuts"],
         "saved positions": VERSIONS["positions"],
@@ -129,7 +129,7 @@ def test_the_page_has_the_versions() -> None:
         "state, hot and cold": VERSIONS["state"],
         "snapshots": VERSIONS["snapshots"],
         "`domain.json`": VERSIONS["domain"],
-        "a batch's end": VERSIONS["ends"],
+        "offset log entry": VERSIONS["ends"],
     }
 
 
