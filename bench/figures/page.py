@@ -1,4 +1,4 @@
-"""The page beside the pictures: what the paper shows, what is shown here, and why the two differ."""
+"""The Markdown page of `totalorder bench figures`, which compares its plots with the paper's."""
 
 from collections.abc import Sequence
 
@@ -6,71 +6,72 @@ from totalorder.bench.outcome import Table, markdown
 
 _HEAD = """# The paper's figures
 
-Beside each figure stands only what the paper's text says in numbers. Nothing is read off its curves. The workload is
-the paper's: 1,000 topics, popularity by a power law of shape 0.349 or 0.901, for subscriptions and for events.
-"Subscriptions" are pairs of a subscriber and a topic.
+    totalorder bench figures          # 6 minutes; --quick: 3; --out DIR writes the method, tables, plots and data
+
+This benchmark reproduces the evaluation of Baldoni et al. It compares only with numbers stated in the paper's text;
+none are read off its curves. The workload is the paper's: 1,000 topics whose popularity follows a power law of shape
+0.349 or 0.901, for both subscriptions and events. A "subscription" here is a pair of a subscriber and a topic, and m is
+`min_subscriptions`.
 """
 
 _SIZE = """## Timestamp size (figures 7 and 8)
 
 ![size](figures-size.png)
 
-**The paper** shows the mean and the standard deviation of a timestamp's entries, which is the size of its topic's
-sequencing group, for 10,000 clients. At the leftmost point, 10 topics for each client, it has 46 and 17 entries. (Its
-range begins at "10k", but 10,000 clients of 10 topics are 100,000 subscriptions: the values are drawn there.)
+**The paper** shows the mean and standard deviation of the entries in a timestamp, which is the size of its topic's
+sequencing group, for 10,000 clients. Its leftmost point, 10 topics per client, has 46 and 17 entries. Its axis starts
+at "10k", but 10,000 clients with 10 topics make 100,000 subscriptions, so the values are plotted there.
 
-**Here** the same is computed from subscriptions drawn with a fixed seed, over all topics, each counted once, the topic
-itself included; so a topic that nobody subscribed has 1. m = 2 is the paper's definition (two subscriptions hold both
-topics), m = 1 is what totalorder does unless told otherwise. "Delta" is what a stamp holds: the entries that advanced
-since the last event of the same topic, a mean over events, without keyframes and without the first event of a topic.
+**This benchmark** computes the same from seeded random subscriptions. Every topic counts once and is a member of its
+own group, so an unsubscribed topic has size 1. m = 2 is the paper's definition, and m = 1 is totalorder's default.
+"Delta" is the mean number of entries that a stamp stores: those that advanced since the topic's previous event. It
+excludes keyframes and each topic's first event.
 
-**Why it differs.** Groups are the same in kind; the paper's draw is not known. Deltas are a mean over events, most of
-which are on popular topics, where little happens between two events; sizes are a mean over topics.
+**Differences.** The paper's random draw is unknown. Group sizes are a mean over topics, while deltas are a mean over
+events. Most events are on popular topics, where few clocks advance between two events.
 """
 
-_LIVE = """## Delay (figures 9 and 13) and throughput (figures 10 and 14)
+_LIVE = """## Latency (figures 9 and 13) and throughput (figures 10 and 14)
 
-![delay](figures-latency.png)
+![latency](figures-latency.png)
 
 ![throughput](figures-throughput.png)
 
-**The paper** measures from a publisher's request for a timestamp to the answer, on five servers, 1,000 clients, with
-emulated links of 10 ms (near) and 100 ms (far). Its text says: less than 300 ms at up to 10,000 events/s when topics
-are popular at one site (0.901), and a peak of more than 4,000 timestamps/s, when 5,000 a second are requested.
+**The paper** measures from a publisher's request for a timestamp to the response. It uses five servers, 1,000 clients
+and emulated links of 10 ms and 100 ms. It reports less than 300 ms at up to 10,000 events/s with shape 0.901, and a
+peak of more than 4,000 timestamps/s when 5,000 per second are requested.
 
-**Here** it is the time from the call that publishes an event to its stamp in the hands of a consumer of the stamps
-topic, through the real job: one Spark session, one local broker, nothing emulated, the machine's cores for all of it
-(publisher and consumer too). 1,000 keys over four Kafka partitions, 200 bytes an event, 1,000 subscribers of as many
-topics each as the total says, m = 1. Each point is one phase at an even rate, after a warm-up of the domain.
-Throughput counts from the first event's publishing to the last stamp, so the delay of the end is in it.
+**This benchmark** measures from the publishing call until a consumer receives the stamp. The real job, one broker, the
+publisher and the consumer share one machine, with no emulated links. It uses 1,000 keys on four Kafka partitions,
+200-byte events, 1,000 subscribers and m = 1. Each point is one phase at a steady rate, after a warm-up. Throughput is
+measured from the first publication to the last stamp, so it includes the final latency.
 
-**Why it differs.** A publisher here waits for nothing: the event is out before it has a timestamp, and the delay is how
-long subscribers wait. It is that of Spark's micro-batches, not of the manager's path: no link of 10 or 100 ms is in it,
-and a shape or a number of subscriptions that needs more managers in the paper only makes groups larger here.
+**Differences.** A totalorder publisher does not wait for its stamp, so this latency affects only subscribers. It comes
+from Spark's micro-batches, not from network hops. Workloads that need more hops in the paper only make groups larger.
 """
 
 _BANDWIDTH = """## Share of outgoing bandwidth (figures 11 and 12)
 
 ![bandwidth](figures-bandwidth.png)
 
-**The paper** divides the bytes of timestamps that a server forwards to other servers by those of all timestamps that it
-handles. Its text says: with 0.901 only servers 4 and 5 forward, 3 next to nothing, 1 and 2 nothing; with 0.349 all but
-server 1 forward considerably more.
+**The paper** divides the timestamp bytes that a server forwards by all the timestamp bytes that it handles. With shape
+0.901, it reports that servers 4 and 5 forward, server 3 forwards almost nothing, and servers 1 and 2 nothing. With
+0.349, all but server 1 forward considerably more.
 
-**Here, above,** is what its protocol would forward with our subscriptions: 1,000 clients of 10 topics, a fifth of them
-at each of five sites, m = 2, 200 managers a server; each timestamp goes from its topic's manager up through all those
-of its group (§3.4). It is computed from the groups, not measured, and does not depend on the event rate. The paper does
-not say what counts as handled, so both are drawn: a timestamp counts once at a server, or once for each manager there.
-Nor does it say how popularity differs between sites: here a site prefers the topics of its own server, then those of
-the next one, and so on around, which ties server 5 to 1. Which servers forward depends on that.
+**The upper plots** show what the paper's protocol would forward with our subscriptions. There are 1,000 clients with 10
+topics each, spread evenly over five sites, with m = 2 and 200 topic managers per server. Each timestamp passes through
+all the managers of its group (§3.4). The values are computed, not measured, and do not depend on the event rate.
 
-**Here, below,** is totalorder, measured in the same phases as the delays. No manager forwards anything to another: one
-pass makes whole timestamps. What it costs instead is the stamps, drawn as their share of all bytes that leave the
-broker's log when events (200 bytes, and Kafka's own) and stamps are read once. Few events a batch make it larger.
+The paper does not define "handled", so the plots count a timestamp both once per server and once per topic manager
+(TM). It also does not say how popularity differs between sites. Here each site prefers its own server's topics, then
+the next server's, wrapping from server 5 to 1. That choice affects which servers forward.
+
+**The lower plots** show totalorder, measured in the same phases as the latency. Its topic managers forward nothing. The
+cost is the stamps, shown as their share of all bytes read from the broker when each event and each stamp is read once.
 """
 
 
 def page(tables: Sequence[Table]) -> str:
-    """Markdown; the tables are those of sizes, by rate, by subscriptions, and by server."""
+    """Return the page. `tables` has timestamp sizes, latency by rate, latency by subscriptions, and bandwidth."""
     size, by_rate, by_subscriptions, by_server = map(markdown, tables)
     return "\n".join([_HEAD, _SIZE, size, _LIVE, by_rate, by_subscriptions, _BANDWIDTH, by_server])

@@ -1,4 +1,4 @@
-"""What `totalorder bench order` makes of what it saw: JSON, tables and a page."""
+"""Formats the results of `totalorder bench order` as JSON, tables and a Markdown page."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -9,34 +9,35 @@ import numpy as np
 from totalorder.bench.order.load import CLOCKS_MS, Case
 from totalorder.bench.outcome import Table, markdown
 
-_HEAD = """# Which of two events comes first
+_HEAD = """# Causal order
 
-    totalorder bench order            # three quarters of an hour; --quick: five minutes; --out DIR writes this page
+    totalorder bench order            # 45 minutes; --quick: 5; --out DIR writes the method and tables
 
-There is one order, and all subscribers see it. This page says how well it follows cause and effect: a child event,
-such as a refund, is published after its parent, such as a payment, was acknowledged by the broker (or delivered by a
-subscriber: *read*). The tables say how many of the children come before their parents all the same.
+All subscribers see one order. This benchmark measures how well that order follows cause and effect. It publishes a
+child event, such as a refund, after its parent, such as a payment, and counts the children that are ordered first. It
+runs the real job against one local broker.
 
-The columns are the time from the parent's acknowledgement to the call that publishes the child, in ms. *Clock* is the
-one of the child's producer, which gives the record its time; the parent's is right, and read before it is published:
-an acknowledgement that takes longer than a clock is behind hides that the clock is wrong. *Names* says whether the
-name of the parent's topic or the child's is the first by the alphabet; the job saw both topics in its first batch.
-Half of the partitions are the parent topic's, half the child's; each event goes to one by chance. Producers wait for
-all replicas (`acks=all`) and do not linger. Pairs with all gaps are published in mixed order at a steady rate, one
-clock after the other (a partition's time is the latest of its records': a right clock would lend its time to a wrong
-one), through the real job, against one local broker.
+- The numbered columns give the time in ms from the parent's acknowledgement to the publication of the child. In the
+  *read* column, the child is published after a subscriber has delivered the parent.
+- *Clock* is the timestamp of the child: correct (*honest*), copied from the parent, or too early. The parent's clock is
+  correct and is read before publishing, so a slow acknowledgement can hide an error in the child's clock.
+- *Names* gives the alphabetical order of the two topics. The job sees both in its first batch.
+
+Each topic has half of the partitions, and each event goes to a random one. Producers use `acks=all` and do not linger.
+The gaps are mixed at a steady rate. Each clock is tested separately, because the sort key is the latest timestamp in a
+partition and a correct clock would mask a wrong one.
 """
 _TITLES = {
-    "plain": "Children first: record times by the producers",
-    "log-append": "Children first: record times by the broker (LogAppendTime)",
-    "topic_order": "Children first: record times by the producers, and topic_order names the parent's topic first",
+    "plain": "Children ordered first, with producer timestamps",
+    "log-append": "Children ordered first, with LogAppendTime",
+    "topic_order": "Children ordered first, with producer timestamps and the parent's topic first in topic_order",
 }
 _READ = "read"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Variant:
-    """Two topics of `each` partitions, in the order of their names; `kind` is a key of the tables' titles."""
+    """Two topics with `each` partitions, in alphabetical order. `kind` is a key of `_TITLES`."""
 
     kind: str
     partitions: int
@@ -59,12 +60,12 @@ class Variant:
 
     @property
     def configs(self) -> dict[str, str]:
-        """Of the topics."""
+        """The Kafka settings of both topics."""
         return {"message_timestamp_type": "LogAppendTime"} if self.kind == "log-append" else {}
 
 
 class Judged(NamedTuple):
-    """One pair: its times as `Pair` has them, and whether the child came first in π."""
+    """The measured times of one pair, and whether the child was ordered first."""
 
     case: Case
     gap_s: float
@@ -73,7 +74,7 @@ class Judged(NamedTuple):
 
 
 def summary(pairs: int, found: Mapping[Variant, Sequence[Judged]]) -> dict[str, Any]:
-    """Of each variant every case; `pairs` is how many each has."""
+    """Return the JSON summary of every case in every variant. `pairs` is the number of pairs per case."""
     return {
         "pairs_a_case": pairs,
         "children_first": sum(judged.is_child_first for all_judged in found.values() for judged in all_judged),
@@ -108,17 +109,17 @@ def _percentiles(seconds: Sequence[float]) -> dict[str, float]:
     return {"median": round(float(median), 2), "p99": round(float(p99), 2)}
 
 
-# --- for a person -----------------------------------------------------------------------------------------------------
+# --- Tables -----------------------------------------------------------------------------------------------------------
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
-    """One for each kind of variant, and the times as they were."""
+    """Return one table per kind of variant, and one of the measured times."""
     kinds = dict.fromkeys(case["kind"] for case in data["cases"])
     return [*(_shares(kind, data) for kind in kinds), _times(data["cases"])]
 
 
 def page(data: Mapping[str, Any]) -> str:
-    """Markdown."""
+    """Return the method and the tables as Markdown."""
     return "\n".join([_HEAD, *map(markdown, tables(data))])
 
 
@@ -142,7 +143,7 @@ def _gap(case: Mapping[str, Any]) -> str:
 
 
 def _share(case: Mapping[str, Any]) -> str:
-    """A single child of thousands is not to be rounded away."""
+    """Format a share, as a count if it is below 0.5%, so that rare inversions stay visible."""
     first, pairs = case["children_first"], case["pairs"]
     if not first:
         return "0"
@@ -150,7 +151,7 @@ def _share(case: Mapping[str, Any]) -> str:
 
 
 def _times(cases: Sequence[Mapping[str, Any]]) -> Table:
-    """Of acknowledgements and of each gap over its cases: the median of medians, and the worst 99th percentile."""
+    """Tabulate the median of medians and the worst 99th percentile of acknowledgements and of each gap."""
     by_name: dict[str, list[Mapping[str, float]]] = {}
     for case in cases:
         name = f"acknowledgement, {case['partitions']} partitions"
@@ -158,7 +159,7 @@ def _times(cases: Sequence[Mapping[str, Any]]) -> Table:
     for case in cases:
         by_name.setdefault(f"gap {_gap(case)}", []).append(case["true_gap_ms"])
     return Table(
-        title="Times as they were, ms",
+        title="Measured acknowledgement times and gaps, ms",
         columns=("", "median", "largest 99th percentile"),
         rows=[
             (name, f"{np.median([each['median'] for each in of]):.2f}", f"{max(each['p99'] for each in of):.2f}")

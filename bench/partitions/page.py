@@ -1,4 +1,4 @@
-"""What `totalorder bench partitions` makes of what it saw: JSON, tables and a page."""
+"""Formats the results of `totalorder bench partitions` as JSON, tables and a Markdown page."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -14,45 +14,44 @@ from totalorder.bench.outcome import Table, markdown
 
 _HEAD = """# Partitions
 
-    totalorder bench partitions       # forty minutes; --quick: eight; --out DIR writes this page, and data
+    totalorder bench partitions       # 40 minutes; --quick: 8; --out DIR writes the method, tables and data
 
-What partitions of the event topics cost: the sequencer job, and beside it two stateless Spark queries that copy the
-same topics, one with Spark's and Kafka's own settings and one with those of the job
-([ADR 12](../adr/0012-two-copies.md)), by turns in one Spark session, against one local broker. Topics have up to 64
-partitions each; events of 200 random bytes go to all of them in turn. Delays are those of [the job's page](job.md):
-from the producer's call to the hand of the receiver, of a copy a plain consumer, of the job a `Subscriber` of all
-topics that acknowledges each event. The last layout says what partitions cost that nobody writes to. A kind whose
-events had not all come some time after a phase is *behind*, with the share that came; faster loads are then not tried
-(-).
+This benchmark measures how the number of event partitions affects latency. It runs the job and two stateless Spark
+baselines ([ADR 12](../adr/0012-two-copies.md)) alternately, in one Spark session against one local broker. Topics have
+up to 64 partitions each, and events of 200 random bytes go to the partitions in rotation. The last layout writes to
+only a few partitions, to show the cost of idle ones.
 
-With its own settings Spark's source polls for half a second where a partition has nothing more, one partition after the
-other: that copy's batches take as long as that.
+Latency is measured as on the [job's page](job.md), from the producer's call to delivery. A plain consumer reads from
+the baselines, and a `Subscriber` of all topics reads from the job and acknowledges each event. *Behind* means that some
+events had not arrived by the deadline, and gives the share that had. Higher rates are then skipped (-).
 
-The publisher is one librdkafka, which sends a request for each partition, at many partitions one for each event: where
-the broker cannot keep up with those, everybody's delay is that, and says nothing of who is measured.
+With default settings, Spark's Kafka source polls each drained partition for 0.5 s in turn, which dominates the
+baseline's batches. The publisher uses librdkafka, which sends one request per partition. With many partitions that is
+one request per event. If the broker cannot keep up, all latencies reflect the publisher's queue.
 """
 
 _MEMORY = """## Memory
 
-At the end of a turn, in MB. Java is the same one for all turns, so what is resident of it only grows; the heap is what
-a full collection leaves. Pages that Python processes share are counted once.
+Memory is measured at the end of a trial. All trials share one JVM, so its resident size only grows. The heap is
+measured after a full collection. Pages that Python processes share are counted once.
 """
 
-KINDS = {"copy": "copy", "tuned": "tuned copy", "job": "job"}
-"""What runs by turns, and how it is called."""
+KINDS = {"copy": "baseline", "tuned": "tuned baseline", "job": "job"}
+"""The JSON key and the label of each query that is measured."""
 _MEMORIES = ("Java", "heap", "Python")
 _PARTS = {"p50_ms": "median", "p99_ms": "99th percentile"}
 _MEDIANS = {
-    "acknowledged_ms": "Of that until the broker had acknowledged it",
-    "trigger_ms": "A trigger that had events",
+    "acknowledged_ms": "Time until the broker's acknowledgement",
+    "trigger_ms": "Trigger duration",
 }
 
 
 @dataclass(frozen=True, kw_only=True)
 class Phase:
-    """One load. `delays` are in seconds, of the events that came in time; `missing` counts the others.
+    """The results at one event rate.
 
-    `acknowledged_s`: of such a delay what went by until the broker had the event, in the median.
+    `delays` has the latencies, in seconds, of the events that arrived in time, and `missing` counts the others.
+    `acknowledged_s` is the median time until the broker acknowledged an event.
     """
 
     delays: Floats
@@ -61,16 +60,16 @@ class Phase:
     batches: tuple[BatchTime, ...]
 
     def told(self) -> str:
-        """In a line."""
+        """Return a one-line summary."""
         if self.missing:
-            return f"behind, {len(self.delays)} of {len(self.delays) + self.missing} came"
+            return f"behind, {len(self.delays)} of {len(self.delays) + self.missing} arrived"
         p50, p99 = np.percentile(self.delays, (50, 99)) * 1_000
         return f"p50 {p50:,.0f} ms, p99 {p99:,.0f} ms, acknowledged after {self.acknowledged_s * 1_000:,.0f} ms"
 
 
 @dataclass
 class Measured:
-    """What was seen of one kind over one layout; phases by rate."""
+    """The results of one query on one layout. `phases` is keyed by event rate."""
 
     phases: dict[int, Phase] = field(default_factory=dict)
     memory: Memory | None = None
@@ -81,7 +80,7 @@ class Measured:
 
 
 def summary(rates: Sequence[int], found: Mapping[str, Mapping[str, Measured]]) -> dict[str, Any]:
-    """By the layout's name and rate; ratios are the job's to each copy's, null where one of the two is behind."""
+    """Return the JSON summary by layout and rate. A ratio of job to baseline is null if either fell behind."""
     return {
         layout: {
             "rates": {str(rate): _at(rate, kinds) for rate in rates},
@@ -104,7 +103,7 @@ def _at(rate: int, kinds: Mapping[str, Measured]) -> dict[str, Any]:
 
 
 def _figures(phase: Phase | None) -> dict[str, Any]:
-    """There are no percentiles where an event did not come in time."""
+    """Summarize a phase. The percentiles are null if any event missed the deadline."""
     delays: Floats = phase.delays if phase else np.empty(0)
     missing, batches = (phase.missing, phase.batches) if phase else (0, ())
     figures: dict[str, Any] = {
@@ -125,17 +124,17 @@ def _ratio(job: float | None, copy: float | None) -> float | None:
     return job / copy if job is not None and copy is not None else None
 
 
-# --- for a person -----------------------------------------------------------------------------------------------------
+# --- Tables -----------------------------------------------------------------------------------------------------------
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
-    """Delays, the publisher's part of them, triggers, and memory."""
+    """Return the tables of latency, acknowledgement time, trigger duration and memory."""
     delays = [_delays(data, part, title) for part, title in _PARTS.items()]
     return [*delays, *(_medians(data, part, title) for part, title in _MEDIANS.items()), _memory(data)]
 
 
 def page(data: Mapping[str, Any]) -> str:
-    """Markdown."""
+    """Return the method, the tables and any failures as Markdown."""
     *times, memory = map(markdown, tables(data))
     return "\n".join([_HEAD, *times, _failures(data), _MEMORY, memory])
 
@@ -143,8 +142,8 @@ def page(data: Mapping[str, Any]) -> str:
 def _delays(data: Mapping[str, Any], part: str, title: str) -> Table:
     ratios = [f"{part.removesuffix('_ms')}_to_{kind}" for kind in KINDS if kind != "job"]
     return Table(
-        title=f"Published to received, ms: {title}",
-        columns=("partitions", "events/s", *KINDS.values(), "job : copy", "job : tuned"),
+        title=f"Latency, ms: {title}",
+        columns=("partitions", "events/s", *KINDS.values(), "job : baseline", "job : tuned"),
         rows=[
             (*load, *(_delay(at[kind], part) for kind in KINDS), *(_number(at[name], 2) for name in ratios))
             for load, at in _loads(data)
@@ -161,7 +160,7 @@ def _medians(data: Mapping[str, Any], part: str, title: str) -> Table:
 
 
 def _loads(data: Mapping[str, Any]) -> Iterator[tuple[tuple[str, str], Mapping[str, Any]]]:
-    """The first two cells of each load's row, and its figures."""
+    """Yield the first two cells of each row, with the row's figures."""
     for name, layout in data.items():
         for rate, at in layout["rates"].items():
             yield (name, f"{int(rate):,}"), at
