@@ -54,7 +54,7 @@ class Uplink:
         timeout_s: float = 30.0,
     ) -> None:
         # Members without an uplink do not pay for importing kafka-python.
-        from totalorder.kafka_settings import check_settings, server_list
+        from totalorder.kafka.config import check_settings, server_list
 
         if not isinstance(topic, str) or not _TOPIC.fullmatch(topic) or topic.startswith(formats.NAME_PREFIX):
             raise SettingsError(

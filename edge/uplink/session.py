@@ -10,11 +10,11 @@ from kafka import TopicPartition
 from kafka.admin import ConfigResource, ConfigResourceType
 from kafka.errors import InvalidProducerEpochError, ProducerFencedError, TopicAlreadyExistsError
 
-from totalorder import kafka_clients as clients
 from totalorder.edge.uplink import formats
 from totalorder.edge.uplink.gateway import Checkpoint, Commit
 from totalorder.errors import BrokerUnavailable, Fenced, SettingsError, StateError
-from totalorder.kafka_errors import raise_for_code
+from totalorder.kafka.errors import raise_for_code
+from totalorder.kafka.kafka_python import clients
 
 # Kafka never compacts the newest segment, and a new gateway reads the whole topic, so segments are small.
 _CHECKPOINT_CONFIG = {"cleanup.policy": "compact", "segment.bytes": str(1 << 20), "segment.ms": "600000"}
