@@ -98,6 +98,7 @@ class Failure(Enum):
 
 
 _RETRY_S = {Failure.FENCED: 1.0, Failure.OUTAGE: 1.0, Failure.REFUSED: 20.0}
+_MAX_DOUBLINGS = 5
 
 
 class Gateway:
@@ -115,6 +116,7 @@ class Gateway:
         self.checkpoint = Checkpoint()
         self._stored: Mapping[int, int] = {}
         self._not_before = float("-inf")
+        self._fenced_since_commit = 0
 
     def next_action(self, now: float, *, elected: bool, backlog: Backlog) -> Action | None:
         """Returns the next action, or None if there is nothing to do yet. `now` is in seconds."""
@@ -151,6 +153,7 @@ class Gateway:
     def committed(self, now: float, commit: Commit) -> None:
         """Reports that Kafka confirmed the commit."""
         self.checkpoint, self._stored = commit.checkpoint, commit.checkpoint.vector
+        self._fenced_since_commit = 0
         size = sum(len(record.event.value) for record in commit.records)
         if len(commit.records) < MAX_BATCH_EVENTS and size < MAX_BATCH_BYTES:
             self._not_before = now + COMMIT_INTERVAL_S
@@ -158,10 +161,15 @@ class Gateway:
     def failed(self, now: float, failure: Failure, jitter: float) -> None:
         """Reports that an action failed or that its outcome is unknown.
 
-        `jitter` is a random number between 0 and 1. It keeps two gateways from fencing each other in lockstep.
+        `jitter` is a random number between 0 and 1. On a slow link, two gateways could keep fencing each other before
+        either commits. So the wait is random, and doubles each time that the gateway is fenced without a commit.
         """
         self.state, self.reachable = State.DISCONNECTED, failure is Failure.FENCED
-        self._not_before = now + _RETRY_S[failure] * (0.5 + jitter)
+        wait_s = _RETRY_S[failure] * (0.5 + jitter)
+        if failure is Failure.FENCED:
+            wait_s *= 2 ** min(self._fenced_since_commit, _MAX_DOUBLINGS)
+            self._fenced_since_commit += 1
+        self._not_before = now + wait_s
 
     def _plan(self, events: Sequence[StoredEvent]) -> Commit | None:
         vector, last, size = dict(self.checkpoint.vector), self.checkpoint.last, 0

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from dataclasses import dataclass, field
+from itertools import product
 from random import Random
 
 import pytest
@@ -95,6 +96,31 @@ def test_a_failure_starts_again_after_a_wait(failure):
     assert plan(gateway, [event(1, 1, 1)], now=60) == Connect()
 
 
+def test_two_gateways_on_a_slow_link_make_progress():
+    """Reading the checkpoint takes 10 s, which is longer than the first wait after being fenced."""
+    random, gateways, events = Random(0), [Gateway(), Gateway()], [event(1, 1, 1)]
+    owner, actions, busy_until = None, [None, None], [0, 5]
+    for now, number in product(range(200), (0, 1)):
+        gateway = gateways[number]
+        if now < busy_until[number]:
+            continue
+        match actions[number]:
+            case Connect():
+                gateway.connected()
+            case Fence():
+                owner = number
+                gateway.fenced()
+            case ReadCheckpoint():
+                gateway.checkpoint_read(None)
+            case Commit() if owner == number:
+                return
+            case Commit():
+                gateway.failed(now, Failure.FENCED, random.random())
+        actions[number] = plan(gateway, events, now)
+        busy_until[number] = now + (10 if actions[number] == ReadCheckpoint() else 1)
+    pytest.fail("neither gateway committed")
+
+
 def stored_records():
     return formats.encode_checkpoint("hall", plan(active(), [event(5, 1, 1), event(6, 255, 1)]))
 
@@ -145,7 +171,7 @@ class Run:
             self.step(self.random.choice(self.members), step, loss=0.1)
         for number, member in enumerate(self.members):
             member.elected, member.has = number == 0, Counter({key: len(has) for key, has in self.sources.items()})
-        for step in range(600, 640):
+        for step in range(600, 700):
             self.step(self.members[0], step, loss=0)
 
     def disturb(self, step):

@@ -1,0 +1,240 @@
+"""The gateway on a real broker, with a list in place of the member's journal."""
+
+import socket
+import threading
+from contextlib import closing, contextmanager
+
+import pytest
+from harness.spark_job import records
+from kafka import TopicPartition
+from waiting import wait_until
+
+from totalorder.broker import LocalBroker
+from totalorder.edge.core.events import MAX_VALUE_BYTES, Place, StoredEvent
+from totalorder.edge.uplink import Uplink
+from totalorder.edge.uplink.gateway import Checkpoint, Commit, Record
+from totalorder.edge.uplink.session import KafkaSession
+from totalorder.errors import Fenced, SettingsError
+from totalorder.kafka.kafka_python import clients
+
+BOUND_S = 120
+
+
+def event(number, value=None):
+    return StoredEvent(Place(number, 7, number), "press", b"%d" % number if value is None else value, number)
+
+
+class Port:
+    """A member that always believes that it is elected."""
+
+    member = "m"
+
+    def __init__(self, events, *, group="hall", uplinked=None):
+        self.events, self.group, self.vector = events, group, dict(uplinked or {})
+        self.status, self.reachable, self.errors = {}, False, set()
+
+    def set_reachable(self, reachable):
+        self.reachable = reachable
+
+    def elected(self):
+        return self.reachable
+
+    def read(self, vector, limit):
+        return sorted(e for e in self.events if e.place.sequence > vector.get(e.place.source, 0))[:limit]
+
+    def uplinked(self):
+        return dict(self.vector)
+
+    def report_checkpoint(self, vector):
+        self.vector = dict(vector)
+
+    def report_status(self, status):
+        self.status = status
+        self.errors.add(status["error"])
+
+    def until_uplinked(self):
+        expected = {e.place.source: e.place.sequence for e in self.events}
+        wait_until(lambda: self.vector == expected, "all events are uplinked", bound_s=BOUND_S)
+
+    def until_error(self, phrase):
+        wait_until(lambda: any(phrase in (error or "") for error in set(self.errors)), phrase, bound_s=BOUND_S)
+
+
+@contextmanager
+def running(port, topic, servers, **options):
+    stop = threading.Event()
+    thread = threading.Thread(target=Uplink(topic, bootstrap_servers=servers, **options).run, args=(port, stop))
+    thread.start()
+    try:
+        yield port
+    finally:
+        stop.set()
+        thread.join(BOUND_S)
+        assert not thread.is_alive()
+
+
+@pytest.fixture
+def servers(broker):
+    return broker.bootstrap_servers
+
+
+@pytest.fixture
+def topic(unique_name):
+    return unique_name("edge.hall")
+
+
+def values(servers, topic):
+    return [record.value for record in records(servers, topic)]
+
+
+def commit_of(number):
+    return Commit([Record(event(number), False)], Checkpoint({7: number}, event(number).place), {7: number}, [])
+
+
+def taken_over(servers, topic):
+    session = KafkaSession("hall", topic, servers, {}, 60)
+    session.connect()
+    session.fence()
+    return closing(session)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"topic": ""}, "Invalid uplink topic"),
+        ({"topic": ".."}, "Invalid uplink topic"),
+        ({"topic": "a b"}, "Invalid uplink topic"),
+        ({"topic": "a" * 234}, "Invalid uplink topic"),
+        ({"topic": "totalorder-edge.hall"}, "Invalid uplink topic"),
+        ({"topic": "a", "timeout_s": float("nan")}, "Invalid uplink timeout"),
+        ({"topic": "a", "bootstrap_servers": "kafka"}, "bootstrap_servers"),
+        ({"topic": "a", "kafka": {"transactional.id": "x"}}, "transactional.id"),
+    ],
+)
+def test_bad_arguments_are_refused_at_once(arguments, message):
+    with pytest.raises(SettingsError, match=message):
+        Uplink(**arguments)
+
+
+@pytest.mark.slow
+def test_a_member_that_cannot_reach_kafka_is_no_candidate_and_says_why():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        with running(Port([event(1)]), "up", address, timeout_s=1) as port:
+            port.until_error(address)
+            assert (port.reachable, port.status["state"]) == (False, "disconnected")
+
+
+@pytest.mark.broker
+def test_records_have_the_documented_headers_and_a_successor_continues(servers, topic):
+    events = [event(1, b""), event(2, bytes(MAX_VALUE_BYTES))]
+    with running(Port(events), topic, servers) as port:
+        port.until_uplinked()
+    late = StoredEvent(Place(1, 255, 1), "saw", b"late", 1)
+    with running(Port([*events, event(3), late]), topic, servers) as port:
+        port.until_uplinked()
+    written = list(records(servers, topic))
+    assert [record.value for record in written] == [b"", bytes(MAX_VALUE_BYTES), b"late", b"3"]
+    assert written[2].headers == [
+        ("totalorder.edge.version", b"1"),
+        ("totalorder.edge.topic", b"saw"),
+        ("totalorder.edge.place", b"0000000000000000001-00000000000000ff-000000000001"),
+        ("totalorder.edge.late", b"1"),
+    ]
+    assert [len(record.headers) for record in written] == [3, 3, 4, 3]
+    assert port.status == {"topic": topic, "state": "active", "written": 2, "late": 1, "missed": 0, "error": None}
+
+
+@pytest.mark.broker
+def test_a_replaced_gateway_cannot_commit(servers, topic):
+    with taken_over(servers, topic) as old:
+        old.commit(commit_of(1))
+        with taken_over(servers, topic) as new:
+            assert new.read_checkpoint() == commit_of(1).checkpoint
+            new.commit(commit_of(2))
+            with pytest.raises(Fenced):
+                old.commit(commit_of(2))
+    assert values(servers, topic) == [b"1", b"2"]
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["send", "commit_transaction"])
+def test_a_takeover_in_the_middle_of_the_first_transaction_aborts_it(servers, topic, monkeypatch, step):
+    with taken_over(servers, topic) as old:
+        producer, calls = old._producer, []
+        original = getattr(producer, step)
+
+        def interrupted(*arguments, **options):
+            calls.append(step)
+            if step == "commit_transaction" or len(calls) == 3:  # The third send is the checkpoint's summary.
+                producer.flush()
+                with taken_over(servers, topic) as new:
+                    assert new.read_checkpoint() is None
+                    new.commit(commit_of(1))
+            return original(*arguments, **options)
+
+        monkeypatch.setattr(producer, step, interrupted)
+        with pytest.raises(Fenced):
+            old.commit(commit_of(1))
+    assert values(servers, topic) == [b"1"]
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_two_gateways_at_once_write_each_event_once(servers, topic):
+    events = []
+    with running(Port(events), topic, servers) as one, running(Port(events), topic, servers) as other:
+
+        def both_were_fenced_and_wrote():
+            events.append(event(len(events) + 1))
+            return all(
+                port.status.get("written") and any("fenced" in str(e) for e in set(port.errors))
+                for port in (one, other)
+            )
+
+        wait_until(both_were_fenced_and_wrote, "each gateway was fenced and has written", bound_s=BOUND_S)
+        wait_until(lambda: {7: len(events)} in (one.vector, other.vector), "all are uplinked", bound_s=BOUND_S)
+    assert values(servers, topic) == [e.value for e in events]
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_a_lost_checkpoint_stops_the_gateway_and_a_new_topic_recovers(servers, topic, kafka_admin):
+    with running(Port([event(1)]), topic, servers) as port:
+        port.until_uplinked()
+    kafka_admin.delete_topics([f"totalorder-edge.{topic}"])
+    wait_until(lambda: f"totalorder-edge.{topic}" not in kafka_admin.list_topics(), "the checkpoint is deleted")
+    events = [event(1), event(2)]
+    with running(Port(events, uplinked=port.vector), topic, servers) as port:
+        port.until_error("Gateway checkpoint is missing")
+    with running(Port(events, uplinked=port.vector), f"{topic}.2", servers) as port:
+        port.until_uplinked()
+    assert (values(servers, topic), values(servers, f"{topic}.2")) == ([b"1"], [b"2"])
+
+
+@pytest.mark.broker
+def test_a_checkpoint_topic_that_expires_is_refused(servers, topic, kafka_admin):
+    name = f"totalorder-edge.{topic}"
+    kafka_admin.create_topics({name: {"num_partitions": 1, "configs": {"cleanup.policy": "compact,delete"}}})
+    kafka_admin.wait_for_topics([name])
+    with running(Port([event(1)]), topic, servers) as port:
+        port.until_error("Set cleanup.policy=compact")
+    with clients.consumer(servers) as consumer:
+        assert list(consumer.end_offsets([TopicPartition(topic, 0)]).values()) == [0]
+
+
+@pytest.mark.broker
+@pytest.mark.long
+def test_the_gateway_survives_a_killed_broker():
+    events = [event(1)]
+    with LocalBroker() as broker, running(Port(events), "up", broker.bootstrap_servers, timeout_s=3) as port:
+        port.until_uplinked()
+        broker.kill()
+        events.append(event(2))
+        wait_until(lambda: not port.reachable, "the gateway withdraws", bound_s=BOUND_S)
+        broker.start()
+        port.until_uplinked()
+        assert values(broker.bootstrap_servers, "up") == [b"1", b"2"]
+        assert not any("failed" in str(error) for error in port.errors), "an outage is not a refusal"
