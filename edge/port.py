@@ -31,6 +31,9 @@ class GatewayPort(Protocol):
         known to be missing. It is empty once the member has stopped.
         """
 
+    def uplinked(self) -> Mapping[int, int]:
+        """Return the vector of the events that the group knows to be in Kafka."""
+
     def report_checkpoint(self, vector: Mapping[int, int]) -> None:
         """Report that Kafka has committed these events. The member passes this on, and journals may then trim them."""
 

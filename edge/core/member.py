@@ -317,7 +317,9 @@ class Member:
         state.delivered = last
 
     def _trim(self) -> None:
-        now, keep = self.state.round, self.state.uplink
+        # A member that has never reached its group cannot know whether the group has an uplink.
+        keep = self.state.uplink or (not self.state.addresses and bool(self.membership.other_seeds()))
+        now = self.state.round
         cutoff = now - self.settings.retention_rounds
         if self.used_bytes > 0.9 * self.settings.journal_bytes:  # Retention gives way, an eighth at a time.
             oldest = min((arrived for _, _, arrived in self.log.trimmable(keep)), default=now)

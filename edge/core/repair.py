@@ -138,7 +138,7 @@ class Repair:
     def _send_digests(self, indexes: list[int], to: Address, *, urgent: bool) -> None:
         for index in indexes:
             states = [self._log.sources[s] for s in self._log.ids[index * DIGEST_ROWS : (index + 1) * DIGEST_ROWS]]
-            rows = [(s.source, s.top, s.top - s.uplinked if s.top > s.uplinked else 0) for s in states]
+            rows = [(s.source, s.top, s.top - min(s.uplinked, s.complete)) for s in states]
             self._outbox.append((Digest(*self._range(index), rows, _RESPONSE_DATAGRAMS // len(indexes), urgent), [to]))
 
     def on_digest(self, sender: Peer, digest: Digest) -> None:

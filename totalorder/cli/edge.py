@@ -1,8 +1,187 @@
-"""`totalorder edge`."""
+"""`totalorder edge`: run and inspect the members of an edge group."""
+
+from pathlib import Path
+from typing import Annotated, Any, Literal
 
 import typer
+
+from totalorder.cli.extras import require
+from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings, printable
+from totalorder.errors import SettingsError, StateError
+
+Directory = Annotated[Path, typer.Option("--dir", metavar="DIR", help="The member's own directory, for its journal.")]
 
 
 def register(app: typer.Typer) -> None:
     """Add the command group."""
-    app.add_typer(typer.Typer(rich_markup_mode=None), name="edge", help="Run and inspect edge groups.")
+    edge = typer.Typer(rich_markup_mode=None, no_args_is_help=True)
+    for command in (key, run, status, demo):
+        edge.command()(command)
+    app.add_typer(edge, name="edge", help="Order events on a site without a broker.")
+
+
+def key() -> None:
+    """Print a new key for a group. All its members need the same key."""
+    from totalorder.edge.keys import generate_key
+
+    print(generate_key())
+
+
+def run(
+    group: Annotated[str, typer.Argument(metavar="GROUP", help="The group's name.")],
+    key: Annotated[Path, typer.Option(metavar="FILE", help="The group's key file. It is read again every second.")],
+    directory: Directory,
+    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="The local UDP address.")] = "0.0.0.0:7470",
+    join: Annotated[
+        list[str] | None, typer.Option(metavar="HOST:PORT", help="The address of another member. Repeatable.")
+    ] = None,
+    member: Annotated[
+        str | None, typer.Option(metavar="NAME", help="This member's name. The default is HOSTNAME:PORT.")
+    ] = None,
+    topic: Annotated[str, typer.Option(metavar="NAME", help="The topic of the input lines.")] = "events",
+    json_input: Annotated[
+        bool, typer.Option("--json-input", help='Read lines like {"topic": "press", "value": "text"}.')
+    ] = False,
+    receipts: Annotated[
+        bool, typer.Option("--receipts", help="Print each input line's place when the event is on disk.")
+    ] = False,
+    publish_only: Annotated[bool, typer.Option("--publish-only", help="Do not print the group's events.")] = False,
+    exit_at_eof: Annotated[bool, typer.Option("--exit-at-eof", help="Stop when all input is published.")] = False,
+    start: Annotated[
+        Literal["now", "earliest"], typer.Option(help="Where a member with a new journal starts to deliver.")
+    ] = "now",
+    hold: Annotated[int, typer.Option(metavar="ROUNDS", help="How many rounds of 20 ms an event waits.")] = 8,
+    retention_s: Annotated[
+        float, typer.Option(metavar="SECONDS", help="How long the journal keeps events for other members.")
+    ] = 3600,
+    journal_mb: Annotated[float, typer.Option(metavar="MB", help="The journal's size limit.")] = 256,
+    uplink: Annotated[
+        str | None, typer.Option(metavar="TOPIC", help="Be a candidate for writing all events to this Kafka topic.")
+    ] = None,
+    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
+    kafka: Kafka = None,
+    forget_uplink: Annotated[
+        bool, typer.Option("--forget-uplink", help="Stop keeping events for an uplink that was removed for good.")
+    ] = False,
+    faults: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="For drills: drop the datagrams that this JSON file describes.")
+    ] = None,
+) -> None:
+    """Run a member: publish each input line, and print events as JSON lines.
+
+    The member runs until it gets SIGINT or SIGTERM. The exit code is 1 if it refused an input line.
+    """
+    require("edge")
+    import asyncio
+    import logging
+
+    from totalorder.edge.group import EdgeGroup
+    from totalorder.edge.monitor import LOG
+    from totalorder.edge.pipe import Pipe
+    from totalorder.edge.settings import check_name
+
+    gateway = None
+    if uplink is not None:
+        from totalorder.edge.uplink import Uplink
+
+        gateway = Uplink(uplink, bootstrap_servers=bootstrap_servers, kafka=kafka_settings(kafka))
+    elif kafka:
+        raise SettingsError("Option has no effect: --kafka needs --uplink", remedy="Add --uplink TOPIC.")
+    pipe = Pipe(
+        EdgeGroup(
+            group,
+            key=key,
+            dir=directory,
+            listen=listen,
+            join=join or (),
+            member=member,
+            uplink=gateway,
+            start=start,
+            deliver=not publish_only,
+            hold=hold,
+            retention_s=retention_s,
+            journal_mb=journal_mb,
+            forget_uplink=forget_uplink,
+            faults_file=faults,
+        ),
+        topic=check_name("topic", topic, 249),
+        json_input=json_input,
+        receipts=receipts,
+        deliver=not publish_only,
+        exit_at_eof=exit_at_eof,
+    )
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s", "%Y-%m-%d %H:%M:%S"))
+    LOG.addHandler(handler)
+    LOG.setLevel(logging.INFO)
+    asyncio.run(pipe.run())
+    if pipe.refused:
+        raise typer.Exit(1)
+
+
+def status(directory: Directory, as_json: Json = False) -> None:
+    """Show a member's peers, gateway, counters and problems.
+
+    The exit code is 1 if the member is not running.
+    """
+    import json
+
+    from totalorder.edge.directory import read_status
+
+    found = read_status(directory)
+    try:
+        lines = [json.dumps(found)] if as_json else [f"{label:<11}{text}" for label, text in _describe(found)]
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise StateError(f"Status file is damaged in {directory}", remedy="A running member rewrites it.") from error
+    for line in lines:
+        print(printable(line.encode(errors="replace")))
+    if not found["running"]:
+        raise typer.Exit(1)
+
+
+def _duration(seconds: float) -> str:
+    for unit, size in (("days", 86400), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:,.0f} {unit}"
+    return f"{seconds:.0f} s"
+
+
+def _describe(status: dict[str, Any]) -> list[tuple[str, str]]:
+    import time
+
+    age_s, datagrams = max(0, time.time() - status["time"]), status["datagrams"]
+    state = "running" if status["running"] else "not running"
+    if not status["running"] or age_s > 5:
+        state += f"; this status is {_duration(age_s)} old"
+    journal = f"{status['journal_bytes'] / 2**20:,.1f} of {status['journal_limit_bytes'] / 2**20:,.0f} MB"
+    if status["journal_full_in_s"] is not None:
+        journal += f"; without a gateway it lasts at least {_duration(status['journal_full_in_s'])} at this rate"
+    gateway = "none; the group has no uplink"
+    if status["uplink_backlog"] is not None:
+        gateway = (
+            f"{status['gateway'] or 'none can reach Kafka'}; events not in Kafka yet: {status['uplink_backlog']:,}"
+        )
+    uplink = ", ".join(f"{name} {value}" for name, value in (status["uplink"] or {}).items() if value is not None)
+    return [
+        ("Member", f"{status['member']} of group {status['group']} on {status['address']} ({state})"),
+        ("Members", f"{len(status['members'])}: {', '.join(status['members'])}"),
+        ("Events", ", ".join(f"{status[name]:,} {name}" for name in ("published", "delivered", "late", "missed"))),
+        ("Gateway", gateway),
+        *([("Uplink", uplink)] if uplink else []),
+        ("Journal", journal),
+        (
+            "Datagrams",
+            ", ".join(f"{datagrams[name]:,} {name}" for name in ("sent", "received", "rejected", "replayed")),
+        ),
+        *(("Problem", problem) for problem in status["problems"]),
+    ]
+
+
+def demo(
+    kafka: Annotated[bool, typer.Option(help="Start a local Kafka broker and uplink to it. This needs Java.")] = True,
+) -> None:
+    """Run eight members on this machine through loss, a split and a crash."""
+    require("edge")
+    from totalorder.edge.demo.run import run_demo
+
+    run_demo(kafka=kafka)

@@ -1,0 +1,49 @@
+"""Datagram loss and splits on purpose, for tests, demos and drills."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from totalorder.edge.core.messages import Address
+from totalorder.edge.settings import check_range, parse_address
+from totalorder.errors import SettingsError
+
+
+@dataclass(frozen=True, kw_only=True)
+class Faults:
+    """The datagrams that a member drops on purpose.
+
+    Attributes:
+        loss: The share of received datagrams to drop at random, from 0 to 1.
+        block: The peers to cut off in both directions, each as "IP:PORT".
+    """
+
+    loss: float = 0.0
+    block: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        check_range("loss", self.loss, 0, 1)
+        self.blocked()
+
+    def blocked(self) -> frozenset[Address]:
+        """Return the addresses in `block`."""
+        return frozenset(parse_address("block", text) for text in self.block)
+
+
+def read_faults(path: Path) -> Faults:
+    """Return the faults in a JSON file. A file that does not exist means no faults.
+
+    Raises:
+        SettingsError: The file cannot be read or is invalid.
+    """
+    try:
+        with path.open("rb") as file:
+            return Faults(**msgspec.json.decode(file.read(1 << 16)))
+    except FileNotFoundError:
+        return Faults()
+    except (OSError, ValueError, TypeError, RecursionError, msgspec.DecodeError) as error:
+        raise SettingsError(
+            f"Invalid faults file: {path}: {error}", remedy='Write JSON like {"loss": 0.1, "block": ["10.0.0.5:7470"]}.'
+        ) from error

@@ -1,0 +1,73 @@
+"""The validated settings of a member."""
+
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+from totalorder.edge.core.member import MemberSettings
+from totalorder.edge.core.messages import Address
+from totalorder.errors import SettingsError
+
+_NAME = re.compile(r"[A-Za-z0-9._-]+")
+_MEMBER = re.compile(r"[A-Za-z0-9._:-]{1,64}")
+_ADDRESS = re.compile(r"(?:\[([0-9A-Za-z:.%_-]+)\]|([A-Za-z0-9._-]+)):([0-9]{1,5})")
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeSettings:
+    """All that a member needs to start. An empty `member.name` stands for the host name and the port."""
+
+    group: str
+    key: str | bytes | os.PathLike[str]
+    directory: Path
+    listen: Address
+    join: list[Address]
+    member: MemberSettings
+    faults_file: Path | None
+
+    def __repr__(self) -> str:
+        return f"NodeSettings(group={self.group!r})"  # The default would show the key.
+
+
+def check_name(kind: str, name: object, limit: int) -> str:
+    """Return the name of a group or topic, or raise SettingsError."""
+    if not isinstance(name, str) or len(name) > limit or not _NAME.fullmatch(name):
+        raise SettingsError(
+            f"Invalid {kind}: {name!r:.80}", remedy=f"Use 1 to {limit} ASCII letters, digits, '.', '_' or '-'."
+        )
+    return name
+
+
+def check_member(name: object) -> str:
+    """Return the name of a member, or raise SettingsError."""
+    if not isinstance(name, str) or not _MEMBER.fullmatch(name):
+        raise SettingsError(
+            f"Invalid member name: {name!r:.80}", remedy="Use 1 to 64 ASCII letters, digits, '.', '_', ':' or '-'."
+        )
+    return name
+
+
+def check_range(setting: str, value: object, low: int, high: int, *, whole: bool = False) -> float:
+    """Return a number between two bounds, or raise SettingsError."""
+    if isinstance(value, int | float) and low <= value <= high and not (whole and isinstance(value, float)):
+        return value
+    raise SettingsError(
+        f"Invalid {setting}: {value!r:.80}", remedy=f"Use a {'whole ' * whole}number from {low:,} to {high:,}."
+    )
+
+
+def parse_address(setting: str, text: object, *, lowest_port: int = 1) -> Address:
+    """Return the host and port in a text such as "saw:7470" or "[::1]:7470", or raise SettingsError."""
+    match = _ADDRESS.fullmatch(text.strip()) if isinstance(text, str) else None
+    if match is None or not lowest_port <= int(match[3]) <= 65535:
+        raise SettingsError(
+            f"Invalid {setting} address: {text!r:.80}", remedy="Write HOST:PORT, such as 10.0.0.5:7470 or [::1]:7470."
+        )
+    return match[1] or match[2], int(match[3])
+
+
+def format_address(address: Address) -> str:
+    """Return the text that `parse_address` reads."""
+    host, port = address
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
