@@ -1,10 +1,10 @@
-"""A service in asyncio: it follows prices in one task, and answers questions about them in others.
+"""An asyncio service that follows price updates in one task and serves lookups in others.
 
     python asyncio_service.py 8080 localhost:9092
     echo apple | nc localhost 8080
 
-Its state is in memory, so it begins at the earliest event that Kafka has, each time, and answers "not yet" until it has
-caught up with what was there when it started. Keys name the goods, values are JSON: {"number": 5}.
+The state is in memory, so every start replays the topic from the earliest event. The service responds "not yet" until
+it has caught up with the events that existed at startup. Keys are product names, and values are JSON: {"number": 5}.
 """
 
 import argparse

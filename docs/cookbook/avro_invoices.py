@@ -1,15 +1,17 @@
-"""Invoices in Avro with a schema registry: each as the newest schema has it, whichever it was written by.
+"""Read Avro invoices with a schema registry, converting each one to the newest schema.
 
     pip install 'totalorder[registry]'
     python avro_invoices.py http://localhost:8081 localhost:9092
 
-They are written by confluent's AvroSerializer, first as {"id": 5}, later with a currency too. ProtobufDeserializer and
-JSONDeserializer go the same way; of topics with formats of their own, `deserializer=` takes a function that chooses by
-event.topic. The registry is asked for each schema once. Is it away, or is a value none of Avro's, then the invoice at
-hand is tried eight times more, for a minute or so, and nothing comes before it; then the process ends with an error
-that names it, and the next one begins with it. `park=` would put it aside and go on.
+Producers use Confluent's AvroSerializer. Old invoices look like {"id": 5}, and newer ones also have a currency.
+ProtobufDeserializer and JSONDeserializer work the same way. If your topics have different formats, pass a
+`deserializer` function that chooses by event.topic.
 
-In asyncio ask for it in a thread, since the registry is waited for: await asyncio.to_thread(lambda: event.payload).
+Each schema is fetched from the registry once. If the registry is unreachable or a value is not valid Avro, the invoice
+is retried eight times over about a minute, and later events wait. The process then exits with an error that identifies
+the invoice, and the next process starts with it. Pass `park=` to move it to a dead-letter topic and continue instead.
+
+Registry requests block, so in asyncio read the payload in a thread: await asyncio.to_thread(lambda: event.payload).
 """
 
 import argparse
@@ -32,7 +34,7 @@ def handle(event: to.TypedEvent[Any]) -> None:
 
 
 def main(registry: str, servers: str) -> None:
-    client = SchemaRegistryClient({"url": registry, "timeout": 10})  # without a timeout it waits for ever
+    client = SchemaRegistryClient({"url": registry, "timeout": 10})  # the default is to wait forever
     deserializer = to.payloads.confluent(AvroDeserializer(client, INVOICE))
     with to.Subscriber(
         ["invoices"],

@@ -1,9 +1,9 @@
-"""An application with effects once: a balance for each account, which is right whenever and wherever it was killed.
+"""Keep account balances that stay correct even if the process is killed at any moment.
 
     python effects_once.py balances.db localhost:9092
 
-Events of the topic payments are JSON: {"account": "ann", "amount": 5}. The balance and the position in the order are
-written in one transaction, so both are there or neither is.
+Events on the topic "payments" are JSON: {"account": "ann", "amount": 5}. The balance and the subscriber's position are
+written in one transaction, so each payment is applied exactly once.
 """
 
 import argparse

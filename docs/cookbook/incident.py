@@ -1,10 +1,10 @@
-"""An incident once more: what happened between two places of the order, in the order in which everybody saw it.
+"""Replay the events between two positions, in the order in which every subscriber received them.
 
     python incident.py "$BEGIN" "$END" localhost:9092
 
-Both places are what event.position printed, such as shop/0b428b26-2b39-414d-8c3a-ea9f07d8f88a/42: your services log it.
-Each event behind the first and through the second comes as a line of JSON, with how many orders its customer had placed
-since the first. A Reader subscribes to nothing: no service notices, and the job need not run.
+Both arguments are values of event.position from your logs, such as shop/0b428b26-2b39-414d-8c3a-ea9f07d8f88a/42.
+The program prints each event after BEGIN, up to and including END, as a line of JSON with the number of orders that
+its customer has placed since BEGIN. A Reader has no subscription, so it affects no service and needs no running job.
 """
 
 import argparse

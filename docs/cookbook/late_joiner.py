@@ -1,10 +1,10 @@
-"""A replica that joins late: it takes another one's state and position, and goes on from exactly there.
+"""Start a new replica from a copy of a running replica's state and position.
 
     python late_joiner.py one.db late late.db localhost:9092
 
-SQLite copies the database of a replica (two_replicas.py) that runs, as it is between two of its transactions: state and
-position together. The copy begins at that position, under an id of its own; once it has a row of its own, it goes on
-behind that, however often it is killed.
+SQLite's backup API takes a consistent copy of the database of a running replica (two_replicas.py), which includes its
+position. The new replica starts at that position under its own id. Once it has stored a position of its own, it
+resumes from that one after every restart.
 """
 
 import argparse
@@ -21,7 +21,7 @@ PLACE = "SELECT place FROM totalorder_positions WHERE subscriber = ?"
 
 
 def copied(source: str, path: str) -> None:
-    """The copy is there as a whole, or not at all."""
+    """Copy the database atomically, so that a crash cannot leave a partial copy at `path`."""
     half = f"{path}.half"
     with closing(sqlite3.connect(source)) as running, closing(sqlite3.connect(half)) as copy:
         running.backup(copy)

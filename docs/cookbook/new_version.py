@@ -1,11 +1,11 @@
-"""Two versions of a service: the new one takes over while the old one runs, and no event is done twice or left out.
+"""Replace a running service with a new version, without repeating or skipping an event.
 
     python new_version.py v1 desk.db localhost:9092
-    python new_version.py v2 desk.db localhost:9092        # while the first runs
+    python new_version.py v2 desk.db localhost:9092        # while the first is running
 
-Start the new version; when the sequencer has granted it the id, the old one hears Fenced at its next event or
-acknowledgement, rolls back what it had begun, and ends. The new one does that event, and goes on. Each row says which
-version did it.
+Once the sequencer grants the id to the new version, the old one gets Fenced at its next event or acknowledgement. It
+rolls back its open transaction and exits, and the new version continues with that event. Each row records which version
+wrote it.
 """
 
 import argparse

@@ -1,10 +1,10 @@
-"""Parent and child rows into SQLite, with foreign keys: no order is ever seen before its customer.
+"""Load customers and orders from two topics into SQLite tables that are linked by a foreign key.
 
     python parent_and_child.py shop.db localhost:9092
 
-Customers and orders are two topics, and Kafka says nothing about which came first. In the domain's order an order that
-was published after its customer was acknowledged comes after it, so the foreign key holds with no retries, and no table
-of orphans. Events are JSON: {"id": 1, "name": "Ann"} and {"id": 7, "customer": 1}.
+Kafka does not order events across topics, but the domain does. An order that is published more than about 10 ms after
+the broker acknowledged its customer is delivered after that customer. The foreign key therefore holds without retries
+or a table of orphans. Events are JSON: {"id": 1, "name": "Ann"} and {"id": 7, "customer": 1}.
 """
 
 import argparse
@@ -34,7 +34,7 @@ def main(path: str, servers: str) -> None:
             signal.signal(each, lambda *_: subscriber.stop())
         while not subscriber.stopped:
             batch = subscriber.poll_batch(1_000, 1.0)
-            with database:  # one transaction for all that has come
+            with database:  # one transaction per batch
                 for event in batch:
                     database.execute(INSERT[event.topic], json.loads(event.value or b"{}"))
                 if batch:

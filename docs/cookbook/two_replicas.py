@@ -1,10 +1,10 @@
-"""Two replicas that must agree: each keeps the last value of each key, written to by two topics.
+"""Run two replicas that keep the latest value of each key, where two topics write to the same keys.
 
     python two_replicas.py one one.db localhost:9092
     python two_replicas.py two two.db localhost:9092
 
-Where two topics write one key, the last one wins, and which is the last is the domain's order: the same for both. The
-fingerprint takes in every value in the order of its coming, so that replicas which agree on it had the same history.
+The last write wins, and the domain's order makes it the same write for both replicas. The fingerprint is a running
+hash of all values in delivery order, so replicas with equal fingerprints have applied the same history.
 """
 
 import argparse
