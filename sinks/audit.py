@@ -1,4 +1,4 @@
-"""Audits: questions in SQL to the lineage tables, each proven or refuted by rows (docs/audits.md).
+"""Audits: questions in SQL to the lineage tables, each proven or refuted by rows (docs/operations/audits.md).
 
 An audit is a file of `audits/`: a head of comment lines `-- title:`, `-- proves:`, `-- how:`, `-- limits:`, then Spark
 SQL over views named as the tables, which returns what is wrong. `-- judges:` says when rows are a violation: "always"

@@ -1,6 +1,6 @@
 """The lineage tables: names, columns, types, comments and layout. Pure data; `tables.py` makes the tables of it.
 
-`python -m totalorder.sinks.schema` prints docs/lineage-schema.md.
+`python -m totalorder.sinks.schema` prints docs/reference/lineage-schema.md.
 """
 
 from collections.abc import Mapping
@@ -252,15 +252,16 @@ TABLES: Mapping[str, Table] = MappingProxyType(
 
 
 def markdown() -> str:
-    """The page docs/lineage-schema.md."""
+    """Return the page docs/reference/lineage-schema.md."""
     return "\n".join([_HEAD, *(_section(name, table) for name, table in TABLES.items())])
 
 
-_HEAD = """# The lineage tables
+_HEAD = """# Lineage tables
 
-Written by `python -m totalorder.sinks.schema > docs/lineage-schema.md` from sinks/schema.py. docs/lineage.md says how
-the tables are filled and kept. Each table is a folder below one root; times are UTC with millisecond precision; a
-column may be null only where it says so.
+*Generated from `sinks/schema.py` by `make reference`.*
+
+[Lineage](../operations/lineage.md) explains how the tables are written and maintained. Each table is a directory under
+one root. Times are in UTC with millisecond precision. Only columns marked "(null)" can be null.
 """
 
 

@@ -76,8 +76,9 @@ class TopicSettings(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     replication_factor: int = Field(default=-1, ge=-1, le=32_767)
-    """-1: the broker's default."""
+    """The replication factor of the domain's internal topics, or -1 for the broker's default."""
     min_insync_replicas: int | None = Field(default=None, ge=1)
+    """`min.insync.replicas` of the domain's internal topics. If it is not set, the broker's default applies."""
     stamps_retention_ms: int = Field(default=14 * DAY_MS, ge=-1)
     """How long stamps are kept (-1: for ever). Keep it longer than the retention of every event topic."""
 

@@ -3,8 +3,9 @@
 A domain's *control key* is a secret that its sequencer holds, and whoever administers it. From it follows a key for
 each subscriber id, which signs for that id alone: given to a tenant, it changes and ends the tenant's own subscription
 and no other. Topics are retired with the control key itself. A signature is HMAC-SHA-256, in hex, over the domain and
-the whole content of the request (id, generation and nonce among it): docs/operating.md says what that does and what
-not. A tenant may sign the same by a key pair of its own instead (key_pairs.py), whose public key the sequencer is told.
+the whole content of the request (id, generation and nonce among it): docs/operations/security.md says what that
+does and what not. A tenant may sign the same by a key pair of its own instead (key_pairs.py), whose public key the
+sequencer is told.
 """
 
 import hashlib

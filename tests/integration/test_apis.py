@@ -253,12 +253,12 @@ def test_every_face_is_fenced_has_again_what_was_not_acknowledged_and_changes_to
     taken_over(take, "faces-a", "faces-b", lambda: settings, send)
 
 
-# --- the README's examples, and parking -------------------------------------------------------------------------------
+# --- the manual's examples, and parking -------------------------------------------------------------------------------
 
 
-def of_readme(word: str, domain: str, servers: str) -> subprocess.Popen[str]:
+def of_page(page: str, word: str, domain: str, servers: str) -> subprocess.Popen[str]:
     """Runs the example that has this word, on the topics and in the domain of these tests."""
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(encoding="utf-8"), re.DOTALL)
     (code,) = (block for block in blocks if word in block)
     code = code.replace('"orders"', '"faces-a"').replace('"payments"', '"faces-b"')
     code = code.replace('domain="shop"', f'domain="{domain}", bootstrap_servers="{servers}"')
@@ -289,8 +289,17 @@ def said_until(process: subprocess.Popen[str], number: signal.Signals, lines: in
 
 
 @pytest.mark.broker
+def test_the_first_example_of_the_readme(broker: LocalBroker, producer: KafkaProducer, domain: str) -> None:
+    process = of_page("README.md", "save_interval_s=1", domain, broker.bootstrap_servers)
+    for value in (b"one", b"two"):
+        producer.send("faces-a", value=value, partition=0)
+    producer.flush(10)
+    assert said_until(process, signal.SIGINT, 2) == ["faces-a b'one'\n", "faces-a b'two'\n"]
+
+
+@pytest.mark.broker
 def test_the_readme_s_asyncio_example(broker: LocalBroker, producer: KafkaProducer, domain: str) -> None:
-    process = of_readme("AsyncSubscriber", domain, broker.bootstrap_servers)
+    process = of_page("docs/guides/subscribing.md", "AsyncSubscriber", domain, broker.bootstrap_servers)
     producer.send("faces-b", value=b"seen")
     producer.flush(10)
     (said,) = said_until(process, signal.SIGINT, 1)
@@ -308,7 +317,7 @@ def test_the_readme_s_example_of_run(
 ) -> None:
     kafka_admin.create_topics({"mailer.parked": {"num_partitions": 1, "configs": {"cleanup.policy": "compact"}}})
     kafka_admin.wait_for_topics(["mailer.parked"])
-    process = of_readme("subscriber.run", domain, broker.bootstrap_servers)
+    process = of_page("docs/guides/handlers.md", "subscriber.run", domain, broker.bootstrap_servers)
     for value in (b'{"amount": 7}', b"damaged", b'{"amount": 8}'):
         producer.send("faces-a", value=value, partition=0)
     producer.flush(10)

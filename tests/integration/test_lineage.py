@@ -308,8 +308,8 @@ def next_answer(answers: Iterator[dict[str, TopicFacts]], _: object) -> dict[str
 
 
 def query_of_the_page(root: str) -> object:
-    """What the example of docs/lineage.md prints: it reads the tables without Spark."""
-    page = (Path(__file__).resolve().parents[2] / "docs" / "lineage.md").read_text(encoding="utf-8")
+    """What the example of docs/operations/lineage.md prints: it reads the tables without Spark."""
+    page = (Path(__file__).resolve().parents[2] / "docs/operations/lineage.md").read_text(encoding="utf-8")
     said: list[object] = []
     exec(page.partition("```python\n")[2].partition("```")[0], {"ROOT": root, "print": said.append})
     return said[0]

@@ -1,4 +1,4 @@
-"""The README's consumer and commands, run as they stand there: on the test's broker, in a folder of their own."""
+"""Run the programs and commands of the README, the quick start and the replay guide, as written, on a real broker."""
 
 import os
 import re
@@ -17,12 +17,14 @@ from waiting import wait_until
 from totalorder.broker import LocalBroker
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(600)]
-README = Path(__file__).parents[2] / "README.md"
+ROOT = Path(__file__).parents[2]
+README = (ROOT / "README.md").read_text(encoding="utf-8")
+PAGES = "".join((ROOT / "docs" / page).read_text(encoding="utf-8") for page in ("quickstart.md", "guides/replay.md"))
 DEFAULT_SERVERS = "localhost:9092"
 
 
 def python_blocks() -> list[str]:
-    return re.findall(r"```python\n(.*?)```", README.read_text(encoding="utf-8"), re.DOTALL)
+    return re.findall(r"```python\n(.*?)```", PAGES, re.DOTALL)
 
 
 def block_with(text: str) -> str:
@@ -30,9 +32,9 @@ def block_with(text: str) -> str:
     return found
 
 
-def commands() -> list[list[str]]:
-    """Every `totalorder …` line of the README, without its comment."""
-    lines = re.findall(r"^    (?:echo .* \| )?(totalorder .*)$", README.read_text(encoding="utf-8"), re.MULTILINE)
+def commands(text: str = PAGES) -> list[list[str]]:
+    """Return every `totalorder …` line of the text, without its comment."""
+    lines = re.findall(r"^(?:echo .* \| )?(totalorder .*)$", text, re.MULTILINE)
     return [shlex.split(line, comments=True) for line in lines]
 
 
@@ -57,6 +59,7 @@ def test_the_consumer_and_the_commands_do_what_is_said(broker: LocalBroker, tmp_
     env = {**os.environ, "TOTALORDER_BOOTSTRAP_SERVERS": broker.bootstrap_servers}
     block = block_with('id="billing"')  # test_faces.py has the other ones
     assert len(block.strip().splitlines()) <= 10
+    assert commands(README) == commands()[:5]  # so running the quick start also runs the README's commands
     assert command("broker")[2:4] == ["--port", DEFAULT_SERVERS.partition(":")[2]]
     subprocess.run(command("topics"), env=env, check=True, timeout=START_BOUND_S)
     flags = flags_of(command("sequence")) | {"bootstrap_servers": broker.bootstrap_servers}

@@ -1,4 +1,4 @@
-"""The limits of README.md, as the engine holds them: what is within is served, what is beyond is refused by name, and
+"""The engine enforces docs/guarantees.md: what is within is served, what is beyond is refused by name, and
 what was there before goes on.
 """
 

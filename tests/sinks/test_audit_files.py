@@ -7,7 +7,7 @@ import pytest
 from totalorder.errors import SettingsError
 from totalorder.sinks.audit import Audit, audits, parse_audit, read_audit
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "audits.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/operations/audits.md"
 
 
 @pytest.mark.parametrize("audit", audits(), ids=lambda audit: audit.name)

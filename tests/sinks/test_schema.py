@@ -6,11 +6,11 @@ import pytest
 
 from totalorder.sinks.schema import TABLES, Table, markdown
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "lineage-schema.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/reference/lineage-schema.md"
 
 
 def test_the_page_is_what_the_code_says() -> None:
-    assert PAGE.read_text(encoding="utf-8") == markdown(), "python -m totalorder.sinks.schema > docs/lineage-schema.md"
+    assert PAGE.read_text(encoding="utf-8") == markdown(), "Run `make reference`"
 
 
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)

@@ -1,4 +1,4 @@
-"""What `pip install totalorder` brings: the files that README speaks of, and commands that name the extra they need."""
+"""What `pip install totalorder` brings: the files that the docs mention, and commands that name the extra they need."""
 
 import shutil
 import stat
@@ -38,9 +38,10 @@ def test_the_wheel_holds_settings_and_jobs(base: FreshPython) -> None:
 
 @pytest.mark.parametrize("job", ["streaming/job.py", "sinks/job.py"])
 def test_readme_says_how_an_installed_job_is_submitted(base: FreshPython, tmp_path: Path, job: str) -> None:
-    lines = [line.strip() for line in (ROOT / "README.md").read_text(encoding="utf-8").splitlines()]
+    page = ROOT / "docs/operations/deployment.md"
+    lines = [line.strip() for line in page.read_text(encoding="utf-8").splitlines()]
     begin = next(number for number, line in enumerate(lines) if line.startswith("T=$("))
-    steps = "\n".join(lines[begin : lines.index("", begin)])
+    steps = "\n".join(lines[begin : lines.index("```", begin)])
     assert "$T/streaming/job.py" in steps
     submit = base.bin / "spark-submit"
     submit.write_text('#!/bin/sh\nexec python "$@" --help\n')  # without Spark, it tells that the file is one to run

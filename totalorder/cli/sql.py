@@ -18,7 +18,7 @@ def register(app: typer.Typer) -> None:
 
 def run(
     query: Annotated[
-        str, typer.Argument(metavar="SELECT…", help="Spark SQL; tables are named as in docs/lineage-schema.md.")
+        str, typer.Argument(metavar="SELECT…", help="Spark SQL on the tables in docs/reference/lineage-schema.md.")
     ],
     tables: Tables,
     most_rows: Annotated[int, typer.Option("--rows", min=1, metavar="N", help="Show at most this many rows.")] = 1000,

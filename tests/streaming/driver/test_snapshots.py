@@ -242,7 +242,7 @@ def test_where_it_may_not_write_it_says_so_and_asks_for_nothing(
 
 
 class Acls:
-    """What `USER` may do with topics of a domain: what docs/operating.md gives to the sequencer."""
+    """What `USER` may do with topics of a domain: what docs/operations/security.md gives to the sequencer."""
 
     def __init__(self, admin: KafkaAdminClient, names: DomainTopics) -> None:
         self._admin = admin
@@ -276,7 +276,7 @@ def strict() -> Iterator[SecureBroker]:
 def restricted(
     strict: SecureBroker, unique_name: Callable[[str], str], tmp_path: Path
 ) -> Iterator[tuple[Driver, Acls]]:
-    """A driver that may do what the table in docs/operating.md says."""
+    """A driver that may do what the table in docs/operations/security.md says."""
     domain = unique_name("acls")
     with kafka_clients.admin(strict.bootstrap_servers) as admin:
         acls = Acls(admin, DomainTopics(domain=domain))

@@ -48,7 +48,7 @@ def _is_forgotten(world: World, row: Mapping[str, Any]) -> bool:
 
 
 _EXCUSES = {"gaps": (_is_untold, _is_forgotten), "subscribed": (_is_forgotten,)}
-"""By audit, which of its rows an honest world may have: docs/audits.md, "Limits"."""
+"""By audit, which of its rows an honest world may have: docs/operations/audits.md, "Limits"."""
 
 
 class DuckAuditor(Auditor):

@@ -87,7 +87,7 @@ class Keys:
         return f"key{self._changes:02}" * 8
 
     def change(self) -> None:
-        """The next step of docs/operating.md, "To change keys"; not while a batch is half written, which says so."""
+        """Take the next step of "Rotating keys" (docs/operations/security.md), unless a batch is half written."""
         world, job = self._world, self._world.sequencer
         control = Partition(world.names.control, 0, world.kafka.ids[world.names.control])
         if job.planned is not None:

@@ -175,7 +175,7 @@ def test_some_kilobytes_that_a_broker_takes_do_not_become_a_gigabyte_in_a_subscr
 def test_librdkafka_unpacks_no_more_zstd_than_it_may_receive(
     broker: LocalBroker, new_topic: NewTopic, gigabyte: bytes
 ) -> None:
-    """Of gzip and lz4 it has no bound: docs/operating.md says so."""
+    """Of gzip and lz4 it has no bound: docs/operations/security.md says so."""
     topic = new_topic("packed")
     assert packed_batches.publish(broker.bootstrap_servers, topic, gigabyte) == 0
     _, words = stopped("librdkafka.LibrdkafkaTransport", broker, topic)

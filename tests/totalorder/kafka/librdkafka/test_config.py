@@ -19,7 +19,7 @@ from totalorder.kafka.librdkafka.config import (
 )
 
 SERVERS = {"bootstrap.servers": "localhost:9092"}
-DOCS = Path(__file__).parents[4] / "docs" / "kafka-settings.md"
+DOCS = Path(__file__).parents[4] / "docs/reference/kafka-settings.md"
 VALUES = {
     "check.crcs": "false",
     "client.dns.lookup": "use_all_dns_ips",

@@ -1,71 +1,69 @@
-"""Write docs/api.md: the public names of totalorder, from their signatures and docstrings. `--check` compares only.
+"""Generate docs/reference/api.md from the signatures and docstrings of the public names.
 
-Signatures are taken from the source as they stand there, so that the page is the same under every Python.
+Signatures are copied from the source, so that the page is the same under every Python version.
 """
 
 import ast
 import inspect
 import re
-import sys
 import textwrap
 from collections.abc import Iterator
-from pathlib import Path
 from types import ModuleType
 from typing import Any
+
+from reference_markdown import SECTION, docstring, one_line
 
 import totalorder
 import totalorder.subscriber
 
-PAGE = Path(__file__).resolve().parents[1] / "docs/api.md"
 SECTIONS = {
-    "Taking events": ("Subscriber", "AsyncSubscriber", "Reader"),
-    "What comes": ("Event", "TypedEvent", "Lost", "PassedOver", "EventBatch", "Position"),
+    "Receiving events": ("Subscriber", "AsyncSubscriber", "Reader"),
+    "Events and positions": ("Event", "TypedEvent", "Lost", "PassedOver", "EventBatch", "Position"),
     "Handlers and payloads": ("Retry", "payloads"),
-    "Positions in a database": ("SqlitePositions", "SqlAlchemyPositions", "PositionStore"),
-    "What callbacks and metrics tell": ("Granted", "Changed", "Stalled", "Wait", "Hold", "Metrics"),
+    "Position stores": ("SqlitePositions", "SqlAlchemyPositions", "PositionStore"),
+    "Callbacks and metrics": ("Granted", "Changed", "Stalled", "Wait", "Hold", "Metrics"),
     "A broker for tests": ("LocalBroker",),
 }
-TOP = """# API
+TOP = """# Python API
 
-*Made from the docstrings by `make api`. The [README](../README.md) has examples, the [cookbook](cookbook/) whole
-programs, the [glossary](glossary.md) the terms.*
+*Generated from the docstrings by `make reference`.* For examples, see [Subscribing](../guides/subscribing.md) and the
+[cookbook](../cookbook/README.md). The [glossary](glossary.md) defines the terms.
 
-Names are those of `import totalorder`; `PositionStore` and what callbacks and metrics tell are in
-`totalorder.subscriber`. `Handed` is what is handed out: `Event`; `TypedEvent` with a deserializer; with
-`on_lost="skip"` also `Lost`. `Start` is a `Position`, a datetime with a time zone, `"earliest"` or `"now"`; `Until` a
-`Position`, such a datetime, `"now"` or None; `Client` is `"kafka-python"` or `"confluent"`. `Ints` are numpy's arrays
-of int64. Subscriber, AsyncSubscriber and Reader are context managers, and iterators of what they hand out.
+Import these names from `totalorder`, except for `PositionStore` and the callback and metrics classes, which are in
+`totalorder.subscriber`. `Subscriber`, `AsyncSubscriber` and `Reader` are context managers and iterators.
+
+The signatures use these type names:
+
+| Name | Meaning |
+|---|---|
+| `Handed` | The delivered type: `Event`, or `TypedEvent` with a deserializer. With `on_lost="skip"`, also `Lost`. |
+| `Start` | A `Position`, a `datetime` with a time zone, `"earliest"` or `"now"` |
+| `Until` | A `Position`, a `datetime` with a time zone, `"now"` or `None` |
+| `Client` | `"kafka-python"` or `"confluent"` |
+| `Ints` | A NumPy array of int64 |
 """
-_OF_LIBRARY = {
+_INTERNAL_METHODS = {
     "EventBatch": {"__init__", "with_deserializer"},
     "Lost": {"of"},
     "PositionStore": {"claim", "begin", "reset", "read", "move", "write"},
     "TypedEvent": {"of"},
 }
-"""What no application calls, though a module beside does."""
-_OF_TESTS = {"transport", "clock", "wall_clock", "nonce"}
-_HIDDEN = {"self", "cls", *_OF_TESTS}
+"""Methods that only the library itself calls."""
+_TEST_ARGUMENTS = {"transport", "clock", "wall_clock", "nonce"}
+_HIDDEN = {"self", "cls", *_TEST_ARGUMENTS}
 _WIDTH = 100
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
-def main() -> None:
-    text = page()
-    if sys.argv[1:] != ["--check"]:
-        PAGE.write_text(text, encoding="utf-8")
-    elif not PAGE.exists() or PAGE.read_text(encoding="utf-8") != text:
-        sys.exit("docs/api.md is not what the docstrings say: make api, and read the difference")
-
-
 def page() -> str:
-    errors = {name for name in dir(totalorder) if getattr(named(name), "__module__", "") == "totalorder.errors"}
-    sections = SECTIONS | {"Errors": ("Error", *sorted(errors - {"Error"}))}
-    listed = [name for names in sections.values() for name in names]
     public = {*dir(totalorder), *totalorder.subscriber.__all__} - {"__version__"}
-    assert sorted(listed) == sorted(public), f"in one place each: {public ^ set(listed)}"
+    errors = {name for name in public if getattr(named(name), "__module__", "") == "totalorder.errors"}
+    others = public - errors - {name for names in SECTIONS.values() for name in names}
+    sections = SECTIONS | {"Other names": sorted(others), "Errors": ("Error", *sorted(errors - {"Error"}))}
     parts = [TOP]
     for title, names in sections.items():
-        parts.append(f"\n## {title}\n")
+        if names:
+            parts.append(f"\n## {title}\n")
         for name in names:
             parts += described(name, named(name))
     return re.sub(r"\n{3,}", "\n\n", "\n".join(parts)).rstrip() + "\n"
@@ -78,33 +76,47 @@ def named(name: str) -> Any:
 def described(name: str, thing: Any) -> Iterator[str]:
     tree = ast.parse(textwrap.dedent(inspect.getsource(thing)))
     node = tree if isinstance(thing, ModuleType) else tree.body[0]
+    if isinstance(node, Function):
+        yield from (f"\n### {name}\n", signature(node), docstring(doc(node)))
+        return
     assert isinstance(node, ast.Module | ast.ClassDef)
-    hidden = _OF_LIBRARY.get(name, set())
+    hidden = _INTERNAL_METHODS.get(name, set())
     functions = [each for each in node.body if isinstance(each, Function) and each.name not in hidden]
-    made = made_of(node, functions) if isinstance(node, ast.ClassDef) else None
+    made = constructor_arguments(node, functions) if isinstance(node, ast.ClassDef) else None
     public = [each for each in functions if not each.name.startswith("_") and "overload" not in decorators(each)]
     if inspect.isclass(thing) and issubclass(thing, totalorder.Error) and thing is not totalorder.Error:
-        yield f"- `{name}`: {' '.join(doc(node).split())}"
+        yield f"- `{name}`: {one_line(doc(node))}"
         return
     yield f"\n### {name}\n"
     if isinstance(node, ast.ClassDef):
         yield code(f"class {name}", made, "")
-    yield doc(node)
-    values = [each for each in public if decorators(each) & {"property", "cached_property"}]
-    yield from (f"- `{each.name}: {annotation(each.returns)}`: {' '.join(doc(each).split())}" for each in values)
-    for each in (each for each in public if each not in values):
-        head = "async " * isinstance(each, ast.AsyncFunctionDef) + each.name
-        yield f"\n#### {name}.{each.name}\n"
-        yield code(head, arguments(each.args), f" -> {annotation(each.returns)}")
-        yield doc(each)
+    yield docstring(doc(node))
+    brief = [each for each in public if is_property(each) and not SECTION.search(doc(each) + "\n")]
+    if brief:
+        yield "**Properties**\n"
+    yield from (f"- `{each.name}: {annotation(each.returns)}`: {one_line(doc(each))}" for each in brief)
+    for each in public:
+        if each not in brief:
+            yield from (f"\n#### {name}.{each.name}\n", signature(each), docstring(doc(each)))
+
+
+def signature(node: Function) -> str:
+    if is_property(node):
+        return code(node.name, None, f": {annotation(node.returns)}")
+    head = "async " * isinstance(node, ast.AsyncFunctionDef) + node.name
+    return code(head, arguments(node.args), f" -> {annotation(node.returns)}")
+
+
+def is_property(node: Function) -> bool:
+    return bool(decorators(node) & {"property", "cached_property"})
 
 
 def decorators(node: Function) -> set[str]:
     return {ast.unparse(decorator) for decorator in node.decorator_list}
 
 
-def made_of(node: ast.ClassDef, functions: list[Function]) -> list[str] | None:
-    """What makes one, or what its fields are; None where that is inherited."""
+def constructor_arguments(node: ast.ClassDef, functions: list[Function]) -> list[str] | None:
+    """Return the arguments of `__init__`, or else the fields. Return None if both are inherited."""
     for function in functions:
         if function.name == "__init__":
             return arguments(function.args)
@@ -120,7 +132,7 @@ def made_of(node: ast.ClassDef, functions: list[Function]) -> list[str] | None:
 
 
 def arguments(given: ast.arguments) -> list[str]:
-    """Each as it is written, but for those that are for tests."""
+    """Return the arguments as written, without those that exist only for tests."""
     plain = [*given.posonlyargs, *given.args]
     defaults = [*[None] * (len(plain) - len(given.defaults)), *given.defaults]
     found = [argument(*pair) for pair in zip(plain, defaults, strict=True) if pair[0].arg not in _HIDDEN]
@@ -134,12 +146,12 @@ def arguments(given: ast.arguments) -> list[str]:
 
 
 def argument(given: ast.arg, default: ast.expr | None) -> str:
-    told = f"{given.arg}: {annotation(given.annotation)}" if given.annotation else given.arg
-    return told if default is None else f"{told} = {ast.unparse(default)}"
+    text = f"{given.arg}: {annotation(given.annotation)}" if given.annotation else given.arg
+    return text if default is None else f"{text} = {ast.unparse(default)}"
 
 
 def annotation(node: ast.expr | None) -> str:
-    """Without the quotes that keep Python from looking at it."""
+    """Return an annotation without the quotes of a forward reference."""
     return (
         str(node.value)
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
@@ -157,8 +169,4 @@ def code(head: str, given: list[str] | None, tail: str) -> str:
 def doc(node: ast.Module | ast.ClassDef | Function) -> str:
     text = ast.get_docstring(node)
     assert text, f"{getattr(node, 'name', 'a module')} has no docstring"
-    return f"{text}\n"
-
-
-if __name__ == "__main__":
-    main()
+    return text

@@ -1,4 +1,4 @@
-"""docs/coming-from.md: what its examples use of totalorder is there, and takes these arguments."""
+"""The examples in docs/guides/migrating.md call functions that exist, with valid arguments."""
 
 import ast
 import inspect
@@ -9,7 +9,7 @@ import pytest
 
 import totalorder as to
 
-PAGE = (Path(__file__).parents[2] / "docs/coming-from.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/migrating.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 OURS = [block for block in BLOCKS if "totalorder" in block]
 
