@@ -33,8 +33,9 @@ def block_with(text: str) -> str:
 
 
 def commands(text: str = PAGES) -> list[list[str]]:
-    """Return every `totalorder …` line of the text, without its comment."""
-    lines = re.findall(r"^(?:echo .* \| )?(totalorder .*)$", text, re.MULTILINE)
+    """Return every `totalorder …` line in the text's shell blocks, without its comment."""
+    shell = "".join(re.findall(r"```sh\n(.*?)```", text, re.DOTALL))
+    lines = re.findall(r"^(?:echo .* \| )?(totalorder .*)$", shell, re.MULTILINE)
     return [shlex.split(line, comments=True) for line in lines]
 
 
