@@ -12,6 +12,9 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
+extra_css:
+  - site.css
+
 hooks:
   - scripts/docs_navigation.py
 

@@ -13,7 +13,7 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from reference_cli import commands
-from reference_markdown import one_line, table
+from reference_markdown import one_line
 
 from totalorder.config import ENV_PREFIX, Settings
 from totalorder.sinks.settings import LineageSettings
@@ -47,30 +47,27 @@ def page() -> str:
     by_path = {context.command_path: context.command for context in commands()}
     for title, (name, model) in JOBS.items():
         options = {option.name or "": option for option in by_path[f"totalorder {name}"].params}
-        header = ("Setting, variable and flag", "Default", "Description")
         parts += [f"## {title}\n", f"These are the settings of `totalorder {name}`.\n"]
-        parts.append(table(header, _rows(model, options, ())))
+        parts += _entries(model, options, ())
     return "\n".join(parts)
 
 
-def _rows(model: type[BaseModel], options: Mapping[str, Any], prefix: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+def _entries(model: type[BaseModel], options: Mapping[str, Any], prefix: tuple[str, ...]) -> Iterator[str]:
     docstrings = _field_docstrings(model)
     for name, field in model.model_fields.items():
         path = (*prefix, name)
         if isinstance(field.default, BaseModel):
-            yield from _rows(type(field.default), options, path)
+            yield from _entries(type(field.default), options, path)
             continue
         option = options.get(name)
-        spellings = [".".join(path), ENV_PREFIX + "__".join(path).upper()]
-        if option:
-            spellings.append(max(option.opts, key=len))
+        variable = ENV_PREFIX + "__".join(path).upper()
+        flag = f" or `{max(option.opts, key=len)}`" if option else ""
         description = docstrings.get(name) or (option.help if option else None)
         assert description, f"The setting {name} has neither a docstring nor a flag with help"
-        yield (
-            "<br>".join(f"`{spelling}`" for spelling in spellings),
-            _default(field),
-            one_line(f"{description} {_allowed_values(field)}"),
-        )
+        yield f"### {'.'.join(path)}\n"
+        yield f"{one_line(description)}\n"
+        facts = (_default(field), _allowed_values(field), f"Also set by `{variable}`{flag}.")
+        yield " ".join(filter(None, facts)) + "\n"
 
 
 def _field_docstrings(model: type[BaseModel]) -> dict[str, str]:
@@ -87,8 +84,8 @@ def _field_docstrings(model: type[BaseModel]) -> dict[str, str]:
 
 def _default(field: FieldInfo) -> str:
     if field.is_required():
-        return "Required"
-    return "Not set" if field.default is None else f"`{json.dumps(field.default)}`"
+        return "Required."
+    return "Not set by default." if field.default is None else f"Default: `{json.dumps(field.default)}`."
 
 
 def _allowed_values(field: FieldInfo) -> str:
