@@ -1,1 +1,1 @@
-"""Benchmarks: ratios within one run, from one seed (docs/performance.md). `totalorder bench NAME`."""
+"""Benchmarks: ratios within one run, from one seed (docs/performance/README.md). `totalorder bench NAME`."""

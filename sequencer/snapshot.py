@@ -19,7 +19,6 @@ from totalorder.errors import LimitExceeded, StateError, WireError
 from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_cold, encode_hot
 from totalorder.sequencer.state_validation import require_sound
 from totalorder.sequencer.wire.cuts import Cut
-from totalorder.sequencer.wire.json_limits import parse_json
 from totalorder.sequencer.wire.limits import (
     MAX_ANSWER_BYTES,
     MAX_CONTROL_KEYS,
@@ -34,6 +33,7 @@ from totalorder.sequencer.wire.limits import (
     MAX_STATE_BYTES,
     MAX_TOPIC_ID_CHARS,
 )
+from totalorder.sequencer.wire.safe_json import parse_json
 from totalorder.sequencer.wire.stamps import DIGEST_BYTES, Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 

@@ -26,7 +26,7 @@ from totalorder.kafka.kafka_python.clients import admin
 
 HOST = "127.0.0.1"
 
-_GUARD = Path(__file__).with_name("_guard.py")
+_GUARD = Path(__file__).with_name("_reaper.py")
 _LOGGING = Path(__file__).with_name("data") / "broker-log4j2.properties"
 _STOP_GRACE_S = 20.0
 _TAIL_LINES = 25

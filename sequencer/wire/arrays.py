@@ -1,9 +1,14 @@
-"""Numbers in columns: which occur, their order, their differences, and spans of them."""
+"""Integer columns: numbering within groups, and their encoding as byte planes.
+
+Byte planes hold all lowest bytes first, then all second bytes, and so on, which zstd compresses well. Each value takes
+as many bytes as the largest needs, in two's complement; the reader knows the count and the width.
+"""
 
 import numpy as np
 import numpy.typing as npt
 
 Ints = npt.NDArray[np.int64]
+_WORD = 8
 _SPARSE = 16
 """Where there are so many times more numbers than values, sorting these is less than going through all numbers."""
 
@@ -53,3 +58,29 @@ def check_within(name: str, column: Ints, least: int, most: int | None = None) -
     """ValueError where a number of the column is less than `least`, or more than `most`."""
     if len(column) and (column.min() < least or (most is not None and column.max() > most)):
         raise ValueError(f"{name} is out of range")
+
+
+def width_of(column: Ints) -> int:
+    """Bytes that each value of the column needs: 1 to 8."""
+    if not len(column):
+        return 1
+    low, high = int(column.min()), int(column.max())
+    return max(1, -(-(max(high, ~low).bit_length() + 1) // 8))
+
+
+def to_planes(column: Ints, width: int) -> bytes:
+    """`width` planes of one byte a value."""
+    values = np.ascontiguousarray(column, dtype="<i8")
+    return values.view(np.uint8).reshape(-1, _WORD)[:, :width].T.tobytes()
+
+
+def from_planes(data: memoryview, count: int, width: int) -> tuple[Ints, memoryview]:
+    """The column that the data begin with, and what follows it; ValueError when they are too short."""
+    if not 1 <= width <= _WORD or not 0 <= count * width <= len(data):
+        raise ValueError("a column does not fit its data")
+    planes = np.frombuffer(data[: count * width], dtype=np.uint8).reshape(width, count)
+    column = planes[-1].view(np.int8).astype(np.int64)
+    for plane in planes[-2::-1]:
+        column <<= 8
+        column |= plane
+    return column, data[count * width :]

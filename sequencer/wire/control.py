@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from totalorder.errors import WireError
-from totalorder.sequencer.wire.json_limits import parse_json
 from totalorder.sequencer.wire.limits import (
     MAX_ANSWER_BYTES,
     MAX_CONTROL_BYTES,
@@ -24,6 +23,7 @@ from totalorder.sequencer.wire.limits import (
     MAX_TOPICS_PER_SUBSCRIPTION,
 )
 from totalorder.sequencer.wire.names import valid_id, valid_nonce, valid_topic
+from totalorder.sequencer.wire.safe_json import parse_json
 from totalorder.sequencer.wire.signing import RETIRE, Signatures, Signer
 from totalorder.sequencer.wire.stamps import Source
 
@@ -540,7 +540,7 @@ def encode_answer(answer: Answer) -> bytes:
 
 def decode_answer(value: bytes) -> Answer:
     """Reads a record of the grants topic; raises WireError for one that the sequencer cannot have written. What a later
-    one says beside is passed over (docs/formats.md, "What may be added").
+    one says beside is passed over (docs/reference/formats.md, "What may be added").
     """
     try:
         record = parse_json(value, MAX_ANSWER_BYTES)

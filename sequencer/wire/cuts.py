@@ -24,7 +24,7 @@ import numpy.typing as npt
 import zstandard
 
 from totalorder.errors import Contradiction, EventsLost, LimitExceeded, SettingsError, WireError
-from totalorder.sequencer.wire.arrays import differences
+from totalorder.sequencer.wire.arrays import differences, from_planes, to_planes, width_of
 from totalorder.sequencer.wire.limits import (
     MAX_CUT_ADVANCES,
     MAX_CUT_SLICES,
@@ -37,7 +37,6 @@ from totalorder.sequencer.wire.limits import (
     MAX_TOPIC_ID_CHARS,
 )
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.planes import from_planes, to_planes, width_of
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, unpacked
 

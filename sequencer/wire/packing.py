@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import StateError
-from totalorder.sequencer.wire.json_limits import affordable
+from totalorder.sequencer.wire.safe_json import affordable
 
 _HEAD = struct.Struct("<4sHI")
 _TAIL = struct.Struct("<I")

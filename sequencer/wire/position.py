@@ -9,10 +9,9 @@ from typing import Any
 
 from totalorder.errors import WireError
 from totalorder.sequencer.wire.control import Ended, Grant, Link, decode_answer, encode_answer
-from totalorder.sequencer.wire.json_limits import parse_json
-from totalorder.sequencer.wire.json_values import number, text
 from totalorder.sequencer.wire.limits import MAX_ANSWER_BYTES, MAX_STAMPS_PARTITIONS
 from totalorder.sequencer.wire.names import stamps_partition
+from totalorder.sequencer.wire.safe_json import number, parse_json, text
 from totalorder.sequencer.wire.stamps import Source
 
 VERSION = 3

@@ -20,7 +20,6 @@ import zstandard
 from nanoarrow.ipc import StreamWriter
 
 from totalorder.sequencer.wire.arrays import check_within, differences, numbered, sorted_order
-from totalorder.sequencer.wire.json_limits import affordable
 from totalorder.sequencer.wire.limits import (
     MAX_COUNT,
     MAX_PART_BYTES,
@@ -31,6 +30,7 @@ from totalorder.sequencer.wire.limits import (
     MAX_TOPIC_ID_CHARS,
 )
 from totalorder.sequencer.wire.names import DomainTopics, valid_id, valid_nonce, valid_topic
+from totalorder.sequencer.wire.safe_json import affordable
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 

@@ -8,10 +8,9 @@ import numpy as np
 import pyarrow as pa
 
 from totalorder.errors import SettingsError, WireError
-from totalorder.sequencer.wire.json_limits import parse_json
-from totalorder.sequencer.wire.json_values import text
 from totalorder.sequencer.wire.limits import MAX_RAW_RECEIPTS_BYTES, MAX_RECEIPTS_PER_RECORD
 from totalorder.sequencer.wire.receipts import COLUMNS, KIND, METADATA, VERSION, Ints, Receipts, grouped
+from totalorder.sequencer.wire.safe_json import parse_json, text
 from totalorder.sequencer.wire.stamps import Source
 
 _WITHOUT_LOST = 2

@@ -20,9 +20,16 @@ import numpy.typing as npt
 import zstandard
 
 from totalorder.errors import LimitExceeded, WireError
-from totalorder.sequencer.wire.arrays import check_within, differences, present, sorted_order, spans
-from totalorder.sequencer.wire.json_limits import affordable, parse_json
-from totalorder.sequencer.wire.json_values import number, text
+from totalorder.sequencer.wire.arrays import (
+    check_within,
+    differences,
+    from_planes,
+    present,
+    sorted_order,
+    spans,
+    to_planes,
+    width_of,
+)
 from totalorder.sequencer.wire.limits import (
     MAX_BATCH_BYTES,
     MAX_COUNT,
@@ -39,7 +46,7 @@ from totalorder.sequencer.wire.limits import (
     MAX_TOPIC_CHARS,
     MAX_TOPICS_PER_DOMAIN,
 )
-from totalorder.sequencer.wire.planes import from_planes, to_planes, width_of
+from totalorder.sequencer.wire.safe_json import affordable, number, parse_json, text
 from totalorder.sequencer.wire.stamps import DIGEST_BYTES, KafkaTopic, Source, StampedBatch, StampRows
 
 Ints = npt.NDArray[np.int64]

@@ -1,7 +1,7 @@
 """Parked events: what is written to a dead-letter topic in the place of an event that its handler cannot take.
 
 The record's key names event and subscriber, so that parking again what was parked before a crash replaces it, also for
-compaction; a record without a value takes back what stands under its key. docs/formats.md has every byte.
+compaction; a record without a value takes back what stands under its key. docs/reference/formats.md has every byte.
 """
 
 import json
@@ -11,9 +11,8 @@ from typing import Any
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, WireError
 from totalorder.kafka.transport import Partition, Record, Transport
-from totalorder.sequencer.wire.json_limits import parse_json
-from totalorder.sequencer.wire.json_values import number, text
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
+from totalorder.sequencer.wire.safe_json import number, parse_json, text
 from totalorder.subscriber.event import Event, Lost, place, told
 from totalorder.subscriber.monitoring.reporter import LOG
 

@@ -21,11 +21,12 @@ from pyspark.sql import (
 from rich.console import Console
 
 from totalorder.cli import app
-from totalorder.cli.audit import show_rows
+from totalorder.cli.jobs.audit import show_rows
 from totalorder.errors import SettingsError
-from totalorder.sinks import audit, chunking, local_reader, session
-from totalorder.sinks.audit import FEW_ROWS, KNOWN, SQL_CONF, Auditor, Result, audits, parse_audit
-from totalorder.sinks.report import LATENCIES
+from totalorder.sinks import chunking, local_reader, session
+from totalorder.sinks.audit import auditor as audit
+from totalorder.sinks.audit.auditor import FEW_ROWS, KNOWN, SQL_CONF, Auditor, Result, audits, parse_audit
+from totalorder.sinks.audit.report import LATENCIES
 from totalorder.sinks.schema import TABLES
 
 pytestmark = pytest.mark.spark

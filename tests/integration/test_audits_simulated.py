@@ -11,7 +11,7 @@ from sim.audits import DuckAuditor, ask_all
 from sim.lineage import lineage_of
 from sim.world import World
 
-from totalorder.sinks.audit import FEW_ROWS, SQL_CONF, Auditor, Result
+from totalorder.sinks.audit.auditor import FEW_ROWS, SQL_CONF, Auditor, Result
 from totalorder.sinks.schema import TABLES
 
 pytestmark = pytest.mark.spark

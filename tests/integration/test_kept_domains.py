@@ -28,7 +28,7 @@ from pyspark.sql import SparkSession
 from totalorder.broker import LocalBroker
 from totalorder.errors import Error, StateError
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.sinks.audit import Auditor, choose
+from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.streaming.recover import recover
 from totalorder.streaming.runner import Sequencer
 

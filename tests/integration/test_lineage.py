@@ -42,7 +42,7 @@ from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking
-from totalorder.sinks.audit import Auditor, choose
+from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.events import EventLog
 from totalorder.sinks.runner import Lineage

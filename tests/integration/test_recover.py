@@ -24,7 +24,7 @@ from totalorder.config import Settings
 from totalorder.errors import PreflightFailed, StateError
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.sinks.audit import Auditor, choose
+from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings
 from totalorder.streaming.recover import recover, reshard

@@ -1,4 +1,5 @@
-"""docs/formats.md says all that a reader needs: one that was written from it alone reads whatever the program writes.
+"""docs/reference/formats.md says all that a reader needs: one that was written from it alone reads whatever the
+program writes.
 
 tests/vectors has examples of each format. The program writes exactly those, and reads them back; `make vectors` makes
 them anew when a format changes.
@@ -50,6 +51,7 @@ from models.reference import Event, Item, change
 
 from totalorder.sequencer.snapshot import SnapshotAssembler, decode_mark, encode_mark, encode_parts
 from totalorder.sequencer.state import decode_cold, decode_hot, encode_cold, encode_hot
+from totalorder.sequencer.wire.arrays import to_planes, width_of
 from totalorder.sequencer.wire.control import (
     claim_in,
     decode_answer,
@@ -60,7 +62,6 @@ from totalorder.sequencer.wire.control import (
 )
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder, CutsAssembler
 from totalorder.sequencer.wire.names import stamps_partition
-from totalorder.sequencer.wire.planes import to_planes, width_of
 from totalorder.sequencer.wire.position import decode_saved, encode_saved
 from totalorder.sequencer.wire.receipts import encode_receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts

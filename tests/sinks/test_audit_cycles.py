@@ -5,7 +5,7 @@ from itertools import pairwise
 
 from hypothesis import given, strategies as st
 
-from totalorder.sinks.audit_cycles import CycleFinder, find_circle
+from totalorder.sinks.audit.cycles import CycleFinder, find_circle
 
 Received = dict[str, list[str]]
 received = st.dictionaries(

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from totalorder.errors import SettingsError
-from totalorder.sinks.audit import Audit, audits, parse_audit, read_audit
+from totalorder.sinks.audit.auditor import Audit, audits, parse_audit, read_audit
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/operations/audits.md"
 

@@ -9,10 +9,11 @@ import pytest
 from rich.console import Console
 
 from totalorder.cli import app
-from totalorder.cli.audit import show_rows
+from totalorder.cli.jobs.audit import show_rows
 from totalorder.errors import SettingsError
-from totalorder.sinks import audit, session
-from totalorder.sinks.audit import Audit, Result, Verdict
+from totalorder.sinks import session
+from totalorder.sinks.audit import auditor as audit
+from totalorder.sinks.audit.auditor import Audit, Result, Verdict
 from totalorder.sinks.schema import TABLES
 
 

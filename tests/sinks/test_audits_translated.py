@@ -13,7 +13,7 @@ from sim.audits import DuckAuditor, ask_all, check_audits, rows_of
 from sim.lineage import lineage_of
 from sim.run import STEPS
 
-from totalorder.sinks.audit import Result, choose
+from totalorder.sinks.audit.auditor import Result, choose
 from totalorder.sinks.schema import TABLES
 
 PLANTED = [

@@ -8,8 +8,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from totalorder.sinks.audit import Result, Verdict, parse_audit
-from totalorder.sinks.report import Figures, Received, by_group, page
+from totalorder.sinks.audit.auditor import Result, Verdict, parse_audit
+from totalorder.sinks.audit.report import Figures, Received, by_group, page
 
 NOW = datetime(2026, 11, 1, tzinfo=UTC)
 AUDIT = parse_audit("mine", "-- title: A <title>\n-- proves: Much & more.\n-- how: So.\nSELECT 1 < 2")

@@ -1,6 +1,6 @@
 """Examples of all that goes over Kafka or lasts: made from one small history, and written to tests/vectors by `main`.
 
-    make vectors            # after a change of a format: read the difference, then see docs/formats.md
+    make vectors            # after a change of a format: read the difference, then see docs/reference/formats.md
 
 Each file holds the examples of one format. An example has a name, the bytes as hex and what they say as JSON, in the
 form in which tests/support/models/formats_reader.py reads them. What is in a zstd frame is there unpacked too:

@@ -68,7 +68,7 @@ def test_the_image_can_be_made_and_runs_the_job(tmp_path: Path) -> None:
     image.at("/opt/totalorder/cache").symlink_to(cache_dir())  # fetched already
     image.build()
     assert "--checkpoint-dir" in image.run("totalorder", "sequence", "--help")
-    found = image.run("python", "-c", "import totalorder.sinks.audit as last; print(last.__file__)")
+    found = image.run("python", "-c", "import totalorder.sinks.audit.auditor as last; print(last.__file__)")
     assert Path(found.strip()).is_relative_to(image.site)
 
 

@@ -12,7 +12,7 @@ from waiting import is_alive, wait_until
 
 import totalorder.broker
 
-GUARD = Path(totalorder.broker.__file__).with_name("_guard.py")
+GUARD = Path(totalorder.broker.__file__).with_name("_reaper.py")
 SLEEPER = [sys.executable, "-c", "import time; print('up', flush=True); time.sleep(600)"]
 STUBBORN = [
     sys.executable,

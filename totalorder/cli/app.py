@@ -1,6 +1,6 @@
 """`totalorder`: puts the commands together and turns errors into messages.
 
-A command is a module of this package, named in `COMMANDS` (with _ for -), with one function::
+A command is a module of this package, named in `COMMANDS`, with one function::
 
     def register(app: typer.Typer) -> None:
         @app.command("name", help="…")   # or app.command("name")(run)
@@ -30,21 +30,21 @@ from totalorder.interrupts import INTERRUPTED, end_at_once
 
 COMMANDS = (
     "demo",
-    "broker",
-    "sequence",
-    "recover",
-    "lineage",
+    "admin.broker",
+    "jobs.sequence",
+    "jobs.recover",
+    "jobs.lineage",
     "publish",
     "subscribe",
     "parked",
     "read",
     "relay",
     "edge",
-    "topics",
-    "inspect",
-    "audit",
-    "sql",
-    "control-key",
+    "admin.topics",
+    "admin.inspect",
+    "jobs.audit",
+    "jobs.sql",
+    "admin.control_key",
     "bench",
 )
 
@@ -80,7 +80,7 @@ def build_app() -> typer.Typer:
     app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
     app.callback()(_root)
     for name in COMMANDS:
-        import_module(f"totalorder.cli.{name.replace('-', '_')}").register(app)
+        import_module(f"totalorder.cli.{name}").register(app)
     return app
 
 

@@ -60,7 +60,7 @@ def register(app: typer.Typer) -> None:
     group = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
     for name, text in _BENCHMARKS.items():
         group.command(name, help=text)(_command(name))
-    app.add_typer(group, name="bench", help="Measure it on this machine (docs/performance.md).")
+    app.add_typer(group, name="bench", help="Measure it on this machine (docs/performance/README.md).")
 
 
 def _command(name: str) -> Callable[..., None]:

@@ -7,7 +7,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from totalorder.demo.link import Link
-    from totalorder.sinks.audit import Result
+    from totalorder.sinks.audit.auditor import Result
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +59,7 @@ def judged(results: "Sequence[Result]", not_judged: "Sequence[str]") -> list[Aud
 
 def prove(demo: "Link") -> None:
     """Starts Spark and makes the tables; told to begin, it says how far it is and what it found; ends when told to."""
-    from totalorder.sinks.audit import SQL_CONF, Auditor, choose
+    from totalorder.sinks.audit.auditor import SQL_CONF, Auditor, choose
     from totalorder.sinks.runner import SPARK, Lineage
     from totalorder.sinks.session import QUICK, end_session, start_delta_session
     from totalorder.sinks.settings import load_lineage_settings

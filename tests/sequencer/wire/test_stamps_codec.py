@@ -411,14 +411,14 @@ def test_a_batch_of_the_default_size_in_which_everybody_shares_everything_is_leg
 
 
 def test_a_directory_with_too_many_values_is_not_even_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("totalorder.sequencer.wire.json_limits.json.loads", lambda _: pytest.fail("it was parsed"))
+    monkeypatch.setattr("totalorder.sequencer.wire.safe_json.json.loads", lambda _: pytest.fail("it was parsed"))
     with pytest.raises(WireError, match="more values than 1500000 numbers' worth"):
         decode_part(value_of("[[]" + ",[]" * 300_000 + "]", b""))
 
 
 def test_a_directory_with_more_values_than_a_reader_takes_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     batch = stamped(events([f"topic-{number}" for number in range(60)]))
-    monkeypatch.setattr("totalorder.sequencer.wire.json_limits.MAX_JSON_UNITS", 200)
+    monkeypatch.setattr("totalorder.sequencer.wire.safe_json.MAX_JSON_UNITS", 200)
     records = list(encode_stamps(batch))
     assert len(records) > 1
     (out,) = feed(reader(), records)

@@ -54,11 +54,11 @@ from totalorder.sequencer.wire.control import (
     parse_request,
 )
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler, encode_cut
-from totalorder.sequencer.wire.json_limits import parse_json
 from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved, encode_saved
 from totalorder.sequencer.wire.receipts import HEADERS, Receipts, encode_receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
+from totalorder.sequencer.wire.safe_json import parse_json
 from totalorder.sequencer.wire.signing import Signatures, Signer
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler, decode_part, encode_stamps

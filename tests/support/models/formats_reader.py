@@ -1,4 +1,5 @@
-"""A reader of stamps, grants, cuts and the rest as docs/formats.md describes them: it imports nothing of totalorder.
+"""A reader of stamps, grants, cuts and the rest as docs/reference/formats.md describes them: it imports nothing of
+totalorder.
 
 Written from that page alone, slowly and in plain integers, so that the page is shown to say enough. It trusts its
 input: what a reader must refuse is tested elsewhere.

@@ -1,4 +1,5 @@
-"""A subscriber that was written from docs/formats.md and docs/protocol.md alone: it imports nothing of totalorder.
+"""A subscriber that was written from docs/reference/formats.md and docs/internals/protocol.md alone: it imports
+nothing of totalorder.
 
 It stands for another release beside ours, and for a client in another language. At each step it reads the domain's
 topics anew, from their beginnings, and it serves domains by Kafka topic with `min_subscriptions = 1`, in which g is the

@@ -17,8 +17,8 @@ from sim.checker import Checker
 from sim.world import World
 from sqlglot import exp
 
-from totalorder.sinks.audit import Auditor, Result, audits, choose
-from totalorder.sinks.audit_cycles import CycleFinder
+from totalorder.sinks.audit.auditor import Auditor, Result, audits, choose
+from totalorder.sinks.audit.cycles import CycleFinder
 
 _ALL_ROWS = 10**6
 _CIRCLE = re.compile(r"find_circle\(TABLE\((\w+)\) WITH SINGLE PARTITION ORDER BY \(([^)]*)\)\)$")

@@ -1,5 +1,5 @@
 """Keys of a simulated domain whose requests must be signed: who has which, who asks for what is not his, and which
-signatures are good, by docs/formats.md alone.
+signatures are good, by docs/reference/formats.md alone.
 """
 
 import hashlib

@@ -41,7 +41,8 @@ class Retention:
 
     def _unheard_of(self, grants: Partition) -> int | None:
         """Where the first of those reads grants that were granted something, and replaced, and have not heard of it:
-        none of them sleeps for longer than grants are kept whole. What one would do that does, docs/protocol.md says.
+        none of them sleeps for longer than grants are kept whole. What one would do that does,
+        docs/internals/protocol.md says.
         """
         world = self._world
         granted = [answer for answer in world.sequencer.answers if isinstance(answer, Grant)]
@@ -52,7 +53,7 @@ class Retention:
         return min([*self._read_to(grants, replaced), *self._known_to_stores_alone(grants)], default=None)
 
     def _known_to_stores_alone(self, grants: Partition) -> list[int]:
-        """Offsets of grants without which no process of their id begins (docs/protocol.md, "Compaction")."""
+        """Offsets of grants without which no process of their id begins (docs/internals/protocol.md, "Compaction")."""
         unsaved = {slot.id for slot in self._world.slots if slot.stores and not self._saves(slot.id)}
         log = ((one.offset, decode_answer(one.value or b"")) for one in self._world.kafka.logs.get(grants, []))
         return [at for at, link in log if isinstance(link, Grant) and link.id in unsaved]

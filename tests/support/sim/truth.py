@@ -1,4 +1,4 @@
-"""What the records of the batches alone make of a world, by docs/protocol.md and with no code of the engine.
+"""What the records of the batches alone make of a world, by docs/internals/protocol.md and with no code of the engine.
 
 π, who is subscribed to what at each of its positions, what each request is answered, and which entries each event's
 timestamp must have. Everything is counted by dictionaries, one record after the other.

@@ -180,7 +180,7 @@ def test_sigint_ends_a_command_that_began_with_it_ignored(words: list[str]) -> N
 
 
 @pytest.mark.parametrize(
-    "amid", ["typer", "totalorder.cli.topics", "totalorder.kafka.kafka_python.clients", "kafka.errors"]
+    "amid", ["typer", "totalorder.cli.admin.topics", "totalorder.kafka.kafka_python.clients", "kafka.errors"]
 )
 def test_sigint_amid_imports_ends_without_a_word(amid: str) -> None:
     """The first tenths of a second of every command; here the signal comes when a module is looked for."""

@@ -4,7 +4,7 @@ import json
 from dataclasses import asdict
 
 from totalorder.demo.proof import Audited, Proof, judged
-from totalorder.sinks.audit import Result, parse_audit
+from totalorder.sinks.audit.auditor import Result, parse_audit
 
 AUDIT = parse_audit("mine", "SELECT 1")
 HOLDS = Result(

@@ -43,7 +43,7 @@ from pyspark.sql.types import (
 from pyspark.sql.udtf import UserDefinedTableFunction
 
 from totalorder.errors import Error, SettingsError
-from totalorder.sinks.audit_cycles import CycleFinder
+from totalorder.sinks.audit.cycles import CycleFinder
 from totalorder.sinks.local_reader import read_small
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.session import INTERPRETED

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from totalorder.cli.audit import Parameters, Spark, Tables, opened, parameters, show_rows
+from totalorder.cli.jobs.audit import Parameters, Spark, Tables, opened, parameters, show_rows
 from totalorder.cli.options import Json, said_if_long, spark_settings
 
 
@@ -27,7 +27,7 @@ def run(
     as_json: Json = False,
 ) -> None:
     """Prints what the query returns."""
-    from totalorder.sinks.audit import check_is_query, check_values, parameters_of
+    from totalorder.sinks.audit.auditor import check_is_query, check_values, parameters_of
 
     values = parameters(param)
     check_is_query(query, "the query")

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.jobs import (
+from totalorder.cli.jobs.options import (
     BrokerTimeout,
     ConfigFile,
     JobDomain,

@@ -11,6 +11,7 @@ import numpy as np
 
 from totalorder.sequencer.wire.limits import MAX_JSON_UNITS
 
+MAX_NUMBER = 2**63 - 1
 _CHUNK_BYTES = 1 << 20
 _CONTAINER_UNITS = 4
 """A list or an object takes as much memory as so many numbers."""
@@ -53,3 +54,18 @@ def affordable(text: bytes, most_units: int | None = None) -> bool:
         if units > most:
             return False
     return True
+
+
+def number(value: object) -> int:
+    """The value, which must be a whole number, not negative, of 64 bits with a sign."""
+    if type(value) is not int or not 0 <= value <= MAX_NUMBER:
+        raise ValueError(f"{value!r:.60} is not an integer from 0 to {MAX_NUMBER}")
+    return value
+
+
+def text(value: object) -> str:
+    """The value, which must be text that UTF-8 can hold: half a character could not be written again."""
+    if type(value) is not str:
+        raise ValueError(f"{value!r:.60} is not text")
+    value.encode()
+    return value

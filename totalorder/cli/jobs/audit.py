@@ -16,7 +16,7 @@ from totalorder.text import few
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from totalorder.sinks.audit import Auditor, Result
+    from totalorder.sinks.audit.auditor import Auditor, Result
 
 Tables = Annotated[
     str, typer.Option("--tables", "-t", metavar="DIR", help="Root of the lineage tables: a directory, or a URI.")
@@ -80,7 +80,7 @@ def run(
         raise SettingsError(
             "--only names audits that come with totalorder, and --sql one of your own", remedy="Give one"
         )
-    from totalorder.sinks.audit import KNOWN, NOT_JUDGED, check_values, choose, read_audit, violated
+    from totalorder.sinks.audit.auditor import KNOWN, NOT_JUDGED, check_values, choose, read_audit, violated
 
     asked = [read_audit(path) for path in sql] if sql else choose(only or ())
     check_values({f"the audit {audit.name}": audit.parameters for audit in asked}, values)
@@ -96,7 +96,7 @@ def run(
             screen.show(results[-1])
         screen.end(auditor.known(), auditor.not_judged())
         if html is not None:
-            from totalorder.sinks.report import write_report
+            from totalorder.sinks.audit.report import write_report
 
             with said_if_long("The report is being made …"):
                 write_report(html, auditor, results, tables=tables)
@@ -126,7 +126,7 @@ def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> 
     import logging
 
     from totalorder.sinks import session
-    from totalorder.sinks.audit import SQL_CONF, Auditor, check_root
+    from totalorder.sinks.audit.auditor import SQL_CONF, Auditor, check_root
     from totalorder.streaming.spark.process_io import configure_logging
 
     check_root(tables)

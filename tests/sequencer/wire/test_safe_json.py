@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from hypothesis import given, strategies as st
 
-from totalorder.sequencer.wire import json_limits
-from totalorder.sequencer.wire.json_limits import affordable, parse_json
+from totalorder.sequencer.wire import safe_json
+from totalorder.sequencer.wire.safe_json import affordable, parse_json
 
 texts = st.text(st.sampled_from(['"', "\\", ",", "[", "{", "]", "a", "é", "\n", "😀"]), max_size=8)
 values = st.recursive(
@@ -30,11 +30,11 @@ def test_values_are_counted_as_a_dumb_twin_counts_them(value: Any, ascii_only: b
     """Names may hold anything that means something outside of them, and lie across the border of two chunks."""
     text = json.dumps(value, ensure_ascii=ascii_only).encode()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(json_limits, "_CHUNK_BYTES", chunk)
-        patch.setattr(json_limits, "MAX_JSON_UNITS", units(value))
+        patch.setattr(safe_json, "_CHUNK_BYTES", chunk)
+        patch.setattr(safe_json, "MAX_JSON_UNITS", units(value))
         assert affordable(text)
         assert parse_json(text, len(text)) == value
-        patch.setattr(json_limits, "MAX_JSON_UNITS", units(value) - 1)
+        patch.setattr(safe_json, "MAX_JSON_UNITS", units(value) - 1)
         assert not affordable(text)
         if len(text) > 2:
             with pytest.raises(ValueError, match="more values"):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from totalorder.cli.jobs import (
+from totalorder.cli.jobs.options import (
     BrokerTimeout,
     ConfigFile,
     EventTopics,

@@ -14,7 +14,7 @@ from typing import Any
 from unicodedata import east_asian_width
 
 from totalorder.errors import SettingsError
-from totalorder.sinks.audit import Auditor, Result, Verdict, choose
+from totalorder.sinks.audit.auditor import Auditor, Result, Verdict, choose
 
 MOST_LANES = 12
 MOST_EVENTS = 48

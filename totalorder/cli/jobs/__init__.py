@@ -1,0 +1,1 @@
+"""Commands that run Spark: the sequencer, recovery, lineage, audits and SQL. `options` holds their shared flags."""
