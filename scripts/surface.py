@@ -1,0 +1,236 @@
+"""Record the public surface in tests/surface.json, or compare the code with that record.
+
+    python scripts/surface.py            # add what is new; never removes or changes an entry
+    python scripts/surface.py --check    # exit with 1 if an entry is gone, has changed or is not recorded
+
+The record maps each fact that a user's program can rely on to its meaning: a parameter to its position and default, a
+flag to its range and default, a column to its type. Programs written against a release must keep working, so a
+difference is a bug in the code. Edit the file by hand only for an entry that was never released.
+"""
+
+import ast
+import inspect
+import json
+import pkgutil
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import typer
+
+RECORD = Path(__file__).resolve().parents[1] / "tests" / "surface.json"
+Facts = Iterator[tuple[str, str]]
+
+PACKAGES = ("totalorder", "totalorder.subscriber", "totalorder.relay", "totalorder.edge")
+"""Everything that these export is public."""
+MODULES = ("totalorder.errors", "totalorder.config", "totalorder.broker", "totalorder.subscriber.payloads")
+"""Every class and function that these define is public."""
+NAMES = ("totalorder.streaming.recover:recover", "totalorder.streaming.runner:Sequencer", "totalorder.entry:main")
+PROGRAMS = ("jars", "sinks.job", "sinks.schema", "streaming.daemon", "streaming.job")
+"""Modules that users name in commands and in Spark's settings."""
+SETTINGS = {"sequence": "totalorder.config:Settings", "lineage": "totalorder.sinks.settings:LineageSettings"}
+JSON_SOURCES = {
+    "audit": ["cli.jobs.audit:_Lines"],
+    "broker": ["cli.admin.broker"],
+    "demo": ["demo.report:Figures"],
+    "inspect": ["cli.admin.inspect"],
+    "parked": ["cli.parked:_json_line", "subscriber.api.dead_letter:DeadLetterHeader"],
+    "publish": ["cli.publish"],
+    "read": ["cli.read", "cli.subscribe"],
+    "recover": ["streaming.recover:Report"],
+    "subscribe": ["cli.subscribe"],
+    "topics": ["cli.admin.topics", "cli.admin.retire"],
+}
+"""The code that builds each command's `--json` output. A benchmark's is its module `command`."""
+_PROTOCOL_METHODS = {f"__{name}__" for name in ("iter", "next", "aiter", "anext", "enter", "aenter", "len", "lt")}
+
+
+def _resolve(name: str) -> Any:
+    module, _, attribute = name.partition(":")
+    return getattr(import_module(module), attribute) if attribute else import_module(module)
+
+
+def _value(value: object) -> str:
+    return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
+
+
+def python_facts() -> Facts:
+    """Public names, with their parameters, members and base classes."""
+    found = {name.replace(":", "."): _resolve(name) for name in NAMES}
+    for package in map(import_module, PACKAGES):
+        exported = dir(package) if package.__name__ == "totalorder" else getattr(package, "__all__", ())
+        found |= {f"{package.__name__}.{name}": getattr(package, name) for name in exported}
+    for module in map(import_module, MODULES):
+        for name, value in vars(module).items():
+            if not name.startswith("_") and getattr(value, "__module__", None) == module.__name__:
+                found[f"{module.__name__}.{name}"] = value
+    first_names: dict[int, str] = {}
+    for name, value in found.items():
+        if first_names.setdefault(id(value), name) != name:
+            yield name, "exported"  # described under its first name
+        elif inspect.isclass(value):
+            yield from _class_facts(name, value)
+        elif callable(value):
+            yield from _callable_facts(name, value)
+        else:
+            yield name, "exported"
+    for name in PROGRAMS:
+        package_name, _, leaf = f"totalorder.{name}".rpartition(".")
+        if leaf in {each.name for each in pkgutil.iter_modules(import_module(package_name).__path__)}:
+            yield f"totalorder.{name}", "module"
+
+
+def _class_facts(name: str, cls: type) -> Facts:
+    yield name, "exported"
+    own = [base for base in cls.__mro__ if base.__module__.startswith("totalorder")]
+    for base in cls.__mro__[1:-1]:
+        if issubclass(base, BaseException | tuple):
+            yield f"{name} is a {base.__name__}", "base class"
+    if hasattr(cls, "model_fields"):
+        return  # see settings_facts
+    if any({"__init__", "__new__"} & vars(base).keys() for base in own):
+        yield from _parameter_facts(name, cls)
+    for base in own:
+        for member in {*vars(base), *vars(base).get("__annotations__", ())}:
+            if member.startswith("_") and member not in _PROTOCOL_METHODS:
+                continue
+            value = inspect.getattr_static(cls, member, None)
+            if isinstance(value, classmethod | staticmethod) or inspect.isfunction(value):
+                yield from _callable_facts(f"{name}.{member}", getattr(cls, member))
+            elif isinstance(value, property | cached_property) or not callable(value):
+                yield f"{name}.{member}", "attribute"
+
+
+def _callable_facts(name: str, function: Any) -> Facts:
+    yield name, "coroutine function" if inspect.iscoroutinefunction(function) else "function"
+    yield from _parameter_facts(name, function)
+
+
+def _parameter_facts(name: str, function: Any) -> Facts:
+    parameters = [each for each in inspect.signature(function).parameters.values() if each.name != "self"]
+    required = []
+    for index, each in enumerate(parameters):
+        place = f"position {index}" if each.kind <= each.POSITIONAL_OR_KEYWORD else each.kind.description
+        if each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
+            required.append(each.name)
+        yield (
+            f"{name}({each.name})",
+            place + ("" if each.default is each.empty else f", default {_value(each.default)}"),
+        )
+    if parameters:
+        yield f"{name}()", f"requires {', '.join(required) or 'nothing'}"
+
+
+def command_facts(name: str = "totalorder", command: Any = None) -> Facts:
+    """Commands, with the range, default and environment variable of each flag and argument."""
+    command = command or typer.main.get_command(_resolve("totalorder.cli.app:build_app")())
+    yield name, "command"
+    arguments = [each for each in command.params if each.param_type_name == "argument"]
+    for each in command.params:
+        meaning = [
+            "switch" if getattr(each, "is_flag", False) else "value",
+            *(f"{bound} {getattr(each, bound)}" for bound in ("min", "max") if getattr(each, bound, None) is not None),
+            *(["repeatable"] if each.multiple or each.nargs == -1 else []),
+            "required" if each.required else f"default {_value(each.default)}",
+            *([f"variable {each.envvar}"] if each.envvar else []),
+        ]
+        spellings = [f"argument {arguments.index(each)}"] if each in arguments else [*each.opts, *each.secondary_opts]
+        for spelling in spellings:
+            yield f"{name} {spelling}", ", ".join(meaning)
+    if required := [each.opts[0] for each in command.params if each.required and each not in arguments]:
+        yield f"{name} requires", ", ".join(required)
+    for child, subcommand in getattr(command, "commands", {}).items():
+        yield from command_facts(f"{name} {child}", subcommand)
+
+
+def settings_facts() -> Facts:
+    """Each setting's type, range and default."""
+    for job, source in SETTINGS.items():
+        schema = _resolve(source).model_json_schema()
+        for model in (schema, *schema.get("$defs", {}).values()):
+            for key, field in model["properties"].items():
+                meaning = {word: value for word, value in field.items() if word not in ("title", "description")}
+                if "$ref" in meaning:
+                    meaning = {"type": "table"}
+                yield f"{job} {model['title']}.{key}", json.dumps(meaning, sort_keys=True)
+
+
+def table_facts() -> Facts:
+    """The columns of the lineage tables."""
+    for name, table in _resolve("totalorder.sinks.schema:TABLES").items():
+        for column in table.columns:
+            yield f"{name}.{column.name}", column.type + ("" if column.nullable else " NOT NULL")
+
+
+def json_facts() -> Facts:
+    """The keys of `--json` output, read from the source: most commands need Kafka or Spark to run."""
+    bench: ModuleType = import_module("totalorder.bench")
+    benchmarks = [path.parent.name for path in Path(bench.__path__[0]).glob("*/command.py")]
+    for command, sources in (
+        JSON_SOURCES | {f"bench {name}": [f"bench.{name}.command"] for name in benchmarks}
+    ).items():
+        for source in sources:
+            for key in _json_keys(ast.parse(inspect.getsource(_resolve(f"totalorder.{source}")))):
+                yield f"{command} {key}", "key"
+
+
+def _json_keys(tree: ast.AST) -> Iterator[str]:
+    for node in ast.walk(tree):
+        keys: list[ast.expr | None] = []
+        if isinstance(node, ast.Dict):
+            keys = node.keys
+        elif isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store):
+            keys = [node.slice]
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "bytes_field":
+            keys = [node.args[0]]
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "self._print":
+            yield from (each.arg for each in node.keywords if each.arg)
+        elif isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+            yield from (ast.unparse(each.target) for each in node.body if isinstance(each, ast.AnnAssign))
+        texts = (key.value for key in keys if isinstance(key, ast.Constant) and isinstance(key.value, str))
+        yield from filter(str.isidentifier, texts)
+
+
+def current() -> dict[str, str]:
+    """The surface of the installed code."""
+    kinds = {
+        "python": python_facts,
+        "command": command_facts,
+        "setting": settings_facts,
+        "column": table_facts,
+        "json": json_facts,
+    }
+    return {f"{kind}: {name}": meaning for kind, facts in kinds.items() for name, meaning in facts()}
+
+
+def breaks(recorded: Mapping[str, str], found: Mapping[str, str]) -> list[str]:
+    """Describe each recorded entry that is gone or has changed, and each new requirement of an existing call."""
+    lines = [
+        f"{name} was {meaning!r} and is {repr(found[name]) if name in found else 'gone'}"
+        for name, meaning in recorded.items()
+        if found.get(name) != meaning
+    ]
+    for name in found.keys() - recorded.keys():
+        owner = name.removesuffix("()").removesuffix(" requires")
+        if owner != name and owner in recorded and found[name] != "requires nothing":
+            lines.append(f"{name} is new: {found[name]}")
+    return lines
+
+
+def main() -> None:
+    recorded, found = json.loads(RECORD.read_text(encoding="utf-8")), current()
+    if lines := breaks(recorded, found):
+        sys.exit("\n".join(["The public surface has changed, which breaks existing programs:", *lines]))
+    if sys.argv[1:] != ["--check"]:
+        RECORD.write_text(json.dumps(found, indent=0, sort_keys=True) + "\n", encoding="utf-8")
+    elif added := sorted(found.keys() - recorded.keys()):
+        sys.exit("\n".join(["The public surface has additions. Run `make surface` to record them:", *added]))
+
+
+if __name__ == "__main__":
+    main()
