@@ -20,7 +20,7 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup demo test test-long simulate torture mutants vectors api bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
+.PHONY: help setup demo test test-long simulate torture mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
 
 help:
 	@echo "make setup | demo | test | test-long | simulate | torture | mutants | vectors | api | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
@@ -54,9 +54,17 @@ mutants: setup
 vectors: setup
 	@$(VENV)/python tests/support/format_vectors.py $(ARGS)
 
-# docs/api.md, after a change of what is public or of its docstrings.
-api: setup
-	@$(VENV)/python scripts/api.py
+# Regenerates the API, command, settings and schema pages in docs/reference/.
+reference api: setup
+	@$(VENV)/python scripts/reference.py
+
+# Adds new public names, flags, settings and keys to tests/surface.json.
+surface: setup
+	@$(VENV)/python scripts/surface.py
+
+# Builds the manual into build/site. A broken link fails the build.
+docs: setup
+	@NO_MKDOCS_2_WARNING=1 $(VENV)/python -m mkdocs build --quiet
 
 # Worlds with faults, on all cores; stops with the command that repeats the smallest form of what failed.
 simulate: setup

@@ -1,6 +1,7 @@
 """A process that starts one program and sees to its end: by order, or when the process that asked for it is gone.
 
-`python -I -S _reaper.py OWNER_PID GRACE_S REMOVE LOG PROGRAM…`. Standard input is a pipe held by the owner: the byte `s`
+`python -I -S _reaper.py OWNER_PID GRACE_S REMOVE LOG PROGRAM…`.
+Standard input is a pipe held by the owner: the byte `s`
 stops the program (SIGTERM, after GRACE_S seconds SIGKILL), `k` kills it, and the pipe's end (the owner is gone,
 however it died) kills it too. The pipe alone is not enough: a forked child of the owner may hold a copy, so the
 parent's pid is watched as well. On Linux the program also dies with this process, should this be the one that is

@@ -18,8 +18,10 @@ import pytest
 import typer
 
 from totalorder.broker import LocalBroker
-from totalorder.cli.app import COMMANDS, build_app, main
+from totalorder.cli.app import build_app, main
 from totalorder.config import Settings, TopicSettings
+
+COMMANDS = sorted(typer.main.get_command(build_app()).commands)
 
 NOWHERE = "127.0.0.1:1"
 
