@@ -1,0 +1,138 @@
+"""A discrete-event network of brokers. Each has one input queue, one engine and one output queue per neighbour."""
+
+import heapq
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+
+ENGINE_MS = 1.0
+"""The time that an engine spends on one message."""
+LINK_MS = 1.0
+"""The time that a link spends on one message. Links work in parallel with each other and with the engine."""
+
+
+class Clock:
+    """Runs actions in order of their virtual time, and in order of scheduling within one instant."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self._actions: list[tuple[float, int, Callable[[], None]]] = []
+        self._numbers = count()
+
+    def at(self, time_ms: float, action: Callable[[], None]) -> None:
+        """Schedule an action."""
+        heapq.heappush(self._actions, (time_ms, next(self._numbers), action))
+
+    def run(self, until: Callable[[], bool] = lambda: False) -> None:
+        """Run until nothing is scheduled or the condition holds."""
+        while self._actions and not until():
+            self.now, _, action = heapq.heappop(self._actions)
+            action()
+
+
+class OutputQueue:
+    """A FIFO queue in which control messages overtake user messages, and user messages can be suspended."""
+
+    def __init__(self) -> None:
+        self.control: deque[object] = deque()
+        self.user: deque[object] = deque()
+        self.suspended = False
+
+    def __len__(self) -> int:
+        return len(self.user)
+
+    def add(self, message: object) -> None:
+        """Append a user message."""
+        self.user.append(message)
+
+    def take(self) -> object | None:
+        """Remove and return the next message to send, or None."""
+        if self.control:
+            return self.control.popleft()
+        return self.user.popleft() if self.user and not self.suspended else None
+
+
+class Link:
+    """Sends the messages of one output queue, one at a time."""
+
+    def __init__(self, source: "Broker", target: "Broker", *, slowdown: float = 1.0, opens_ms: float = 0.0) -> None:
+        self.queue = OutputQueue()
+        self.stopped = False
+        self._source, self._target = source, target
+        self._message_ms = LINK_MS * slowdown
+        self._opens_ms = opens_ms
+        self._busy = False
+
+    def wake(self) -> None:
+        """Start sending when the source's engine has finished the work that it was charged for so far."""
+        if not self._busy and not self.stopped:
+            self._busy = True
+            self._source.clock.at(max(self._source.now, self._opens_ms), self._send)
+
+    def _send(self) -> None:
+        message = self.queue.take()
+        if message is None:
+            self._busy = False
+        else:
+            clock = self._source.clock
+            clock.at(clock.now + self._message_ms * self._source.weight(message), partial(self._arrive, message))
+
+    def _arrive(self, message: object) -> None:
+        self._target.receive(self._source.name, message)
+        self._send()
+
+
+class Broker:
+    """A node that handles one message at a time. Subclasses implement `handle`."""
+
+    def __init__(self, name: str, clock: Clock, *, slowdown: float = 1.0) -> None:
+        self.name = name
+        self.clock = clock
+        self.links: dict[str, Link] = {}
+        self._message_ms = ENGINE_MS * slowdown
+        self._input: deque[tuple[str, object]] = deque()
+        self._free_ms = 0.0
+        self._busy = False
+
+    @property
+    def now(self) -> float:
+        """The engine's time, which is ahead of the clock by the work that the current message has cost."""
+        return max(self.clock.now, self._free_ms)
+
+    def charge(self, cost_ms: float) -> None:
+        """Keep the engine busy for longer."""
+        self._free_ms = self.now + cost_ms
+
+    def weight(self, message: object) -> int:  # noqa: ARG002
+        """Return how many messages this one counts as, for the engine and for the link."""
+        return 1
+
+    def receive(self, sender: str, message: object) -> None:
+        """Append a message to the input queue."""
+        self._input.append((sender, message))
+        if not self._busy:
+            self._busy = True
+            self._work()
+
+    def send(self, target: str, message: object, *, control: bool = False) -> None:
+        """Append a message to the output queue of a neighbour."""
+        link = self.links[target]
+        if control:
+            link.queue.control.append(message)
+        else:
+            link.queue.add(message)
+        link.wake()
+
+    def handle(self, sender: str, message: object) -> None:
+        """Process one message."""
+        raise NotImplementedError
+
+    def _work(self) -> None:
+        if not self._input:
+            self._busy = False
+            return
+        sender, message = self._input.popleft()
+        self.charge(self._message_ms * self.weight(message))
+        self.handle(sender, message)
+        self.clock.at(self.now, self._work)
