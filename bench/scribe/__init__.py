@@ -1,1 +1,10 @@
-"""`totalorder bench scribe`."""
+"""`totalorder bench scribe`: the shape and cost of multicast trees in large overlays, simulated.
+
+Nodes are placed on a generated transit-stub network. Each has the relay's own `RoutingState`, and a tree is the union of
+the routes from its members to its key. IP multicast, the baseline, uses the shortest paths from the same root.
+
+topology  the routers, their links and the shortest paths between them
+overlay   the nodes and their routing tables, either filled directly or built by the relay's join protocol
+trees     routes, trees, and their delay and stress
+plots     the figures
+"""

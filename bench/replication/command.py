@@ -1,0 +1,93 @@
+"""`totalorder bench replication`: runs the experiments and presents them."""
+
+import json
+from collections.abc import Mapping, Sequence
+from math import isnan
+from pathlib import Path
+
+from totalorder.bench.outcome import Outcome, Request, Table, write_text
+from totalorder.bench.replication import experiments, published
+from totalorder.bench.replication.experiments import INCREMENTAL, PRODUCT, SYNCHRONOUS, Sweep, mean
+from totalorder.bench.replication.metrics import Metrics
+
+_MEANS = ("lost", "dropped", "resumption_ms", "ordering_degree", "last_pending_ms", "replication_ms", "finished_ms")
+
+
+def run(request: Request) -> Outcome:
+    """Simulate all protocols. The results depend only on the size, not on the machine."""
+    request.say("Table 1")
+    table = experiments.table_1(request.size.pick(smoke=3, quick=20, full=100))
+    found = experiments.sweeps(request.size, request.say)
+    comparisons = experiments.compare(table, found)
+    data = {
+        "table_1": {name: _summary(runs) for name, runs in table.items()},
+        "sweeps": {
+            title: {"x": sweep.x, **{name: [_summary(runs) for runs in line] for name, line in sweep.runs.items()}}
+            for title, sweep in found.items()
+        },
+        "published": {what: {"published": a, "ours": None if isnan(b) else b} for what, a, b in comparisons},
+    }
+
+    def write() -> list[Path]:
+        from totalorder.bench.replication import plots
+
+        return [
+            write_text(request.out / "replication.json", json.dumps(data, indent=1)),
+            plots.failover(request.out / "replication-failover.png", found),
+            plots.balancing(request.out / "replication-balancing.png", found),
+        ]
+
+    beside = Table(
+        title="The paper's values and the simulated ones",
+        columns=("", "published", "simulated"),
+        rows=[(what, f"{theirs:.2f}", f"{ours:.2f}") for what, theirs, ours in comparisons],
+    )
+    return Outcome(data=data, tables=[_table_1(table), beside, _sensitivity(found)], write=write, broken=broken(table))
+
+
+def broken(table: Mapping[str, Sequence[Metrics]]) -> list[str]:
+    """Return the guarantees that some run violated: the relay's, and those of Table 1 except the refuted one."""
+    guarantees = {**published.TABLE_1, published.REFUTED: (True, False), PRODUCT: (True, True)}
+    return [
+        f"{name} was not {quality} in every run"
+        for name, promised in guarantees.items()
+        for quality, holds in zip(("complete", "ordered"), promised, strict=True)
+        if holds and not all(getattr(each, quality) for each in table[name])
+    ]
+
+
+def _summary(runs: Sequence[Metrics]) -> dict[str, float | None]:
+    counts = {"complete": sum(each.complete for each in runs), "ordered": sum(each.ordered for each in runs)}
+    return {"runs": len(runs), **counts, **{metric: mean(runs, metric) for metric in _MEANS}}
+
+
+def _table_1(table: Mapping[str, Sequence[Metrics]]) -> Table:
+    rows = []
+    for name, runs in table.items():
+        summary = _summary(runs)
+        claims = [f" ({'yes' if each else 'no'})" for each in published.TABLE_1.get(name, ())] or ["", ""]
+        formats = {"resumption_ms": ".0f", "ordering_degree": ".2f", "last_pending_ms": ".0f", "replication_ms": ".0f"}
+        cells = ["-" if summary[key] is None else format(summary[key], spec) for key, spec in formats.items()]
+        rows.append((name, f"{summary['complete']}{claims[0]}", f"{summary['ordered']}{claims[1]}", *cells))
+    return Table(
+        title=f"Runs of {len(table[PRODUCT])} that were complete and ordered (Table 1 in brackets); times in ms",
+        columns=("protocol", "complete", "ordered", "PDRD", "degree", "LMPT", "replication"),
+        rows=rows,
+    )
+
+
+def _sensitivity(found: Mapping[str, Sweep]) -> Table:
+    cases = (
+        (SYNCHRONOUS, "subscriptions", SYNCHRONOUS),
+        (INCREMENTAL, "subscriptions", INCREMENTAL),
+        (f"{INCREMENTAL}, free indexing", "free_index", INCREMENTAL),
+        (PRODUCT, "subscriptions", PRODUCT),
+    )
+    return Table(
+        title=f"With {found['subscriptions'].x[-1]:,} subscriptions; times in ms",
+        columns=("protocol", "PDRD", "replication"),
+        rows=[
+            (label, *(f"{found[sweep].line(name, metric)[-1]:,.0f}" for metric in ("resumption_ms", "replication_ms")))
+            for label, sweep, name in cases
+        ],
+    )

@@ -1,0 +1,98 @@
+"""The plots of `bench replication`. Published values are black."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from matplotlib.figure import Figure
+
+from totalorder.bench.replication import published
+from totalorder.bench.replication.experiments import BASIC, INCREMENTAL, PRODUCT, SYNCHRONOUS, UNBALANCED, Sweep
+
+_LABELS = {
+    "resumption_ms": "resumption delay, PDRD (ms)",
+    "ordering_degree": "ordering degree",
+    "replication_ms": "replication time (ms)",
+    "last_pending_ms": "last message processed, LMPT (ms)",
+    "finished_ms": "all delivered after (ms)",
+}
+_STYLES = {
+    "Basic": {"color": "C0", "marker": "v"},
+    "Synch": {"color": "C1", "marker": "s", "markersize": 7},
+    "Increm": {"color": "C3", "marker": "^"},
+    "None": {"color": "C7", "marker": "x"},
+    PRODUCT: {"color": "C2", "marker": "o", "markersize": 3},
+}
+
+
+def failover(path: Path, found: Mapping[str, Sweep]) -> Path:
+    """Plot the counterparts of Figures 7, 8 and 9, one in each row."""
+    figure = Figure(figsize=(11, 8.5), layout="constrained")
+    grid = figure.subplots(3, 3)
+    rows = {"subscriptions": "subscriptions", "fanout": "mean fan-out", "pending": "pending publications"}
+    for row, (sweep, label) in zip(grid, rows.items(), strict=True):
+        for axes, metric in zip(row, ("resumption_ms", "ordering_degree", "replication_ms"), strict=True):
+            for name in (BASIC, SYNCHRONOUS, INCREMENTAL, PRODUCT):
+                _line(axes, found[sweep], name, metric)
+            _label(axes, label, metric, log_x=sweep == "subscriptions")
+    incremental = published.INCREMENTAL_RESUMPTION_MS
+    _point(grid[0][0], 10_000, incremental, "Increm")
+    _point(grid[0][0], 10_000, incremental / published.RESUMPTION_BY_SUBSCRIPTIONS, "Synch")
+    _level(grid[0][1], published.ORDERING, "Increm")
+    _level(grid[1][1], published.LOWEST_ORDERING_BY_FANOUT, "Increm, lowest")
+    _level(grid[2][1], published.ORDERING, "Increm")
+    figure.legend(*grid[0][0].get_legend_handles_labels(), loc="outside upper center", ncols=4)
+    figure.savefig(path, dpi=90)
+    return path
+
+
+def balancing(path: Path, found: Mapping[str, Sweep]) -> Path:
+    """Plot the counterparts of Figure 10 in the first row, and of Figure 11 in the second."""
+    figure = Figure(figsize=(11, 6.5), layout="constrained")
+    neighbours, congestion = figure.subplots(2, 3)
+    panels = (
+        ("neighbours", "resumption_ms", "1,000 subscriptions in all", published.RESUMPTION_WITH_20_NEIGHBOURS),
+        ("full_neighbours", "resumption_ms", "500 subscriptions each", published.RESUMPTION_WITH_20_FULL_NEIGHBOURS),
+        ("full_neighbours", "replication_ms", "500 subscriptions each", published.REPLICATION_WITH_20_FULL_NEIGHBOURS),
+    )
+    for axes, (sweep, metric, label, growth) in zip(neighbours, panels, strict=True):
+        line = found[sweep].line(INCREMENTAL, metric)
+        axes.plot(found[sweep].x, [value / line[0] for value in line], **_STYLES["Increm"])
+        _point(axes, 20, growth, "Increm")
+        axes.set(xlabel=f"neighbours, {label}", ylabel=f"{_LABELS[metric].removesuffix(' (ms)')}, relative")
+        axes.set(xticks=(1, 5, 10, 15, 20), ylim=(0, 1.15 * max(growth, max(line) / line[0])))
+        axes.grid(alpha=0.3)
+    for axes, metric in zip(congestion, ("ordering_degree", "last_pending_ms", "finished_ms"), strict=True):
+        for name in found["congestion"].runs:
+            if name != UNBALANCED or metric == "finished_ms":
+                _line(axes, found["congestion"], name, metric)
+        _label(axes, "slowdown of the faulty broker", metric, log_x=False)
+    _level(congestion[0], published.LOWEST_ORDERING_BASIC_MS, "Basic-MS, lowest")
+    _level(congestion[0], published.LOWEST_ORDERING_INCREMENTAL_MS, "Increm-MS, lowest")
+    figure.legend(*congestion[2].get_legend_handles_labels(), loc="outside lower center", ncols=7)
+    figure.savefig(path, dpi=90)
+    return path
+
+
+def _line(axes: Any, sweep: Sweep, name: str, metric: str) -> None:
+    style = {"markersize": 5, "linestyle": ":" if name.endswith("RO") else "-", **_STYLES[name.split("-")[0]]}
+    axes.plot(sweep.x, sweep.line(name, metric), label="no replica" if name == UNBALANCED else name, **style)
+
+
+def _label(axes: Any, x: str, metric: str, *, log_x: bool) -> None:
+    axes.set(xlabel=x, ylabel=_LABELS[metric], xscale="log" if log_x else "linear")
+    if metric == "ordering_degree":
+        axes.set_ylim(0.4, 1.03)
+    else:
+        axes.set_yscale("log")
+    axes.grid(alpha=0.3)
+
+
+def _point(axes: Any, x: float, y: float, name: str) -> None:
+    axes.plot(x, y, "k*", markersize=9)
+    axes.annotate(f"published: {name}", (x, y), (-8, 0), textcoords="offset points", ha="right", va="center", size=8)
+
+
+def _level(axes: Any, y: float, name: str) -> None:
+    axes.axhline(y, color="black", linestyle="--", linewidth=1)
+    axes.text(0.02, y - 0.01, f"published: {name}", transform=axes.get_yaxis_transform(), va="top", size=8)
