@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import count
+from math import inf
 
 ENGINE_MS = 1.0
 """The time that an engine spends on one message."""
@@ -15,14 +16,19 @@ LINK_MS = 1.0
 class Clock:
     """Runs actions in order of their virtual time, and in order of scheduling within one instant."""
 
-    def __init__(self) -> None:
-        self.now = 0.0
+    def __init__(self, now: float = 0.0) -> None:
+        self.now = now
         self._actions: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
 
     def at(self, time_ms: float, action: Callable[[], None]) -> None:
         """Schedule an action."""
         heapq.heappush(self._actions, (time_ms, next(self._numbers), action))
+
+    def every(self, period_ms: float, action: Callable[[], None]) -> None:
+        """Run an action now and then periodically."""
+        action()
+        self.at(self.now + period_ms, partial(self.every, period_ms, action))
 
     def run(self, until: Callable[[], bool] = lambda: False) -> None:
         """Run until nothing is scheduled or the condition holds."""
@@ -56,7 +62,7 @@ class OutputQueue:
 class Link:
     """Sends the messages of one output queue, one at a time."""
 
-    def __init__(self, source: "Broker", target: "Broker", *, slowdown: float = 1.0, opens_ms: float = 0.0) -> None:
+    def __init__(self, source: "Broker", target: "Broker", *, slowdown: float = 1.0, opens_ms: float = -inf) -> None:
         self.queue = OutputQueue()
         self.stopped = False
         self._source, self._target = source, target
@@ -76,7 +82,7 @@ class Link:
             self._busy = False
         else:
             clock = self._source.clock
-            clock.at(clock.now + self._message_ms * self._source.weight(message), partial(self._arrive, message))
+            clock.at(clock.now + self._message_ms, partial(self._arrive, message))
 
     def _arrive(self, message: object) -> None:
         self._target.receive(self._source.name, message)
@@ -92,7 +98,7 @@ class Broker:
         self.links: dict[str, Link] = {}
         self._message_ms = ENGINE_MS * slowdown
         self._input: deque[tuple[str, object]] = deque()
-        self._free_ms = 0.0
+        self._free_ms = clock.now
         self._busy = False
 
     @property
@@ -103,10 +109,6 @@ class Broker:
     def charge(self, cost_ms: float) -> None:
         """Keep the engine busy for longer."""
         self._free_ms = self.now + cost_ms
-
-    def weight(self, message: object) -> int:  # noqa: ARG002
-        """Return how many messages this one counts as, for the engine and for the link."""
-        return 1
 
     def receive(self, sender: str, message: object) -> None:
         """Append a message to the input queue."""
@@ -133,6 +135,6 @@ class Broker:
             self._busy = False
             return
         sender, message = self._input.popleft()
-        self.charge(self._message_ms * self.weight(message))
+        self.charge(self._message_ms)
         self.handle(sender, message)
         self.clock.at(self.now, self._work)

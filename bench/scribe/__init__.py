@@ -4,7 +4,9 @@ Nodes are placed on a generated transit-stub network. Each has the relay's own `
 the routes from its members to its key. IP multicast, the baseline, uses the shortest paths from the same root.
 
 topology  the routers, their links and the shortest paths between them
-overlay   the nodes and their routing tables, either filled directly or built by the relay's join protocol
+overlay   the nodes, and routing tables that are filled directly
+joins     routing tables that the join protocol builds, for comparison
 trees     routes, trees, and their delay and stress
+published the values of the Scribe evaluation
 plots     the figures
 """
