@@ -7,7 +7,7 @@ from pathlib import Path
 
 from totalorder.bench.outcome import Outcome, Request, Table, write_text
 from totalorder.bench.replication import experiments, published
-from totalorder.bench.replication.experiments import INCREMENTAL, PRODUCT, SYNCHRONOUS, Sweep, mean
+from totalorder.bench.replication.experiments import FREE_INDEX, INCREMENTAL, PRODUCT, mean
 from totalorder.bench.replication.metrics import Metrics
 
 _MEANS = ("lost", "dropped", "resumption_ms", "ordering_degree", "last_pending_ms", "replication_ms", "finished_ms")
@@ -18,14 +18,17 @@ def run(request: Request) -> Outcome:
     request.say("Table 1")
     table = experiments.table_1(request.size.pick(smoke=3, quick=20, full=100))
     found = experiments.sweeps(request.size, request.say)
-    comparisons = experiments.compare(table, found)
+    comparisons = {
+        costly.what: {"published": costly.published, "simulated": costly.ours, "free indexing": free.ours}
+        for costly, free in zip(*(experiments.compare(table, found, x) for x in (INCREMENTAL, FREE_INDEX)), strict=True)
+    }
     data = {
         "table_1": {name: _summary(runs) for name, runs in table.items()},
         "sweeps": {
             title: {"x": sweep.x, **{name: [_summary(runs) for runs in line] for name, line in sweep.runs.items()}}
             for title, sweep in found.items()
         },
-        "published": {what: {"published": a, "ours": None if isnan(b) else b} for what, a, b in comparisons},
+        "published": {what: {k: None if isnan(v) else v for k, v in row.items()} for what, row in comparisons.items()},
     }
 
     def write() -> list[Path]:
@@ -39,10 +42,10 @@ def run(request: Request) -> Outcome:
 
     beside = Table(
         title="The paper's values and the simulated ones",
-        columns=("", "published", "simulated"),
-        rows=[(what, f"{theirs:.2f}", f"{ours:.2f}") for what, theirs, ours in comparisons],
+        columns=("", "published", "simulated", "free indexing"),
+        rows=[(what, *(f"{v:.{3 if v < 0.1 else 2}f}" for v in row.values())) for what, row in comparisons.items()],
     )
-    return Outcome(data=data, tables=[_table_1(table), beside, _sensitivity(found)], write=write, broken=broken(table))
+    return Outcome(data=data, tables=[_table_1(table), beside], write=write, broken=broken(table))
 
 
 def broken(table: Mapping[str, Sequence[Metrics]]) -> list[str]:
@@ -73,21 +76,4 @@ def _table_1(table: Mapping[str, Sequence[Metrics]]) -> Table:
         title=f"Runs of {len(table[PRODUCT])} that were complete and ordered (Table 1 in brackets); times in ms",
         columns=("protocol", "complete", "ordered", "PDRD", "degree", "LMPT", "replication"),
         rows=rows,
-    )
-
-
-def _sensitivity(found: Mapping[str, Sweep]) -> Table:
-    cases = (
-        (SYNCHRONOUS, "subscriptions", SYNCHRONOUS),
-        (INCREMENTAL, "subscriptions", INCREMENTAL),
-        (f"{INCREMENTAL}, free indexing", "free_index", INCREMENTAL),
-        (PRODUCT, "subscriptions", PRODUCT),
-    )
-    return Table(
-        title=f"With {found['subscriptions'].x[-1]:,} subscriptions; times in ms",
-        columns=("protocol", "PDRD", "replication"),
-        rows=[
-            (label, *(f"{found[sweep].line(name, metric)[-1]:,.0f}" for metric in ("resumption_ms", "replication_ms")))
-            for label, sweep, name in cases
-        ],
     )

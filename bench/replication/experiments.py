@@ -14,6 +14,8 @@ from totalorder.bench.replication.workload import Scenario, Workload, generate
 PRODUCT = "totalorder"
 BASIC, SYNCHRONOUS, INCREMENTAL = FAILOVER = tuple(str(each) for each in PROTOCOLS if each.mode is Mode.FAILOVER)
 BALANCING = tuple(str(each) for each in PROTOCOLS if each.mode is not Mode.FAILOVER)
+FREE_INDEX = f"{INCREMENTAL}, free indexing"
+"""The incremental protocol if indexing costs nothing. Its times depend strongly on that cost, which is not published."""
 UNBALANCED = str(Protocol(Replication.NONE, Mode.SCHEDULING))
 TABLE_SCENARIO = Scenario(subscriptions=200, neighbours=4, publishers=2, live=100)
 
@@ -22,6 +24,8 @@ _BY_NAME = {str(each): each for each in (*PROTOCOLS, Protocol(Replication.NONE, 
 
 def run(name: str, workloads: Sequence[Workload]) -> list[Metrics]:
     """Run one protocol on each workload."""
+    if name == FREE_INDEX:
+        return run(INCREMENTAL, [replace(each, scenario=replace(each.scenario, index_ms=0.0)) for each in workloads])
     return [
         evaluate(each, product.simulate(each) if name == PRODUCT else simulate(_BY_NAME[name], each))
         for each in workloads
@@ -54,7 +58,7 @@ class Sweep:
 
 def sweeps(size: Size, say: Callable[[str], None]) -> dict[str, Sweep]:
     """Run the experiments of Figures 7 to 11. A smoke run has a tenth of the subscriptions and publications."""
-    seeds = size.pick(smoke=1, quick=2, full=10)
+    seeds = size.pick(smoke=1, quick=2, full=5)
     shrink = size.pick(smoke=10, quick=1, full=1)
     base = Scenario(subscriptions=1_000 // shrink, pending=100 // shrink, live=50 // shrink)
 
@@ -69,16 +73,11 @@ def sweeps(size: Size, say: Callable[[str], None]) -> dict[str, Sweep]:
     def scaled(*values: int) -> list[int]:
         return [value // shrink for value in values]
 
-    failover, neighbours = (*FAILOVER, PRODUCT), (1, 2, 5, 10, 20)
+    failover, neighbours = (*FAILOVER, FREE_INDEX, PRODUCT), (1, 2, 5, 10, 20)
     skews = [(False, 2.0), (False, 1.0), (False, 0.5), (False, 0.1), (True, 0.5), (True, 1.0), (True, 4.0)]
     populations = scaled(100, 300, 1_000, 3_000, 10_000)
     return {
         "subscriptions": sweep("subscriptions", failover, [(n, replace(base, subscriptions=n)) for n in populations]),
-        "free_index": sweep(
-            "the cost of indexing",
-            (SYNCHRONOUS, INCREMENTAL),
-            [(populations[-1], replace(base, subscriptions=populations[-1], index_ms=0.0))],
-        ),
         "fanout": sweep(
             "fan-out",
             failover,
@@ -87,10 +86,12 @@ def sweeps(size: Size, say: Callable[[str], None]) -> dict[str, Sweep]:
         "pending": sweep(
             "pending publications", failover, [(n, replace(base, pending=n)) for n in scaled(100, 250, 500, 1_000)]
         ),
-        "neighbours": sweep("neighbours", (INCREMENTAL,), [(n, replace(base, neighbours=n)) for n in neighbours]),
+        "neighbours": sweep(
+            "neighbours", (INCREMENTAL, FREE_INDEX), [(n, replace(base, neighbours=n)) for n in neighbours]
+        ),
         "full_neighbours": sweep(
             "neighbours and subscriptions",
-            (INCREMENTAL,),
+            (INCREMENTAL, FREE_INDEX),
             [(n, replace(base, neighbours=n, subscriptions=500 * n // shrink)) for n in neighbours],
         ),
         "congestion": sweep(
@@ -109,32 +110,35 @@ class Comparison(NamedTuple):
     ours: float
 
 
-def compare(table: Mapping[str, Sequence[Metrics]], found: Mapping[str, Sweep]) -> list[Comparison]:
-    """Return the simulated counterpart of each ratio and degree that the paper's text states."""
+def compare(table: Mapping[str, Sequence[Metrics]], found: Mapping[str, Sweep], incremental: str) -> list[Comparison]:
+    """Return the simulated counterpart of each ratio and degree that the paper's text states.
+
+    `incremental` is INCREMENTAL or FREE_INDEX.
+    """
 
     def ratios(sweep: str, metric: str, first: str, second: str) -> list[float]:
         lines = (found[sweep].line(name, metric) for name in (first, second))
         return [a / b if b else float("nan") for a, b in zip(*lines, strict=True)]
 
     def growth(sweep: str, metric: str) -> float:
-        line = found[sweep].line(INCREMENTAL, metric)
+        line = found[sweep].line(incremental, metric)
         return line[-1] / line[0]
 
-    def ordering(sweep: str, name: str = INCREMENTAL) -> list[float]:
+    def ordering(sweep: str, name: str = incremental) -> list[float]:
         return found[sweep].line(name, "ordering_degree")
 
     rows = {
         "PDRD, Increm / Synch, most subscriptions": (
             published.RESUMPTION_BY_SUBSCRIPTIONS,
-            ratios("subscriptions", "resumption_ms", INCREMENTAL, SYNCHRONOUS)[-1],
+            ratios("subscriptions", "resumption_ms", incremental, SYNCHRONOUS)[-1],
         ),
         "PDRD, Increm / Synch, 500 pending": (
             published.RESUMPTION_BY_FANOUT,
-            fmean(ratios("fanout", "resumption_ms", INCREMENTAL, SYNCHRONOUS)),
+            fmean(ratios("fanout", "resumption_ms", incremental, SYNCHRONOUS)),
         ),
         "Replication time, Synch / Increm": (
             published.REPLICATION_TIME,
-            ratios("subscriptions", "replication_ms", SYNCHRONOUS, INCREMENTAL)[-1],
+            ratios("subscriptions", "replication_ms", SYNCHRONOUS, incremental)[-1],
         ),
         "Fraction dropped, Basic": (published.BASIC_DROPPED, fmean(each.dropped for each in table[BASIC])),
         "Ordering degree, Increm": (published.ORDERING, fmean(ordering("subscriptions"))),

@@ -7,7 +7,7 @@ from typing import Any
 from matplotlib.figure import Figure
 
 from totalorder.bench.replication import published
-from totalorder.bench.replication.experiments import BASIC, INCREMENTAL, PRODUCT, SYNCHRONOUS, UNBALANCED, Sweep
+from totalorder.bench.replication.experiments import FREE_INDEX, INCREMENTAL, PRODUCT, UNBALANCED, Sweep
 
 _LABELS = {
     "resumption_ms": "resumption delay, PDRD (ms)",
@@ -32,7 +32,7 @@ def failover(path: Path, found: Mapping[str, Sweep]) -> Path:
     rows = {"subscriptions": "subscriptions", "fanout": "mean fan-out", "pending": "pending publications"}
     for row, (sweep, label) in zip(grid, rows.items(), strict=True):
         for axes, metric in zip(row, ("resumption_ms", "ordering_degree", "replication_ms"), strict=True):
-            for name in (BASIC, SYNCHRONOUS, INCREMENTAL, PRODUCT):
+            for name in found[sweep].runs:
                 _line(axes, found[sweep], name, metric)
             _label(axes, label, metric, log_x=sweep == "subscriptions")
     incremental = published.INCREMENTAL_RESUMPTION_MS
@@ -41,7 +41,7 @@ def failover(path: Path, found: Mapping[str, Sweep]) -> Path:
     _level(grid[0][1], published.ORDERING, "Increm")
     _level(grid[1][1], published.LOWEST_ORDERING_BY_FANOUT, "Increm, lowest")
     _level(grid[2][1], published.ORDERING, "Increm")
-    figure.legend(*grid[0][0].get_legend_handles_labels(), loc="outside upper center", ncols=4)
+    figure.legend(*grid[0][0].get_legend_handles_labels(), loc="outside upper center", ncols=5)
     figure.savefig(path, dpi=90)
     return path
 
@@ -56,12 +56,14 @@ def balancing(path: Path, found: Mapping[str, Sweep]) -> Path:
         ("full_neighbours", "replication_ms", "500 subscriptions each", published.REPLICATION_WITH_20_FULL_NEIGHBOURS),
     )
     for axes, (sweep, metric, label, growth) in zip(neighbours, panels, strict=True):
-        line = found[sweep].line(INCREMENTAL, metric)
-        axes.plot(found[sweep].x, [value / line[0] for value in line], **_STYLES["Increm"])
+        for name, style in ((INCREMENTAL, "-"), (FREE_INDEX, ":")):
+            line = found[sweep].line(name, metric)
+            axes.plot(found[sweep].x, [y / line[0] for y in line], linestyle=style, label=name, **_STYLES["Increm"])
         _point(axes, 20, growth, "Increm")
         axes.set(xlabel=f"neighbours, {label}", ylabel=f"{_LABELS[metric].removesuffix(' (ms)')}, relative")
-        axes.set(xticks=(1, 5, 10, 15, 20), ylim=(0, 1.15 * max(growth, max(line) / line[0])))
+        axes.set(xticks=(1, 5, 10, 15, 20), ylim=(0, None))
         axes.grid(alpha=0.3)
+    neighbours[1].legend(fontsize="small")
     for axes, metric in zip(congestion, ("ordering_degree", "last_pending_ms", "finished_ms"), strict=True):
         for name in found["congestion"].runs:
             if name != UNBALANCED or metric == "finished_ms":
@@ -75,7 +77,11 @@ def balancing(path: Path, found: Mapping[str, Sweep]) -> Path:
 
 
 def _line(axes: Any, sweep: Sweep, name: str, metric: str) -> None:
-    style = {"markersize": 5, "linestyle": ":" if name.endswith("RO") else "-", **_STYLES[name.split("-")[0]]}
+    style = {
+        "markersize": 5,
+        "linestyle": ":" if name.endswith("RO") or name == FREE_INDEX else "-",
+        **_STYLES[name.split("-")[0]],
+    }
     axes.plot(sweep.x, sweep.line(name, metric), label="no replica" if name == UNBALANCED else name, **style)
 
 

@@ -178,7 +178,7 @@ class Replica(ContentBroker):
 
 
 class Neighbour(ContentBroker):
-    """Algorithm 2 (basic), Algorithm 3 (synchronous), the wait-ready queue (incremental), scheduling and re-ordering."""
+    """Algorithm 2 (basic), Algorithm 3 (synchronous), the wait-ready queue (incremental), and load balancing."""
 
     def __init__(self, name: str, clock: Clock, protocol: Protocol, workload: Workload, trace: Trace) -> None:
         super().__init__(name, clock, protocol, workload, trace)

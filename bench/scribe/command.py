@@ -102,7 +102,7 @@ def run(request: Request) -> Outcome:
 
 
 def broken(lookups: Mapping[int, Lookups]) -> list[str]:
-    """Return the violations of Pastry's guarantees: routes end at the closest node, in under ⌈log₁₆ N⌉ hops on average."""
+    """Check that routes end at the closest node, and take fewer than ⌈log₁₆ N⌉ hops on average."""
     failures = []
     for nodes, each in lookups.items():
         if each.misrouted:
