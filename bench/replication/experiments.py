@@ -15,7 +15,7 @@ PRODUCT = "totalorder"
 BASIC, SYNCHRONOUS, INCREMENTAL = FAILOVER = tuple(str(each) for each in PROTOCOLS if each.mode is Mode.FAILOVER)
 BALANCING = tuple(str(each) for each in PROTOCOLS if each.mode is not Mode.FAILOVER)
 FREE_INDEX = f"{INCREMENTAL}, free indexing"
-"""The incremental protocol if indexing costs nothing. Its times depend strongly on that cost, which is not published."""
+"""The incremental protocol if indexing costs nothing. Its times depend strongly on that unpublished cost."""
 UNBALANCED = str(Protocol(Replication.NONE, Mode.SCHEDULING))
 TABLE_SCENARIO = Scenario(subscriptions=200, neighbours=4, publishers=2, live=100)
 

@@ -70,11 +70,16 @@ class Link:
         self._opens_ms = opens_ms
         self._busy = False
 
-    def wake(self) -> None:
-        """Start sending when the source's engine has finished the work that it was charged for so far."""
+    def add_control(self, message: object) -> None:
+        """Queue a control message."""
+        self.queue.control.append(message)
+        self.wake(self._source.clock.now)
+
+    def wake(self, time_ms: float) -> None:
+        """Start sending at a given time, unless the link is sending already."""
         if not self._busy and not self.stopped:
             self._busy = True
-            self._source.clock.at(max(self._source.now, self._opens_ms), self._send)
+            self._source.clock.at(max(time_ms, self._opens_ms), self._send)
 
     def _send(self) -> None:
         message = self.queue.take()
@@ -121,10 +126,11 @@ class Broker:
         """Append a message to the output queue of a neighbour."""
         link = self.links[target]
         if control:
-            link.queue.control.append(message)
+            # A link that is already sending must not see the message before the engine has got this far.
+            self.clock.at(self.now, partial(link.add_control, message))
         else:
             link.queue.add(message)
-        link.wake()
+            link.wake(self.now)
 
     def handle(self, sender: str, message: object) -> None:
         """Process one message."""

@@ -34,10 +34,11 @@ def failover(path: Path, found: Mapping[str, Sweep]) -> Path:
         for axes, metric in zip(row, ("resumption_ms", "ordering_degree", "replication_ms"), strict=True):
             for name in found[sweep].runs:
                 _line(axes, found[sweep], name, metric)
-            _label(axes, label, metric, log_x=sweep == "subscriptions")
+            _label(axes, label, metric, log_x=sweep == "subscriptions", log_y=True)
     incremental = published.INCREMENTAL_RESUMPTION_MS
-    _point(grid[0][0], 10_000, incremental, "Increm")
-    _point(grid[0][0], 10_000, incremental / published.RESUMPTION_BY_SUBSCRIPTIONS, "Synch")
+    grid[0][0].plot(10_000, incremental, "k*", markersize=9)
+    _point(grid[0][0], 10_000, incremental / published.RESUMPTION_BY_SUBSCRIPTIONS, "Synch and Increm")
+    grid[0][0].set_ylim(top=60_000)
     _level(grid[0][1], published.ORDERING, "Increm")
     _level(grid[1][1], published.LOWEST_ORDERING_BY_FANOUT, "Increm, lowest")
     _level(grid[2][1], published.ORDERING, "Increm")
@@ -68,7 +69,7 @@ def balancing(path: Path, found: Mapping[str, Sweep]) -> Path:
         for name in found["congestion"].runs:
             if name != UNBALANCED or metric == "finished_ms":
                 _line(axes, found["congestion"], name, metric)
-        _label(axes, "slowdown of the faulty broker", metric, log_x=False)
+        _label(axes, "slowdown of the faulty broker", metric, log_x=False, log_y=False)
     _level(congestion[0], published.LOWEST_ORDERING_BASIC_MS, "Basic-MS, lowest")
     _level(congestion[0], published.LOWEST_ORDERING_INCREMENTAL_MS, "Increm-MS, lowest")
     figure.legend(*congestion[2].get_legend_handles_labels(), loc="outside lower center", ncols=7)
@@ -85,18 +86,18 @@ def _line(axes: Any, sweep: Sweep, name: str, metric: str) -> None:
     axes.plot(sweep.x, sweep.line(name, metric), label="no replica" if name == UNBALANCED else name, **style)
 
 
-def _label(axes: Any, x: str, metric: str, *, log_x: bool) -> None:
+def _label(axes: Any, x: str, metric: str, *, log_x: bool, log_y: bool) -> None:
     axes.set(xlabel=x, ylabel=_LABELS[metric], xscale="log" if log_x else "linear")
     if metric == "ordering_degree":
         axes.set_ylim(0.4, 1.03)
-    else:
+    elif log_y:
         axes.set_yscale("log")
     axes.grid(alpha=0.3)
 
 
 def _point(axes: Any, x: float, y: float, name: str) -> None:
     axes.plot(x, y, "k*", markersize=9)
-    axes.annotate(f"published: {name}", (x, y), (-8, 0), textcoords="offset points", ha="right", va="center", size=8)
+    axes.annotate(f"published: {name}", (x, y), (0, 7), textcoords="offset points", ha="right", size=8)
 
 
 def _level(axes: Any, y: float, name: str) -> None:

@@ -199,11 +199,11 @@ class Neighbour(ContentBroker):
                 self.subscriptions.insert(message, REPLICA)
                 if self._wait_ready is not None:
                     self._wait_ready.make_ready(message)
-                    self.links[REPLICA].wake()
+                    self.links[REPLICA].wake(self.now)
             case Control.REPLICATION_DONE:
                 self._wait_ready = None
                 self.links[REPLICA].queue.suspended = False
-                self.links[REPLICA].wake()
+                self.links[REPLICA].wake(self.now)
             case Publication() if sender == CLIENT:
                 self.route(message)
             case Publication():
@@ -230,7 +230,7 @@ class Neighbour(ContentBroker):
             tagged = Tagged(publication, self.subscriptions.matching(publication, FAULTY))
             self.charge(self.workload.scenario.index_ms * len(tagged.matching))
             self._wait_ready.index(tagged)
-            self.links[REPLICA].wake()
+            self.links[REPLICA].wake(self.now)
         else:
             self.send(hop, publication)
 

@@ -121,3 +121,11 @@ def test_the_command_writes_its_data_and_plots(tmp_path):
     assert [path.read_bytes()[:4] for path in plots] == [b"\x89PNG"] * 2
     assert not outcome.broken
     json.dumps(outcome.data, allow_nan=False)
+
+
+def test_indexing_the_pending_publications_delays_only_the_incremental_replica():
+    def replication_ms(name, pending):
+        return experiments.run(name, [generate(Scenario(subscriptions=200, pending=pending), 0)])[0].replication_ms
+
+    assert replication_ms("Increm-Failover", 1_000) > 2 * replication_ms("Increm-Failover", 100)
+    assert replication_ms("Synch-Failover", 1_000) == pytest.approx(replication_ms("Synch-Failover", 100), rel=0.25)
