@@ -36,9 +36,9 @@ def _details(name: str, curves: Sequence[Curve]) -> Table:
     rows = []
     for curve in curves:
         result, summary = curve.result, curve.result.summary()
-        numbers = summary["p50"], summary["p99"], result.copies, result.late, result.absent, result.pairs
+        numbers = summary["p50"], summary["p99"], result.late, result.absent, result.pairs
         rows.append([f"{result.scenario.algorithm}, {curve.label}", *(f"{number:,.0f}" for number in numbers)])
-    columns = ["", "p50", "p99", "Copies", "Late", "Absent", "Pairs"]
+    columns = ["", "p50", "p99", "Late", "Absent", "Pairs"]
     return Table(title=f"Figure {name} (delays in ticks)", columns=columns, rows=rows)
 
 
@@ -59,13 +59,14 @@ def _comparison(figures: Figures) -> Table:
     costs = [f"{curve.result.median / unordered:.1f}" for curve in (theory, edge)]
     rows = [
         ["6: ordered / unordered delay", "3 to 5", *costs],
+        ["6: copies per event and process", "not stated", *(f"{curve.result.copies:.0f}" for curve in (theory, edge))],
         ["6: holes at TTL 5", "none", _holes([short]), ""],
         ["7a: delay, highest / lowest rate", "little impact", *_ratios(figures["7a"])],
         ["7b: delay, largest / smallest system", "under 2", *_ratios(figures["7b"])],
         ["10: delay, with / without loss", "limited impact", *_ratios(figures["10"])],
     ]
     for name, curves in {
-        "6, 7 and 10: holes with the TTL of the theory": [theory, edge, *figures["7a"], *figures["7b"], *figures["10"]],
+        "7 and 10: holes with the TTL of the theory": [*figures["7a"], *figures["7b"], *figures["10"]],
         "8: holes under churn": figures["8"],
         "9: holes under churn, Cyclon": figures["9"],
     }.items():

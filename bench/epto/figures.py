@@ -37,8 +37,9 @@ def experiments(size: Size) -> dict[str, list[tuple[str, Scenario]]]:
     small, medium = size.pick(smoke=(20, 24), quick=(100, 200), full=(100, 500))
     sizes = size.pick(smoke=(20, 24), quick=(100, 200, 1000), full=(100, 500, 2000, 10_000))
     rounds = size.pick(smoke=3, quick=10, full=10)
-    paper, edge = _scenario(small, Algorithm.GLOBAL, rounds), _scenario(small, Algorithm.EDGE, rounds)
-    both = [_scenario(medium, algorithm, rounds) for algorithm in (Algorithm.GLOBAL, Algorithm.EDGE)]
+    compared = Algorithm.GLOBAL, Algorithm.EDGE
+    paper, edge = (replace(_scenario(small, algorithm, rounds), count_copies=True) for algorithm in compared)
+    both = [_scenario(medium, algorithm, rounds) for algorithm in compared]
     churns = size.pick(smoke=(0.05,), quick=(0.01, 0.05), full=(0.01, 0.02, 0.05))
     losses = size.pick(smoke=(0.1,), quick=(0, 0.1), full=(0, 0.05, 0.1))
     rates = size.pick(smoke=(0.05, 0.1), quick=(0.01, 0.1), full=(0.01, 0.05, 0.1))
@@ -61,7 +62,7 @@ def experiments(size: Size) -> dict[str, list[tuple[str, Scenario]]]:
 
 def run_figures(size: Size, say: Say) -> Figures:
     """Runs every scenario once, with as many seeds as it takes to broadcast enough events."""
-    events = size.pick(smoke=1, quick=100, full=500)
+    events = size.pick(smoke=1, quick=100, full=250)
 
     @cache
     def result(scenario: Scenario) -> Result:

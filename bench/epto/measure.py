@@ -28,7 +28,7 @@ class Result:
         unordered: The ticks from broadcast to the round in which the event arrived.
         late: Pairs in which the event arrived after its turn. The paper drops it, and an edge group tags it.
         absent: Pairs in which the event was not delivered by the end of the run or of the process.
-        copies: The copies of each event that were sent, per process.
+        copies: The copies of each event that were sent, per process, if the scenario counts them.
     """
 
     scenario: Scenario
@@ -38,7 +38,7 @@ class Result:
     unordered: NDArray[np.float64]
     late: int
     absent: int
-    copies: float
+    copies: float | None
 
     @property
     def median(self) -> float:
@@ -115,5 +115,5 @@ def measure(scenario: Scenario, seeds: Sequence[int]) -> Result:
         unordered=np.concatenate(unordered),
         late=late,
         absent=absent,
-        copies=float(np.mean(copies)),
+        copies=float(np.mean(copies)) if scenario.count_copies else None,
     )

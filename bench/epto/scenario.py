@@ -49,6 +49,7 @@ class Scenario:
         cyclon: Whether peers come from Cyclon. Otherwise every process knows exactly who is alive.
         loss: The probability that a ball is lost.
         network: The distribution of latencies.
+        count_copies: Whether to go on after the last delivery, in order to count the copies that still circulate.
     """
 
     processes: int
@@ -60,6 +61,7 @@ class Scenario:
     cyclon: bool = False
     loss: float = 0.0
     network: Network = Network.WAN
+    count_copies: bool = False
 
 
 def paper_ttl(processes: int, algorithm: Algorithm) -> int:

@@ -18,7 +18,7 @@ from totalorder.edge.core.order import fanout
 MAX_OBSERVED = 500
 """In a larger system all processes disseminate, but only this many are measured."""
 SETTLE_ROUNDS = 14
-"""The simulation runs for TTL plus this many rounds after the last broadcast."""
+"""The simulation runs for at most TTL plus this many rounds after the last broadcast."""
 _CYCLON_WARM_UP_ROUNDS = 20
 _LATENCY_DRAWS = 1 << 14
 
@@ -77,6 +77,8 @@ class Simulation:
             self._at(time, self._broadcast, event)
         if self.scenario.churn:
             self._at(ROUND_TICKS, self._churn, round(self.scenario.churn * self.scenario.processes))
+        if not self.scenario.count_copies:
+            self._at(float(self.born[-1]), self._end_if_stable, 0)
         while self._agenda[0][0] < self._end:
             now, _, action, argument = heapq.heappop(self._agenda)
             action(now, argument)
@@ -85,6 +87,13 @@ class Simulation:
     def _at(self, time: float, action: Callable[[float, int], None], argument: int) -> None:
         self._scheduled += 1
         heapq.heappush(self._agenda, (time, self._scheduled, action, argument))
+
+    def _end_if_stable(self, now: float, _: int) -> None:
+        """Balls circulate long after every event is stable everywhere, but they change no delivery any more."""
+        processes = (node.process for node in self.nodes if node.process.observed)
+        if all(process.stable.max() < len(process.times) for process in processes):
+            self._end = now
+        self._at(now + ROUND_TICKS, self._end_if_stable, 0)
 
     def _latencies(self) -> Iterator[float]:
         """Yields the latency of one ball after another. A lost ball has an infinite latency."""

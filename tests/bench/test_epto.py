@@ -55,13 +55,13 @@ class Transcription(Process):
 @pytest.mark.parametrize("ttl", [2, 3, 8])
 @pytest.mark.parametrize("faults", [{}, {"loss": 0.3, "churn": 0.05}])
 def test_the_simulator_delivers_what_the_printed_algorithm_delivers(ttl, faults):
-    scenario = Scenario(processes=20, algorithm=Algorithm.GLOBAL, ttl=ttl, broadcast=0.15, **faults)
+    scenario = Scenario(processes=20, algorithm=Algorithm.GLOBAL, ttl=ttl, broadcast=0.15, count_copies=True, **faults)
 
     def key_of(event):
         return printed.timestamps[event], printed.sources[event], event
 
     printed = Simulation(scenario, 1, lambda events, ttl, observed: Transcription(events, ttl, key_of))
-    fast = Simulation(scenario, 1).run()
+    fast = Simulation(replace(scenario, count_copies=False), 1).run()
     expected = [list(node.process.delivered.items()) for node in printed.run().nodes]
     assert sum(map(len, expected)) > 200
     for node, delivered in zip(fast.nodes, expected, strict=True):
@@ -92,7 +92,9 @@ def test_holes_are_counted_and_every_pair_is_accounted_for():
 
 
 def test_an_edge_group_relays_each_event_once_and_holds_it_for_its_own_rounds():
-    result = measure(Scenario(processes=40, algorithm=Algorithm.EDGE, ttl=8, network=Network.LAN), [0])
+    result = measure(
+        Scenario(processes=40, algorithm=Algorithm.EDGE, ttl=8, network=Network.LAN, count_copies=True), [0]
+    )
     assert result.copies == result.fanout
     assert (result.delays - result.unordered).min() >= 8 * 125 * 0.99
 
