@@ -1,0 +1,64 @@
+"""A process that does a member's work through NATS: it publishes to one JetStream stream and reads all of it."""
+
+import asyncio
+import contextlib
+import os
+import socket
+import struct
+import time
+from pathlib import Path
+from typing import Any
+
+import nats
+
+from totalorder.bench.peers.nats import subject
+from totalorder.edge.demo.history import Entry, HistoryWriter
+from totalorder.edge.demo.member import commands, label_of, report, value_of
+
+_TIMEOUT_S = 60
+_TCP_INFO = struct.Struct("120xQQ")
+"""The fields tcpi_bytes_acked and tcpi_bytes_received of Linux's struct tcp_info."""
+
+
+def _tcp_bytes() -> int:
+    """Returns the bytes sent and received on this process's connections. The client counts only payloads."""
+    total = 0
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError), socket.fromfd(int(name), socket.AF_INET, socket.SOCK_STREAM) as copy:
+            total += sum(_TCP_INFO.unpack(copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)))
+    return total
+
+
+def _place(sequence: int) -> str:
+    """Returns a stream sequence number in the form of a place, so that the same check applies."""
+    return f"{sequence:019d}-stream-{sequence}"
+
+
+async def _watch() -> None:
+    while True:
+        report(bytes=_tcp_bytes())
+        await asyncio.sleep(1)
+
+
+async def _main() -> None:
+    lines = commands()
+    spec = await anext(lines)
+    history = HistoryWriter(Path(spec["history"]))
+
+    async def deliver(message: Any) -> None:
+        history.delivered(Entry(label_of(message.data), _place(message.metadata.sequence.stream), time.monotonic()))
+
+    connection = await nats.connect(spec["url"], connect_timeout=_TIMEOUT_S, allow_reconnect=False)
+    stream = connection.jetstream(timeout=_TIMEOUT_S)
+    await stream.subscribe(subject("demo"), cb=deliver, ordered_consumer=True)
+    watcher = asyncio.create_task(_watch())
+    async for command in lines:
+        began = time.monotonic()
+        ack = await stream.publish(subject("demo"), value_of(command["publish"], command["size"]))
+        history.published(Entry(command["publish"], _place(ack.seq), began))
+    watcher.cancel()
+    await connection.close()
+
+
+if __name__ == "__main__":
+    asyncio.run(_main())

@@ -1,0 +1,31 @@
+"""The edge benchmark's arithmetic, and one run at the smallest size."""
+
+import pytest
+
+from totalorder.bench.edge import command
+from totalorder.bench.edge.trials import longest_gap_ms
+from totalorder.bench.outcome import Request, Size
+from totalorder.edge.demo.history import Entry
+
+
+@pytest.mark.parametrize(
+    ("times", "seconds"),
+    [([0, 9, 11, 14, 16, 19, 21, 40], 3), ([5, 11, 15, 19, 21], 6), ([9, 12, 15, 18, 26], 8), ([9, 12], 8), ([], 10)],
+)
+def test_the_longest_gap_includes_gaps_that_cross_the_edges_of_the_window(times, seconds):
+    streams = {"steady": [Entry("", "", time) for time in range(40)], "m": [Entry("", "", time) for time in times]}
+    assert longest_gap_ms(streams, 10, 20) == 1000 * seconds
+
+
+@pytest.mark.slow
+def test_the_command_measures_an_edge_group_and_nats(tmp_path):
+    outcome = command.run(Request(size=Size.SMOKE, say=lambda line: None, out=tmp_path))
+    assert not outcome.broken
+    steady = outcome.data["steady"]
+    assert [(row["system"], row["deliveries"], row["missing"]) for row in steady] == [
+        ("edge group", 180, 0),
+        ("NATS", 180, 0),
+    ]
+    assert len(outcome.data["kills"]["with_ms"]) == 1
+    assert len(outcome.data["memory"]["resident_mb"]) == 10
+    assert all(len(row) == len(table.columns) for table in outcome.tables for row in table.rows)
