@@ -1,1 +1,43 @@
-"""Relays serve the order of a domain to browsers and light clients."""
+"""Relays serve the order of a domain to browsers and light clients, over WebSocket and server-sent events.
+
+    with RelayReader(["orders"], relays=["wss://relay-1.example"], start=position) as reader:
+        for event in reader:
+            print(event.position, event.value)
+
+A client receives the domain's order restricted to its topics and its filter. Its only state is one position, so it
+can resume at any relay. `core` has the pure data structures and the wire format, `server` one relay, `client` the
+Python clients and `static` the JavaScript client and the page. `overlay` and `mesh` join relays into trees.
+
+The names below are imported on first use, because they need the extra `relay`.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from totalorder.relay.client.readers import AsyncRelayReader, RelayReader
+    from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
+
+__all__ = ["AccessDenied", "AsyncRelayReader", "RelayReader", "RelayUnavailable"]
+
+_MODULES = {
+    "AccessDenied": "core.errors",
+    "AsyncRelayReader": "client.readers",
+    "RelayReader": "client.readers",
+    "RelayUnavailable": "core.errors",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    try:
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+    except ModuleNotFoundError as error:
+        if error.name not in ("aiohttp", "msgspec"):
+            raise
+        from totalorder.errors import EnvironmentProblem
+
+        raise EnvironmentProblem(
+            f"{name} needs the extra 'relay', which is not installed", remedy="pip install 'totalorder[relay]'"
+        ) from error

@@ -1,8 +1,231 @@
-"""`totalorder relay`."""
+"""`totalorder relay`: runs a relay, and has commands for its keys, tokens and status."""
+
+import json
+import re
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 import typer
+
+from totalorder.cli.extras import require
+from totalorder.cli.options import (
+    DEFAULT_BOOTSTRAP_SERVERS,
+    DEFAULT_DOMAIN,
+    BootstrapServers,
+    Domain,
+    Json,
+    Kafka,
+    kafka_settings,
+    printable,
+    said_if_long,
+)
+from totalorder.errors import SettingsError
+
+if TYPE_CHECKING:
+    from totalorder.relay.core.sources import SpanSource
+    from totalorder.relay.server.feed import Feed
+    from totalorder.subscriber import Position
+
+_SECONDS = {"": 1, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
 def register(app: typer.Typer) -> None:
     """Add the command group."""
-    app.add_typer(typer.Typer(rich_markup_mode=None), name="relay", help="Run and inspect relays.")
+    group = typer.Typer(rich_markup_mode=None)
+    group.callback(invoke_without_command=True)(run)
+    group.command("keygen", help="Create a private key for signing tokens, and the key set for --jwks.")(keygen)
+    group.command("token", help="Print a signed token for a client.")(token)
+    group.command("status", help="Show the trees, clients and lag of a running relay.")(status)
+    app.add_typer(group, name="relay", help="Serve a domain to browsers and light clients over WebSocket and SSE.")
+
+
+def _option(name: str, metavar: str, text: str, **arguments: Any) -> Any:
+    return typer.Option(name, metavar=metavar, help=text, **arguments)
+
+
+def _names(given: list[str] | None) -> list[str]:
+    return list(dict.fromkeys(name.strip() for names in given or () for name in names.split(",")))
+
+
+def run(
+    context: typer.Context,
+    topics: Annotated[
+        list[str] | None, _option("--topics", "TOPIC,...", "The topics to serve. Default: the whole domain.")
+    ] = None,
+    listen: Annotated[str, _option("--listen", "HOST:PORT", "The address for clients.")] = "127.0.0.1:8470",
+    jwks: Annotated[
+        Path | None, _option("--jwks", "FILE", "Require tokens that are signed by a key in this key set.")
+    ] = None,
+    audience: Annotated[str | None, _option("--audience", "TEXT", "Require this `aud` claim in tokens.")] = None,
+    issuer: Annotated[str | None, _option("--issuer", "TEXT", "Require this `iss` claim in tokens.")] = None,
+    public: Annotated[
+        bool, typer.Option("--public", help="Serve anyone without a token, also beyond loopback.")
+    ] = False,
+    origin: Annotated[
+        list[str] | None, _option("--origin", "URL", "Allow pages from this origin, or * for any. Repeatable.")
+    ] = None,
+    publish: Annotated[
+        list[str] | None, _option("--publish", "TOPIC,...", "The Kafka topics that clients may POST events to.")
+    ] = None,
+    tls_cert: Annotated[Path | None, _option("--tls-cert", "FILE", "Serve HTTPS with this PEM certificate.")] = None,
+    tls_key: Annotated[Path | None, _option("--tls-key", "FILE", "The private key of --tls-cert.")] = None,
+    history_mb: Annotated[float, _option("--history-mb", "MIB", "Memory for recent events.")] = 256,
+    replays: Annotated[int, _option("--replays", "N", "The most replays of older events that run at once.")] = 4,
+    max_clients: Annotated[int, _option("--max-clients", "N", "The most clients that are connected at once.")] = 10_000,
+    reuse_port: Annotated[
+        bool, typer.Option("--reuse-port", help="Share the port with other relays, to use more cores.")
+    ] = False,
+    upstream: Annotated[
+        list[str] | None, _option("--upstream", "URL", "Run as a leaf: read from this relay, not Kafka. Repeatable.")
+    ] = None,
+    where: Annotated[
+        str | None, _option("--where", "FILTER", "Have the upstream relay send only the events that match.")
+    ] = None,
+    upstream_token_file: Annotated[
+        Path | None, _option("--upstream-token-file", "FILE", "The token for the upstream relay.")
+    ] = None,
+    upstream_ca: Annotated[
+        Path | None, _option("--upstream-ca", "FILE", "The certificate authority of the upstream relay.")
+    ] = None,
+    client: Annotated[
+        str, _option("--client", "kafka-python|confluent", 'The Kafka client. "confluent" needs the extra "fast".')
+    ] = "kafka-python",
+    domain: Domain = DEFAULT_DOMAIN,
+    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
+    kafka: Kafka = None,
+) -> None:
+    """Run a relay until SIGINT or SIGTERM."""
+    require("relay")
+    if context.invoked_subcommand is not None:
+        return
+
+    from totalorder.relay.server.process import run_relay
+    from totalorder.relay.server.relay import Relay
+    from totalorder.relay.server.settings import RelaySettings, parse_address
+
+    if not upstream and (where is not None or upstream_token_file or upstream_ca):
+        raise SettingsError(
+            "--where, --upstream-token-file and --upstream-ca need --upstream",
+            remedy="To limit what a client reads, put the filter into its token: totalorder relay token --where",
+        )
+    if upstream and publish:
+        raise SettingsError("A leaf relay cannot publish", remedy="Send events to a relay that reads Kafka")
+    host, port = parse_address("--listen", listen)
+    settings = RelaySettings(
+        host=host,
+        port=port,
+        topics=None if topics is None else _names(topics),
+        where=where,
+        publish=_names(publish),
+        jwks=jwks,
+        audience=audience,
+        issuer=issuer,
+        public=public,
+        origins=origin or (),
+        tls_cert=tls_cert,
+        tls_key=tls_key,
+        reuse_port=reuse_port,
+        history_mb=history_mb,
+        replays=replays,
+        max_clients=max_clients,
+    )
+    client_settings = kafka_settings(kafka)
+    feed: Feed
+    if upstream:
+        from totalorder.relay.server.upstream import UpstreamFeed
+
+        feed = UpstreamFeed(upstream, settings.trees, where=where, token_file=upstream_token_file, ca_file=upstream_ca)
+    else:
+        from totalorder.relay.server.kafka import KafkaFeed
+
+        library = cast("Literal['kafka-python', 'confluent']", client)  # The Reader checks it.
+        feed = KafkaFeed(domain, bootstrap_servers=bootstrap_servers, client=library, kafka=client_settings)
+
+    async def create() -> Relay:
+        from totalorder.relay.server.publisher import KafkaPublisher
+
+        Relay.check(settings)
+        with said_if_long(f"Connecting to {', '.join(upstream or [bootstrap_servers])} ... (Ctrl-C stops)"):
+            order = await feed.open()
+        source, publisher = _source(feed, order), None
+        if publish:
+            publisher = KafkaPublisher(
+                domain, settings.publish, bootstrap_servers=bootstrap_servers, kafka=client_settings
+            )
+        return Relay(settings, feed, source=source, publisher=publisher)
+
+    def announce(relay: Relay) -> None:
+        served = "all topics" if settings.topics is None else printable(", ".join(settings.topics).encode())
+        print(f"Serving {served} of the domain {relay.origin.domain} at {relay.url}/ (Ctrl-C stops)", flush=True)
+
+    run_relay(create, announce, max_clients=max_clients)
+
+
+def _source(feed: "Feed", order: "Position") -> "SpanSource | None":  # noqa: ARG001
+    """Return the source of spans, or None for a relay that reads all of its trees itself."""
+    return None
+
+
+def keygen(
+    key: Annotated[Path, _option("--key", "FILE", "Where to write the private key.")] = Path("private.pem"),
+    jwks: Annotated[Path, _option("--jwks", "FILE", "Where to write the key set.")] = Path("keys.json"),
+) -> None:
+    """Create the two files. Existing files are never overwritten."""
+    from totalorder.relay.server.tokens import generate_keys
+
+    generate_keys(key, jwks)
+    print(f"Wrote the private key to {key}. Keep it secret, and sign tokens with: totalorder relay token --key {key}")
+    print(f"Wrote the key set to {jwks}. Start relays with: totalorder relay --jwks {jwks}")
+
+
+def token(
+    key: Annotated[Path, _option("--key", "FILE", "The private key, in PEM format.")],
+    read: Annotated[
+        list[str] | None, _option("--read", "TOPIC,...", "The topics that may be read. A final * matches any text.")
+    ] = None,
+    publish: Annotated[list[str] | None, _option("--publish", "TOPIC,...", "The topics that may be written.")] = None,
+    where: Annotated[str | None, _option("--where", "FILTER", "A filter that the client cannot widen.")] = None,
+    may_see_status: Annotated[bool, typer.Option("--status", help="Allow `totalorder relay status`.")] = False,
+    ttl: Annotated[str, _option("--ttl", "TIME", "How long the token is valid, such as 90s, 15m, 1h or 7d.")] = "1h",
+    audience: Annotated[str | None, _option("--audience", "TEXT", "The `aud` claim.")] = None,
+    issuer: Annotated[str | None, _option("--issuer", "TEXT", "The `iss` claim.")] = None,
+    key_id: Annotated[str | None, _option("--key-id", "TEXT", "The `kid` header.")] = None,
+) -> None:
+    """Print the token on standard output."""
+    from totalorder.relay.server.tokens import sign_token
+    from totalorder.subscriber.filters import Filter
+
+    duration = re.fullmatch(r"([1-9][0-9]{0,8})([smhd]?)", ttl)
+    if duration is None:
+        raise SettingsError(f"Invalid --ttl: {ttl!r}", remedy="Use a number and a unit, such as 90s, 15m, 1h or 7d")
+    if not (read or publish or may_see_status):
+        raise SettingsError("The token would allow nothing", remedy="Add --read, --publish or --status")
+    claims = {
+        "read": _names(read),
+        "publish": _names(publish),
+        "where": None if where is None else Filter.parse(where).text,
+        "status": may_see_status,
+        "aud": audience,
+        "iss": issuer,
+    }
+    ttl_s = int(duration[1]) * _SECONDS[duration[2]]
+    print(sign_token(key, {name: value for name, value in claims.items() if value}, ttl_s=ttl_s, key_id=key_id))
+
+
+def status(
+    url: Annotated[str, typer.Argument(help="The relay's address.")] = "http://127.0.0.1:8470",
+    bearer: Annotated[
+        str | None, _option("--token", "TOKEN", "A token made with --status, if the relay requires tokens.")
+    ] = None,
+    ca: Annotated[Path | None, _option("--ca", "FILE", "The certificate authority of the relay.")] = None,
+    as_json: Json = False,
+) -> None:
+    """Print the status. The exit code is 1 unless the relay is healthy."""
+    from totalorder.relay.client.status import fetch_status, status_lines
+
+    found = fetch_status(url, token=bearer, ca_file=ca)
+    lines = [json.dumps(found)] if as_json else [printable(line.encode()) for line in status_lines(found)]
+    sys.stdout.write("\n".join(lines) + "\n")
+    if found["status"] != "ok":
+        raise typer.Exit(1)

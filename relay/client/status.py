@@ -1,0 +1,81 @@
+"""Fetches and formats the status of a relay."""
+
+import asyncio
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from totalorder.errors import Error, SettingsError
+from totalorder.relay.client.stream import endpoint, printable
+from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
+
+_TIMEOUT_S = 10
+_SUMMARY = {"status", "lag_s", "idle_s", "position", "clients", "replays", "history_bytes", "history_limit_bytes"}
+
+
+def fetch_status(relay: str, *, token: str | None = None, ca_file: Path | None = None) -> dict[str, Any]:
+    """Return the body of `GET /v1/status`."""
+    url = "http" + endpoint(relay, "/v1/status").removeprefix("ws")
+    if token is not None and not (token.isascii() and token.isprintable()):
+        raise SettingsError("Invalid token: it is not one line of ASCII text")
+    try:
+        tls = ssl.create_default_context(cafile=ca_file)
+    except OSError as error:
+        raise SettingsError(f"Cannot load the certificate authority {ca_file}: {error.strerror}") from None
+
+    async def fetch() -> tuple[int, Any]:
+        headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+        async with (
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_TIMEOUT_S)) as http,
+            http.get(url, headers=headers, ssl=tls, allow_redirects=False) as response,
+        ):
+            return response.status, await response.json()
+
+    try:
+        code, body = asyncio.run(fetch())
+    except (aiohttp.ContentTypeError, ValueError):
+        code, body = 0, None
+    except (aiohttp.ClientError, OSError) as error:
+        raise RelayUnavailable(
+            f"No relay is available at {relay}: {str(error) or 'no response'}",
+            remedy="Check the address, and that `totalorder relay` is running",
+        ) from None
+    if code in (401, 403) and isinstance(body, dict):
+        raise AccessDenied(printable(str(body.get("message"))), remedy="Use --token with `relay token --status`")
+    if not isinstance(body, dict) or not body.keys() >= {*_SUMMARY, "trees"}:
+        raise Error(f"The server at {relay} is not a relay", remedy="Check the address")
+    return body
+
+
+def status_lines(status: dict[str, Any]) -> Iterator[str]:
+    """Yield the status as text: a summary, and a table with one row for each tree."""
+    clients = status["clients"]
+    summary = {
+        "status": status["status"] + (f" by {status['lag_s']} s" if status["status"] == "lagging" else ""),
+        "position": f"{status['position']}, last advanced {status['idle_s']} s ago",
+        "clients": f"{clients['connected']} in {clients['views']} views, {clients['behind']} behind, "
+        f"{clients['replaying']} waiting for or in a replay",
+        "replays": f"{status['replays']} running",
+        "history": f"{status['history_bytes'] / 2**20:.1f} of {status['history_limit_bytes'] / 2**20:g} MiB",
+    }
+    others = {name: value for name, value in status.items() if name not in {*_SUMMARY, "trees"} and value}
+    for name, value in (summary | others).items():
+        yield f"{name:<9} {_cell(value)}"
+    trees = status["trees"]
+    columns = list(dict.fromkeys(name for tree in trees.values() for name, value in tree.items() if value is not None))
+    rows = [["tree", *columns], *([name, *(_cell(tree.get(key)) for key in columns)] for name, tree in trees.items())]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    yield ""
+    for row in rows if trees else [["no trees"]]:
+        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+
+
+def _cell(value: object) -> str:
+    if isinstance(value, dict):
+        return ", ".join(f"{name} {_cell(item)}" for name, item in value.items())
+    if isinstance(value, list):
+        return ", ".join(map(_cell, value)) or "-"
+    return "-" if value is None else str(value)

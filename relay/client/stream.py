@@ -1,0 +1,181 @@
+"""One gapless stream of frames from a changing choice of relays."""
+
+import asyncio
+import logging
+import random
+import ssl
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+import aiohttp
+
+from totalorder.errors import Error, EventsLost, SettingsError, WireError
+from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
+from totalorder.relay.core.frames import ErrorFrame, EventsFrame, Frame, ReadRequest, StartFrame, decode_frame, encode
+from totalorder.relay.core.spans import Entry
+from totalorder.subscriber import Position
+
+MAX_LAG_S = 5
+"""A client that has a choice leaves a relay that reports this much lag."""
+
+_LOG = logging.getLogger("totalorder.relay")
+_CONNECT_S = 5.0
+_START_S = 35.0
+_FIRST_CONNECTION_S = 3.0
+_SILENT_HEARTBEATS = 2.5
+_MAX_FRAME_BYTES = 256 * 2**20
+_SCHEMES = {"ws": "ws", "http": "ws", "wss": "wss", "https": "wss"}
+_ERRORS: dict[str, type[Error]] = {
+    "unauthorized": AccessDenied,
+    "forbidden": AccessDenied,
+    "position_expired": EventsLost,
+}
+
+
+class WrongOrder(SettingsError):
+    """The relay serves another domain, or another incarnation of it, than the position belongs to."""
+
+
+class Update(NamedTuple):
+    """The entries that follow the previous update, up to `position`. Each connection starts with an empty one."""
+
+    position: Position
+    entries: Sequence[Entry]
+    relay: str
+    where: str | None
+    """The filter that the relay applies, including that of the token."""
+    heartbeat_s: float
+    lag_s: float = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Connector:
+    """How to reach the relays. `token` is called for each connection."""
+
+    relays: Sequence[str]
+    token: Callable[[], Awaitable[str | None]]
+    tls: ssl.SSLContext | None = None
+    outage_timeout_s: float = 60.0
+
+
+class _Retry(Exception):
+    """This connection is over, and another may work."""
+
+
+def endpoint(relay: str, path: str = "/v1/stream") -> str:
+    """Return the WebSocket URL for a relay's address, or raise SettingsError."""
+    try:
+        parts = urlsplit(relay)
+        if parts.scheme in _SCHEMES and parts.hostname and parts.port != 0 and not parts.query and not parts.username:
+            return f"{_SCHEMES[parts.scheme]}://{parts.netloc}{parts.path.rstrip('/')}{path}"
+    except (ValueError, TypeError, AttributeError):
+        pass
+    raise SettingsError(f"Invalid relay address: {relay!r}", remedy="Use a URL such as ws://127.0.0.1:8470")
+
+
+async def follow(
+    connector: Connector, topics: Sequence[str] | None, where: str | None, start: str
+) -> AsyncGenerator[Update, None]:
+    """Yield updates for ever. The first has no entries and gives the position at which reading starts.
+
+    The relays are tried in turn, from a random one. A refusal is raised only when every relay has been tried, so
+    that one misconfigured relay does not stop a client.
+
+    Raises:
+        RelayUnavailable: No relay served the client for `outage_timeout_s`, or for 3 s at the start.
+        AccessDenied: The token is invalid or does not allow the request.
+        EventsLost: The position has expired.
+        SettingsError: The request is invalid.
+    """
+    relays = random.sample(list(connector.relays), len(connector.relays))
+    timeout_s = min(_FIRST_CONNECTION_S, connector.outage_timeout_s)
+    failures, failing_since = 0, time.monotonic()
+    refusal: Error | None = None
+    async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as http:
+        while True:
+            request = ReadRequest(None if topics is None else list(topics), where, start, await connector.token())
+            served = -1
+            try:
+                async with aclosing(_connection(http, connector, relays[0], request)) as updates:
+                    async for update in updates:
+                        start, timeout_s, served = str(update.position), connector.outage_timeout_s, served + 1
+                        yield update
+            except (_Retry, WireError, aiohttp.ClientError, OSError) as error:
+                problem = "no response" if isinstance(error, TimeoutError) else str(error)
+            except Error as error:
+                problem, refusal, served = error.what, error, 0
+            if served > 0:
+                failures, failing_since, refusal = 0, time.monotonic(), None
+                _LOG.info("Leaving the relay %s: %s", relays[0], problem)
+            else:
+                failures += 1
+            if failures >= len(relays):
+                if refusal is not None:
+                    raise refusal
+                if time.monotonic() - failing_since >= timeout_s:
+                    raise RelayUnavailable(
+                        f"No relay is available after {timeout_s:g} s: {relays[0]}: {problem}",
+                        remedy="Check the addresses, and that `totalorder relay` is running",
+                    )
+            relays.append(relays.pop(0))
+            await asyncio.sleep(random.uniform(0.5, 1) * min(2.0, 0.05 * 2 ** min(failures // len(relays), 6)))
+
+
+async def _connection(
+    http: aiohttp.ClientSession, connector: Connector, relay: str, request: ReadRequest
+) -> AsyncGenerator[Update, None]:
+    async with asyncio.timeout(_CONNECT_S):
+        ws = await http.ws_connect(
+            endpoint(relay),
+            ssl=connector.tls or True,
+            max_msg_size=_MAX_FRAME_BYTES,
+            timeout=aiohttp.ClientWSTimeout(ws_close=0.2),
+        )
+    try:
+        await ws.send_frame(encode(request), aiohttp.WSMsgType.TEXT)
+        start = await _receive(ws, _START_S)
+        if not isinstance(start, StartFrame) or ("/" in request.start and start.position != request.start):
+            raise _Retry("the first frame does not confirm the requested start")
+        try:
+            position = Position.parse(start.position)
+        except SettingsError:
+            raise _Retry("the first frame has an invalid position") from None
+        yield Update(position, (), relay, start.where, start.heartbeat_s)
+        connected_at = time.monotonic()
+        while True:
+            frame = await _receive(ws, start.heartbeat_s * _SILENT_HEARTBEATS + 1)
+            if not isinstance(frame, EventsFrame) or frame.after != position.g:
+                raise _Retry(f"a frame does not follow g {position.g}")
+            position = position.at(frame.through)
+            yield Update(position, frame.entries(), relay, start.where, start.heartbeat_s, frame.lag_s)
+            # When all relays lag, the client stays at each for a heartbeat, so that it does not spin.
+            has_stayed = time.monotonic() - connected_at >= start.heartbeat_s
+            if frame.lag_s >= MAX_LAG_S and len(connector.relays) > 1 and has_stayed:
+                raise _Retry(f"it lags by {frame.lag_s:g} s")
+    finally:
+        await ws.close()
+
+
+async def _receive(ws: aiohttp.ClientWebSocketResponse, timeout_s: float) -> Frame:
+    message = await ws.receive(timeout_s)
+    if message.type is not aiohttp.WSMsgType.TEXT:
+        if ws.close_code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG:
+            raise SettingsError("The request is too large for the relay", remedy="Name fewer topics")
+        raise _Retry("the connection was closed")
+    frame = decode_frame(message.data)
+    if isinstance(frame, ErrorFrame):
+        what, remedy = printable(frame.message), printable(frame.remedy)
+        if frame.retry:
+            raise _Retry(what)
+        kind = WrongOrder if frame.code == "wrong_order" else _ERRORS.get(frame.code, SettingsError)
+        raise kind(what, remedy=remedy)
+    return frame
+
+
+def printable(text: str) -> str:
+    """Return a relay's message without control characters, which could write to a terminal."""
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[:2_000])

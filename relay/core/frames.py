@@ -1,0 +1,270 @@
+"""Version 1 of the JSON frames between a relay and its clients. docs/reference/relay-protocol.md specifies them."""
+
+import base64
+import re
+from collections.abc import Sequence
+from itertools import accumulate
+from typing import Annotated, Literal
+
+import msgspec
+
+from totalorder.errors import WireError
+from totalorder.relay.core.errors import CODES, Refusal
+from totalorder.relay.core.spans import Entry, EventEntry, LossEntry
+
+MAX_REQUEST_BYTES = 64 * 1024
+MAX_VALUE_DEPTH = 64
+"""A JSON value that is nested more deeply travels as text, so that it cannot exhaust a client's parser."""
+
+_CACHE_BYTES = 4 * 1024 * 1024
+_STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"')
+_NOT_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
+_LINE_BREAKS_TO_SPACES = bytes.maketrans(b"\r\n", b"  ")
+_NULL = msgspec.Raw(b"null")
+
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class ReadRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """The only message that a WebSocket client sends. Without `topics` it requests all topics of the domain."""
+
+    topics: list[str] | None = None
+    where: str | None = None
+    start: str = "now"
+    token: str | None = None
+
+
+class _Base64(msgspec.Struct):
+    base64: bytes
+
+
+_Text = str | _Base64 | None
+
+
+class _Event(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
+    """An event or, with `lost`, a loss."""
+
+    g: _Count
+    topic: str | None
+    n: int | None
+    key: _Text | msgspec.UnsetType = msgspec.UNSET
+    value: msgspec.Raw = msgspec.Raw()
+    encoding: Literal["json", "text", "base64", "none"] = "json"
+    value_base64: bytes | None = None
+    headers: list[tuple[str, _Text]] | None = None
+    timestamp_ms: int | None = None
+    lost: bool = False
+    kafka_topic: str
+    topic_id: str
+    partition: int
+    offset: int | None = None
+    first_offset: int | None = None
+    last_offset: int | None = None
+
+
+class StartFrame(msgspec.Struct, tag="start"):
+    """The first frame: the position after which events follow, and the filter that the relay applies."""
+
+    position: str
+    where: str | None
+    heartbeat_s: Annotated[float, msgspec.Meta(gt=0)]
+
+
+class EventsFrame(msgspec.Struct, tag="events"):
+    """All of the client's events with `after < g <= through`."""
+
+    after: _Count
+    through: _Count
+    events: list[_Event]
+    lag_s: float = 0
+
+    def entries(self) -> list[Entry]:
+        """Return the events with the exact bytes that they have in Kafka.
+
+        Raises:
+            WireError: An event is incomplete, out of order or outside the frame's bounds.
+        """
+        try:
+            entries = [_entry_of(event) for event in self.events]
+        except ValueError as error:
+            raise WireError(f"Invalid event from the relay: {error}") from None
+        least = self.after + 1
+        for entry in entries:
+            if not least <= entry.g <= self.through:
+                raise WireError(f"Invalid frame from the relay: g {entry.g} is out of order")
+            least = entry.g if isinstance(entry, LossEntry) else entry.g + 1
+        if self.through < self.after:
+            raise WireError(f"Invalid frame from the relay: it ends at {self.through}, before {self.after}")
+        return entries
+
+
+class ErrorFrame(msgspec.Struct, tag="error"):
+    """The last frame of a connection, and the body of an HTTP error."""
+
+    code: str
+    message: str
+    remedy: str
+    retry: bool
+
+
+Frame = StartFrame | EventsFrame | ErrorFrame
+
+encode = msgspec.json.Encoder().encode
+_decode_frame = msgspec.json.Decoder(Frame).decode
+_decode_request = msgspec.json.Decoder(ReadRequest).decode
+_decode_string = msgspec.json.Decoder(str).decode
+_check_json = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+def decode_request(data: str | bytes) -> ReadRequest:
+    """Parse a client's request, or raise Refusal."""
+    try:
+        return _decode_request(data)
+    except (ValueError, RecursionError) as error:
+        raise Refusal(
+            "bad_request",
+            f"Invalid request: {str(error)[:200]}",
+            remedy='Send one JSON object, such as {"topics": ["orders"], "start": "now"}',
+        ) from None
+
+
+def decode_frame(data: str | bytes) -> Frame:
+    """Parse a relay's frame, or raise WireError."""
+    try:
+        frame: Frame = _decode_frame(data)
+    except (ValueError, RecursionError) as error:
+        raise WireError(f"Invalid frame from the relay: {str(error)[:200]}") from None
+    return frame
+
+
+def encode_error(refusal: Refusal) -> bytes:
+    """Return the frame for a refusal."""
+    what = refusal.what.encode(errors="backslashreplace").decode()
+    return encode(ErrorFrame(refusal.code, what, refusal.remedy, CODES[refusal.code].retry))
+
+
+def encode_entry(entry: Entry) -> bytes:
+    """Return an event or a loss as JSON on one line."""
+    event = _Event(
+        g=entry.g,
+        topic=entry.topic,
+        n=entry.n,
+        kafka_topic=entry.kafka_topic,
+        topic_id=entry.topic_id,
+        partition=entry.partition,
+    )
+    if isinstance(entry, LossEntry):
+        event.lost, event.first_offset, event.last_offset = True, entry.first_offset, entry.last_offset
+    else:
+        event.key, event.offset, event.timestamp_ms = _text_of(entry.key), entry.offset, entry.timestamp_ms
+        event.headers = [(name, _text_of(value)) for name, value in entry.headers]
+        _set_value(event, entry.value)
+    return encode(event)
+
+
+def _set_value(event: _Event, value: bytes | None) -> None:
+    text = _text_of(value)
+    if value is None:
+        event.value, event.encoding = _NULL, "none"
+    elif not isinstance(text, str):
+        event.value, event.encoding = msgspec.Raw(encode(value)), "base64"
+    elif not _is_shallow_json(value):
+        event.value, event.encoding = msgspec.Raw(encode(text)), "text"
+    else:
+        one_line = value.translate(_LINE_BREAKS_TO_SPACES).strip()
+        event.value = msgspec.Raw(one_line)
+        if one_line != value:
+            event.value_base64 = value
+
+
+def _is_shallow_json(value: bytes) -> bool:
+    try:
+        _check_json(value)
+    except (ValueError, RecursionError):
+        return False
+    if value.count(b"[") + value.count(b"{") <= MAX_VALUE_DEPTH:
+        return True
+    brackets = _STRING.sub(b"", value).translate(None, _NOT_BRACKETS)
+    return max(accumulate(1 if bracket in b"[{" else -1 for bracket in brackets), default=0) <= MAX_VALUE_DEPTH
+
+
+def _text_of(data: bytes | None) -> _Text:
+    if data is None:
+        return None
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return _Base64(data)
+
+
+def _bytes_of(text: _Text) -> bytes | None:
+    return text.encode() if isinstance(text, str) else None if text is None else text.base64
+
+
+def _value_of(event: _Event) -> bytes | None:
+    if event.encoding == "json":
+        return bytes(event.value) if event.value_base64 is None else event.value_base64
+    if event.encoding == "none":
+        return None
+    text = _decode_string(event.value)
+    return text.encode() if event.encoding == "text" else base64.b64decode(text, validate=True)
+
+
+def _entry_of(e: _Event) -> Entry:
+    if e.lost:
+        if e.first_offset is None or e.last_offset is None:
+            raise ValueError(f"the loss at g {e.g} has no offsets")
+        return LossEntry(e.g, e.topic, e.n, e.kafka_topic, e.topic_id, e.partition, e.first_offset, e.last_offset)
+    if (
+        e.topic is None
+        or e.n is None
+        or e.offset is None
+        or e.timestamp_ms is None
+        or e.headers is None
+        or e.key is msgspec.UNSET
+        or not len(e.value)
+    ):
+        raise ValueError(f"the event at g {e.g} lacks a field")
+    key, value, headers = _bytes_of(e.key), _value_of(e), tuple((name, _bytes_of(text)) for name, text in e.headers)
+    return EventEntry(
+        e.g, e.topic, e.n, e.kafka_topic, e.topic_id, e.partition, e.offset, key, value, headers, e.timestamp_ms
+    )
+
+
+class FrameEncoder:
+    """Builds the frames of one order. Recent events are cached, so that views with other filters share them."""
+
+    def __init__(self, order: str) -> None:
+        """`order` is a position without its last part: `DOMAIN/LOG`."""
+        self._order = order.encode()
+        self._cache: dict[int, bytes] = {}
+        self._cached_bytes = 0
+
+    def websocket(self, after: int, through: int, entries: Sequence[Entry], lag_s: int = 0) -> bytes:
+        """Return an events frame."""
+        lag = b',"lag_s":%d' % lag_s if lag_s else b""
+        events = b",".join(map(self._encoded, entries))
+        return b'{"type":"events","after":%d,"through":%d,"events":[%b]%b}' % (after, through, events, lag)
+
+    def sse(self, through: int, entries: Sequence[Entry], lag_s: int = 0) -> bytes:
+        """Return one server-sent event for each entry or, without entries, one that moves the position."""
+        if not entries:
+            position = b"%b/%d" % (self._order, through)
+            return b'event: position\nid: %b\ndata: {"position":"%b","lag_s":%d}\n\n' % (position, position, lag_s)
+        messages = []
+        for index, entry in enumerate(entries, start=1):
+            # The id of a loss must not let the browser skip further losses that have the same g.
+            g = entry.g - 1 if index < len(entries) and entries[index].g == entry.g else entry.g
+            messages.append(b"id: %b/%d\ndata: %b\n\n" % (self._order, g, self._encoded(entry)))
+        return b"".join(messages)
+
+    def _encoded(self, entry: Entry) -> bytes:
+        if isinstance(entry, LossEntry):
+            return encode_entry(entry)
+        encoded = self._cache.get(entry.g)
+        if encoded is None:
+            if self._cached_bytes > _CACHE_BYTES:
+                self._cache, self._cached_bytes = {}, 0
+            encoded = self._cache[entry.g] = encode_entry(entry)
+            self._cached_bytes += len(encoded)
+        return encoded

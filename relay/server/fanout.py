@@ -1,0 +1,231 @@
+"""Moves the cursors of all clients through the rings, and writes their frames."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+from totalorder.relay.core.errors import Refusal
+from totalorder.relay.core.frames import FrameEncoder
+from totalorder.relay.core.rings import Ring
+from totalorder.relay.core.views import Page, View
+from totalorder.relay.server.sessions import SOCKET_BYTES, Session, WireFormat
+from totalorder.relay.server.trees import LAG_S, TreeTable
+
+POLL_S = 0.02
+"""How often full sockets are checked for room."""
+
+_SLICE_S = 0.005
+
+
+class Fanout:
+    """Serves sessions from the rings.
+
+    A session is in one of four states. It is *live* when it has all that the rings have; live sessions are served
+    first whenever a ring advances. It is *behind* when more pages are ready; these sessions take turns in short time
+    slices. It is *blocked* while its socket is full, and *replaying* while the rings do not reach back to its cursor.
+    """
+
+    def __init__(self, trees: TreeTable, order: str, *, heartbeat_s: float, stall_timeout_s: float) -> None:
+        self.replaying: dict[Session, None] = {}
+        """The sessions that need a replay, with the one that has waited longest first."""
+        self.on_replay_needed: Callable[[], None] = lambda: None
+        self.counters = Counter[str]()
+        self._trees, self._encoder = trees, FrameEncoder(order)
+        self._heartbeat_s, self._stall_timeout_s = heartbeat_s, stall_timeout_s
+        self._loop = asyncio.get_running_loop()
+        self._sessions: dict[View, set[Session]] = {}
+        self._live: dict[View, set[Session]] = {}
+        self._behind: dict[Session, None] = {}
+        self._blocked: set[Session] = set()
+        self._unsent: dict[Session, tuple[int, float]] = {}
+        """For each full socket, the bytes that it holds and since when."""
+        self._advanced: set[str] = set()
+        self._round_is_due = self._poll_is_due = False
+        self._round_s = 0.0
+
+    def __iter__(self) -> Iterator[Session]:
+        return iter([session for sessions in self._sessions.values() for session in sessions])
+
+    def add(self, session: Session) -> None:
+        """Start serving a session whose trees are acquired."""
+        session.written_at = time.monotonic()
+        self._sessions.setdefault(session.view, set()).add(session)
+        self._live.setdefault(session.view, set())
+        self._behind[session] = None
+        self._schedule()
+
+    def remove(self, session: Session) -> bool:
+        """Stop serving a session. Return False if it was already removed."""
+        sessions = self._sessions.get(session.view, set())
+        if session not in sessions:
+            return False
+        sessions.remove(session)
+        self._live[session.view].discard(session)
+        self._blocked.discard(session)
+        for group in (self._behind, self.replaying, self._unsent):
+            group.pop(session, None)
+        if not sessions:
+            del self._sessions[session.view], self._live[session.view]
+        return True
+
+    def end(self, session: Session, refusal: Refusal) -> None:
+        """Disconnect a client with a reason."""
+        if self.remove(session):
+            session.on_end(refusal)
+
+    def advance(self, tree: str) -> None:
+        """Note that a ring has advanced. All spans that arrive in one pass of the event loop share a frame."""
+        self._advanced.add(tree)
+        self._schedule()
+
+    def resume(self, session: Session) -> None:
+        """Take a session back from the replays."""
+        del self.replaying[session]
+        self._behind[session] = None
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._round_is_due:
+            self._round_is_due = True
+            self._loop.call_soon(self._round)
+
+    def _round(self) -> None:
+        self._round_is_due = False
+        started, advanced, self._advanced = time.monotonic(), self._advanced, set()
+        if advanced:
+            for view, live in self._live.items():
+                if live and not view.trees.isdisjoint(advanced):
+                    self._serve_live(view, live)
+            self._round_s = time.monotonic() - started
+        deadline = time.monotonic() + _SLICE_S
+        while self._behind and time.monotonic() < deadline:
+            session = next(iter(self._behind))
+            del self._behind[session]
+            self.send_pages(session.view, self._trees.rings, [session])
+            self._classify(session)
+        if self._behind:
+            self._schedule()
+
+    def _serve_live(self, view: View, live: set[Session]) -> None:
+        bounds = view.bounds(self._trees.rings)
+        if bounds is None:
+            return
+        self.send_pages(view, self._trees.rings, live)
+        head = max(bounds)
+        for session in [session for session in live if session.cursor < head or not session.caught_up]:
+            live.remove(session)
+            self._classify(session)
+
+    def _classify(self, session: Session) -> None:
+        bounds = session.view.bounds(self._trees.rings)
+        if bounds is not None and session.cursor < bounds[0]:
+            self.replaying[session] = None
+            self.on_replay_needed()
+        elif bounds is None or session.cursor >= bounds[1]:
+            self._live[session.view].add(session)
+            if bounds is not None and not session.caught_up:
+                session.caught_up = True
+                self._send_heartbeat(session, time.monotonic())
+        elif session.writable:
+            self._behind[session] = None
+        else:
+            self._blocked.add(session)
+            self._schedule_poll()
+
+    def _schedule_poll(self) -> None:
+        if not self._poll_is_due:
+            self._poll_is_due = True
+            self._loop.call_later(POLL_S, self._poll)
+
+    def _poll(self) -> None:
+        self._poll_is_due = False
+        for session in [session for session in self._blocked if session.writable]:
+            self._blocked.remove(session)
+            self._behind[session] = None
+            self._schedule()
+        if self._blocked:
+            self._schedule_poll()
+
+    def send_pages(self, view: View, rings: Mapping[str, Ring], sessions: Iterable[Session]) -> bool:
+        """Send the next page to each of these sessions of one view. Return whether any cursor moved.
+
+        This is the hot path. A page is selected once for each distinct cursor, and a frame is built once for each
+        distinct cursor, previous frame and wire format.
+        """
+        now, moved, frames_sent, events_sent = time.monotonic(), False, 0, 0
+        pages: dict[int, Page | None] = {}
+        frames: dict[tuple[int, int, WireFormat], bytes] = {}
+        for session in sessions:
+            cursor, transport = session.cursor, session.transport
+            if transport.is_closing() or transport.get_write_buffer_size() >= SOCKET_BYTES:
+                continue
+            if cursor not in pages:
+                pages[cursor] = view.page(rings, cursor)
+            page = pages[cursor]
+            if page is None:
+                continue
+            through, entries = page
+            session.cursor, moved = through, True
+            if entries:
+                key = (cursor, session.sent, session.format)
+                frame = frames.get(key)
+                if frame is None:
+                    frame = frames[key] = self._frame(session, page, now)
+                transport.write(frame)
+                session.sent, session.written_at = through, now
+                frames_sent += 1
+                events_sent += len(entries)
+        self.counters["frames"] += frames_sent
+        self.counters["events"] += events_sent
+        return moved
+
+    def _frame(self, session: Session, page: Page, now: float) -> bytes:
+        lag_s = max(self._trees.lag_s(now, session.view.trees), self.overload_s)
+        self.counters["frames_built"] += 1
+        if session.format is WireFormat.WEBSOCKET:
+            return session.format.wrap(self._encoder.websocket(session.sent, page.through, page.entries, lag_s))
+        return session.format.wrap(self._encoder.sse(page.through, page.entries, lag_s))
+
+    def _send_heartbeat(self, session: Session, now: float) -> None:
+        if session.writable:
+            session.transport.write(self._frame(session, Page(session.cursor, []), now))
+            session.sent, session.written_at = session.cursor, now
+
+    @property
+    def overload_s(self) -> int:
+        """How many seconds it took to serve the live sessions the last time; 0 below LAG_S."""
+        return int(self._round_s) if self._round_s >= LAG_S else 0
+
+    def tick(self, now: float, wall_time: float) -> None:
+        """Send heartbeats, and disconnect clients whose tokens have expired or that accept no data."""
+        if self._trees.idle_s(now) > self._round_s + LAG_S:
+            self._round_s = 0.0
+        for session in self:
+            if wall_time >= session.expires_at:
+                self.end(session, Refusal("token_expired", "The token has expired", remedy="Reconnect with a new one"))
+            elif not session.writable:
+                self._check_stall(session, now)
+            else:
+                self._unsent.pop(session, None)
+                if now - session.written_at >= self._heartbeat_s:
+                    self._send_heartbeat(session, now)
+
+    def _check_stall(self, session: Session, now: float) -> None:
+        size = session.transport.get_write_buffer_size()
+        previous_size, since = self._unsent.get(session, (-1, now))
+        if size != previous_size or session.written_at > since:
+            self._unsent[session] = (size, now)
+        elif now - since >= self._stall_timeout_s:
+            self.counters["stalled_clients"] += 1
+            self.remove(session)
+            session.transport.abort()
+
+    def status(self) -> dict[str, int]:
+        """Return the numbers of clients by state."""
+        return {
+            "connected": sum(map(len, self._sessions.values())),
+            "views": len(self._sessions),
+            "behind": len(self._behind) + len(self._blocked),
+            "replaying": len(self.replaying),
+        }

@@ -1,0 +1,102 @@
+"""Writes the events that clients POST to Kafka."""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, NamedTuple, Protocol
+
+from kafka.errors import KafkaError, MessageSizeTooLargeError
+
+from totalorder.errors import SettingsError
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.relay.core.errors import Refusal
+from totalorder.sequencer.wire.names import DomainTopics
+
+_TIMEOUT_S = 15
+
+
+class Published(NamedTuple):
+    """Where Kafka has stored an event."""
+
+    partition: int
+    offset: int
+
+
+class Publisher(Protocol):
+    """Writes events."""
+
+    async def publish(
+        self, topic: str, key: bytes | None, value: bytes, headers: Sequence[tuple[str, bytes]]
+    ) -> Published:
+        """Return once all replicas have the event, or raise Refusal."""
+
+    async def close(self) -> None:
+        """Release all resources."""
+
+
+class KafkaPublisher:
+    """Publishes with one idempotent producer. `send` may block, so it runs in a thread."""
+
+    def __init__(
+        self, domain: str, topics: Sequence[str], *, bootstrap_servers: str, kafka: Mapping[str, str] | None = None
+    ) -> None:
+        """Connect to Kafka and check that the topics exist and are not the domain's internal topics."""
+        with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, kafka) as admin:
+            existing = set(admin.list_topics())
+        for topic in topics:
+            if topic in DomainTopics(domain=domain).own():
+                raise SettingsError(f"Cannot publish to an internal topic of the domain: {topic!r}")
+            if topic not in existing:
+                raise SettingsError(
+                    f"Cannot publish to a topic that does not exist: {topic!r}",
+                    remedy=f"Create it: totalorder topics --create {topic}",
+                )
+        self._producer = kafka_clients.producer(bootstrap_servers, kafka, max_block_ms=_TIMEOUT_S * 1000)
+        self._sender = ThreadPoolExecutor(1, thread_name_prefix="relay-publisher")
+        self._overdue = 0
+        """Events that timed out and that the producer still holds."""
+
+    async def publish(
+        self, topic: str, key: bytes | None, value: bytes, headers: Sequence[tuple[str, bytes]]
+    ) -> Published:
+        """See Publisher."""
+        if self._overdue:
+            raise Refusal("unavailable", "Kafka is not confirming events; this one was not published")
+        loop = asyncio.get_running_loop()
+        outcome: asyncio.Future[Any] = loop.create_future()
+
+        def settle(result: object) -> None:
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(outcome.set_result, result)
+
+        def send() -> None:
+            try:
+                self._producer.send(topic, value=value, key=key, headers=list(headers)).add_both(settle)
+            except Exception as error:
+                settle(error)
+
+        self._sender.submit(send)
+        try:
+            result = await asyncio.wait_for(asyncio.shield(outcome), _TIMEOUT_S)
+        except TimeoutError:
+            self._overdue += 1
+            outcome.add_done_callback(self._no_longer_overdue)
+            raise Refusal(
+                "unavailable", f"Kafka did not confirm the event within {_TIMEOUT_S} s; it may still be published"
+            ) from None
+        if isinstance(result, MessageSizeTooLargeError):
+            raise Refusal("too_large", "The event is larger than Kafka accepts for this topic")
+        if isinstance(result, KafkaError):
+            raise Refusal("unavailable", f"Kafka did not accept the event: {type(result).__name__}")
+        if isinstance(result, Exception):
+            raise result
+        return Published(result.partition, result.offset)
+
+    def _no_longer_overdue(self, _: object) -> None:
+        self._overdue -= 1
+
+    async def close(self) -> None:
+        """See Publisher."""
+        self._sender.shutdown(wait=False, cancel_futures=True)
+        await asyncio.to_thread(self._producer.close, timeout=2)

@@ -1,0 +1,98 @@
+"""The settings of a relay."""
+
+import ipaddress
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from totalorder.errors import SettingsError
+from totalorder.relay.core.spans import WHOLE_DOMAIN
+from totalorder.sequencer.wire.names import valid_topic
+
+DEFAULT_PORT = 8470
+
+
+@dataclass(frozen=True, kw_only=True)
+class RelaySettings:
+    """The settings of a relay. docs/guides/relays.md describes the flags of the same names.
+
+    Attributes:
+        topics: The topics to serve, each as a tree of its own. None serves the whole domain as one tree.
+        where: The filter that the feed has already applied, in a leaf relay.
+        publish: The Kafka topics that clients may write to.
+        heartbeat_s: A client that was sent nothing for this long receives an empty frame.
+        request_timeout_s: A client must send its request within this time.
+        start_timeout_s: The relay must find a client's start position within this time.
+        stall_timeout_s: A client that accepts no data for this long is disconnected.
+        linger_s: A tree stays this long after its last client has left, unless the relay reads all trees.
+    """
+
+    host: str = "127.0.0.1"
+    port: int = DEFAULT_PORT
+    topics: Sequence[str] | None = None
+    where: str | None = None
+    publish: Sequence[str] = ()
+    jwks: Path | None = None
+    audience: str | None = None
+    issuer: str | None = None
+    public: bool = False
+    origins: Sequence[str] = ()
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    reuse_port: bool = False
+    history_mb: float = 256
+    replays: int = 4
+    max_clients: int = 10_000
+    heartbeat_s: float = 5.0
+    request_timeout_s: float = 10.0
+    start_timeout_s: float = 30.0
+    stall_timeout_s: float = 60.0
+    linger_s: float = 60.0
+
+    def __post_init__(self) -> None:
+        if self.topics is not None and not self.topics:
+            raise SettingsError("--topics is empty", remedy="Name a topic, or omit it to serve the whole domain")
+        for topic in (*(self.topics or ()), *self.publish):
+            if not valid_topic(topic) or topic == WHOLE_DOMAIN:
+                raise SettingsError(f"Invalid topic name: {topic!r}", remedy="List the topics by name")
+        if self.jwks is not None and self.public:
+            raise SettingsError("--jwks and --public exclude each other", remedy="Use one of them")
+        if self.jwks is None and (self.audience or self.issuer):
+            raise SettingsError("--audience and --issuer need --jwks", remedy="Add --jwks FILE")
+        if self.jwks is None and not self.public and not is_loopback(self.host):
+            raise SettingsError(
+                f"Authentication is required to listen on {self.host}",
+                remedy="Use --jwks FILE to require tokens, or --public to let anyone read the events",
+            )
+        if self.tls_key is not None and self.tls_cert is None:
+            raise SettingsError("--tls-key needs --tls-cert", remedy="Add --tls-cert FILE")
+        for name in ("history_mb", "replays", "max_clients", "heartbeat_s"):
+            if not 0 < getattr(self, name) < 1e9:
+                raise SettingsError(f"--{name.replace('_', '-')} must be positive: {getattr(self, name)}")
+
+    @property
+    def trees(self) -> frozenset[str]:
+        """All trees that the relay may need."""
+        return frozenset(self.topics or (WHOLE_DOMAIN,))
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host name or address can only mean this machine."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
+
+
+def parse_address(option: str, text: str, default_port: int = DEFAULT_PORT) -> tuple[str, int]:
+    """Parse `HOST:PORT`, `[IPV6]:PORT`, `HOST`, or `PORT` on loopback."""
+    try:
+        parts = urlsplit(f"//127.0.0.1:{text}" if text.isdecimal() else f"//{text}")
+        if parts.hostname and not (parts.path or parts.query or parts.username):
+            return parts.hostname, default_port if parts.port is None else parts.port
+    except ValueError:
+        pass
+    raise SettingsError(
+        f"Invalid address for {option}: {text!r}", remedy=f"Use HOST:PORT, such as 127.0.0.1:{default_port}"
+    )

@@ -1,0 +1,110 @@
+"""The feed of a leaf relay: it reads from other relays as their client, and they apply its filter."""
+
+import asyncio
+import ssl
+import time
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from datetime import datetime
+from pathlib import Path
+
+from totalorder.errors import SettingsError
+from totalorder.relay.client.stream import Connector, Update, WrongOrder, endpoint, follow
+from totalorder.relay.core.errors import AccessDenied, DomainRecreated
+from totalorder.relay.core.spans import WHOLE_DOMAIN
+from totalorder.relay.server.feed import Chunk, FeedStart
+from totalorder.subscriber import Position
+from totalorder.subscriber.filters import Filter
+
+_IDLE_S = 0.5
+_OUTAGE_TIMEOUT_S = 15.0
+
+
+class UpstreamFeed:
+    """Reads the order through relays.
+
+    Args:
+        relays: The addresses of the upstream relays.
+        trees: All trees that the leaf serves.
+        where: The leaf's filter.
+        token_file: A file with the leaf's token. It is read for each connection, so it can be renewed in place.
+        ca_file: The certificate authority of the upstream relays, if it is a private one.
+    """
+
+    def __init__(
+        self,
+        relays: Sequence[str],
+        trees: frozenset[str],
+        *,
+        where: str | None = None,
+        token_file: Path | None = None,
+        ca_file: Path | None = None,
+    ) -> None:
+        for relay in relays:
+            endpoint(relay)
+        try:
+            tls = None if ca_file is None else ssl.create_default_context(cafile=ca_file)
+        except OSError as error:
+            raise SettingsError(f"Cannot load the certificate authority {ca_file}: {error.strerror}") from None
+        self._connector = Connector(relays=relays, token=self._token, tls=tls, outage_timeout_s=_OUTAGE_TIMEOUT_S)
+        self._trees, self._token_file = trees, token_file
+        self._where = None if where is None else Filter.parse(where)
+        self._origin: Position | None = None
+
+    async def _token(self) -> str | None:
+        try:
+            return None if self._token_file is None else self._token_file.read_text(errors="replace").strip()
+        except OSError as error:
+            raise AccessDenied(f"Cannot read the token file: {self._token_file}: {error.strerror}") from None
+
+    async def open(self) -> Position:
+        """See Feed."""
+        if self._origin is None:
+            async with aclosing(self.read(self._trees, "now")) as chunks:
+                await anext(chunks)
+        assert self._origin is not None
+        return self._origin
+
+    async def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk, None]:
+        """See Feed."""
+        if isinstance(start, int):
+            assert self._origin is not None, "the feed is not open"
+            start_text = str(self._origin.at(start))
+        else:
+            start_text = start.isoformat() if isinstance(start, datetime) else start
+        topics = None if WHOLE_DOMAIN in trees else sorted(trees)
+        updates = follow(self._connector, topics, None if self._where is None else self._where.text, start_text)
+        pending = asyncio.ensure_future(anext(updates))
+        try:
+            last, heard_at = self._checked(await pending), time.monotonic()
+            yield Chunk(last.position.g, last.position.g)
+            pending = asyncio.ensure_future(anext(updates))
+            while True:
+                after = last.position.g
+                await asyncio.wait([pending], timeout=_IDLE_S)
+                if pending.done():
+                    last, heard_at = self._checked(pending.result()), time.monotonic()
+                    pending = asyncio.ensure_future(anext(updates))
+                    yield Chunk(after, last.position.g, last.entries, lagging=last.lag_s > 0)
+                else:
+                    reachable = time.monotonic() - heard_at < last.heartbeat_s + 1
+                    yield Chunk(after, after, lagging=last.lag_s > 0, reachable=reachable)
+        except WrongOrder as error:
+            raise DomainRecreated(f"The upstream relay serves another order: {error.what}") from None
+        finally:
+            pending.cancel()
+            await asyncio.gather(pending, return_exceptions=True)
+            await updates.aclose()
+
+    def _checked(self, update: Update) -> Update:
+        origin = update.position.at(0)
+        self._origin = self._origin or origin
+        if origin != self._origin:
+            raise WrongOrder(f"it has {origin}, and this relay has {self._origin}")
+        # A filter in the leaf's token would remove events that the leaf's clients expect.
+        if update.where is not None and (self._where is None or not self._where.implies(Filter.parse(update.where))):
+            raise AccessDenied(
+                f"The upstream relay applies a narrower filter than --where: {update.where}",
+                remedy="Add the filter of the upstream token to --where",
+            )
+        return update

@@ -1,0 +1,310 @@
+/**
+ * The JavaScript client of totalorder's relays, for browsers and Node. It has no dependencies.
+ *
+ *   const stream = read(["wss://relay-1.example", "wss://relay-2.example"], { topics: ["orders"] });
+ *   for await (const event of stream) show(event);
+ *
+ * The stream checks that each frame follows the last, and resumes at another relay from its position.
+ */
+
+const MAX_LAG_S = 5;
+const CONNECT_MS = 5_000;
+const START_MS = 35_000;
+const SILENT_HEARTBEATS = 2.5;
+// A WebSocket cannot be paused. With this much undelivered text the stream disconnects, and resumes when it is drained.
+const MAX_BUFFERED_CHARS = 8 * 2 ** 20;
+
+/** An error that ends a stream. `code` is one of the protocol's error codes, or "events_lost". */
+export class RelayError extends Error {
+  constructor(code, message, remedy = "") {
+    super(remedy ? `${message}. ${remedy}` : message);
+    this.name = "RelayError";
+    this.code = code;
+  }
+}
+
+/**
+ * Reads events in the domain's order.
+ *
+ * @param {string | string[]} relays The addresses of one or more relays (ws, wss, http or https).
+ * @param {object} [options]
+ * @param {string[]} [options.topics] The topics. Default: all topics of the domain.
+ * @param {string} [options.where] A content filter, which the relay applies.
+ * @param {string | Date} [options.start] "now" (the default), "earliest", a position or a time.
+ * @param {string | (() => string | Promise<string>)} [options.token] A function is called for each connection.
+ * @param {"fail" | "skip"} [options.onLost] "skip" delivers `{lost: true}` in place of deleted events.
+ * @param {number} [options.outageTimeoutMs] How long to retry when no relay serves the stream. Default: for ever.
+ * @param {boolean} [options.shuffle] Whether to start at a random relay (the default) or at the first.
+ * @param {(status: {state: string, relay: string, lagS: number, reason: string}) => void} [options.onStatus]
+ *   Called when the state ("connecting", "connected" or "closed"), the relay or its lag changes.
+ * @param {typeof WebSocket} [options.WebSocket] For versions of Node that have no global WebSocket.
+ */
+export function read(relays, options = {}) {
+  return new Stream(relays, options);
+}
+
+const OPTIONS = ["topics", "where", "start", "token", "onLost", "outageTimeoutMs", "shuffle", "onStatus", "WebSocket"];
+
+function checkOptions(options, allowed) {
+  // A misspelled `topics` or `where` would silently widen the request.
+  const unknown = Object.keys(options).find((name) => !allowed.includes(name));
+  if (unknown) throw new TypeError(`Unknown option: ${unknown}. Use ${allowed.join(", ")}`);
+}
+
+function endpoint(relay) {
+  const url = new URL(relay, globalThis.location?.href);
+  const scheme = { "http:": "ws:", "https:": "wss:", "ws:": "ws:", "wss:": "wss:" }[url.protocol];
+  if (!scheme) throw new TypeError(`Invalid relay address: ${relay}. Use a URL such as ws://127.0.0.1:8470`);
+  return `${scheme}//${url.host}${url.pathname.replace(/\/+$/, "")}/v1/stream`;
+}
+
+function isInOrder({ after, through, events }) {
+  let least = after + 1;
+  for (const event of events) {
+    if (!(least <= event.g && event.g <= through)) return false;
+    least = event.lost ? event.g : event.g + 1;
+  }
+  return Number.isSafeInteger(through) && through >= after;
+}
+
+class Stream {
+  #options;
+  #relays;
+  #order = null; // a position without its last part
+  #delivered = 0; // the g up to which the application has all events
+  #received = 0; // the g up to which the buffer has all events
+  #frames = [];
+  #bufferedChars = 0;
+  #failure = null;
+  #closed = false;
+  #restarts = 0; // counts the calls of change()
+  #disconnect = () => {};
+  #waiting = [];
+
+  /** The latest value that was passed to `onStatus`. */
+  status = { state: "connecting", relay: "", lagS: 0, reason: "" };
+
+  constructor(relays, options) {
+    checkOptions(options, OPTIONS);
+    this.#options = { WebSocket: globalThis.WebSocket, onLost: "fail", outageTimeoutMs: Infinity };
+    for (const [name, value] of Object.entries(options)) if (value !== undefined) this.#options[name] = value;
+    this.#relays = [relays].flat().map(String);
+    this.#relays.forEach(endpoint);
+    if (!this.#relays.length) throw new TypeError("No relay was given");
+    if (!["fail", "skip"].includes(this.#options.onLost)) throw new TypeError('onLost must be "fail" or "skip"');
+    if (!this.#options.WebSocket) throw new TypeError("There is no WebSocket. Use Node 22, or the option WebSocket");
+    if (options.start instanceof Date) this.#options.start = options.start.toISOString();
+    if (options.shuffle !== false) {
+      this.#relays.push(...this.#relays.splice(0, Math.floor(Math.random() * this.#relays.length)));
+    }
+    queueMicrotask(() => this.#run().catch((error) => this.#fail(error)));
+  }
+
+  /** The position from which a new stream would continue, or null until the first relay has responded. */
+  get position() {
+    return this.#order && `${this.#order}/${this.#delivered}`;
+  }
+
+  /** Continues from the current position with other topics or another filter. `null` removes the restriction. */
+  change(changes) {
+    checkOptions(changes, ["topics", "where"]);
+    for (const [name, value] of Object.entries(changes)) if (value !== undefined) this.#options[name] = value;
+    this.#frames = [];
+    this.#bufferedChars = 0;
+    this.#received = this.#delivered;
+    this.#restarts += 1;
+    this.#disconnect({ reason: "the request changed", served: true, stay: true });
+    this.#wake();
+  }
+
+  /** Ends the stream. Leaving a `for await` loop does the same. */
+  close() {
+    if (this.#closed) return;
+    this.#closed = true;
+    this.#disconnect({ reason: "closed" });
+    this.#wake();
+    this.#report({ state: "closed" });
+  }
+
+  [Symbol.asyncIterator]() {
+    return this;
+  }
+
+  async return() {
+    this.close();
+    return { done: true, value: undefined };
+  }
+
+  async next() {
+    while (!this.#closed) {
+      if (this.#frames.length) return { done: false, value: this.#take() };
+      if (this.#failure) {
+        this.close();
+        throw this.#failure;
+      }
+      await this.#changed();
+    }
+    return { done: true, value: undefined };
+  }
+
+  #take() {
+    const frame = this.#frames[0];
+    const event = frame.events[frame.next];
+    if (event.lost && this.#options.onLost === "fail") {
+      this.close();
+      const what = `Events were deleted from Kafka: ${event.kafka_topic}[${event.partition}] (g ${event.g})`;
+      throw new RelayError("events_lost", what, 'Use onLost: "skip" to receive a notice in their place');
+    }
+    frame.next += 1;
+    // Several losses may share a g. The position stays before it until all of them are delivered.
+    this.#delivered = frame.events[frame.next]?.g === event.g ? event.g - 1 : event.g;
+    if (frame.next === frame.events.length) {
+      this.#frames.shift();
+      this.#bufferedChars -= frame.chars;
+      if (!this.#frames.length) this.#wake();
+    }
+    event.position = `${this.#order}/${event.g}`;
+    return event;
+  }
+
+  #changed() {
+    return new Promise((resolve) => this.#waiting.push(resolve));
+  }
+
+  #wake() {
+    for (const resolve of this.#waiting.splice(0)) resolve();
+  }
+
+  #fail(error) {
+    this.#failure = error;
+    this.#wake();
+  }
+
+  #report(changes) {
+    const status = { ...this.status, ...changes };
+    if (Object.keys(status).every((name) => status[name] === this.status[name])) return;
+    this.status = status;
+    this.#options.onStatus?.(status);
+  }
+
+  async #run() {
+    const relays = this.#relays;
+    let failures = 0;
+    let failingSince = performance.now();
+    let refusal = null;
+    let restarts = 0;
+    while (!this.#closed) {
+      this.#report({ state: "connecting", relay: relays[0], lagS: 0 });
+      const outcome = await this.#attempt(relays[0]);
+      if (this.#closed) return;
+      this.#report({ state: "connecting", reason: outcome.reason });
+      while (outcome.full && this.#frames.length && !this.#closed) await this.#changed();
+      if (restarts !== this.#restarts || (outcome.served && !outcome.refusal)) {
+        [failures, failingSince, refusal, restarts] = [0, performance.now(), null, this.#restarts];
+      } else {
+        failures += 1;
+        refusal = outcome.refusal ?? refusal;
+      }
+      // A refusal ends the stream only when every relay has been tried, since one relay may be misconfigured.
+      if (failures >= relays.length && refusal) throw refusal;
+      if (failures >= relays.length && performance.now() - failingSince >= this.#options.outageTimeoutMs) {
+        throw new RelayError("unavailable", `No relay is available: ${relays[0]}: ${outcome.reason}`);
+      }
+      if (outcome.stay) continue;
+      relays.push(relays.shift());
+      const pauseMs = Math.min(2_000, 50 * 2 ** Math.floor(failures / relays.length)) * (0.5 + Math.random() / 2);
+      await new Promise((resolve) => {
+        const timer = setTimeout(resolve, pauseMs);
+        this.#disconnect = () => (clearTimeout(timer), resolve());
+      });
+    }
+  }
+
+  async #attempt(relay) {
+    let token = this.#options.token;
+    try {
+      if (typeof token === "function") token = await token();
+    } catch (error) {
+      // The token usually comes over the same network that has just failed.
+      return { reason: `the token function failed: ${error?.message ?? error}` };
+    }
+    return this.#closed ? {} : this.#connect(relay, token);
+  }
+
+  /** Reads from one relay, and resolves with the reason when the connection is over. */
+  #connect(relay, token) {
+    return new Promise((resolve) => {
+      const { topics, where, WebSocket } = this.#options;
+      const start = this.#order ? `${this.#order}/${this.#received}` : (this.#options.start ?? "now");
+      const socket = new WebSocket(endpoint(relay));
+      let timer, heartbeatMs, connectedAt;
+      let served = false;
+      let ended = false;
+      const end = (outcome) => {
+        if (ended) return;
+        ended = true;
+        clearTimeout(timer);
+        socket.onopen = socket.onmessage = socket.onclose = null;
+        socket.close();
+        resolve({ served, ...outcome });
+      };
+      const expect = (ms) => {
+        clearTimeout(timer);
+        if (!ended) timer = setTimeout(() => end({ reason: "no response" }), ms);
+      };
+      const receive = (frame, chars) => {
+        if (frame.type === "error") {
+          const refusal = frame.retry ? null : new RelayError(frame.code, frame.message, frame.remedy);
+          return end({ reason: frame.message, refusal });
+        }
+        if (heartbeatMs === undefined) {
+          const parts = frame.type === "start" && /^([^/]+\/[^/]+)\/(\d+)$/.exec(frame.position);
+          if (!parts || (start.includes("/") && frame.position !== start)) {
+            return end({ reason: "the first frame does not confirm the requested start" });
+          }
+          if (!this.#order) [this.#order, this.#delivered, this.#received] = [parts[1], +parts[2], +parts[2]];
+          [heartbeatMs, connectedAt] = [frame.heartbeat_s * 1000, performance.now()];
+        } else {
+          if (frame.type !== "events" || frame.after !== this.#received || !isInOrder(frame)) {
+            return end({ reason: `a frame does not follow g ${this.#received}` });
+          }
+          served = true;
+          this.#received = frame.through;
+          if (frame.events.length) {
+            this.#frames.push({ events: frame.events, next: 0, chars });
+            this.#bufferedChars += chars;
+            this.#wake();
+          } else if (!this.#frames.length) {
+            this.#delivered = frame.through;
+          }
+        }
+        expect(heartbeatMs * SILENT_HEARTBEATS + 1_000);
+        const lagS = frame.lag_s ?? 0;
+        if (this.#bufferedChars > MAX_BUFFERED_CHARS) return end({ reason: "the buffer is full", full: true, stay: true });
+        // When all relays lag, the stream stays at each for a heartbeat, so that it does not spin.
+        if (lagS >= MAX_LAG_S && this.#relays.length > 1 && performance.now() - connectedAt >= heartbeatMs) {
+          return end({ reason: `the relay lags by ${lagS} s` });
+        }
+        this.#report({ state: "connected", lagS, reason: "" });
+      };
+      this.#disconnect = end;
+      expect(CONNECT_MS);
+      socket.onopen = () => {
+        socket.send(JSON.stringify({ topics, where, start, token }));
+        expect(START_MS);
+      };
+      socket.onmessage = ({ data }) => {
+        try {
+          receive(JSON.parse(data), data.length);
+        } catch (error) {
+          end({ reason: `invalid frame: ${error.message}` });
+        }
+      };
+      socket.onerror = () => queueMicrotask(() => end({ reason: "the connection failed" }));
+      socket.onclose = ({ code }) => {
+        const refusal = code === 1009 ? new RelayError("too_large", "The request is too large for the relay") : null;
+        end({ reason: "the connection was closed", refusal });
+      };
+    });
+  }
+}
