@@ -1,6 +1,6 @@
-"""Every error that totalorder raises on purpose.
+"""The errors that totalorder raises.
 
-Each says what happened, where, and what to do about it; `totalorder.Error` is the root, so one `except` holds them all.
+Each message states what happened and what to do about it. Catch `totalorder.Error` to handle all of them.
 """
 
 from collections.abc import Mapping
@@ -11,9 +11,13 @@ if TYPE_CHECKING:
 
 
 class Error(Exception):
-    """Root of all errors of this package.
+    """Base class of all totalorder errors.
 
-    `what` names the thing and the reason, `remedy` says what the reader can do; `str()` gives both.
+    `str(error)` joins the two attributes.
+
+    Attributes:
+        what: What happened, with the values involved.
+        remedy: What the user can do about it. May be empty.
     """
 
     def __init__(self, what: str, *, remedy: str = "") -> None:
@@ -23,67 +27,71 @@ class Error(Exception):
 
 
 class SettingsError(Error):
-    """A setting is unknown, missing, of the wrong type or out of its range."""
+    """A setting is unknown, missing, of the wrong type or out of range."""
 
 
 class EnvironmentProblem(Error):
-    """Java, a jar or a package is missing, or of a version that does not fit."""
+    """Java, a jar or a Python package is missing or has an unsupported version."""
 
 
 class BrokerUnavailable(Error):
-    """No Kafka broker answered at the given address within the time allowed."""
+    """No Kafka broker responded before the timeout."""
 
 
 class PreflightFailed(Error):
-    """The topics, the checkpoint or the broker are in a condition that would break the promise; lists every problem."""
+    """The job's start-up checks failed. The message lists each problem with the topics, checkpoint or broker."""
 
 
 class StateError(Error):
-    """Stored state (checkpoint, state bytes) is damaged, of an unknown version, or belongs to something else."""
+    """Stored state, such as a checkpoint, is corrupt, has an unknown version or belongs to something else."""
 
 
 class TopicChanged(StateError):
-    """A Kafka topic was deleted, or deleted and created again, before all that was planned of it was read."""
+    """A Kafka topic was deleted or recreated before the job had read all the offsets that it had planned to read."""
 
 
 class WireError(Error):
-    """A record of the domain's own topics does not have the form that it must have."""
+    """A record on one of the domain's internal topics is malformed."""
 
 
 class Contradiction(Error):
-    """Two things that must agree do not (two stamps for one event, two digests of one batch, an order run backwards).
+    """Data that must be consistent is not.
 
-    The subscriber stops before anything contradictory reaches the application.
+    For example, one event has two stamps, one batch has two digests, or sequence numbers decrease. The subscriber stops
+    before inconsistent events reach the application.
     """
 
 
 class Defect(Error):
-    """An invariant of totalorder itself does not hold, a defect of it: it stops, and nothing is delivered that may be
-    wrong. The cause has the place; the message says how to go on, and what to report.
+    """An internal invariant is violated, which is a bug in totalorder.
+
+    The process stops so that it delivers nothing that may be wrong. The message explains how to continue and what to
+    report, and `__cause__` holds the original exception.
     """
 
 
 class Rejected(Error):
-    """The sequencer refused a control record; the message carries its reason."""
+    """The sequencer rejected a control request. The message includes the reason."""
 
 
 class Fenced(Error):
-    """Another process took over this subscriber id; this, the older one, has stopped."""
+    """A newer process took over this subscriber id, so this process has stopped."""
 
 
 class SubscriptionEnded(Error):
-    """The subscription is over (unsubscribed elsewhere, or its lease expired)."""
+    """The subscription has ended because another process unsubscribed or the lease expired."""
 
 
 class SequencerUnavailable(Error):
-    """The sequencer job did not answer a control record within the time allowed."""
+    """The sequencer job did not respond to a control request before the timeout."""
 
 
 class EventsLost(Error):
-    """Records that are still needed were removed from Kafka (retention, deletion) before they were read.
+    """Kafka removed records, by retention or deletion, before they were read.
 
-    `gone` says for each partition (topic, topic id, number) that can be read on from which offset; what lay before is
-    lost.
+    Attributes:
+        gone: The first offset that is still available, for each affected partition (topic, topic id, number) that can
+            still be read. Earlier records are lost.
     """
 
     def __init__(self, what: str, *, remedy: str = "", gone: "Mapping[Source, int] | None" = None) -> None:
@@ -92,7 +100,11 @@ class EventsLost(Error):
 
 
 class BatchesMissing(EventsLost):
-    """In a stamps partition, of all batches before `batch` some are not there, and it is."""
+    """Some batches are missing from a stamps partition.
+
+    Attributes:
+        batch: The first batch that is present after the gap.
+    """
 
     def __init__(self, what: str, *, remedy: str, batch: int) -> None:
         super().__init__(what, remedy=remedy)
@@ -100,24 +112,24 @@ class BatchesMissing(EventsLost):
 
 
 class HandlerFailed(Error):
-    """The handler that was given to `run` failed on an event, which is not acknowledged; the cause has the reason."""
+    """The handler passed to `run` failed, so the event is not acknowledged. `__cause__` holds its exception."""
 
 
 class StoreUnavailable(Error):
-    """The database that keeps a subscriber's position is locked, cannot be reached, or refuses what it is asked."""
+    """The database that stores a subscriber's position is locked or unreachable, or it rejected a statement."""
 
 
 class AlreadyDone(Error):
-    """An event was acknowledged whose effects and position are committed already: roll back what was done again."""
+    """An event was acknowledged whose effects and position are already committed. Roll back the repeated work."""
 
 
 class NotCommitted(Error):
-    """An event was acknowledged behind one whose transaction came to nothing: the effects of that one are missing."""
+    """An event was acknowledged, but the transaction of an earlier event did not commit, so its effects are missing."""
 
 
 class PayloadError(Error):
-    """An event's value is not what the deserializer reads. The event itself is there, with its bytes."""
+    """The deserializer cannot decode an event's value. The event and its raw bytes are still available."""
 
 
 class LimitExceeded(Error):
-    """Something is larger, or there are more of it, than totalorder is willing to carry."""
+    """A size or a count exceeds one of totalorder's limits."""

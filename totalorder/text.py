@@ -1,16 +1,16 @@
-"""How names are told: a few of many, and the one that was probably meant."""
+"""Helpers for messages: shortened lists of names, and spelling suggestions."""
 
 from collections.abc import Iterable, Sequence
 
 
 def few(names: Sequence[str], most: int) -> str:
-    """The first of them, and how many more there are."""
+    """Joins the first `most` names and appends the number of remaining ones."""
     more = f" and {len(names) - most:,} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more
 
 
 def did_you_mean(name: str, there: Iterable[str]) -> str:
-    """A question to begin a remedy with, where something that is there is called nearly so; else nothing."""
+    """Returns "Did you mean ...? " as the prefix of a remedy, or "" if no name in `there` is similar."""
     from difflib import get_close_matches
 
     near = get_close_matches(name, there, n=1)

@@ -1,7 +1,7 @@
-"""What both Kafka clients have in common as a Transport: outages, topics by their ids, what is lost, writing.
+"""Transport logic that both Kafka clients share: outages, topic ids, lost records and writes.
 
-Errors are kafka-python's, by Kafka's own table of codes, whichever client meets them: so it is decided once what passes
-by itself, and what is told of what does not.
+Both clients report failures as kafka-python exceptions, which follow Kafka's table of error codes. That way one place
+decides which errors are transient and how the others are reported.
 """
 
 import math
@@ -31,53 +31,54 @@ from totalorder.kafka.transport import Partition, Record
 
 T = TypeVar("T")
 MAX_REQUEST_BYTES = 16 << 20
-"""What the positions topic takes: a position holds every topic of its set and of changes that lie ahead."""
+"""The largest record on the positions topic. A position lists every topic of its set and of pending changes."""
 ANSWER_S = 3.0
-"""A broker that takes longer to answer a question counts as one that does not."""
+"""A broker that takes longer than this to respond counts as unreachable."""
 SLICE_S = 0.05
-"""How often events are fetched that come one by one: a fetch for each would keep client and broker busy, and they wait
-for their stamps, which take longer and are fetched at once."""
+"""The fetch interval for events that arrive slowly. One fetch per event would keep the client and broker busy, and
+events must wait for their stamps anyway, which arrive later and are fetched immediately."""
 _LIVELY_S = 1.0
 PROMPT_S = 0.1
-"""How long the broker holds a fetch of what is prompt when there is nothing."""
+"""How long the broker holds an empty fetch of the prompt (low-latency) topics."""
 PROMPT_BYTES = 1 << 14
-"""Of what is prompt so much is returned at a time, or one record. Stamps take twenty times that when they are decoded,
-and more where values repeat; where enough of them wait, no more are returned the next time.
+"""The most bytes of prompt topics that one poll returns, unless a single record is larger. Decoded stamps take twenty
+times as much memory, or more if values repeat. The next poll returns none if enough stamps are already buffered.
 """
 MANY_BYTES = 1 << 16
-"""Of events, a fetch with so many is answered at once."""
+"""The broker responds to an event fetch immediately once this many bytes are available."""
 IDENTIFY_S = 2.0
-"""How often Kafka is asked whether it still has the topics that are read by their ids, when no records come of them."""
+"""How often to check that the topics read by id still exist, while they return no records."""
 _RETRY_S = 0.2
 _UNREADABLE = (CorruptRecordError, UnsupportedCodecError)
 
 
 class TopicDescription(NamedTuple):
-    """A topic that is there."""
+    """The id and partition count of an existing topic."""
 
     topic_id: str
     partitions: int
 
 
 class NamedConsumer(AssignedConsumer, Protocol):
-    """A consumer of topics by name."""
+    """A consumer that identifies topics by name."""
 
     ids: dict[str, str]
-    """Kafka's ids of the topics that were read: one that is created again under its name has another."""
+    """Kafka's id of each topic read so far. A topic that is recreated under the same name gets a new id."""
 
     def position(self, at: NamedPartition) -> int:
-        """The offset to be read next, gaps at the end included; asks nobody."""
+        """Returns the next offset to read, past any trailing gap. Sends no request."""
         ...
 
     def positions_to_ask(self) -> dict[NamedPartition, int]:
-        """Of all of which nothing is here any more: what is to be asked of Kafka next."""
+        """Returns the next fetch offset of each partition that has no buffered records."""
         ...
 
 
 class KafkaTransport(ABC):
-    """See Transport. No broker for `outage_timeout_s` is borne, then BrokerUnavailable.
+    """Base class of both Transport implementations. Retries for `outage_timeout_s`, then raises BrokerUnavailable.
 
-    `first` reads the `prompt` topics, `others` those that may be fetched at leisure, of them those by their ids.
+    The `first` consumer reads the `prompt` topics, which need low latency. The `others` consumer reads the rest,
+    including all topics that are read by id.
     """
 
     def __init__(
@@ -92,36 +93,36 @@ class KafkaTransport(ABC):
         self._servers, self._prompt = bootstrap_servers, prompt
         self._outage = OutageTimer(bootstrap_servers, outage_timeout_s)
         self._unwritten = OutageTimer(bootstrap_servers, outage_timeout_s, TAKES)
-        """Of writing alone: a broker that answers need not take a record, whose topic may have too few replicas."""
+        """Times write failures separately: a reachable broker rejects writes if the topic has too few replicas."""
         self._readers = (first, others)
         self._by_id = TopicIdGuard(others, time.monotonic)
         self._identify_at = -math.inf
 
-    # --- what a client does -------------------------------------------------------------------------------------------
+    # --- implemented by each client -----------------------------------------------------------------------------------
 
     @abstractmethod
     def _described(self, topics: Collection[str]) -> dict[str, TopicDescription]:
-        """Those of the topics that exist."""
+        """Describes those of the topics that exist."""
 
     @abstractmethod
     def _policy(self, topic: str) -> str | None:
-        """The setting cleanup.policy of a topic; None where ACLs hide it."""
+        """Returns the topic's cleanup.policy, or None if ACLs hide it."""
 
     @abstractmethod
     def _ends(self, partitions: Collection[NamedPartition], *, begin: bool) -> dict[NamedPartition, int]:
-        """The ends of what is committed, or the begins, in one question of its own, which waits behind no fetch."""
+        """Returns the last stable offsets, or the log start offsets. The request must not queue after a fetch."""
 
     @abstractmethod
     def _poll(self, timeout_s: float) -> list[Record]:
-        """What has come, waiting for some at most so long; nothing while no broker answers."""
+        """Returns the fetched records, waiting up to `timeout_s` for some. Returns none during an outage."""
 
     @abstractmethod
     def _check_answers(self) -> None:
-        """Asks those that lead what is read; raises what ails them."""
+        """Sends a request to the leaders of the assigned partitions and raises any error."""
 
     @abstractmethod
     def _failure(self) -> Exception | str | None:
-        """Why there is no connection, as far as it is known."""
+        """Returns the reason why there is no connection, if it is known."""
 
     @abstractmethod
     def _sent(
@@ -132,15 +133,16 @@ class KafkaTransport(ABC):
         headers: Sequence[tuple[str, bytes | None]],
         waits: Iterable[float],
     ) -> int:
-        """Writes a record, which is never given up; its offset. `waits` are so many seconds at most, one after another;
-        KafkaTimeoutError behind them.
+        """Writes a record and returns its offset. The producer never drops the record.
+
+        Waits for each number of seconds in `waits` in turn, then raises KafkaTimeoutError.
         """
 
     @abstractmethod
     def close(self) -> None:
         """See Transport."""
 
-    # --- questions ----------------------------------------------------------------------------------------------------
+    # --- requests -----------------------------------------------------------------------------------------------------
 
     def partitions(self, topic: str, *, once: bool = False) -> int:
         """See Transport."""
@@ -173,7 +175,7 @@ class KafkaTransport(ABC):
         return {wanted[at]: offset for at, offset in found.items()}
 
     def _bearing(self, ask: Callable[[], T]) -> T:
-        """Asks the broker, again and again while it cannot be reached."""
+        """Sends a request, and retries until the outage timeout while the broker is unreachable."""
         while True:
             with suppress(BrokerUnavailable):
                 return self._once(ask)
@@ -181,7 +183,7 @@ class KafkaTransport(ABC):
             time.sleep(_RETRY_S)
 
     def _once(self, ask: Callable[[], T]) -> T:
-        """Asks the broker; BrokerUnavailable when it does not answer."""
+        """Sends a request once. Raises BrokerUnavailable if there is no response."""
         asked = time.monotonic()
         try:
             answer = ask()
@@ -192,17 +194,17 @@ class KafkaTransport(ABC):
         return answer
 
     def _bear(self, error: KafkaError, asked: float) -> None:
-        """Raises what is no outage, or one that lasts too long."""
+        """Records a failed request. Raises if the error is not transient or the outage has lasted too long."""
         if not is_outage(error):
             raise kafka_clients.explained(self._servers, error) from error
         reason = None if isinstance(error, KafkaTimeoutError) else error
-        said = isinstance(error, BrokerResponseError)  # so there is a connection
+        said = isinstance(error, BrokerResponseError)  # The broker responded, so the connection works.
         self._outage.missed(asked, reason if said else self._failure() or reason)
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def _reader(self, topic: str) -> NamedConsumer:
-        """What reads a topic that is read by its name alone."""
+        """Returns the consumer for a topic that is read by name only."""
         return self._readers[0 if topic in self._prompt else 1]
 
     def read(self, partition: Partition, offset: int) -> None:
@@ -251,11 +253,11 @@ class KafkaTransport(ABC):
         if found:
             self._outage.heard()
         elif self._outage.wants_question or self._outage.left_s <= 0:
-            self._probe()  # what was in vain so far may have been writing alone
+            self._probe()  # The failures so far may all have been writes.
         return found
 
     def _raise_if_unwritten(self) -> None:
-        """Raises BrokerUnavailable when none took a record for long enough; where none answers, that is told."""
+        """Raises BrokerUnavailable if writes have failed for too long. A complete outage is reported in preference."""
         try:
             self._unwritten.raise_if_over()
         except BrokerUnavailable:
@@ -272,14 +274,14 @@ class KafkaTransport(ABC):
         return self._by_id.vanished()
 
     def _identify(self, names: Collection[str]) -> bool:
-        """Asks for the ids of topics that are read by them; False when no broker answers."""
+        """Checks the ids of these topics against Kafka. Returns False if no broker responds."""
         if not names:
             return True
 
         def compare() -> None:
             self._by_id.compare(names, {name: topic.topic_id for name, topic in self._described(names).items()})
 
-        if self._by_id.names <= set(names):  # a question for some must not put off the one for all
+        if self._by_id.names <= set(names):  # A check of some topics must not postpone the check of all.
             self._identify_at = time.monotonic() + IDENTIFY_S
         with suppress(BrokerUnavailable):
             self._once(compare)
@@ -288,7 +290,7 @@ class KafkaTransport(ABC):
         return False
 
     def _probe(self) -> None:
-        """Asks the broker for the topics and ends of what is read, when nothing came for a while."""
+        """Requests the metadata and end offsets of the assigned topics after a period without records."""
         with suppress(BrokerUnavailable):
             self._once(self._check_all)
         self._outage.raise_if_over()
@@ -296,11 +298,11 @@ class KafkaTransport(ABC):
     def _check_all(self) -> None:
         self._check_topics()
         self._identify(self._by_id.names)
-        # Whoever knows the topics may not be the one that is to give the records.
+        # The broker that returned the metadata may not be the leader that serves the records.
         self._check_answers()
 
     def _check_topics(self) -> None:
-        """Raises EventsLost when a topic that is read by its name is gone, or is another one now."""
+        """Raises EventsLost if a topic that is read by name was deleted or recreated."""
         for reader in self._readers:
             topics = {at.topic for at in reader.next} - self._by_id.names
             ids = {name: topic.topic_id for name, topic in self._described(topics).items()}
@@ -308,12 +310,12 @@ class KafkaTransport(ABC):
             if others or topics - ids.keys():
                 raise losses.gone(self._named(reader.next), topics - ids.keys(), others)
 
-    # --- what is lost -------------------------------------------------------------------------------------------------
+    # --- lost records -------------------------------------------------------------------------------------------------
 
     def _explained(self, error: KafkaError, met_at: Mapping[NamedPartition, int] | None = None) -> Error | None:
-        """An error of a consumer that is no outage, as totalorder's; None when it is of topics that are gone.
+        """Translates a consumer error that is not transient. Returns None if it concerns only deleted topics.
 
-        `met_at`: where it was met, if the client says so.
+        `met_at` holds the offsets at which the error occurred, if the client reports them.
         """
         if isinstance(error, LogTruncationError):
             read = self._reader(next(iter(error.divergent_offsets)).topic).next
@@ -328,7 +330,7 @@ class KafkaTransport(ABC):
         return kafka_clients.explained(self._servers, error)
 
     def _lost(self, wanted: Mapping[NamedPartition, int]) -> EventsLost | None:
-        """What became of offsets that Kafka does not have; of all that is read, where retention removed them."""
+        """Explains why Kafka lacks these offsets. If the cause is retention, the error covers all partitions."""
         self._bearing(self._check_topics)
         if not wanted:
             return None
@@ -341,7 +343,7 @@ class KafkaTransport(ABC):
         return losses.cut_short(self._named(wanted), ends)
 
     def _named(self, offsets: Mapping[NamedPartition, int]) -> dict[Partition, int]:
-        """The same by partitions with the ids that they are read by."""
+        """Adds to each partition the topic id by which it is read."""
         return {Partition(at.topic, at.partition, self._by_id.id_of(at.topic)): end for at, end in offsets.items()}
 
     # --- writing ------------------------------------------------------------------------------------------------------
@@ -377,7 +379,7 @@ class KafkaTransport(ABC):
         return offset
 
     def _waits(self, partition: Partition, asked: float, deadline: float) -> Iterator[float]:
-        """Slices of the time until the deadline. Says that it is waited for, where that takes longer than an answer."""
+        """Splits the time until the deadline into waits, and records an outage each time ANSWER_S passes."""
         tell_at = asked + ANSWER_S
         while (now := time.monotonic()) < deadline:
             if now >= tell_at:
@@ -386,26 +388,26 @@ class KafkaTransport(ABC):
             yield min(deadline, tell_at) - now
 
     def _refuse_deleted(self, topic: str, error: KafkaError) -> None:
-        """To a producer a topic that is gone is one that the broker does not know yet."""
+        """Raises if the topic was deleted. A producer cannot distinguish that from metadata that is not loaded yet."""
         try:
             there = topic in self._described([topic])
         except KafkaError:
-            return  # then the first error is the one to tell
+            return  # The caller reports the original error.
         if not there:
             raise Error(
-                f"the Kafka topic {topic} was deleted, and this subscriber must write there",
-                remedy="`totalorder sequence` stops for the same reason, and says what can be done",
+                f"Cannot write to Kafka topic {topic}: the topic was deleted",
+                remedy="`totalorder sequence` stops for the same reason, and its error explains how to recover",
             ) from error
 
 
 def is_lively(came_at: float) -> bool:
-    """Whether something came lately."""
+    """Returns whether records arrived recently."""
     return time.monotonic() - came_at < _LIVELY_S
 
 
 def no_such_partition(partition: Partition) -> Error:
-    """Of one that is to be written."""
+    """Returns the error for a write to a partition that does not exist."""
     return Error(
-        f"the Kafka topic {partition.topic} has no partition {partition.number} to write to",
-        remedy="It was created again with fewer: `totalorder sequence` says what can be done",
+        f"Cannot write to Kafka topic {partition.topic}: it has no partition {partition.number}",
+        remedy="The topic was recreated with fewer partitions. `totalorder sequence` explains how to recover",
     )

@@ -1,4 +1,4 @@
-"""A compacted partition, read as far as it goes just now."""
+"""Reads a compacted partition to its current end."""
 
 from collections.abc import Callable, Iterator
 
@@ -9,12 +9,14 @@ from totalorder.kafka.transport import Partition, Transport
 def read_compacted_to_end(
     transport: Transport, partition: Partition, came: Callable[[], int], *, once: bool = False
 ) -> Iterator[None]:
-    """Gives way while there is something to read, and ends when of each key the newest record has been read that was
-    there when the partition's end was asked for last. `came` counts the partition's records; `once`: see Transport.
+    """Yields, so that the caller can poll, until the newest record of every key has been read.
 
-    Compaction may have taken a record for the sake of a newer one behind an end that was asked for before. So another
-    end is asked for, until nothing is missing between the two. What others write meanwhile puts that off no further:
-    an end that nothing has come behind would never be seen where they write all the time.
+    "Newest" refers to the time of the last end-offset request. `came` returns the number of records received from the
+    partition. See Transport for `once`.
+
+    Compaction may remove a record in favour of a newer one beyond the end offset that we requested. We therefore
+    request the end offset again until a pass has no gaps. Concurrent writes do not prolong this. Waiting for an end
+    offset that stops moving would never finish on a busy partition.
     """
     is_whole = False
     while not is_whole:
@@ -26,8 +28,8 @@ def read_compacted_to_end(
 
 
 def unread_yet(topic: str, within_s: float, setting: str) -> BrokerUnavailable:
-    """What is there of a topic does not come, though brokers answer; `setting` says how long that is waited for."""
+    """Returns the error for a topic that is read too slowly although brokers respond. `setting` names the timeout."""
     return BrokerUnavailable(
-        f"{topic} could not be read to its end within {within_s:g} s",
-        remedy=f"Look at the broker, and at what else this machine has to do; {setting} waits longer",
+        f"Read timed out: {topic} could not be read to its end within {within_s:g} s",
+        remedy=f"Check the broker and the load on this machine, or increase {setting}",
     )

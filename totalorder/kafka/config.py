@@ -1,10 +1,9 @@
-"""Settings of Kafka clients, under the names that the rest of the Kafka world uses, made into kafka-python's.
+"""Translates standard Kafka client settings into kafka-python arguments.
 
-A user writes one table of `kafka.*` settings, in the Java client's names (or librdkafka's, where those differ); it
-goes to Spark as it is and is translated here. Nothing is dropped in silence: a name that no client here knows is an
-error, so is one that totalorder decides itself, and so is a value that cannot be meant: kafka-python takes an unknown
-`security.protocol` for PLAINTEXT. A name that only one kind of client knows (`fetch.min.bytes`) is left out for the
-others."""
+The user writes one table of `kafka.*` settings, with the Java client's names or librdkafka's. Spark receives the table
+unchanged, and this module translates it. No setting is dropped silently. Unknown names, settings that totalorder
+controls and invalid values are errors; kafka-python itself would treat an unknown `security.protocol` as PLAINTEXT.
+A setting that applies to one kind of client, such as `fetch.min.bytes`, is omitted for the other kinds."""
 
 import difflib
 import re
@@ -22,21 +21,21 @@ Role = Literal["consumer", "producer", "admin"]
 
 CLASSES: dict[Role, Any] = {"consumer": KafkaConsumer, "producer": KafkaProducer, "admin": KafkaAdminClient}
 
-# Settings that may not come from outside, and why.
+# Settings that the user may not set, with the reason.
 _DECIDED = {
-    "bootstrap.servers": "it has a setting of its own, bootstrap_servers",
-    "group.id": "a consumer group would hand partitions to other readers; totalorder assigns them itself",
+    "bootstrap.servers": "use the bootstrap_servers setting instead",
+    "group.id": "totalorder assigns partitions itself, and a consumer group would give some to other consumers",
     "group.instance.id": "totalorder uses no consumer groups",
-    "enable.auto.commit": "positions are saved only for what was acknowledged",
-    "auto.offset.reset": "totalorder decides where it reads on, or a loss would pass in silence",
+    "enable.auto.commit": "totalorder saves positions only for acknowledged events",
+    "auto.offset.reset": "an automatic reset would hide lost records",
     "isolation.level": "events of aborted transactions must not be read",
     "transactional.id": "totalorder's own writes are not transactional",
-    "acks": "a control record that a broker may forget leaves its subscriber waiting",
-    "enable.idempotence": "without it a producer may change the order of records",
-    "allow.auto.create.topics": "a mistyped topic must be an error",
+    "acks": "a subscriber would keep waiting if a broker lost its control request",
+    "enable.idempotence": "a producer without idempotence may reorder records",
+    "allow.auto.create.topics": "a mistyped topic name must be an error",
 }
 
-# kafka-python's names that do not follow from Java's by putting _ for a dot, and librdkafka's names.
+# librdkafka's names, and Java names that need more than replacing dots with underscores.
 _OTHER_NAMES = {
     "sasl.mechanisms": "sasl_mechanism",
     "sasl.username": "sasl_plain_username",
@@ -54,7 +53,7 @@ _OTHER_NAMES = {
     "queue.buffering.max.ms": "linger_ms",
     "compression.codec": "compression_type",
 }
-# Of those the ones by which clients log in and trust: Java takes no notice of them, and would do without.
+# Non-Java names of login and TLS settings. The Java client would ignore them and connect without them.
 _JAVAS_NAME = {
     "sasl.mechanisms": "sasl.mechanism",
     **dict.fromkeys(
@@ -69,14 +68,14 @@ _JAVAS_NAME = {
 _FILES = {"ssl_cafile", "ssl_certfile", "ssl_keyfile", "ssl_crlfile"}
 _LOGIN = {"sasl_mechanism", "sasl_plain_username", "sasl_plain_password"}
 _BY_PASSWORD = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
-# What can be meant. Java takes the protocol in any case, and all else as it is written here.
+# The valid values. Java accepts the protocol in any case; the other values are case-sensitive.
 _VALUES = {
     "security_protocol": ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"),
     "sasl_mechanism": (*_BY_PASSWORD, "GSSAPI", "AWS_MSK_IAM"),
     "compression_type": ("none", "gzip", "snappy", "lz4", "zstd"),
     "client_dns_lookup": ("use_all_dns_ips", "resolve_canonical_bootstrap_servers_only"),
 }
-# Objects, not text; or parts of kafka-python that are none of a user's settings.
+# kafka-python arguments that take objects instead of text, or that are internal.
 _NOT_SETTINGS = {
     "api_version",
     "consumer_timeout_ms",
@@ -101,11 +100,11 @@ _TEXTS_WITHOUT_DEFAULT = re.compile(r"^(ssl|sasl|proxy|client|compression)_")
 
 
 def server_list(bootstrap_servers: str) -> list[str]:
-    """`host:port,host:port` as a list. Raises SettingsError for anything else."""
+    """Splits `host:port,host:port` into a list. Raises SettingsError for any other format."""
     if not isinstance(bootstrap_servers, str):
         raise SettingsError(
-            f"bootstrap_servers is {bootstrap_servers!r}, and no text",
-            remedy='Write all of them in one text, like "localhost:9092,localhost:9093".',
+            f"bootstrap_servers must be a string, not {bootstrap_servers!r}",
+            remedy='Separate the addresses with commas, like "localhost:9092,localhost:9093".',
         )
     servers = [server.strip() for server in bootstrap_servers.split(",") if server.strip()]
     for server in servers:
@@ -120,58 +119,59 @@ def server_list(bootstrap_servers: str) -> list[str]:
 
 
 def check_settings(kafka: Mapping[str, str]) -> None:
-    """Raises SettingsError for settings with which no client should connect, each by itself or all together."""
+    """Raises SettingsError if a setting is invalid, alone or in combination with the others."""
     settings = plain_names(kafka)
     arguments = _translated(settings)
     protocol = arguments.get("security_protocol", "PLAINTEXT")
     if "SASL" in protocol:
         _refuse_incomplete_login(arguments)
     else:
-        _refuse_idle(settings, _LOGIN, f"kafka.security.protocol={protocol} logs nobody in: add SASL")
+        _refuse_idle(settings, _LOGIN, f"kafka.security.protocol={protocol} does not use SASL")
     if "SSL" not in protocol:
-        _refuse_idle(settings, _FILES, f"kafka.security.protocol={protocol} encrypts nothing: use SSL or SASL_SSL")
+        _refuse_idle(settings, _FILES, f"kafka.security.protocol={protocol} does not use TLS (SSL and SASL_SSL do)")
 
 
 def check_for_java(kafka: Mapping[str, str]) -> None:
-    """Raises SettingsError for what Java clients (Spark's) must not be given; looks at no file.
+    """Raises SettingsError for settings that must not reach Spark's Java client. Does not check files.
 
-    That is a name of other clients for a login or a certificate, or a value that is none of those of its setting.
+    These are login and certificate settings under another client's name, and invalid values.
     """
     for name, value in plain_names(kafka).items():
         if name in _JAVAS_NAME:
             raise SettingsError(
-                f"kafka.{name} means nothing to Spark's Kafka client", remedy=f"Give kafka.{_JAVAS_NAME[name]} instead."
+                f"Spark's Kafka client does not support kafka.{name}", remedy=f"Use kafka.{_JAVAS_NAME[name]} instead."
             )
         if (argument := _names().get(name)) in _VALUES:
             _one_of(name, value, argument)
 
 
 def client_settings(kafka: Mapping[str, str], role: Role) -> dict[str, Any]:
-    """kafka-python's keyword arguments for a client of this role.
+    """Returns kafka-python's keyword arguments for a client of this role.
 
-    `kafka`: Java or librdkafka names, with or without `kafka.` in front. Raises SettingsError for an unknown name
-    (naming the nearest known one), for one that totalorder decides itself, and for a value that cannot be."""
+    `kafka` uses Java or librdkafka names, with or without the `kafka.` prefix. Raises SettingsError for an unknown name
+    (with a suggestion), a setting that totalorder controls, or an invalid value."""
     known = CLASSES[role].DEFAULT_CONFIG
     return {argument: value for argument, value in _translated(plain_names(kafka)).items() if argument in known}
 
 
 def plain_names(kafka: Mapping[str, str]) -> dict[str, str]:
-    """The settings without `kafka.` in front and blanks around; SettingsError for what is no table."""
+    """Strips whitespace and the `kafka.` prefix from the settings. Raises SettingsError unless `kafka` is a mapping."""
     if not isinstance(kafka, Mapping):
         raise SettingsError(
-            f"kafka is {kafka!r}, and no table", remedy='Give names and values, like {"security.protocol": "SSL"}.'
+            f"kafka must be a mapping, not {kafka!r}",
+            remedy='Give names and values, like {"security.protocol": "SSL"}.',
         )
     return {str(name).strip().removeprefix("kafka."): str(value).strip() for name, value in kafka.items()}
 
 
 def _translated(settings: Mapping[str, str]) -> dict[str, Any]:
-    """All of kafka-python's arguments that the settings make, whichever client takes them."""
+    """Translates the settings into kafka-python arguments for all kinds of client."""
     translated: dict[str, Any] = {}
     for name in settings:
         translated |= _arguments(name, settings)
     for argument in sorted(_FILES & translated.keys()):
         if not Path(translated[argument]).is_file():
-            raise SettingsError(f"There is no file {translated[argument]} (for {argument})", remedy="Correct its path.")
+            raise SettingsError(f"File not found: {translated[argument]} (for {argument})", remedy="Correct its path.")
     return translated
 
 
@@ -181,14 +181,14 @@ def _arguments(name: str, settings: Mapping[str, str]) -> dict[str, Any]:
     return special(settings) if special else {_argument(name): _parse(name, settings[name])}
 
 
-# --- settings together ------------------------------------------------------------------------------------------------
+# --- combinations of settings -----------------------------------------------------------------------------------------
 
 
 def _refuse_incomplete_login(arguments: Mapping[str, Any]) -> None:
     mechanism = arguments.get("sasl_mechanism")
     if mechanism is None:
         raise SettingsError(
-            "kafka.security.protocol asks for a login, and there is no kafka.sasl.mechanism",
+            "kafka.security.protocol uses SASL, but kafka.sasl.mechanism is not set",
             remedy=f"Set it to one of {', '.join(_VALUES['sasl_mechanism'])}.",
         )
     if mechanism in _BY_PASSWORD and not {"sasl_plain_username", "sasl_plain_password"} <= arguments.keys():
@@ -199,11 +199,12 @@ def _refuse_incomplete_login(arguments: Mapping[str, Any]) -> None:
 
 
 def _refuse_idle(settings: Mapping[str, str], arguments: set[str], reason: str) -> None:
-    """Settings that would do nothing, though whoever wrote them counts on them."""
+    """Rejects security settings that would have no effect, because the user relies on them."""
     for name in settings:
         if arguments & _arguments(name, settings).keys():
             raise SettingsError(
-                f"kafka.{name} is given, and {reason}", remedy="Correct the one, or leave the other out."
+                f"Conflicting settings: kafka.{name} is set, but {reason}",
+                remedy="Change the protocol, or remove the setting.",
             )
 
 
@@ -211,10 +212,10 @@ def _refuse_idle(settings: Mapping[str, str], arguments: set[str], reason: str) 
 
 
 def refuse_decided(name: str) -> None:
-    """Raises SettingsError for a setting that may not come from outside."""
+    """Raises SettingsError for a setting that totalorder controls."""
     reason = _DECIDED.get(name)
     if reason:
-        raise SettingsError(f"kafka.{name} cannot be set: {reason}", remedy="Leave it out.")
+        raise SettingsError(f"kafka.{name} cannot be set: {reason}", remedy="Remove the setting.")
 
 
 def _argument(name: str) -> str:
@@ -222,20 +223,20 @@ def _argument(name: str) -> str:
     if argument is None:
         near = difflib.get_close_matches(name, [*_names(), *_SPECIAL], n=1)
         hint = f"Did you mean kafka.{near[0]}?" if near else "See the Java client's documentation for names."
-        raise SettingsError(f"kafka.{name} is no Kafka client setting that is known here", remedy=hint)
+        raise SettingsError(f"Unknown Kafka client setting: kafka.{name}", remedy=hint)
     return argument
 
 
 @cache
 def _names() -> dict[str, str]:
-    """Java and librdkafka names -> kafka-python's."""
+    """Maps Java and librdkafka names to kafka-python's."""
     arguments = {name for client in CLASSES.values() for name in client.DEFAULT_CONFIG} - _NOT_SETTINGS
     by_rule = {argument.replace("_", "."): argument for argument in arguments}
     return {name: argument for name, argument in (by_rule | _OTHER_NAMES).items() if name not in _DECIDED}
 
 
 def _parse(name: str, value: str) -> object:
-    """The text as the type that kafka-python's default for this argument has."""
+    """Converts the text to the type of kafka-python's default for this argument."""
     argument = _argument(name)
     if argument in _VALUES:
         return _one_of(name, value, argument)
@@ -256,24 +257,25 @@ def _one_of(name: str, value: str, argument: str) -> str | None:
     found = value.upper() if argument == "security_protocol" else value
     if found not in _VALUES[argument]:
         raise SettingsError(
-            f"kafka.{name}={value!r} is not known here", remedy=f"Use one of {', '.join(_VALUES[argument])}."
+            f"Unsupported value: kafka.{name}={value!r}", remedy=f"Use one of {', '.join(_VALUES[argument])}."
         )
     return None if (argument, found) == ("compression_type", "none") else found
 
 
 def _store(settings: Mapping[str, str], kind: str, argument: str) -> dict[str, object]:
-    """A Java trust store or key store: only PEM files can be read by Python, which they may well be (KIP-651)."""
+    """Translates a Java trust store or key store. Python reads only PEM files, which Java supports too (KIP-651)."""
     stated, location = settings.get(f"ssl.{kind}.type"), settings.get(f"ssl.{kind}.location")
     if stated is not None and stated.upper() != "PEM":
         raise SettingsError(
-            f"kafka.ssl.{kind}.type={stated!r} is not PEM, and Python reads no other key store",
+            f"Unsupported store type: kafka.ssl.{kind}.type={stated!r} is not PEM, the only type that Python reads",
             remedy="Export it as PEM (keytool -exportcert -rfc, openssl pkcs12).",
         )
     if location is None:
         return {}
     if stated is None and Path(location).suffix not in (".pem", ".crt", ".cer"):
         raise SettingsError(
-            f"kafka.ssl.{kind}.location={location} is not said to be a PEM file, and Python reads no other key store",
+            f"Unknown store type: kafka.ssl.{kind}.location={location} is not marked as PEM, "
+            "the only type that Python reads",
             remedy=f"Export it as PEM (keytool -exportcert -rfc, openssl pkcs12) and set kafka.ssl.{kind}.type=PEM.",
         )
     return {argument: location}
@@ -283,7 +285,7 @@ def _host_check(settings: Mapping[str, str]) -> dict[str, object]:
     algorithm = settings["ssl.endpoint.identification.algorithm"].lower()
     if algorithm not in ("https", "", "none"):
         raise SettingsError(
-            f"kafka.ssl.endpoint.identification.algorithm={algorithm!r} is unknown",
+            f"Unsupported value: kafka.ssl.endpoint.identification.algorithm={algorithm!r}",
             remedy="Use https, or leave it empty.",
         )
     return {"ssl_check_hostname": algorithm == "https"}

@@ -1,7 +1,7 @@
-"""Which errors of kafka-python are an outage: they pass by themselves, and the same question may be asked again.
+"""Decides which kafka-python errors indicate an outage: a transient failure after which a request can be retried.
 
-A broker that stands still, restarts, elects a leader or has not heard the news says so in two dozen ways; each of them
-is retriable by Kafka's own table of errors.
+A broker that stalls, restarts, elects a leader or has stale metadata returns any of two dozen errors. Kafka's table of
+error codes marks all of them as retriable.
 """
 
 from kafka.errors import (
@@ -21,11 +21,11 @@ from totalorder.errors import BrokerUnavailable
 
 _SILENT = (KafkaConnectionError, KafkaTimeoutError, NodeNotReadyError, RequestTimedOutError)
 _NO_CONTROLLER = "active controller"
-"""In kafka-python's words, a RuntimeError, for a controller that has just been replaced twice."""
+"""Text of the RuntimeError that kafka-python raises when the controller changes twice in quick succession."""
 
 
 def is_outage(error: BaseException) -> bool:
-    """Whether an error of kafka-python passes with time; a topic that is not there does not come by waiting."""
+    """Returns whether a kafka-python error is transient. A missing topic is not: waiting will not create it."""
     if isinstance(error, UnknownTopicOrPartitionError | UnknownTopicIdError):
         return False
     if isinstance(error, RetriableError | BrokerNotAvailableError | UnknownBrokerIdError):
@@ -34,16 +34,16 @@ def is_outage(error: BaseException) -> bool:
 
 
 def raise_for_code(code: int, about: str) -> None:
-    """Raises kafka-python's error for an error code that stands in an answer; 0 is none."""
+    """Raises kafka-python's exception for the error code of a response. Code 0 means success."""
     if code:
         raise for_code(code)(about)
 
 
 def unavailable(bootstrap_servers: str, error: Exception) -> BrokerUnavailable:
-    """What to tell about an outage."""
+    """Returns the error that reports an outage."""
     silent = isinstance(error, _SILENT)
-    did = "did not answer in time" if silent else "cannot answer this just now"
-    said = str(error) if silent else f"{type(error).__name__}: {error.args[0] if error.args else 'no more is known'}"
+    did = "did not answer in time" if silent else "returned a transient error"
+    said = str(error) if silent else f"{type(error).__name__}: {error.args[0] if error.args else 'no details'}"
     return BrokerUnavailable(
         f"The Kafka broker at {bootstrap_servers} {did} ({said})", remedy="Check that it runs and can be reached."
     )

@@ -1,4 +1,4 @@
-"""The Kafka clients by which a Subscriber can read and write; each is imported only when it is used."""
+"""Selects the Kafka client of a Subscriber. Each client is imported only when it is used."""
 
 from collections.abc import Callable
 from typing import Literal
@@ -11,7 +11,7 @@ CLIENTS: tuple[Client, ...] = ("kafka-python", "confluent")
 
 
 def transport_of(client: Client) -> Callable[..., Transport]:
-    """The transport's class; EnvironmentProblem where its package is not installed."""
+    """Returns the client's transport class. Raises EnvironmentProblem if its package is not installed."""
     if client == "kafka-python":
         from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
 
@@ -23,6 +23,7 @@ def transport_of(client: Client) -> Callable[..., Transport]:
             raise
         raise EnvironmentProblem(
             'client="confluent" needs the package confluent-kafka, which is not installed',
-            remedy="pip install 'totalorder[fast]', or leave client (--client) out",
+            remedy="Install the `fast` extra from the checkout or URL that totalorder came from (in a checkout: "
+            "pip install '.[fast]'), or omit client (--client)",
         ) from error
     return LibrdkafkaTransport

@@ -1,7 +1,7 @@
-"""The line `sasl.jaas.config`, read as Java reads it, so that it logs in here with the same user and password.
+"""Parses `sasl.jaas.config` as Java does, so that all clients log in with the same user and password.
 
-Java's tokenizer takes words, quotes of both kinds with C's escapes, and comments; a bare value begins with a letter,
-`_` or `$`: a number, for one, needs quotes.
+Java's tokenizer accepts words, comments, and single or double quotes with C escapes. An unquoted value must start with
+a letter, `_` or `$`, so a number needs quotes.
 """
 
 import re
@@ -29,9 +29,9 @@ class _Token(NamedTuple):
 
 
 def user_and_password(line: str) -> tuple[str, str]:
-    """Out of `…PlainLoginModule required username="u" password="p";` (or ScramLoginModule).
+    """Extracts the credentials from `…PlainLoginModule required username="u" password="p";` (or ScramLoginModule).
 
-    Raises SettingsError, which says what is amiss and does not repeat the line, for all that Java would refuse.
+    Raises SettingsError for any line that Java would reject. The message never quotes the line, which is secret.
     """
     tokens = list(_tokens(line))
     if len(tokens) < 2 or not _MODULE.fullmatch(tokens[0].text):
@@ -52,11 +52,11 @@ def _options(tokens: list[_Token]) -> dict[str, str]:
         name = tokens[at].text
         sign, value = (tokens[at + 1 : at + 3] + [_Token("", True)] * 2)[:2]
         if sign != _Token("=", True) or value.is_sign:
-            raise _not_understood(f"{name} must be followed by = and a value, in quotes where it is more than a word")
+            raise _not_understood(f"{name} must be followed by = and a value, quoted unless it is a single word")
         options[name] = value.text
         at += 3
     if tokens[at:] != [_Token(";", True)]:
-        raise _not_understood("it must end with one semicolon behind the last value")
+        raise _not_understood("it must end with one semicolon after the last value")
     return options
 
 
@@ -75,6 +75,6 @@ def _unescaped(found: re.Match[str]) -> str:
 
 def _not_understood(reason: str) -> SettingsError:
     return SettingsError(
-        f"kafka.sasl.jaas.config is not understood: {reason}",
-        remedy='Give PlainLoginModule or ScramLoginModule with required username="…" password="…" and a semicolon.',
+        f"Cannot parse kafka.sasl.jaas.config: {reason}",
+        remedy='Use PlainLoginModule or ScramLoginModule, then: required username="…" password="…";',
     )

@@ -1,21 +1,21 @@
-"""What to tell of records that are read and that Kafka no longer has: which, and from where to where."""
+"""Builds the errors that report which partitions and offsets Kafka no longer has."""
 
 from collections.abc import Collection, Mapping
 
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition
 
-GO_ON = 'start="now" (--start now) begins at the present and gives up all that is owed, of every topic'
-BEGIN = 'start="earliest" (--start earliest) begins with what is there by now'
+GO_ON = 'start="now" (--start now) starts at the present and discards the undelivered events of every topic'
+BEGIN = 'start="earliest" (--start earliest) starts with the oldest events that are still available'
 _PLACES_SHOWN = 5
 
 Offsets = Mapping[Partition, int]
 
 
 def removed(positions: Offsets, begins: Offsets) -> EventsLost | None:
-    """`positions`: what is to be read next; None when nothing before the present `begins` is wanted.
+    """Returns an error if any of the next read `positions` is before its log start offset in `begins`, else None.
 
-    Of events alone nobody is told by this: reading goes on (Feed.poll). What else is gone nobody may skip.
+    If only events are lost, Fetcher.poll catches the error and continues. No other records may be skipped.
     """
     lost = [(at, offset, begins[at]) for at, offset in sorted(positions.items()) if offset < begins.get(at, 0)]
     if not lost:
@@ -29,34 +29,34 @@ def removed(positions: Offsets, begins: Offsets) -> EventsLost | None:
 
 
 def cut_short(positions: Offsets, ends: Offsets) -> EventsLost:
-    """`positions`: what is to be read next of logs that hold other records than those that were read before it."""
+    """Returns the error for logs that no longer hold the records that were read before `positions`."""
     places = [
         f"{_place(at, offset)}, and the log ends at {ends[at]}" if at in ends else _place(at, offset)
         for at, offset in sorted(positions.items())
     ]
     return EventsLost(
-        f"the log was cut short or its topic created again under its reader: {_shown(places)}",
-        remedy=f"What was read and is gone cannot be told from new records: {GO_ON}",
+        f"The log was truncated, or its topic was recreated, while it was being read: {_shown(places)}",
+        remedy=f"New records cannot be distinguished from the removed ones. To continue, {GO_ON}",
     )
 
 
 def gone(positions: Offsets, deleted: Collection[str], recreated: Collection[str]) -> EventsLost:
-    """Topics that are not there, or not the same ones any more."""
+    """Returns the error for topics that were deleted or recreated."""
     lost = []
     for at, offset in sorted(positions.items()):
         if at.topic in deleted:
-            lost.append(f"{_place(at, offset)} and all behind it: the topic was deleted")
+            lost.append(f"{_place(at, offset)} and later offsets: the topic was deleted")
         elif at.topic in recreated:
-            lost.append(f"{_place(at, offset)} and all behind it: the topic was deleted and created again")
-    return EventsLost(f"Kafka no longer has {_shown(lost)}", remedy=f"It cannot be read any more: {GO_ON}")
+            lost.append(f"{_place(at, offset)} and later offsets: the topic was deleted and created again")
+    return EventsLost(f"Kafka no longer has {_shown(lost)}", remedy=f"These records are lost. To continue, {GO_ON}")
 
 
 def unreadable(positions: Offsets, error: Exception) -> EventsLost:
-    """A record that the client cannot decode; it does not always say which."""
+    """Returns the error for a record that the client cannot decode. The client does not always identify the record."""
     places = [_place(at, offset) for at, offset in sorted(positions.items())]
     return EventsLost(
-        f"a record at or behind {_shown(places)} cannot be read: {error}",
-        remedy=f"Header names must be UTF-8 and records whole. Mend their producer, or: {GO_ON}",
+        f"A record at or after {_shown(places)} cannot be read: {error}",
+        remedy=f"Header names must be UTF-8 and records must be intact. Fix the producer. To continue, {GO_ON}",
     )
 
 
@@ -66,4 +66,4 @@ def _place(at: Partition, offset: int) -> str:
 
 def _shown(places: list[str]) -> str:
     more = len(places) - _PLACES_SHOWN
-    return ", ".join(places[:_PLACES_SHOWN]) + (f" and of {more} more partitions" if more > 0 else "")
+    return ", ".join(places[:_PLACES_SHOWN]) + (f" and {more} more partitions" if more > 0 else "")

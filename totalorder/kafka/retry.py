@@ -1,4 +1,4 @@
-"""How long a fault that may pass is borne: so many seconds, since a slow machine uses up any number of tries."""
+"""Retries transient errors until a deadline. The limit is a time, as a slow machine can exhaust any attempt count."""
 
 import math
 import threading
@@ -13,15 +13,15 @@ from totalorder.errors import BrokerUnavailable
 T = TypeVar("T")
 
 OUTAGE_S = 60.0
-"""How long a broker may be away while a job runs, as for the subscribers: a restart of it should not end either."""
+"""How long the job tolerates a broker outage. Subscribers use the same default, so both survive a broker restart."""
 _ASK_AGAIN_S = 0.5
 _SAY_AGAIN_S = 10.0
 
 
 class RetryDeadline:
-    """Begins with the first failure, and is over `bound_s` later; a success ends it before.
+    """A deadline that starts at the first failure and expires `bound_s` later, unless a success resets it.
 
-    Failures that lie more than `apart_s` apart are of two faults: not every success shows.
+    Failures more than `apart_s` apart count as separate faults, because the caller cannot observe every success.
     """
 
     def __init__(self, bound_s: float, *, apart_s: float = math.inf) -> None:
@@ -32,33 +32,33 @@ class RetryDeadline:
 
     @property
     def lasts_s(self) -> float:
-        """Seconds from the first failure to the last one; 0 when none is borne."""
+        """Seconds from the first failure to the latest, or 0 if there is no current fault."""
         return 0.0 if self._first_s is None else self._last_s - self._first_s
 
     @property
     def left_s(self) -> float:
-        """Seconds behind the last failure in which another one is borne."""
+        """Seconds from the latest failure to the deadline."""
         return self.bound_s - self.lasts_s
 
     @property
     def tried(self) -> bool:
-        """Whether a failure is being borne."""
+        """Whether there is a current fault."""
         return self._first_s is not None
 
     def bears(self, now_s: float) -> bool:
-        """Takes note of a failure; False when they have gone on for longer than the bound."""
+        """Records a failure. Returns False if the deadline has passed."""
         if self._first_s is None or now_s - self._last_s > self._apart_s:
             self._first_s = now_s
         self._last_s = now_s
         return self.left_s >= 0
 
     def end(self) -> None:
-        """All is well again."""
+        """Resets the deadline after a success."""
         self._first_s = None
 
 
 class BrokerMonitor:
-    """Asks the broker, and bears an outage: a log line says so when it begins, every ten seconds, and when it ends."""
+    """Sends requests and tolerates an outage. Logs when the outage starts, every ten seconds, and when it ends."""
 
     def __init__(self, log: Any) -> None:
         self._log = log
@@ -67,11 +67,11 @@ class BrokerMonitor:
 
     @property
     def is_away(self) -> bool:
-        """Whether it did not answer when it was asked last."""
+        """Whether the last request failed."""
         return self._patience.tried
 
     def answers(self, ask: Callable[[], object]) -> bool:
-        """Asks, and says whether there was an answer; raises BrokerUnavailable when there was none for long."""
+        """Calls `ask` and returns whether the broker responded. Raises BrokerUnavailable after OUTAGE_S of failures."""
         if not self.is_away:
             self._since_s = time.monotonic()
         try:
@@ -99,8 +99,9 @@ class BrokerMonitor:
 
 
 def retry_until(ask: Callable[[], T], bound_s: float, stopping: threading.Event) -> T:
-    """What `ask` returns, asked again while no broker answers, for `bound_s` from now, and no longer than until a stop
-    is asked for; then raises BrokerUnavailable.
+    """Returns the result of `ask`, retrying while no broker responds.
+
+    Raises BrokerUnavailable after `bound_s`, or as soon as `stopping` is set.
     """
     deadline_s, said = time.monotonic() + bound_s, False
     while True:

@@ -1,4 +1,4 @@
-"""Reading a partition from some offset to its present end, for commands that show what lies there."""
+"""Reads a partition from an offset to its current end, for commands that display records."""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -13,15 +13,15 @@ _SILENT_POLLS = 20
 
 
 def records_of(transport: "Transport", at: "Partition", from_offset: int | None) -> Iterator["Record"]:
-    """Every record from the offset to the present end.
+    """Yields every record from the offset to the current end.
 
-    The partition is read only while one poll lasts: several of these take turns on one transport.
+    The partition is assigned only during each poll, so that several of these iterators can share a transport.
     """
     first, end = transport.beginning_offsets([at])[at], transport.end_offsets([at])[at]
     position = first if from_offset is None else from_offset
     if not first <= position <= end:
         raise SettingsError(
-            f"{at.topic}[{at.number}] has no offset {position}", remedy=f"Give one of {first} to {end}."
+            f"{at.topic}[{at.number}] has no offset {position}", remedy=f"Give an offset from {first} to {end}."
         )
     silent = 0
     while position < end:
@@ -31,5 +31,8 @@ def records_of(transport: "Transport", at: "Partition", from_offset: int | None)
         transport.stop(at)
         silent = 0 if found else silent + 1
         if silent > _SILENT_POLLS:
-            raise Error(f"{at.topic}[{at.number}] gave no record before its end, {end}", remedy="Is the broker well?")
+            raise Error(
+                f"Read timed out: {at.topic}[{at.number}] returned no records before its end offset, {end}",
+                remedy="Check that the broker is healthy.",
+            )
         yield from found

@@ -1,7 +1,7 @@
-"""Topics that are read by Kafka's ids, through a consumer that asks for them by their names.
+"""Reads topics by id through a consumer that fetches them by name.
 
-A topic that was deleted and created again gives its records to whoever asks by name, at the old one's offsets. So
-Kafka's ids are asked for before a topic is read, and behind each fetch before its records count.
+If a topic is recreated, a fetch by name returns the new topic's records at the old topic's offsets. We therefore check
+the id before reading a topic, and again after each fetch before its records are used.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -10,40 +10,40 @@ from typing import NamedTuple, Protocol, Self
 from totalorder.kafka.transport import Partition
 
 CERTAIN_S = 3.0
-"""A broker may know of a topic later than another one: only what is missed for so long is gone."""
+"""How long a topic must be missing to count as deleted. One broker may learn of a topic later than another."""
 ASK_AGAIN_S = 0.2
 
 
 class NamedPartition(NamedTuple):
-    """A partition of whichever topic has the name; equal to a client's own pair of both."""
+    """A partition identified by topic name only. It compares equal to a client's (topic, partition) tuple."""
 
     topic: str
     partition: int
 
     @classmethod
     def of(cls, partition: Partition) -> Self:
-        """Where a partition is read."""
+        """Drops the topic id from a partition."""
         return cls(partition.topic, partition.number)
 
 
 class AssignedConsumer(Protocol):
-    """A consumer, and what it reads by name."""
+    """A consumer with manually assigned partitions, identified by topic name."""
 
     @property
     def next(self) -> Mapping[NamedPartition, int]:
-        """Of every partition that is read: the offset behind the last record that was returned."""
+        """For each partition being read, the offset after the last returned record."""
         ...
 
     def read(self, at: NamedPartition, offset: int) -> None:
-        """From `offset` on, unpaused, be it read already or not."""
+        """Starts or restarts reading the partition at `offset`, unpaused."""
         ...
 
     def stop(self, at: NamedPartition) -> None:
-        """Reads it no longer."""
+        """Stops reading the partition."""
         ...
 
     def pause(self, at: NamedPartition) -> None:
-        """Returns nothing of it until `resume`."""
+        """Holds back the partition's records until `resume`."""
         ...
 
     def resume(self, at: NamedPartition) -> None:
@@ -51,44 +51,44 @@ class AssignedConsumer(Protocol):
         ...
 
     def is_paused(self, at: NamedPartition) -> bool:
-        """Whether it is."""
+        """Returns whether the partition is paused."""
         ...
 
     def renew(self) -> None:
-        """Goes on with nothing that was fetched so far."""
+        """Discards all fetched records and continues."""
         ...
 
 
 class TopicIdGuard:
-    """What a consumer reads by id. `clock` gives seconds."""
+    """Lets a consumer read a partition only while its topic has the expected id. `clock` returns seconds."""
 
     def __init__(self, reader: AssignedConsumer, clock: Callable[[], float]) -> None:
         self._reader, self._clock = reader, clock
         self._ids: dict[str, str] = {}
-        """By name, the id of the topic whose partitions the reader reads."""
+        """The id of each topic that is being read, by name."""
         self._used: dict[str, str] = {}
-        """By name, the id of what the present consumer has read. It may hold records of it that it was not asked for
-        yet, and would give them for those of another topic of the name."""
+        """The id of each topic that the current consumer has ever read. It may still buffer records of that topic, and
+        would return them as records of a new topic with the same name."""
         self._waiting: dict[Partition, int] = {}
-        """Those that Kafka has yet to show, with the offset to read from."""
+        """The partitions whose topic id is not yet confirmed, with their start offsets."""
         self._paused: set[Partition] = set()
-        """Of these."""
+        """The waiting partitions that are paused."""
         self._missed_since: dict[Partition, float] = {}
         self._vanished: list[Partition] = []
         self._ask_at = 0.0
 
     def id_of(self, name: str) -> str:
-        """Of a topic that is read; empty when it is read by its name alone."""
+        """Returns the id of a topic that is being read, or "" if it is read by name only."""
         return self._ids.get(name, "")
 
     @property
     def due(self) -> set[str]:
-        """The names for which it is time to ask Kafka, since something waits for its ids."""
+        """The topics with waiting partitions, if it is time to request their ids."""
         return {at.topic for at in self._waiting} if self._clock() >= self._ask_at else set()
 
     @property
     def names(self) -> set[str]:
-        """Of all that is read by id."""
+        """The names of all topics that are being read by id."""
         return {at.topic for at in self._reader.next} & self._ids.keys()
 
     def read(self, partition: Partition, offset: int) -> None:
@@ -100,7 +100,7 @@ class TopicIdGuard:
             self._ask_at = 0.0
 
     def read_again(self, partition: Partition, offset: int) -> None:
-        """What was fetched from `offset` on does not count."""
+        """Discards the records fetched from `offset` onwards and fetches them again."""
         if partition in self._waiting:
             self._waiting[partition] = offset
         elif self._ids.get(partition.topic) == partition.topic_id:
@@ -123,14 +123,14 @@ class TopicIdGuard:
             self._reader.resume(NamedPartition.of(partition))
 
     def vanished(self) -> list[Partition]:
-        """Those that are gone; each is told once."""
+        """Returns the partitions whose topic was deleted. Each is returned once."""
         found, self._vanished = self._vanished, []
         return found
 
     def compare(self, names: Collection[str], present: Mapping[str, str]) -> None:
-        """`present` are Kafka's ids of those of the topics that it has.
+        """Compares the expected ids of `names` with `present`, the ids of those topics that exist in Kafka.
 
-        What is read and is not the present topic waits, as does what is not there; what is there is read from now on.
+        Partitions wait if their topic is missing or has another id. Waiting partitions whose id matches start reading.
         """
         for name in names:
             if name in self._ids and self._ids[name] != present.get(name):
@@ -146,7 +146,7 @@ class TopicIdGuard:
             if self._clock() - since >= CERTAIN_S:
                 self._forget(partition)
                 self._vanished.append(partition)
-        # Of topics that are read Kafka is asked behind each fetch: that must not put off what waits for others.
+        # Active topics are checked after each fetch. That must not postpone the check for other, waiting topics.
         if all(at.topic in names for at in self._waiting):
             self._ask_at = self._clock() + ASK_AGAIN_S
 
@@ -159,7 +159,7 @@ class TopicIdGuard:
             self._reader.pause(NamedPartition.of(partition))
 
     def _suspend(self, name: str) -> None:
-        """What is read of a topic waits until it is certain that it is gone, or was not."""
+        """Suspends the topic's partitions until it is certain whether the topic was deleted."""
         topic_id = self._ids.pop(name)
         for at in [at for at in self._reader.next if at.topic == name]:
             partition = Partition(at.topic, at.partition, topic_id)

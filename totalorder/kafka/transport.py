@@ -1,6 +1,6 @@
-"""The seam between the subscriber and a Kafka client.
+"""The interface between the subscriber and a Kafka client.
 
-Deliberately not in it: consumer groups, commits, automatic offsets. The subscriber says what is read from where.
+It deliberately omits consumer groups, commits and offset resets. The subscriber chooses every partition and offset.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -11,7 +11,7 @@ from totalorder.sequencer.wire.stamps import Source
 
 
 class Partition(NamedTuple):
-    """A partition of the Kafka topic with this name and Kafka's id; without an id, of whichever has the name."""
+    """A partition of the Kafka topic with this name and id. With an empty id, any topic of this name matches."""
 
     topic: str
     number: int
@@ -19,12 +19,12 @@ class Partition(NamedTuple):
 
     @classmethod
     def of(cls, source: Source) -> Self:
-        """An event partition."""
+        """Converts an event source to a partition."""
         return cls(source.topic, source.partition, source.topic_id)
 
     @property
     def source(self) -> Source:
-        """The event partition that it is."""
+        """This partition as an event source."""
         return Source(self.topic, self.topic_id, self.number)
 
 
@@ -39,18 +39,18 @@ class Record(NamedTuple):
     headers: tuple[tuple[str, bytes | None], ...]
     timestamp_ms: int
     topic_id: str = ""
-    """As in the Partition that was to be read."""
+    """The topic id of the Partition that was passed to `read`."""
 
     @property
     def at(self) -> Partition:
-        """The partition, as it was to be read."""
+        """The Partition that was passed to `read`."""
         return Partition(self.topic, self.partition, self.topic_id)
 
 
 def records_of(at: tuple[str, int], topic_id: str, *columns: Iterable[object]) -> list[Record]:
-    """Records of one partition by the columns from `offset` to `timestamp_ms`; they are all of a length.
+    """Builds the records of one partition from equally long columns, `offset` to `timestamp_ms`.
 
-    Of many in half the time of Record(...), which calls Python for each.
+    For many records this takes half the time of Record(...), which calls a Python function for each.
     """
     topic, partition = at
     rows = zip(repeat(topic), repeat(partition), *columns, repeat(topic_id), strict=False)
@@ -58,46 +58,45 @@ def records_of(at: tuple[str, int], topic_id: str, *columns: Iterable[object]) -
 
 
 class Transport(Protocol):
-    """What the subscriber needs of a Kafka client. Used by one thread.
+    """The operations that a subscriber needs from a Kafka client. Not thread-safe.
 
-    Reads are of committed records only. Every method is bounded in time and raises BrokerUnavailable when no broker
-    answers for longer than the transport was told to bear. `poll` raises EventsLost when a record that was asked for
-    is no longer there; but of a partition that was asked for by its topic's id, nothing once Kafka has the topic no
-    longer: `vanished` tells that.
+    Reads return committed records only. Every method has a time limit and raises BrokerUnavailable when an outage
+    exceeds the transport's timeout. `poll` raises EventsLost if a requested record no longer exists. The exception is a
+    deleted topic that is read by id, which `vanished` reports instead.
     """
 
     def partitions(self, topic: str, *, once: bool = False) -> int:
-        """How many partitions a topic has; 0 when there is no such topic. `once`: as of `end_offsets`."""
+        """Returns a topic's partition count, or 0 if it does not exist. See `end_offsets` for `once`."""
         ...
 
     def topic_id(self, topic: str) -> str:
-        """Kafka's id of a topic: one that is created again under the name has another. Empty without the topic."""
+        """Returns Kafka's id of a topic, or "" if it does not exist. A recreated topic has a new id."""
         ...
 
     def cleanup(self, topic: str) -> frozenset[str] | None:
-        """How Kafka cleans a topic that is there, "delete" or "compact" or both; None where this client may not see."""
+        """Returns an existing topic's cleanup policies ("delete", "compact" or both), or None if ACLs hide them."""
         ...
 
     def beginning_offsets(self, partitions: Collection[Partition]) -> dict[Partition, int]:
-        """The offset of the first record that is still there, for each partition."""
+        """Returns the log start offset of each partition."""
         ...
 
     def end_offsets(self, partitions: Collection[Partition], *, once: bool = False) -> dict[Partition, int]:
-        """The offset behind the last readable record of each partition.
+        """Returns the offset after the last readable record of each partition.
 
-        `once`: BrokerUnavailable when there is no answer within some seconds, instead of as long as an outage is borne.
+        With `once`, raises BrokerUnavailable after a few seconds instead of retrying until the outage timeout.
         """
         ...
 
     def read(self, partition: Partition, offset: int) -> None:
-        """Reads a partition from `offset` on: assigns it, or moves it when it is read already. It is not paused.
+        """Assigns a partition, or seeks if it is already assigned, and reads it from `offset`, unpaused.
 
-        With an id records of that very topic come and of no other, whatever is made anew under its name.
+        If the partition has a topic id, records of a recreated topic with the same name are never returned.
         """
         ...
 
     def stop(self, partition: Partition) -> None:
-        """Reads a partition no longer; nothing happens when it is not read."""
+        """Stops reading a partition. Does nothing if it is not being read."""
         ...
 
     def pause(self, partition: Partition) -> None:
@@ -109,19 +108,20 @@ class Transport(Protocol):
         ...
 
     def position(self, partition: Partition) -> int:
-        """The offset from which a partition that is read will be read next, gaps at its end included."""
+        """Returns the next offset to read from an assigned partition, past any trailing gap."""
         ...
 
     def poll(self, timeout_s: float) -> list[Record]:
-        """Records of the partitions that are read, in offset order within each; waits at most `timeout_s` for some.
+        """Returns records, in offset order within each partition. Waits up to `timeout_s` for some.
 
-        The list is the caller's, who empties it.
+        The caller owns the list and may empty it.
         """
         ...
 
     def vanished(self) -> list[Partition]:
-        """What was to be read by an id that Kafka has no longer, or not under this name: it is read no longer. Each is
-        told once, behind the last of its records.
+        """Returns the partitions whose topic id no longer exists under that name, and stops reading them.
+
+        Each is returned once, after its last record.
         """
         ...
 
@@ -134,18 +134,18 @@ class Transport(Protocol):
         headers: Sequence[tuple[str, bytes | None]] = (),
         timeout_s: float | None = None,
     ) -> int:
-        """Writes a record; it is durable when this returns its offset. kafka-python writes no header that is null.
+        """Writes a record and returns its offset once it is durable. kafka-python cannot write a null header value.
 
-        `timeout_s`: wait no longer than this, instead of as long as an outage is borne. After BrokerUnavailable the
-        record may have been written, or be written yet.
+        `timeout_s` replaces the outage timeout for this call. After BrokerUnavailable, the record may have been
+        written, or may still be written later.
         """
         ...
 
     @property
     def silent_s(self) -> float:
-        """For how long no broker has answered, or taken what is written; 0 while they do."""
+        """How long brokers have been unreachable or have not accepted writes, or 0 if they are healthy."""
         ...
 
     def close(self) -> None:
-        """Lets go of connections and threads; again: nothing."""
+        """Releases connections and threads. Further calls do nothing."""
         ...

@@ -1,4 +1,4 @@
-"""Kafka clients of kafka-python, made from settings (see kafka_settings), and its errors in totalorder's terms."""
+"""Creates kafka-python clients from settings (see `totalorder.kafka.config`) and translates their errors."""
 
 import logging
 import re
@@ -35,18 +35,17 @@ _DEFAULTS: dict[Role, dict[str, object]] = {
     "producer": {"acks": "all", "enable_idempotence": True, "allow_auto_create_topics": False},
     "admin": {},
 }
-# kafka-python's own 30 s would keep a client away from a restarted broker for long.
+# With kafka-python's default of 30 s, a client would be slow to reconnect to a restarted broker.
 _RECONNECT_BACKOFF_MAX_MS = 1000
 _NEVER_MS = (1 << 31) - 1
-"""kafka-python 3.0.12: a producer that gives up a record which it had sent before forgets its id, asks for no other and
-sends nothing any more, for ever. So none is given up; how long to wait for one is the caller's decision."""
+"""An effectively infinite delivery timeout. In kafka-python 3.0.12, a producer that expires a record it has already
+sent drops its producer id, never requests another and stops sending. The caller decides how long to wait instead."""
 
-# Without a handler of its own Python prints a library's warnings to stderr: each attempt to reach an absent broker is
-# one.
+# Without a handler, Python prints the library's warnings to stderr, one for each failed connection attempt.
 logging.getLogger("kafka").addHandler(logging.NullHandler())
 
 
-# --- making clients ---------------------------------------------------------------------------------------------------
+# --- creating clients -------------------------------------------------------------------------------------------------
 
 
 def consumer(
@@ -56,11 +55,10 @@ def consumer(
     connect_timeout_s: float = CONNECT_TIMEOUT_S,
     **arguments: object,
 ) -> KafkaConsumer:
-    """A consumer without a group that reads committed records only, and unpacks no more than it should (see
-    kafka_unpacking); assign partitions to it.
+    """Returns a read_committed consumer with no group and bounded decompression. The caller assigns partitions.
 
-    `kafka`: settings by Java name; `arguments`: kafka-python's own, which win. Raises BrokerUnavailable when no broker
-    answers within `connect_timeout_s`, SettingsError for settings that are unknown or wrong.
+    `kafka` holds settings by Java name. `arguments` are kafka-python's own and take precedence. Raises SettingsError
+    for unknown or invalid settings, and BrokerUnavailable if no broker responds within `connect_timeout_s`.
     """
     return bounded(_make("consumer", bootstrap_servers, kafka, connect_timeout_s, arguments))
 
@@ -72,8 +70,9 @@ def producer(
     connect_timeout_s: float = CONNECT_TIMEOUT_S,
     **arguments: object,
 ) -> KafkaProducer:
-    """An idempotent producer that waits for all replicas, and gives no record up before it is closed, which takes no
-    longer than CLOSE_TIMEOUT_S or the time that it is given. Arguments and errors as for `consumer`.
+    """Returns an idempotent producer with acks=all that retries each record until it is closed.
+
+    Closing takes at most the given timeout, or CLOSE_TIMEOUT_S. Arguments and errors are those of `consumer`.
     """
     decided = {**arguments, "delivery_timeout_ms": _NEVER_MS}
     return _make("producer", bootstrap_servers, kafka, connect_timeout_s, decided)
@@ -86,14 +85,14 @@ def admin(
     connect_timeout_s: float = CONNECT_TIMEOUT_S,
     **arguments: object,
 ) -> KafkaAdminClient:
-    """A client for topics and their settings. Arguments and errors as for `consumer`."""
+    """Returns an admin client. Arguments and errors are those of `consumer`."""
     return _make("admin", bootstrap_servers, kafka, connect_timeout_s, arguments)
 
 
 class _Producer(KafkaProducer):  # type: ignore[misc]
-    """A producer that ends in time, at the end of a `with` block too, and gives up what it could not send by then.
+    """A producer whose `close` has a timeout, also at the end of a `with` block, and then drops unsent records.
 
-    kafka-python 3.0.12 raises then, and leaves its thread and its connections behind; without a time it waits for ever.
+    kafka-python 3.0.12 raises on timeout and leaks its thread and connections. Without a timeout it waits forever.
     """
 
     def close(self, timeout: float | None = None, null_logger: bool = False) -> None:
@@ -103,7 +102,7 @@ class _Producer(KafkaProducer):  # type: ignore[misc]
             super().close(timeout=timeout_s, null_logger=null_logger)
         except KafkaTimeoutError:
             self._sender.force_close()
-            with suppress(KafkaTimeoutError):  # its thread waits for a connection, and ends behind that
+            with suppress(KafkaTimeoutError):  # Its thread is waiting for a connection and exits afterwards.
                 super().close(timeout=timeout_s, null_logger=null_logger)
 
 
@@ -135,7 +134,7 @@ def _make(
     try:
         return _MADE[role](**configuration, kafka_client=remember)
     except BaseException as error:
-        for client in made:  # a constructor that fails leaves its thread and its sockets behind
+        for client in made:  # A failed constructor leaks its thread and sockets.
             client.close()
             client._net.stop()
         failure = next((client._manager.failure for client in made), None)
@@ -148,12 +147,12 @@ def _make(
 def _explained(
     role: Role, configuration: Mapping[str, Any], failure: Exception | None, error: BaseException
 ) -> Error | None:
-    """Why a client could not be made; None for what is no error of connections or settings."""
+    """Explains why a client could not be created. Returns None unless the cause is the connection or the settings."""
     servers, protocol = ",".join(configuration["bootstrap_servers"]), configuration.get("security_protocol", _PLAIN)
     if failure is not None and connections.cannot_pass(failure):
         return connections.refused(servers, protocol, failure)
     if isinstance(error, KafkaConfigurationError | ValueError | TypeError | RuntimeError):
-        return SettingsError(f"The Kafka {role} refused its settings: {error}", remedy="Change them.")
+        return SettingsError(f"The Kafka {role} refused its settings: {error}", remedy="Correct the kafka.* settings.")
     if isinstance(error, KafkaError | OSError):
         reason, timeout_s = failure or error, configuration["bootstrap_timeout_ms"] / 1000
         return BrokerUnavailable(
@@ -166,11 +165,11 @@ def _explained(
 
 @contextmanager
 def kafka_errors(bootstrap_servers: str) -> Iterator[None]:
-    """Turn errors of kafka-python inside the block into totalorder's, with the address and what the broker said."""
+    """Translates kafka-python errors in the block into totalorder errors with the address and the broker's message."""
     try:
         yield
     except (UnknownTopicOrPartitionError, UnknownTopicIdError) as error:
-        # Asked again, whoever asks for topics by their names hears whether they are gone.
+        # On retry, a caller that looks up topics by name finds out whether they were deleted.
         raise unavailable(bootstrap_servers, error) from error
     except (KafkaError, RuntimeError) as error:
         if not isinstance(error, KafkaError) and not is_outage(error):
@@ -179,7 +178,7 @@ def kafka_errors(bootstrap_servers: str) -> Iterator[None]:
 
 
 def explained(bootstrap_servers: str, error: Exception) -> Error:
-    """An error of kafka-python as totalorder's: BrokerUnavailable for what is over when the broker is well again."""
+    """Translates a kafka-python error. Transient errors become BrokerUnavailable."""
     if is_outage(error):
         return unavailable(bootstrap_servers, error)
     if isinstance(error, BrokerResponseError):
@@ -188,7 +187,7 @@ def explained(bootstrap_servers: str, error: Exception) -> Error:
 
 
 def _said_by_broker(error: BrokerResponseError) -> str:
-    """The broker's own words out of kafka-python's exception, which may quote a whole request and its answer."""
+    """Extracts the broker's message from a kafka-python exception, which may quote a whole request and response."""
     text = str(error.args[0]) if error.args else ""
     words = re.search(r"error_message=(['\"])(.+?)\1[,)]", text)
     said = words[2] if words else "" if text.startswith("Request ") else text

@@ -1,4 +1,4 @@
-"""Connections of kafka-python that remember why they failed: its own errors say only that the time is over."""
+"""kafka-python connections that remember why they failed. The library's own errors report only a timeout."""
 
 import ssl
 from collections.abc import Callable
@@ -30,15 +30,15 @@ _LOGIN_REMEDY = "Correct kafka.sasl.jaas.config (or kafka.sasl.username and kafk
 
 
 class Connections(KafkaConnectionManager):  # type: ignore[misc]
-    """`failure` is why the last connection could not be made, or was lost; a reason that stays wins over later ones.
+    """A connection manager that keeps the last connection error in `failure`. A permanent error is not overwritten.
 
-    Before the first connection such a reason ends the attempts. Later it does not: a broker that is just starting
-    refuses logins that it will take a moment later.
+    Before the first successful connection, a permanent error stops further attempts. Afterwards it does not, because a
+    broker that is starting rejects logins that it accepts a moment later.
     """
 
     def __init__(self, net: Any, **settings: object) -> None:
         super().__init__(net, **settings)
-        # kafka-python lets a request wait for its connection for longer than for its answer.
+        # By default, kafka-python lets a request wait longer for its connection than for its response.
         for name in ("socket_connection_setup_timeout_ms", "socket_connection_setup_timeout_max_ms"):
             self.config[name] = min(self.config[name], self.config["request_timeout_ms"])
         self.failure: Exception | None = None
@@ -64,7 +64,7 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
             self.failure = error
 
     async def _build_transport(self, node: Any, timeout_at: float) -> Any:
-        """See KafkaConnectionManager; 3.0.12 waits for a TLS handshake for ever, whatever time it has."""
+        """Adds a timeout, because kafka-python 3.0.12 waits forever for a TLS handshake."""
         timer = self._net.call_at(timeout_at, self._giving_up(self._net._current))
         try:
             transport = await super()._build_transport(node, timeout_at=timeout_at)
@@ -74,18 +74,18 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
         return transport
 
     def _giving_up(self, task: Any) -> Callable[[], None]:
-        """Ends what a task waits for, as the end of a wait that has a time does."""
+        """Returns a callback that wakes the task with a timeout error if it is still waiting for I/O."""
 
         def give_up() -> None:
             if task.state is TaskState.WAIT_IO:
-                task.inject_exc(KafkaTimeoutError("it took too long"))
+                task.inject_exc(KafkaTimeoutError("the connection attempt timed out"))
                 self._net._add_ready_task(task)
 
         return give_up
 
 
 def _data_first(receive: Callable[[], tuple[bytes, object]]) -> Callable[[], tuple[bytes, object]]:
-    """A broker that refuses a login says why and hangs up. kafka-python 3.0.12 drops what came with the end."""
+    """Keeps data that arrives with a disconnect, such as the reason for a rejected login. 3.0.12 would drop it."""
 
     def received() -> tuple[bytes, object]:
         data, error = receive()
@@ -95,41 +95,43 @@ def _data_first(receive: Callable[[], tuple[bytes, object]]) -> Callable[[], tup
 
 
 def net_client(**settings: object) -> KafkaNetClient:
-    """What kafka-python's clients take as `kafka_client`."""
+    """Builds the object that kafka-python's clients accept as `kafka_client`."""
     net = NetworkSelector(**settings)
     return KafkaNetClient(net, Connections(net, **settings), **settings)
 
 
 def failure_of(client: Any) -> Exception | None:
-    """Why a consumer or an admin client is without a connection, as far as it is known."""
+    """Returns why a consumer or admin client has no connection, if that is known."""
     failure: Exception | None = client._client._manager.failure
     return failure
 
 
 def cannot_pass(error: BaseException) -> bool:
-    """Whether a connection failed for a reason that stays: login, TLS, a mechanism that cannot be made."""
+    """Returns whether a connection error is permanent: a login, TLS or SASL mechanism failure."""
     if isinstance(error, _LOGIN_ERRORS):
         return True
     if (reason := _tls_error(error)) is not None:
-        # A broker that goes away in the middle of a handshake: which of the two that is goes by Python's release.
+        # A disconnect during the handshake raises one of these two, depending on the Python version.
         return not isinstance(reason, ssl.SSLEOFError | ssl.SSLZeroReturnError)
     return not isinstance(error, RetriableError | OSError)
 
 
 def _tls_error(error: BaseException) -> ssl.SSLError | None:
-    """kafka-python wraps what `ssl` says, or only mentions it."""
+    """Finds the `ssl` error, which kafka-python either wraps or chains."""
     inner = (error, error.__context__, error.args[0] if error.args else None)
     return next((part for part in inner if isinstance(part, ssl.SSLError)), None)
 
 
 def refused(bootstrap_servers: str, protocol: str, error: BaseException) -> SettingsError:
-    """What to tell about a failure that `cannot_pass`; `protocol` is the client's `security.protocol`."""
+    """Returns the error that reports a permanent failure. `protocol` is the client's `security.protocol`."""
     where = f"the Kafka broker at {bootstrap_servers}"
     if isinstance(error, UnsupportedSaslMechanismError):
-        return SettingsError(f"{where} does not offer the kafka.sasl.mechanism", remedy="Use one that it has enabled")
+        return SettingsError(
+            f"{where} does not offer the kafka.sasl.mechanism", remedy="Use a mechanism that the broker has enabled"
+        )
     if isinstance(error, IllegalSaslStateError):
         return SettingsError(
-            f"{where} takes no login at this address, and kafka.security.protocol={protocol} asks for one",
+            f"{where} does not use SASL on this listener, but kafka.security.protocol={protocol}",
             remedy="Use the address of a listener with SASL, or another protocol",
         )
     if isinstance(error, _LOGIN_ERRORS):
@@ -142,16 +144,16 @@ def refused(bootstrap_servers: str, protocol: str, error: BaseException) -> Sett
         )
     if isinstance(error, KafkaProtocolError):
         return SettingsError(
-            f"what answers at {bootstrap_servers} does not speak Kafka's protocol without TLS, and "
+            f"Protocol mismatch: the server at {bootstrap_servers} does not speak plaintext Kafka, and "
             f"kafka.security.protocol={protocol}",
-            remedy="Use SSL or SASL_SSL where it expects TLS, and check the address",
+            remedy="Use SSL or SASL_SSL if the broker expects TLS, and check the address",
         )
     return SettingsError(f"{where} could not be used: {type(error).__name__}: {error}", remedy="Change the settings")
 
 
 def hint(protocol: str, failure: object) -> str:
-    """What to look at where a broker only hangs up, as it does when it expects another `security.protocol`."""
+    """Returns a remedy if the broker just disconnects, as it does when it expects another `security.protocol`."""
     text = str(failure)
     if isinstance(failure, KafkaConnectionError) and ("socket disconnected" in text or "EOF" in text):
-        return f"It hangs up: does it expect another kafka.security.protocol than {protocol}?"
+        return f"The broker closed the connection. Does it expect a kafka.security.protocol other than {protocol}?"
     return ""

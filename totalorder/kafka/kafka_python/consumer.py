@@ -1,4 +1,4 @@
-"""A consumer of kafka-python, and what it reads: told to it in one go, before it is polled."""
+"""Wraps a kafka-python consumer. Assignment changes are collected and applied together before the next poll."""
 
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
@@ -13,11 +13,11 @@ from totalorder.kafka.transport import Record
 
 LONGEST_WAIT_MS = 200
 IDLE_MS = 500
-"""So long the broker holds a fetch where nothing came for a while, and answers at the first byte."""
+"""How long the broker holds a fetch when the consumer is idle. It responds as soon as one byte is available."""
 _VALUE = attrgetter("value")
 _PARTITION_MS = 0.2
-"""For each partition a fetch takes some 10 µs of a core, of this process and of the broker: what waits longer the more
-partitions it asks for keeps its share."""
+"""Extra fetch wait per partition. A fetch costs about 10 µs of CPU per partition, in this process and in the broker.
+Scaling the wait with the number of partitions keeps that CPU share constant."""
 
 
 class KafkaPythonConsumer:
@@ -34,34 +34,40 @@ class KafkaPythonConsumer:
         wait_ms: float | None = None,
         rests: bool = False,
     ) -> None:
-        """`most`: records are returned at a time, with `most_bytes` of values at most, or one; up to `most_kept` are
-        kept for the next times, and fewer where values are large. `wait_ms`: for so long at least the broker holds a
-        fetch, and longer where partitions are many; None: as the consumer was told. With `rests` it is longer while
-        the reader `is_idle`, and then the first byte ends it. `another_consumer` makes one like it, for `renew`.
+        """Wraps `consumer`.
+
+        Args:
+            consumer: The kafka-python consumer.
+            another_consumer: Creates an equivalent consumer, for `renew`.
+            most: The most records to return at a time.
+            most_bytes: The most value bytes to return at a time, unless a single record is larger.
+            most_kept: The most records to buffer for later calls. Fewer are buffered if values are large.
+            wait_ms: The minimum fetch wait, which grows with the partition count. None keeps the consumer's setting.
+            rests: Whether to use a longer fetch wait, ended by the first byte, while `is_idle` is set.
         """
         self.consumer, self._another_consumer = consumer, another_consumer
         self._most, self._most_bytes, self._most_kept = most, most_bytes, most_kept
         self._wait_ms, self._rests = wait_ms, rests
         self.is_idle = False
-        """Whether nothing came for a while."""
+        """Whether no records have arrived recently."""
         self._active = 0
-        """So many partitions are assigned."""
+        """The number of assigned partitions."""
         self._under_way = 0
-        """So many fetches are, if the last poll brought nothing."""
+        """The number of fetches in flight, if the last poll was empty."""
         self._value_bytes = most_bytes
-        """Of the largest one in the last poll that brought some; before that as though each was large."""
+        """The size of the largest value in the last non-empty poll. Until then, values are assumed to be large."""
         self.next: dict[NamedPartition, int] = {}
-        """Of every partition that is read: the offset behind the last record that was returned."""
+        """For each partition being read, the offset after the last returned record."""
         self._kept: dict[NamedPartition, list[Record]] = {}
-        """What came with those and is to be returned yet, in the order of their turns."""
+        """Records that are fetched but not yet returned. Partitions are served in this order."""
         self._tell_from: dict[NamedPartition, int] = {}
-        """Where the consumer has yet to be told, or told again, to read from."""
+        """Seeks that have not yet been applied to the consumer."""
         self._paused: set[NamedPartition] = set()
-        """Not assigned for the time being. The consumer's own pause() is of no use: kafka-python 3.0.12 parks what it
-        has fetched of a paused partition, and after resume() may neither return it nor fetch again, for ever."""
+        """Partitions that are temporarily unassigned. The consumer's own pause() is unusable: kafka-python 3.0.12 holds
+        back the fetched records of a paused partition, and after resume() may never return them or fetch again."""
         self._changed = False
         self.ids: dict[str, str] = {}
-        """Kafka's ids of the topics that were read: one that is created again under its name has another."""
+        """Kafka's id of each topic read so far. A topic that is recreated under the same name gets a new id."""
         self._suit_fetches()
 
     def read(self, at: NamedPartition, offset: int) -> None:
@@ -93,7 +99,7 @@ class KafkaPythonConsumer:
         return at in self._paused
 
     def renew(self) -> None:
-        """Goes on with another consumer, and with nothing that the former one has fetched."""
+        """Replaces the consumer and discards everything that the old one fetched."""
         former, self.consumer = self.consumer, self._another_consumer()
         self._suit_fetches()
         self._tell_from = dict(self.next)
@@ -120,8 +126,9 @@ class KafkaPythonConsumer:
         return found
 
     def _is_awaited(self) -> bool:
-        """Whether a poll has brought nothing, and the same fetches are under way yet: another one would do nothing, and
-        takes two turns of kafka-python's thread (3.0.12).
+        """Returns whether the last poll was empty and the same fetches are still in flight.
+
+        Another poll would then do nothing, yet cost two round trips to kafka-python's thread (3.0.12).
         """
         fetcher = self.consumer._fetcher
         return 0 < self._under_way == len(fetcher._nodes_with_pending_fetch_requests) and not fetcher._completed_fetches
@@ -132,11 +139,11 @@ class KafkaPythonConsumer:
         return max(1, min(self._most, fits), min(self._most_kept, fits) - kept)
 
     def keep(self, at: NamedPartition, records: list[Record]) -> None:
-        """What was polled last of a partition is returned by `take`."""
+        """Buffers newly polled records of a partition for `take`."""
         self._kept[at], self.next[at] = records, records[0].offset
 
     def take(self) -> list[list[Record]]:
-        """Some of what is kept, by partitions, which take turns; nothing of those that are paused."""
+        """Returns some buffered records, grouped by partition, in round-robin order. Skips paused partitions."""
         found: list[list[Record]] = []
         left, bytes_left = self._most, self._most_bytes
         for at in [at for at in self._kept if at not in self._paused]:
@@ -154,18 +161,18 @@ class KafkaPythonConsumer:
         return found
 
     def position(self, at: NamedPartition) -> int:
-        """The offset to be read next, gaps at the end included; asks nobody."""
+        """Returns the next offset to read, past any trailing gap. Sends no request."""
         if at in self._kept:
             return self.next[at]
         told = self._tell_from.get(at)
         return told if told is not None else int(self.consumer.position(TopicPartition(*at), timeout_ms=0))
 
     def positions_to_ask(self) -> dict[NamedPartition, int]:
-        """Of all of which nothing is kept."""
+        """Returns the next fetch offset of each partition that has no buffered records."""
         return {at: self.position(at) for at in self.next if at not in self._kept}
 
     def _tell(self) -> None:
-        """Hands what changed since the last poll to the consumer, in one go: each assignment walks all partitions."""
+        """Applies all changes since the last poll at once, because each `assign` iterates over all partitions."""
         if not self._changed:
             return
         active = [at for at in self.next if at not in self._paused]
@@ -178,10 +185,10 @@ class KafkaPythonConsumer:
         self._changed = False
 
     def _suit_fetches(self) -> None:
-        """Decides at each fetch how long the broker may hold it: kafka-python 3.0.12 looks into its settings then.
+        """Installs a hook that sets the wait of each fetch. kafka-python 3.0.12 reads its settings for every fetch.
 
-        What came just before is left out of a fetch, and waits for the end of that: so one is held for long only if it
-        asks for all that is read. What is begun to be read while it is held waits too.
+        A fetch omits partitions whose records have just arrived, and they wait until it completes, as do newly assigned
+        partitions. A fetch therefore gets the long wait only if it covers all partitions.
         """
         if self._wait_ms is None:
             return
@@ -199,7 +206,7 @@ class KafkaPythonConsumer:
 
 
 def _fitting(records: list[Record], most_bytes: int) -> tuple[int, int]:
-    """How many of the first records have values of so many bytes at most, but one at least; and their bytes."""
+    """Returns the count and size of the leading records whose values fit in `most_bytes`. The count is at least 1."""
     size = sum(map(len, filter(None, map(_VALUE, records))))
     if size <= most_bytes:
         return len(records), size
@@ -209,5 +216,5 @@ def _fitting(records: list[Record], most_bytes: int) -> tuple[int, int]:
 
 
 def fetch_wait_ms(least_ms: float, partitions: int) -> int:
-    """How long the broker may hold a fetch of so many partitions."""
+    """Returns how long the broker may hold a fetch for this many partitions."""
     return round(max(least_ms, min(LONGEST_WAIT_MS, _PARTITION_MS * partitions)))

@@ -1,8 +1,8 @@
-"""What a producer had Kafka compress, unpacked up to a bound: kafka-python has none, and some kB become gigabytes.
+"""Limits the decompressed size of a record batch. kafka-python has no limit, so a few kB can expand to gigabytes.
 
-A broker that keeps batches as they come (`compression.type=producer`) looks whether their records are whole, and never
-at how large they become. Snappy is left to kafka-python: its shortest copies of three bytes stand for 64 at most, so
-that no batch grows to more than 22 times its size. So are formats of before Kafka 0.11, which no broker takes any more.
+A broker with `compression.type=producer` checks that records are intact, but not their decompressed size. Snappy is
+left to kafka-python: a three-byte copy expands to at most 64 bytes, so a batch grows at most 22-fold. Formats older
+than Kafka 0.11 are left to it too, because brokers no longer accept them.
 """
 
 import gzip
@@ -19,8 +19,8 @@ from kafka.errors import UnsupportedCodecError
 from kafka.record.default_records import DefaultRecordBatch
 
 MAX_UNPACKED_BYTES = 256 << 20
-"""Most bytes of the records of a batch. A producer fills batches by what they take when packed, a megabyte at most
-unless brokers and producers were told otherwise: so it may pack them a hundred times smaller and more.
+"""The largest decompressed batch. Producers fill batches by compressed size, at most 1 MB by default, so this allows
+compression ratios well above 100.
 """
 _AT_ONCE_BYTES = 1 << 18
 _STREAMS: dict[int, Callable[[io.BytesIO], Any]] = {
@@ -34,8 +34,9 @@ _DAMAGED = (OSError, EOFError, RuntimeError, ValueError, zlib.error, zstandard.Z
 
 
 def bounded(consumer: Any) -> Any:
-    """Returns the consumer, which unpacks no more than the bound from now on: its `poll` raises UnsupportedCodecError,
-    which says where, at a batch that goes beyond, and again each time.
+    """Applies the decompression limit to the consumer and returns it.
+
+    At an oversized batch, every `poll` raises UnsupportedCodecError with the batch's location.
     """
 
     def parsed(fetch_offset: int, at: TopicPartition, records: Any, *given: Any, **more: Any) -> Any:
@@ -46,7 +47,7 @@ def bounded(consumer: Any) -> Any:
 
 
 class BoundedBatches:
-    """kafka-python's batches of a partition, each of which is unpacked up to the bound."""
+    """Wraps the fetched batches of a partition so that each is decompressed with the limit."""
 
     def __init__(self, records: Any, at: TopicPartition) -> None:
         self._records, self._at = records, at
@@ -55,7 +56,7 @@ class BoundedBatches:
         return getattr(self._records, name)
 
     def next_batch(self) -> Any:
-        """The next one, if there is one."""
+        """Returns the next batch, or None."""
         batch = self._records.next_batch()
         if type(batch) is DefaultRecordBatch and batch.compression_type in _STREAMS:
             return _Bounded(batch, self._at)
@@ -63,7 +64,7 @@ class BoundedBatches:
 
 
 class _Bounded(DefaultRecordBatch):  # type: ignore[misc]
-    """A batch of kafka-python's that is packed."""
+    """A compressed kafka-python batch."""
 
     _buffer: Any
     _pos: int
@@ -82,18 +83,18 @@ class _Bounded(DefaultRecordBatch):  # type: ignore[misc]
         try:
             unpacked = _unpacked(_STREAMS[self.compression_type](packed))
         except _DAMAGED as error:
-            raise self._refused(f"cannot be unpacked: {error!r:.200}") from None
+            raise self._refused(f"cannot be decompressed: {error!r:.200}") from None
         if len(unpacked) > MAX_UNPACKED_BYTES:
-            raise self._refused(f"has more than {MAX_UNPACKED_BYTES:,} bytes when unpacked")
+            raise self._refused(f"has more than {MAX_UNPACKED_BYTES:,} bytes when decompressed")
         self._buffer, self._pos, self._decompressed = unpacked, 0, True
 
     def _refused(self, why: str) -> UnsupportedCodecError:
         at = self._at
-        return UnsupportedCodecError(f"what is packed at {at.topic}[{at.partition}]@{self.base_offset} {why}")
+        return UnsupportedCodecError(f"the compressed batch at {at.topic}[{at.partition}]@{self.base_offset} {why}")
 
 
 def _unpacked(stream: Any) -> bytearray:
-    """All of it, or a little more than the bound."""
+    """Reads the stream to its end, or until it exceeds the limit."""
     content = bytearray()
     while len(content) <= MAX_UNPACKED_BYTES and (more := stream.read(_AT_ONCE_BYTES)):
         content += more

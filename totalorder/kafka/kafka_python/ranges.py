@@ -1,4 +1,4 @@
-"""Reading ranges of the domain's own topics from the driver, before Spark is there to do it."""
+"""Reads offset ranges of the domain's internal topics on the driver, before Spark has started."""
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,12 +14,12 @@ from totalorder.kafka.kafka_python import clients as kafka_clients
 
 _POLL_MS = 200
 Ranges = Mapping[TopicPartition, tuple[int, int]]
-"""From which offset to before which, by partition."""
+"""The start offset and exclusive end offset of each partition."""
 
 
 @contextmanager
 def reader(settings: ConnectionSettings) -> Iterator[KafkaConsumer]:
-    """A consumer of committed records; inside the block Kafka's errors are totalorder's."""
+    """Opens a read_committed consumer. Kafka errors in the block become totalorder errors."""
     consumer: KafkaConsumer = kafka_clients.consumer(
         settings.bootstrap_servers,
         settings.kafka,
@@ -34,17 +34,17 @@ def reader(settings: ConnectionSettings) -> Iterator[KafkaConsumer]:
 
 
 def held(consumer: KafkaConsumer, partitions: Mapping[str, int]) -> Ranges:
-    """What topics of so many partitions hold: from the oldest record to the last one that is committed."""
+    """Returns the committed range of every partition. `partitions` maps each topic to its partition count."""
     sources = [TopicPartition(topic, number) for topic, count in partitions.items() for number in range(count)]
     begins, behind = consumer.beginning_offsets(sources), consumer.end_offsets(sources)
     return {source: (begins[source], behind[source]) for source in sources}
 
 
 def records(consumer: KafkaConsumer, ranges: Ranges, silence_s: float, *, trimmed: bool = False) -> Iterator[Any]:
-    """The committed records of the ranges, those of one partition in order.
+    """Yields the committed records of the ranges, in order within each partition.
 
-    With `trimmed` a running sequencer may delete what comes first, at any moment: that is passed over.
-    BrokerUnavailable after `silence_s` seconds in which nothing came of what is still missing.
+    Set `trimmed` if a running sequencer may delete the oldest records at any time; deleted records are then skipped.
+    Raises BrokerUnavailable if no record arrives for `silence_s` seconds while some are still missing.
     """
     waiting = {source: end for source, (begin, end) in ranges.items() if begin < end}
     consumer.assign(sorted(waiting))
@@ -55,13 +55,13 @@ def records(consumer: KafkaConsumer, ranges: Ranges, silence_s: float, *, trimme
         for source, found in _poll(consumer, trimmed=trimmed).items():
             deadline = time.monotonic() + silence_s
             yield from (record for record in found if record.offset < ranges[source][1])
-        # Behind aborted records and markers of transactions the position moves on without a record.
+        # The position advances past aborted records and transaction markers without returning a record.
         waiting = {source: end for source, end in waiting.items() if consumer.position(source) < end}
         if waiting and time.monotonic() > deadline:
             missing = ", ".join(f"{at.topic}[{at.partition}] before offset {end}" for at, end in waiting.items())
             raise BrokerUnavailable(
-                f"the broker sent nothing for {silence_s:g} s of {missing}",
-                remedy="Look at the broker, and for a transaction that nobody ends; starting again is safe",
+                f"Read timed out: the broker sent nothing for {silence_s:g} s of {missing}",
+                remedy="Check the broker, and check for a hanging transaction. It is safe to restart",
             )
 
 

@@ -1,8 +1,8 @@
-"""What kafka-python has fetched, as records of the subscriber's own, a batch at a time.
+"""Decodes the batches that kafka-python fetches directly into our Record tuples.
 
-Of a record kafka-python 3.0.12 makes two objects, and calls Python for each number in it. Here the records of a batch
-are taken apart by columns. Which batches count (checksums, transactions that were aborted, control records) is
-kafka-python's to say, and so is what ails a batch: one that is not as it should be it takes apart itself.
+kafka-python 3.0.12 creates two objects per record and calls a Python function for every varint. This module decodes a
+batch column by column instead. kafka-python still handles checksums, aborted transactions and control records. It
+also decodes any malformed batch, so that it raises its usual errors.
 """
 
 from bisect import bisect_left
@@ -23,17 +23,17 @@ from totalorder.kafka.transport import Record, records_of
 Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
 _FEW = 32
-"""Of fewer records in a batch columns would take longer."""
+"""For batches with fewer records, columnar decoding is slower."""
 _AT_ONCE = 1_000
 _MOST_BYTES = 4 << 20
-"""A larger batch is not copied as a whole."""
+"""Larger batches are decoded record by record, to avoid copying them."""
 _LONGEST = 8
-"""Bytes of a number; all that mean something are shorter."""
+"""The longest varint to decode, in bytes. All meaningful values are shorter."""
 _OFFSET = attrgetter("offset")
 
 
 def read_by_columns(consumer: Any, id_of: Callable[[str], str]) -> Any:
-    """Returns the consumer, whose `poll` gives Records from now on, with the ids that `id_of` has of their topics."""
+    """Makes the consumer's `poll` return Records, and returns the consumer. `id_of` gives a topic's id."""
 
     def parsed(fetch_offset: int, at: TopicPartition, records: Any, *given: Any, **more: Any) -> _PartitionRecords:
         batches = _Batches(BoundedBatches(records, at), at, id_of(at.topic))
@@ -44,7 +44,7 @@ def read_by_columns(consumer: Any, id_of: Callable[[str], str]) -> Any:
 
 
 class _Stretch(NamedTuple):
-    """Records that follow each other in a batch. To kafka-python they are one, of which these are the value."""
+    """Consecutive records of a batch. kafka-python sees them as a single record whose value is the list."""
 
     value: Sequence[Record]
     validate_crc: Callable[[], bool]
@@ -57,17 +57,17 @@ class _Stretch(NamedTuple):
 
     @property
     def offset(self) -> int:
-        """Of the last one."""
+        """The offset of the last record."""
         return self.value[-1].offset
 
 
 class _PartitionRecords(Fetcher.PartitionRecords):  # type: ignore[misc]
-    """kafka-python's, of which stretches come."""
+    """kafka-python's PartitionRecords, adapted to iterate over stretches."""
 
     _rest: Sequence[Record] = ()
 
     def take(self, n: int) -> list[Record]:
-        """The next ones, so many at most. What is met behind some that came is raised the next time."""
+        """Returns up to `n` records. An error that occurs after some records is raised by the next call."""
         self._maybe_raise_next_inline_exception()
         taken: list[Record] = []
         try:
@@ -82,7 +82,7 @@ class _PartitionRecords(Fetcher.PartitionRecords):  # type: ignore[misc]
         return taken
 
     def _has_more(self) -> bool:
-        """A batch that is compressed begins before what was to be fetched."""
+        """Loads the next stretch. A compressed batch can start before the fetch offset, so skip those records."""
         found = None if self.record_iterator is None else next(self.record_iterator, None)
         if found is None:
             return False
@@ -91,7 +91,7 @@ class _PartitionRecords(Fetcher.PartitionRecords):  # type: ignore[misc]
 
 
 class _Batches:
-    """kafka-python's batches of a partition."""
+    """Wraps the fetched batches of a partition."""
 
     def __init__(self, records: Any, at: TopicPartition, topic_id: str) -> None:
         self._records, self._at, self._topic_id = records, at, topic_id
@@ -100,13 +100,13 @@ class _Batches:
         return getattr(self._records, name)
 
     def next_batch(self) -> "_Batch | None":
-        """The next one, if there is one."""
+        """Returns the next batch, or None."""
         batch = self._records.next_batch()
         return None if batch is None else _Batch(batch, self._at, self._topic_id)
 
 
 class _Batch:
-    """A batch of kafka-python's, which gives stretches of its records."""
+    """Wraps a kafka-python batch so that it yields stretches of records."""
 
     def __init__(self, batch: Any, at: TopicPartition, topic_id: str) -> None:
         self._batch, self._at, self._topic_id = batch, at, topic_id
@@ -115,7 +115,7 @@ class _Batch:
         return getattr(self._batch, name)
 
     def __next__(self) -> Any:
-        """The record of a control batch."""
+        """Returns the record of a control batch."""
         return next(self._batch)
 
     def __iter__(self) -> Iterator[_Stretch]:
@@ -129,31 +129,31 @@ class _Batch:
             yield from self._one_by_one(done)
 
     def _one_by_one(self, done: int) -> Iterator[_Stretch]:
-        """As kafka-python takes them apart, behind so many."""
+        """Lets kafka-python decode the records after the first `done`."""
         for one in islice(self._batch, done, None):
             columns = ([one.offset], [one.key], [one.value], [tuple(one.headers)], [one.timestamp])
             yield _Stretch(records_of(self._at, self._topic_id, *columns), one.validate_crc, one.size_in_bytes)
 
 
 def _is_sound() -> bool:
-    """Its batch was looked at."""
+    """Replaces the record's checksum test, because the batch's checksum has been verified."""
     return True
 
 
-# --- a batch by columns -----------------------------------------------------------------------------------------------
+# --- columnar decoding ------------------------------------------------------------------------------------------------
 
 Columns = tuple[Sequence[Any], ...]
 
 
 def columns_of(batch: Any) -> Iterator[Columns]:
-    """Offsets, keys, values, headers and timestamps of a batch, some records at a time.
+    """Yields the offsets, keys, values, headers and timestamps of a batch, in chunks.
 
-    ValueError or IndexError where something is not as it should be, or none of this is worth while: those that came
-    until then count.
+    Raises ValueError or IndexError if the batch is malformed or unsuited to columnar decoding. The chunks yielded
+    before that are valid.
     """
     if batch.magic != 2 or batch.records_count < _FEW:
         raise ValueError
-    iter(batch)  # which decompresses it
+    iter(batch)  # This decompresses the batch.
     if len(batch._buffer) > _MOST_BYTES:
         raise ValueError
     content = bytes(batch._buffer)
@@ -164,11 +164,11 @@ def columns_of(batch: Any) -> Iterator[Columns]:
 
 
 def _records_in(content: bytes, at: int, count: int) -> tuple[list[int], list[int]]:
-    """Where records begin, behind their lengths, and end."""
+    """Returns where each record starts (after its length prefix) and ends."""
     begins, ends = [], []
     for _ in range(count):
         first, second = content[at], content[at + 1]
-        if first > 127 and second < 128 and not first & 1:  # most have two bytes
+        if first > 127 and second < 128 and not first & 1:  # Most lengths take two bytes.
             size, at = (first & 127 | second << 7) >> 1, at + 2
         else:
             size, at = decode_varint(content, at)
@@ -183,9 +183,9 @@ def _records_in(content: bytes, at: int, count: int) -> tuple[list[int], list[in
 
 
 def _columns(batch: Any, content: bytes, data: Bytes, at: Ints, ends: Ints) -> Columns:
-    """Of the records that begin and end there."""
+    """Decodes the records that start at `at` and end at `ends`."""
     if data[at].max() > 127:
-        raise ValueError  # attributes, of which there are none
+        raise ValueError  # Kafka defines no record attributes.
     times, at = _numbers(data, at + 1)
     offsets, at = _numbers(data, at)
     keys, at = _payloads(content, data, at)
@@ -201,7 +201,7 @@ def _columns(batch: Any, content: bytes, data: Bytes, at: Ints, ends: Ints) -> C
 
 
 def _numbers(data: Bytes, at: Ints) -> tuple[Ints, Ints]:
-    """Those that begin there, and where they end."""
+    """Decodes the varints that start at `at`. Returns their values and end positions."""
     found, more = np.zeros(len(at), np.int64), np.ones(len(at), np.int64)
     for number in range(_LONGEST):
         byte = data[at].astype(np.int64)
@@ -214,7 +214,7 @@ def _numbers(data: Bytes, at: Ints) -> tuple[Ints, Ints]:
 
 
 def _payloads(content: bytes, data: Bytes, at: Ints) -> tuple[list[bytes | None], Ints]:
-    """Keys or values that begin there with their lengths, and where they end."""
+    """Decodes the length-prefixed keys or values that start at `at`. Returns them and their end positions."""
     sizes, at = _numbers(data, at)
     if sizes.max() < 0:
         return [None] * len(at), at
@@ -226,7 +226,7 @@ def _payloads(content: bytes, data: Bytes, at: Ints) -> tuple[list[bytes | None]
 
 
 def _headers(content: bytes, data: Bytes, at: Ints) -> tuple[list[tuple[tuple[str, bytes | None], ...]], Ints]:
-    """Of all records, and where they end."""
+    """Decodes the headers of all records. Returns them and their end positions."""
     counts, at = _numbers(data, at)
     found: list[tuple[tuple[str, bytes | None], ...]] = [()] * len(at)
     for place in np.flatnonzero(counts).tolist():

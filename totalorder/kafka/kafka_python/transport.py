@@ -1,4 +1,4 @@
-"""The Transport on kafka-python: consumers without a group, one producer, no thread that runs application code."""
+"""The kafka-python Transport. It has group-less consumers and one producer, and no thread runs application code."""
 
 import math
 import time
@@ -42,29 +42,30 @@ from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Partition, Record
 
 _KEPT_RECORDS, _KEPT_BYTES = 10_000, 4 << 20
-"""Of events that came and are not returned yet, since their partition is paused or others have their turn: so much is
-kept, by all partitions together. A fetch that is under way comes on top.
+"""The buffer limit for events that are fetched but not yet returned, across all partitions. Events wait here while
+their partition is paused or others are served. A fetch in flight is not counted.
 """
 _BLOCK_S = 0.2
-"""kafka-python's producer waits so long for a topic that it does not know yet; then it is called again."""
+"""How long the producer blocks waiting for a topic's metadata before we call it again."""
 _LIVELY_SLICE_S, _IDLE_SLICE_S = 0.02, 0.5
-"""So long stamps are waited for before events are looked for. They were fetched when stamps come, which ends the wait.
+"""How long to wait for stamps before checking for events. Arriving stamps end the wait, and by then their events have
+been fetched.
 """
 _POLICY = "cleanup.policy"
 _LAST_S = 0.5
-"""For what is being written at the end, which nobody waits for any more: whoever wrote it has given up, or was
-interrupted."""
+"""How long `close` waits for pending writes. Their callers have already timed out or were interrupted."""
 _ABSENT = (UnknownTopicOrPartitionError.errno, InvalidTopicError.errno)
-"""Of a topic that is not there, or has a name that none can have: a pub/sub topic's name may be of such a kind."""
+"""Error codes for a missing topic or an illegal name. A pub/sub topic's name need not be a legal Kafka name."""
 
 
 class KafkaPythonTransport(KafkaTransport):
-    """See Transport. No broker for `outage_timeout_s` is borne, then BrokerUnavailable; at the start, one that does not
-    answer within `connect_timeout_s`. A call takes some seconds longer than it is told to when no broker answers.
+    """Implements Transport with kafka-python.
 
-    Records of `prompt` topics are returned as soon as they come, those of others within about 50 ms, or 200 ms where
-    1,000 partitions are read. Behind a second in which nothing came the first of a partition that is new may take half
-    a second.
+    Raises BrokerUnavailable after `connect_timeout_s` at start-up, or after an outage of `outage_timeout_s`. During an
+    outage, a call can exceed its timeout by a few seconds.
+
+    Records of `prompt` topics are returned as soon as they arrive. Others take up to about 50 ms, or 200 ms with 1,000
+    partitions. After an idle second, the first record of a newly assigned partition may take half a second.
     """
 
     def __init__(
@@ -79,12 +80,12 @@ class KafkaPythonTransport(KafkaTransport):
     ) -> None:
         check_settings(kafka or {})
         settings = dict(kafka or {})
-        # kafka-python 3.0.12 leaves partitions out of a fetch whose records came just before it is sent: they are not
-        # asked for until it is answered.
+        # kafka-python 3.0.12 omits a partition from a fetch if its records arrived just before. The partition is not
+        # requested again until that fetch completes.
         prompt_at_once = {"fetch.max.wait.ms": str(round(PROMPT_S * 1000))} | settings
         leisurely = {"fetch.min.bytes": str(MANY_BYTES), "fetch.max.wait.ms": str(round(SLICE_S * 1000))} | settings
         self._came_at, self._others_asked = time.monotonic(), -math.inf
-        """When something came last, and when those that are not prompt were asked."""
+        """When records last arrived, and when the non-prompt topics were last polled."""
         with ExitStack() as made:
 
             def client(make: Callable[..., Any], given: Mapping[str, str], **arguments: object) -> Any:
@@ -123,7 +124,7 @@ class KafkaPythonTransport(KafkaTransport):
         super().__init__(bootstrap_servers, outage_timeout_s, prompt=prompt, first=self._first, others=self._others)
         self._closed = False
 
-    # --- questions ----------------------------------------------------------------------------------------------------
+    # --- requests -----------------------------------------------------------------------------------------------------
 
     def _described(self, topics: Collection[str]) -> dict[str, TopicDescription]:
         """See KafkaTransport."""
@@ -138,13 +139,13 @@ class KafkaPythonTransport(KafkaTransport):
         }
 
     def _policy(self, topic: str) -> str | None:
-        """See KafkaTransport. kafka-python 3.0.12 has no error for what may not be seen: it leaves it out."""
+        """See KafkaTransport. kafka-python 3.0.12 omits settings that ACLs hide, without an error."""
         resource = ConfigResource(ConfigResourceType.TOPIC, topic, [_POLICY])
         found = self._admin.describe_configs([resource], config_filter="all")["topic"][topic]
         return str(found[_POLICY]["value"]) if _POLICY in found else None
 
     def _ends(self, partitions: Collection[NamedPartition], *, begin: bool) -> dict[NamedPartition, int]:
-        """See KafkaTransport. A consumer's question would wait behind its fetch, which the broker holds for long."""
+        """See KafkaTransport. Uses the admin client, because a consumer's request would queue after a long fetch."""
         spec = OffsetSpec.EARLIEST if begin else OffsetSpec.LATEST
         asked = {TopicPartition(*at): spec for at in partitions}
         found = self._admin.list_partition_offsets(asked, "read_committed")
@@ -163,16 +164,16 @@ class KafkaPythonTransport(KafkaTransport):
         found = self._came(timeout_s)
         records = list(chain.from_iterable(found))
         for taken in found:
-            taken.clear()  # kafka-python leaves it in a cycle of frames and errors, for the garbage collector to find
+            taken.clear()  # kafka-python holds the list in a reference cycle of frames and exceptions.
         return records
 
     def _id_of(self, topic: str) -> str:
         return self._by_id.id_of(topic)
 
     def _came(self, timeout_s: float) -> list[list[Record]]:
-        """What has come, of prompt topics first; without any, waits a little for prompt topics.
+        """Returns the fetched records, prompt topics first. If there are none, waits briefly for prompt topics.
 
-        Events wait for stamps in most cases: they are taken apart behind them, unless they were not asked for lately.
+        Events usually wait for their stamps, so they are decoded after stamps unless they have not been polled lately.
         """
         prompt, now = self._take(self._first, 0), time.monotonic()
         if prompt and now - self._others_asked < SLICE_S:
@@ -182,7 +183,7 @@ class KafkaPythonTransport(KafkaTransport):
             found = [*prompt, *self._take(self._others, 0)]
         except EventsLost:
             if prompt:
-                return prompt  # they are taken and must not be lost too; the other ones will be missed again
+                return prompt  # Do not lose records already taken. The next poll raises the error again.
             raise
         if not found:
             waited = self._first if self._first.next else self._others
@@ -197,14 +198,14 @@ class KafkaPythonTransport(KafkaTransport):
         reader.is_idle = not is_lively(self._came_at)
         try:
             for at, records in self._identified(reader, reader.poll(timeout_s)).items():
-                assert isinstance(records[0], Record), "kafka-python makes them as `read_by_columns` told it to"
+                assert isinstance(records[0], Record), "`read_by_columns` must make kafka-python return Records"
                 reader.keep(at, records)
             return reader.take()
         except KafkaError as error:
             if is_outage(error):
-                return []  # `_probe` measures how long
+                return []  # `_probe` times the outage.
             if isinstance(error, LogTruncationError) and not error.divergent_offsets.keys() & reader.next.keys():
-                return []  # of what is read no longer
+                return []  # The truncated partitions are no longer being read.
             if not self._identify(self._by_id.names):
                 return []
             explained = self._explained(error)
@@ -215,7 +216,7 @@ class KafkaPythonTransport(KafkaTransport):
     def _identified(
         self, reader: KafkaPythonConsumer, found: Mapping[NamedPartition, list[Record]]
     ) -> Mapping[NamedPartition, list[Record]]:
-        """What was fetched of the very topics that it was to be of: their ids are asked for behind the fetch."""
+        """Returns the fetched records whose topic still has the expected id. Checks the ids after the fetch."""
         if reader is not self._others:
             return found
         read = {at: Partition(at.topic, at.partition, self._by_id.id_of(at.topic)) for at in found}
@@ -254,7 +255,7 @@ class KafkaPythonTransport(KafkaTransport):
                         partition.topic, value=value, key=key, headers=headers, partition=partition.number
                     )
                 return int(future.get(timeout=wait_s).offset)
-            except KafkaTimeoutError:  # it takes longer, or the topic is not known yet
+            except KafkaTimeoutError:  # The write is slow, or the topic's metadata is not loaded yet.
                 if future is not None and future.is_done:
                     raise
             except ValueError as error:
@@ -274,9 +275,9 @@ class KafkaPythonTransport(KafkaTransport):
 
 
 def _check_answers(reader: KafkaPythonConsumer) -> None:
-    """Asks through the consumer's own connections for the ends of what it reads; raises what ails them."""
+    """Requests the assigned partitions' end offsets over the consumer's own connections, and raises any error."""
     try:
         partitions = [TopicPartition(*at) for at in reader.next]
         reader.consumer.end_offsets(partitions, timeout_ms=round(ANSWER_S * 1000))
-    except KeyError as error:  # kafka-python 3.0.12 asks for those alone whose leader it knows, and looks for all
+    except KeyError as error:  # kafka-python 3.0.12 skips partitions without a known leader, then looks them all up.
         raise StaleMetadata(str(error)) from error

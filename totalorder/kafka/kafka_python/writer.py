@@ -1,4 +1,4 @@
-"""Writing single records to the domain's own topics from the driver, where Spark's sink does not."""
+"""Writes single records to the domain's internal topics from the driver, outside Spark's sink."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -9,12 +9,12 @@ from totalorder.kafka.config import ConnectionSettings
 from totalorder.kafka.kafka_python import clients as kafka_clients
 
 OWN_MAX_BYTES = 16 << 20
-"""A grant repeats the names of a subscription several times, so it may be larger than the request was."""
+"""A grant repeats a subscription's topic names several times, so it may be larger than its request."""
 
 
 @contextmanager
 def writer(settings: ConnectionSettings) -> Iterator[KafkaProducer]:
-    """A producer that gives up after `broker_timeout_s`; inside the block Kafka's errors are totalorder's."""
+    """Opens a producer that times out after `broker_timeout_s`. Kafka errors in the block become totalorder errors."""
     timeout_ms = round(settings.broker_timeout_s * 1000)
     with (
         kafka_clients.producer(
@@ -31,7 +31,7 @@ def writer(settings: ConnectionSettings) -> Iterator[KafkaProducer]:
 
 
 def write(settings: ConnectionSettings, topic: str, value: bytes, headers: Sequence[tuple[str, bytes]] = ()) -> int:
-    """Writes a record to partition 0; returns its offset once it is acknowledged. BrokerUnavailable."""
+    """Writes a record to partition 0 and returns its offset once acknowledged. May raise BrokerUnavailable."""
     with writer(settings) as producer:
         sent = producer.send(topic, value=value, headers=list(headers), partition=0)
         return int(sent.get(settings.broker_timeout_s).offset)

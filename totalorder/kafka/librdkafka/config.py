@@ -1,7 +1,7 @@
-"""Settings of Kafka clients under the Java client's names, made into those of a librdkafka consumer.
+"""Translates Java-style Kafka client settings into the settings of a librdkafka consumer.
 
-The user's one table of `kafka.*` settings (see kafka_settings) also reaches librdkafka, which reads events for the job.
-Nothing is dropped in silence: what means nothing to a consumer is on a list, and any other name is an error.
+The user's table of `kafka.*` settings (see `totalorder.kafka.config`) also applies to librdkafka, which reads events
+for the job. No setting is dropped silently: IGNORED lists those that do not apply, and an unknown name is an error.
 """
 
 import difflib
@@ -45,7 +45,7 @@ SAME = frozenset(
         "ssl.key.password",
     }
 )
-"""Names that mean the same to both, with the same values."""
+"""Settings that have the same name and values in both clients."""
 OTHER_NAMES = {
     "fetch.max.wait.ms": "fetch.wait.max.ms",
     "sasl.plain.password": "sasl.password",
@@ -56,7 +56,7 @@ OTHER_NAMES = {
     "ssl.password": "ssl.key.password",
     "ssl.truststore.certificates": "ssl.ca.pem",
 }
-"""Names for the same thing, with the same values."""
+"""Settings that have another name in librdkafka but the same values."""
 FILES = {
     "ssl.ca.location": "ssl.ca.location",
     "ssl.cafile": "ssl.ca.location",
@@ -67,7 +67,7 @@ FILES = {
     "ssl.key.location": "ssl.key.location",
     "ssl.keyfile": "ssl.key.location",
 }
-"""Names of files, which must be there."""
+"""Settings that name a file, which must exist."""
 IGNORED = frozenset(
     {
         "auto.commit.interval.ms",
@@ -97,19 +97,19 @@ IGNORED = frozenset(
         "transaction.timeout.ms",
     }
 )
-"""What means nothing to a consumer without a group: settings of producers, of groups, and of other clients' insides."""
+"""Settings that do not apply to a consumer without a group: those of producers, groups and other clients' internals."""
 REFUSED = {
-    "proxy.url": "librdkafka connects through no proxy",
-    "sasl.kerberos.domain.name": "librdkafka takes the broker's host name",
+    "proxy.url": "librdkafka does not support proxies",
+    "sasl.kerberos.domain.name": "librdkafka always uses the broker's host name",
 }
-"""What librdkafka cannot do, and would have to."""
+"""Settings that librdkafka does not support and that cannot safely be ignored."""
 
 
 def consumer_settings(bootstrap_servers: str, kafka: Mapping[str, str]) -> Pairs:
-    """librdkafka's settings for a consumer that connects as these settings say.
+    """Returns the librdkafka consumer settings that correspond to `kafka`.
 
-    `kafka`: Java (or librdkafka) names, with or without `kafka.` in front. Raises SettingsError for an unknown name
-    (naming the nearest known one), for one that totalorder decides itself, and for what librdkafka cannot do.
+    `kafka` uses Java or librdkafka names, with or without the `kafka.` prefix. Raises SettingsError for an unknown name
+    (with a suggestion), a setting that totalorder controls, or one that librdkafka does not support.
     """
     settings = plain_names(kafka)
     translated: Pairs = {}
@@ -127,24 +127,24 @@ def _pairs(name: str, settings: Mapping[str, str]) -> Pairs:
     if name in IGNORED:
         return {}
     if name in REFUSED:
-        raise SettingsError(f"kafka.{name} cannot be set: {REFUSED[name]}", remedy="Leave it out.")
+        raise SettingsError(f"kafka.{name} cannot be set: {REFUSED[name]}", remedy="Remove the setting.")
     if name in SAME or name in OTHER_NAMES:
         return {OTHER_NAMES.get(name, name): settings[name]}
     near = difflib.get_close_matches(name, known_names(), n=1)
     raise SettingsError(
-        f"kafka.{name} is no setting that is known here for reading events",
+        f"Unknown Kafka client setting for reading events: kafka.{name}",
         remedy=f"Did you mean kafka.{near[0]}?" if near else "See the Java client's documentation for names.",
     )
 
 
 def known_names() -> list[str]:
-    """Every name that is taken, be it to no effect."""
+    """Returns every accepted name, including the ignored ones."""
     return sorted({*SAME, *OTHER_NAMES, *FILES, *IGNORED, *SPECIAL})
 
 
 def _file(name: str, path: str) -> str:
     if not Path(path).is_file():
-        raise SettingsError(f"There is no file {path} (for kafka.{name})", remedy="Correct its path.")
+        raise SettingsError(f"File not found: {path} (for kafka.{name})", remedy="Correct its path.")
     return path
 
 
@@ -152,7 +152,7 @@ def _protocol(settings: Mapping[str, str]) -> Pairs:
     protocol = settings["security.protocol"].lower()
     if protocol not in PROTOCOLS:
         raise SettingsError(
-            f"kafka.security.protocol={settings['security.protocol']!r} is not known here",
+            f"Unsupported value: kafka.security.protocol={settings['security.protocol']!r}",
             remedy=f"Use one of {', '.join(PROTOCOLS).upper()}.",
         )
     return {"security.protocol": protocol}
@@ -162,7 +162,7 @@ def _mechanism(name: str) -> Callable[[Mapping[str, str]], Pairs]:
     def translate(settings: Mapping[str, str]) -> Pairs:
         if settings[name] not in MECHANISMS:
             raise SettingsError(
-                f"kafka.{name}={settings[name]!r} is no login that librdkafka can do here",
+                f"Unsupported SASL mechanism for librdkafka: kafka.{name}={settings[name]!r}",
                 remedy=f"Use one of {', '.join(MECHANISMS)}.",
             )
         return {"sasl.mechanism": settings[name]}
@@ -203,7 +203,7 @@ def _key_store(settings: Mapping[str, str]) -> Pairs:
 
 
 def _kind(store: str, settings: Mapping[str, str]) -> str:
-    """The stated type of a store, or the one that its name ends in; Java's default is JKS."""
+    """Returns the store's configured type, or infers it from the file extension. Java's default is JKS."""
     stated, location = settings.get(f"ssl.{store}.type"), settings.get(f"ssl.{store}.location", "")
     if stated is not None:
         return stated.upper()
@@ -215,7 +215,7 @@ def _host_check(settings: Mapping[str, str]) -> Pairs:
     algorithm = settings["ssl.endpoint.identification.algorithm"].lower()
     if algorithm not in ("https", "", "none"):
         raise SettingsError(
-            f"kafka.ssl.endpoint.identification.algorithm={algorithm!r} is unknown",
+            f"Unsupported value: kafka.ssl.endpoint.identification.algorithm={algorithm!r}",
             remedy="Use https, or leave it empty.",
         )
     return {"ssl.endpoint.identification.algorithm": algorithm or "none"}
@@ -236,7 +236,7 @@ def _timeout(settings: Mapping[str, str]) -> Pairs:
 
 
 def _buffer(direction: str) -> Callable[[Mapping[str, str]], Pairs]:
-    """Java's -1 leaves a socket's buffer to the system, as librdkafka's 0 does."""
+    """Translates a socket buffer size. The system default is -1 in Java and 0 in librdkafka."""
 
     def translate(settings: Mapping[str, str]) -> Pairs:
         value = settings[f"{direction}.buffer.bytes"]
@@ -262,4 +262,4 @@ SPECIAL: Mapping[str, Callable[[Mapping[str, str]], Pairs]] = {
     "ssl.truststore.password": _trust_store,
     "ssl.truststore.type": _trust_store,
 }
-"""What takes more than another name: all settings in, librdkafka's pairs out."""
+"""Settings that need more than renaming. Each function takes all settings and returns librdkafka's pairs."""

@@ -1,11 +1,11 @@
-"""A consumer of librdkafka, and what it reads.
+"""Wraps a librdkafka consumer and buffers its records per partition.
 
-It fetches behind our back, and all partitions feed one queue. What is here and not to be returned yet, since its
-partition is paused or Kafka has yet to confirm the topic's id, is kept: librdkafka's own pause drops what it has
-fetched, and fetches it again. Where too much is kept of a partition it is not fetched for the time being.
+librdkafka fetches in the background, and all partitions feed one queue. We buffer records while their partition is
+paused or its topic id is unconfirmed, because librdkafka's own pause discards fetched records and fetches them again.
+A partition whose buffer is full is temporarily unassigned.
 
-Messages are taken apart by columns, one method of all that follow each other in a partition at a time: called by C it
-takes a hundredth of a microsecond, from Python several times that (docs/adr/0025-columns-of-messages.md).
+Messages are decoded column by column: `map` applies one method to a run of messages from one partition. A call from C
+takes about 0.01 µs, and a call from Python several times as long (docs/adr/0025-columns-of-messages.md).
 """
 
 from bisect import bisect_left, bisect_right
@@ -24,8 +24,8 @@ from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record, records_of
 
 KEPT_RECORDS, KEPT_BYTES = 30_000, 6 << 20
-"""Of what came and is not returned yet so much is kept, by all partitions together. A partition brings a megabyte at a
-time: with less room some of each fetch of a few partitions is dropped, and fetched again.
+"""The buffer limit across all partitions. A fetch returns up to 1 MB per partition, so with a smaller buffer even a
+few partitions would have part of every fetch discarded and fetched again.
 """
 _LEAST_KEPT = 200
 _TIMES = 3
@@ -33,14 +33,16 @@ _ALL = 1 << 62
 _LEADERS_S = 0.2
 _OFFSET = itemgetter(Record._fields.index("offset"))
 _TIME_MS = itemgetter(1)
-"""Of what a message's timestamp() gives."""
+"""Extracts the time from the result of a message's timestamp()."""
 _OF: Any = Message
-"""Its methods are called of many messages at a time. To a checker of types each may give None."""
+"""Message, untyped, for mapping its methods over many messages. Its type stubs allow each method to return None."""
 
 
 class _Flow:
-    """A partition that is read. `fetched` is behind what came out of librdkafka, gaps included; what lies before
-    `confirmed` is of the topic that was to be read.
+    """The state of one partition being read.
+
+    `fetched` is the offset after the last message from librdkafka, past any gap. Offsets before `confirmed` are known
+    to belong to the expected topic id.
     """
 
     __slots__ = (
@@ -56,47 +58,47 @@ class _Flow:
         self.kept_bytes = 0
         self.is_paused = False
         self.is_asked = False
-        """Whether librdkafka is told to fetch it, or will be."""
+        """Whether the partition is assigned in librdkafka, or is about to be."""
         self.failure: KafkaError | None = None
-        """Why nothing comes behind what is kept."""
+        """The error that follows the buffered records."""
         self.missed: int | None = None
-        """The offset that is not there, if that is why."""
+        """The missing offset, if that is the error."""
         self.leader_epoch: int | None = None
-        """Of the last record that came."""
+        """The leader epoch of the last fetched record."""
 
     @property
     def next(self) -> int:
-        """The offset behind what was returned, and gaps behind that as far as they are confirmed."""
+        """The offset after the last returned record, past any confirmed gap."""
         return min(self.kept[0].offset if self.kept else self.fetched, self.confirmed)
 
     def is_kept_beyond(self, share: int) -> bool:
-        """Whether more is kept than one of so many partitions may."""
+        """Returns whether the buffer exceeds its limit when `share` partitions share the total."""
         return len(self.kept) > max(_LEAST_KEPT, KEPT_RECORDS // share) or self.kept_bytes > KEPT_BYTES // share
 
     def keep(self, records: list[Record], size: int, leader_epoch: int | None) -> None:
-        """They came next, with so many bytes, the last of them from this epoch of the leader."""
+        """Buffers the next records. `size` is their bytes, and `leader_epoch` is that of the last one."""
         self.kept += records
         self.kept_bytes += size
         self.fetched, self.leader_epoch = records[-1].offset + 1, leader_epoch
 
     def take(self, most: int, most_bytes: int) -> list[Record]:
-        """Up to so many of the records that may be returned, and so many bytes of them; but one at least."""
+        """Removes and returns confirmed records within both limits. One record may exceed `most_bytes`."""
         end = min(most, len(self.kept))
         if self.fetched > self.confirmed:
             end = bisect_left(self.kept, self.confirmed, hi=end, key=_OFFSET)
         if self.kept_bytes > most_bytes and end > 1:
             sizes = accumulate(_bytes_of((record.key, record.value)) for record in self.kept[:end])
             end = max(1, bisect_right(list(sizes), most_bytes))
-        self.kept_bytes -= self.kept_bytes * end // len(self.kept)  # as if all were alike: a look at each takes longer
+        self.kept_bytes -= self.kept_bytes * end // len(self.kept)  # An estimate: measuring each record is slower.
         taken, self.kept = self.kept[:end], self.kept[end:]
         return taken
 
 
 class FailedPartition(NamedTuple):
-    """A partition of which nothing more comes, and whose kept records are returned.
+    """A partition that has failed and whose buffered records have all been returned.
 
-    `offset` was to be read; `missed` is the one that is not there, if that is why. `leader_epoch`: of the last record
-    that came since reading began at `first`; None when none did.
+    `offset` is the next offset to read, and `missed` is the missing offset, if that is the error. `leader_epoch` is
+    that of the last record fetched since reading started at `first`, or None if there was none.
     """
 
     at: NamedPartition
@@ -108,61 +110,62 @@ class FailedPartition(NamedTuple):
 
 
 class LibrdkafkaConsumer:
-    """Reads topics by name; those of which `id_of` knows an id return nothing that `confirm` has not seen."""
+    """Reads topics by name. If `id_of` returns an id for a topic, its records are held back until `confirm`."""
 
     def __init__(
         self, consumer: Any, most: int, id_of: Callable[[str], str], *, at_once_bytes: int = KEPT_BYTES
     ) -> None:
-        """`most`: records that are fetched from librdkafka's queue at a time. `at_once_bytes`: of what is returned at a
-        time, but for one record.
+        """Takes up to `most` records from librdkafka's queue at a time.
+
+        `take` returns at most `at_once_bytes`, unless a single record is larger.
         """
         self._consumer, self._most, self._id_of, self._at_once_bytes = consumer, most, id_of, at_once_bytes
         self.ids: dict[str, str] = {}
-        """Kafka's ids of the topics that are read by name: one that is created again under its name has another."""
+        """Kafka's id of each topic read by name. A topic that is recreated under the same name gets a new id."""
         self._flows: dict[NamedPartition, _Flow] = {}
         self._full: dict[NamedPartition, _Flow] = {}
-        """Those of which something is kept, in the order of their turns."""
+        """The partitions with buffered records, in the order in which they are served."""
         self._failed: set[NamedPartition] = set()
         self._told: set[NamedPartition] = set()
-        """What librdkafka fetches."""
+        """The partitions that are assigned in librdkafka."""
         self._known: set[str] = set()
-        """Topics whose leaders it was to find."""
+        """The topics whose leaders librdkafka has been made to look up."""
         self._to_stop: set[NamedPartition] = set()
         self._to_start: set[NamedPartition] = set()
         self._doubtful: dict[NamedPartition, _Flow] = {}
 
     @property
     def next(self) -> Mapping[NamedPartition, int]:
-        """Of every partition that is read: the offset behind the last record that was returned."""
+        """For each partition being read, the offset after the last returned record."""
         return {at: flow.next for at, flow in self._flows.items()}
 
     @property
     def is_reading(self) -> bool:
-        """Whether anything is read."""
+        """Whether any partition is being read."""
         return bool(self._flows)
 
     @property
     def has_enough(self) -> bool:
-        """Whether a partition that is not paused has some polls' worth: more can wait in librdkafka's queue."""
+        """Whether an unpaused partition has several polls' worth buffered, so more can stay in librdkafka's queue."""
         return any(len(flow.kept) > 2 * self._most and not flow.is_paused for flow in self._full.values())
 
     def position(self, at: NamedPartition) -> int:
-        """The offset to be read next, gaps at the end included; asks nobody."""
+        """Returns the next offset to read, past any trailing gap. Sends no request."""
         return self._flows[at].next
 
     def positions_to_ask(self) -> dict[NamedPartition, int]:
-        """Of all of which nothing is kept: what is to be asked of Kafka next."""
+        """Returns the next fetch offset of each partition that has no buffered records."""
         return {at: flow.fetched for at, flow in self._flows.items() if not flow.kept}
 
     def read(self, at: NamedPartition, offset: int) -> None:
-        """From `offset` on, unpaused, be it read already or not."""
+        """Starts or restarts reading the partition at `offset`, unpaused."""
         self.stop(at)
         flow = self._flows[at] = _Flow(self._id_of(at.topic), offset)
         self._doubtful[at] = flow
         self._start(at, flow)
 
     def stop(self, at: NamedPartition) -> None:
-        """Reads it no longer."""
+        """Stops reading the partition."""
         if (flow := self._flows.pop(at, None)) is not None:
             for known in (self._full, self._doubtful):
                 known.pop(at, None)
@@ -170,7 +173,7 @@ class LibrdkafkaConsumer:
             self._stop(at, flow)
 
     def pause(self, at: NamedPartition) -> None:
-        """Returns nothing of it until `resume`."""
+        """Holds back the partition's records until `resume`."""
         self._flows[at].is_paused = True
 
     def resume(self, at: NamedPartition) -> None:
@@ -179,16 +182,16 @@ class LibrdkafkaConsumer:
             flow.is_paused = False
 
     def is_paused(self, at: NamedPartition) -> bool:
-        """Whether it is."""
+        """Returns whether the partition is paused."""
         return self._flows[at].is_paused
 
     def renew(self) -> None:
-        """librdkafka drops what it has fetched of a partition when that is stopped."""
+        """Does nothing: librdkafka discards a partition's fetched records when the partition is stopped."""
 
-    # --- what came ----------------------------------------------------------------------------------------------------
+    # --- fetched records ----------------------------------------------------------------------------------------------
 
     def receive(self, timeout_s: float) -> int:
-        """Takes in what has come, waiting so long for something; how much that is."""
+        """Buffers messages from librdkafka's queue, waiting up to `timeout_s` for the first. Returns their number."""
         self._tell()
         if not self._told and timeout_s == 0:
             return 0
@@ -204,8 +207,9 @@ class LibrdkafkaConsumer:
         return 1 + len(more)
 
     def replenish(self) -> int:
-        """As `receive` without waiting, unless it has enough. Of a backlog it takes in several times as much: each
-        question for the topics' ids behind that costs as much as a hundred records.
+        """Calls `receive` without waiting, unless enough is buffered.
+
+        With a backlog it receives several times, because each topic id check afterwards costs as much as 100 records.
         """
         came = 0
         for _ in range(0 if self.has_enough else _TIMES):
@@ -215,7 +219,7 @@ class LibrdkafkaConsumer:
         return came
 
     def _note(self, messages: Sequence[Any], came: dict[NamedPartition, _Flow]) -> None:
-        """Takes in messages of one partition, or one that is an error."""
+        """Handles a run of messages from one partition, or a single error message."""
         topic, number, error = messages[0].topic(), messages[0].partition(), messages[0].error()
         flow = self._flows.get((topic, number))  # type: ignore[call-overload]
         if flow is None or not flow.is_asked:
@@ -234,11 +238,11 @@ class LibrdkafkaConsumer:
             came[at] = flow
 
     def _keep(self, at: NamedPartition, flow: _Flow, messages: Sequence[Any]) -> None:
-        """Takes messages apart, up to the first one that cannot be."""
+        """Decodes and buffers messages, stopping at the first one that cannot be decoded."""
         given: list[list[tuple[str, bytes | None]] | None] = []
         try:
             given.extend(map(headers_of, messages))
-        except SystemError as error:  # the list has those before
+        except SystemError as error:  # `given` holds the headers of the earlier messages.
             flow.failure = CorruptRecordError(str(error.__cause__ or error))
             self._failed.add(at)
             self._stop(at, flow)
@@ -260,10 +264,10 @@ class LibrdkafkaConsumer:
             self._failed.add(at)
 
     def failed(self) -> FailedPartition | None:
-        """A partition of which nothing more comes, whose kept records are returned."""
+        """Returns a failed partition whose buffered records have all been returned, if there is one."""
         for at in [at for at in self._failed if not self._flows[at].kept]:
             flow = self._flows[at]
-            # That an offset is not there is told once more, also where reading went on behind it meanwhile.
+            # librdkafka repeats a missing-offset error even if reading has since resumed past that offset.
             if flow.missed is not None and flow.missed < flow.fetched:
                 self._failed.discard(at)
                 flow.failure = flow.missed = None
@@ -280,7 +284,7 @@ class LibrdkafkaConsumer:
             self._start(at, flow)
 
     def take(self, most: int) -> list[Record]:
-        """Up to so many records that may be returned, in offset order of each partition; partitions take turns."""
+        """Returns up to `most` confirmed records, in offset order per partition. Serves partitions round-robin."""
         found: list[Record] = []
         served, bytes_left = [], self._at_once_bytes
         for at, flow in list(self._full.items()):
@@ -298,33 +302,33 @@ class LibrdkafkaConsumer:
         self._balance(served)
         return found
 
-    # --- topics' ids --------------------------------------------------------------------------------------------------
+    # --- topic ids ----------------------------------------------------------------------------------------------------
 
     @property
     def doubtful(self) -> set[str]:
-        """The topics of which something came since they were taken by `doubts`."""
+        """The topics that have received messages since the last call of `doubts`."""
         return {at.topic for at in self._doubtful}
 
     def doubts(self) -> "Doubts":
-        """How far everything is here now: `confirm` it when Kafka, asked from now on, still has the same topics."""
+        """Takes the fetch positions to confirm. Pass them to `confirm` if a later request finds the same topic ids."""
         taken = [(at, flow, flow.fetched) for at, flow in self._doubtful.items()]
         self._doubtful = {}
         return taken
 
     def doubt(self, doubts: "Doubts") -> None:
-        """They were not confirmed."""
+        """Puts back positions that could not be confirmed."""
         self._doubtful = {at: flow for at, flow, _ in doubts if self._flows.get(at) is flow} | self._doubtful
 
     def confirm(self, doubts: "Doubts") -> None:
-        """What is read no longer, or was begun to be read anew meanwhile, is passed over."""
+        """Confirms the positions, except for partitions that were stopped or restarted in the meantime."""
         for at, flow, fetched in doubts:
             if self._flows.get(at) is flow:
                 flow.confirmed = max(flow.confirmed, fetched)
 
-    # --- what librdkafka is told --------------------------------------------------------------------------------------
+    # --- assignment ---------------------------------------------------------------------------------------------------
 
     def _balance(self, places: Iterable[NamedPartition]) -> None:
-        """Of these, no more is kept than there is room, and what is not fetched is when there is room again."""
+        """Stops fetching those partitions whose buffer is full, and resumes those that have space again."""
         share = max(1, len(self._full))
         for at in places:
             flow = self._flows[at]
@@ -345,7 +349,7 @@ class LibrdkafkaConsumer:
             self._to_stop.add(at)
 
     def _tell(self) -> None:
-        """In one go; what is started anew must be stopped before, so that nothing that was fetched of it comes."""
+        """Applies all assignment changes. A restarted partition is unassigned first, to discard its old messages."""
         if self._to_stop:
             self._consumer.incremental_unassign([TopicPartition(*at) for at in self._to_stop])
             self._told -= self._to_stop
@@ -358,8 +362,9 @@ class LibrdkafkaConsumer:
             self._to_start = set()
 
     def _find_leaders(self, places: Iterable[NamedPartition]) -> None:
-        """librdkafka looks each second who leads the partitions of a topic that is new to it, unless it is asked for
-        something that wants to know: here for ends, which are of no other use. Where that takes longer, it goes on.
+        """Makes librdkafka look up the leaders of new topics now, instead of at its next once-a-second scan.
+
+        An end-offset request triggers the lookup; its result is unused. If it times out, the lookup continues.
         """
         news = {at.topic: TopicPartition(*at, OFFSET_END) for at in places if at.topic not in self._known}
         if news:
@@ -369,13 +374,13 @@ class LibrdkafkaConsumer:
 
 
 Doubts = list[tuple[NamedPartition, _Flow, int]]
-"""Partitions, as they are read now, each with the offset behind what is here of it."""
+"""Partitions, each with its current state object and the offset after its last fetched message."""
 
 
 def _runs(messages: Sequence[Any]) -> Iterator[Sequence[Any]]:
-    """Messages of one partition that follow each other; each that is an error by itself."""
+    """Splits messages into runs from one partition. Each error message is a run of its own."""
     topics, partitions = list(map(_OF.topic, messages)), list(map(_OF.partition, messages))
-    are_records = list(map(is_, map(_OF.error, messages), repeat(None)))  # an error cannot be compared with None
+    are_records = list(map(is_, map(_OF.error, messages), repeat(None)))  # An error does not support `== None`.
     if all(are_records) and topics.count(topics[0]) == partitions.count(partitions[0]) == len(messages):
         yield messages
         return
@@ -390,7 +395,7 @@ def _runs(messages: Sequence[Any]) -> Iterator[Sequence[Any]]:
 
 
 def _behind(messages: Sequence[Any], offset: int) -> Sequence[Any]:
-    """Those of a partition's messages that lie at an offset or behind, and behind all before them."""
+    """Returns the messages at or after `offset`, dropping any whose offset does not increase."""
     offsets = list(map(_OF.offset, messages))
     if offsets[0] >= offset and all(map(lt, offsets, islice(offsets, 1, None))):
         return messages
@@ -399,5 +404,5 @@ def _behind(messages: Sequence[Any], offset: int) -> Sequence[Any]:
 
 
 def _bytes_of(payloads: Iterable[bytes | None]) -> int:
-    """Of keys and values together."""
+    """Returns the total size of the keys and values."""
     return sum(map(len, filter(None, payloads)))

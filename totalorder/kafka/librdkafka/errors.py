@@ -1,4 +1,4 @@
-"""What librdkafka says when something is amiss, as kafka-python's errors: what passes by itself is decided by those."""
+"""Translates librdkafka errors into kafka-python exceptions, whose classes decide whether an error is transient."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ from kafka.errors import (
 
 END_OF_PARTITION, OFFSET_MISSING = int(Told._PARTITION_EOF), int(Told._AUTO_OFFSET_RESET)
 _LEAST_OF_BROKERS = -1
-"""What is less is librdkafka's own."""
+"""The lowest broker error code. Lower codes are librdkafka's own."""
 _OWN: dict[int, type[KafkaError]] = {
     Told._ALL_BROKERS_DOWN: KafkaConnectionError,
     Told._RESOLVE: KafkaConnectionError,
@@ -46,7 +46,7 @@ _OWN: dict[int, type[KafkaError]] = {
 
 
 def translated(error: Any) -> KafkaError:
-    """kafka-python's error for one of confluent-kafka's, with its text."""
+    """Returns the kafka-python exception for a confluent-kafka error, with the same text."""
     code, text = error.code(), str(error.str())
     if code >= _LEAST_OF_BROKERS:
         found: KafkaError = for_code(code)(text)
@@ -55,12 +55,12 @@ def translated(error: Any) -> KafkaError:
 
 
 class ClientErrors:
-    """What the clients of one transport said last of their connections, for whoever waits in vain."""
+    """The last connection error of a transport's clients, kept to explain a timeout."""
 
     def __init__(self) -> None:
         self.failure: str | None = None
 
     def note(self, error: Any) -> None:
-        """Takes what is amiss with a client as a whole; most of it passes."""
-        if error.code() != Told._ALL_BROKERS_DOWN or self.failure is None:  # that only counts what was said before
+        """Records a client-level error. Most of these are transient."""
+        if error.code() != Told._ALL_BROKERS_DOWN or self.failure is None:  # That code only summarizes earlier errors.
             self.failure = str(error.str())

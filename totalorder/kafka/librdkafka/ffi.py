@@ -1,7 +1,7 @@
-"""The C library that confluent-kafka brings along, called directly: messages by the thousand, not one by one.
+"""A ctypes binding to the librdkafka that confluent-kafka bundles, for reading thousands of messages per call.
 
-Its simple consumer is used: partitions are started and stopped one at a time, all of them feed one queue, and no group
-has a part in it. What is relied on is in its public header: these functions, and the fields of a message.
+It uses the simple consumer API: partitions are started and stopped individually, they all feed one queue, and there is
+no consumer group. It relies only on the public header: these functions and the fields of a message.
 """
 
 import ctypes
@@ -21,7 +21,7 @@ from totalorder.errors import BrokerUnavailable, EnvironmentProblem, SettingsErr
 
 Addresses = npt.NDArray[np.uint64]
 LEAST_VERSION, ABOVE_VERSION = 0x02000000, 0x03000000
-"""Versions of one major number keep the header compatible."""
+"""The header stays compatible within a major version."""
 _NO_OFFSET = -1001
 _CONSUMER = 1
 _NO_CONSUMER_CLOSE = 0x8
@@ -29,7 +29,7 @@ _REASON_BYTES = 512
 _CONF_OK = 0
 _SAID = ctypes.CFUNCTYPE(None, c_void_p, c_int, c_char_p, c_void_p)
 _SIGNATURES: Mapping[str, tuple[Any, ...]] = {
-    # name: what it returns, what it takes
+    # name: return type, argument types
     "version": (c_int,),
     "conf_new": (c_void_p,),
     "conf_destroy": (None, c_void_p),
@@ -79,7 +79,7 @@ class Message(ctypes.Structure):
     ]
 
     def value(self, most_bytes: int) -> bytes:
-        """The value's first bytes; none for null."""
+        """Returns the first bytes of the value. A null value gives empty bytes."""
         return ctypes.string_at(self.payload, min(self.size, most_bytes)) if self.payload else b""
 
 
@@ -105,7 +105,7 @@ class _TopicPartitionList(ctypes.Structure):
 
 
 class Functions(NamedTuple):
-    """Addresses of what compiled code calls for each message."""
+    """Addresses of the functions that compiled code calls for each message."""
 
     timestamp: int
     headers: int
@@ -131,30 +131,30 @@ class Library:
 
 @cache
 def library() -> Library:
-    """The library that confluent-kafka has loaded; EnvironmentProblem where it cannot be called directly."""
+    """Returns the library that confluent-kafka loaded. Raises EnvironmentProblem if it cannot be called directly."""
     package = Path(confluent_kafka.__file__).parent
     folders = (package.with_name("confluent_kafka.libs"), package / ".dylibs")
     paths = [path for folder in folders for path in sorted(folder.glob("librdkafka*"))]
     if len(paths) != 1:
-        raise EnvironmentProblem(f"confluent-kafka brings {len(paths)} files of librdkafka along, not one")
+        raise EnvironmentProblem(f"Cannot locate librdkafka: confluent-kafka bundles {len(paths)} copies, not one")
     if ctypes.sizeof(c_void_p) != 8 or sys.byteorder != "little":
-        raise EnvironmentProblem("this machine is none of 64 bits, the lowest byte first")
+        raise EnvironmentProblem("Unsupported platform: calling librdkafka needs a 64-bit little-endian machine")
     try:
         found = Library(str(paths[0]))
     except (OSError, AttributeError) as error:
         raise EnvironmentProblem(f"librdkafka cannot be used: {error}") from error
     if not LEAST_VERSION <= found.version() < ABOVE_VERSION or found.version() != confluent_kafka.libversion()[1]:
-        raise EnvironmentProblem(f"librdkafka has version {found.version():#x}, which is not known here")
+        raise EnvironmentProblem(f"Unsupported librdkafka version: {found.version():#x}")
     return found
 
 
 class Client:
-    """A simple consumer: partitions that are started fill one queue. Not for use from several threads at once."""
+    """A simple consumer whose started partitions feed one queue. Not thread-safe."""
 
     def __init__(self, settings: Mapping[str, str], said: Callable[[int, str], None]) -> None:
-        """`said` is told an error's code and text within `poll`; raises SettingsError."""
+        """`said` is the error callback, called with a code and a text. Raises SettingsError."""
         self._library = library()
-        # The library keeps the function's address only.
+        # Keep a reference, because the library stores only the function's address.
         self._said = _SAID(lambda _client, code, text, _opaque: said(code, text.decode(errors="replace")))
         self._client = self._made(settings)
         self._queue = self._library.queue_new(self._client)
@@ -173,53 +173,55 @@ class Client:
         if not made:
             self._library.conf_destroy(conf)
             raise SettingsError(
-                f"librdkafka refuses its settings: {reason.value.decode(errors='replace')}", remedy="Change them"
+                f"librdkafka rejected its settings: {reason.value.decode(errors='replace')}",
+                remedy="Correct the kafka.* settings",
             )
         return int(made)
 
     def start(self, topic: str, partition: int, offset: int) -> None:
-        """Fetches a partition from an offset on; it must not be started already."""
+        """Starts fetching a partition at `offset`. The partition must not be started already."""
         self._require(self._library.consume_start_queue(self._topic(topic), partition, offset, self._queue), topic)
 
     def stop(self, topic: str, partition: int) -> None:
-        """Fetches a partition no more; what is in the queue of it never comes."""
+        """Stops fetching a partition and discards its queued messages."""
         self._require(self._library.consume_stop(self._topic(topic), partition), topic)
 
     def keep(self, topics: Collection[str]) -> None:
-        """Lets go of all other topics; none of their partitions may be started."""
+        """Releases all other topics. None of their partitions may be started."""
         for name in self._topics.keys() - set(topics):
             self._library.topic_destroy(self._topics.pop(name))
 
     def poll(self, addresses: Addresses, most: int, timeout_ms: int) -> int:
-        """Fills in the addresses of up to `most` messages, waiting so long for that many; their number."""
+        """Stores the addresses of up to `most` messages and returns their number. Waits up to the timeout to fill."""
         got = self._library.consume_batch_queue(self._queue, timeout_ms, addresses.ctypes.data, most)
         if got < 0:
             raise BrokerUnavailable(f"librdkafka cannot read: {self._last_error()}")
         return int(got)
 
     def hear(self) -> None:
-        """Lets the client say what is amiss."""
+        """Runs the error callback for any pending errors."""
         self._library.poll(self._client, 0)
 
     def pause(self, places: Collection[tuple[str, int]]) -> None:
-        """Fetches started partitions no more until they are resumed, and waits for nothing: a stop waits for the
-        library's own thread, partition after partition. What is in the queue of them comes anew then.
+        """Pauses started partitions. Their queued messages are fetched again after `resume`.
+
+        This does not block, whereas `stop` waits for the library's thread once per partition.
         """
         with self._listed(places) as listed:
             self._library.pause_partitions(self._client, listed)
 
     def resume(self, places: Collection[tuple[str, int]]) -> None:
-        """Paused partitions are to be fetched again, from behind what came out of the queue.
+        """Resumes paused partitions after the last message that was taken from the queue.
 
-        One of which the library has not heard yet that it is paused stays so for ever: a stop of another one first
-        waits for that. And the thread that fetches may sleep for a second before it hears of this: a start of another
-        one afterwards wakes up that of its broker.
+        A partition stays paused forever if the library has not yet processed its pause. Stop another partition first,
+        which waits for that. The fetcher thread may also sleep for a second before it notices the resume. Start another
+        partition on the same broker afterwards to wake it.
         """
         with self._listed(places) as listed:
             self._library.resume_partitions(self._client, listed)
 
     def positions(self, places: Collection[tuple[str, int]]) -> list[int | None]:
-        """Of each partition the offset behind all that came out of the queue, markers of transactions included."""
+        """Returns each partition's offset after the last message or transaction marker taken from the queue."""
         with self._listed(places) as listed:
             self._library.position(self._client, listed)
             elements = ctypes.cast(listed, ctypes.POINTER(_TopicPartitionList)).contents.elems
@@ -228,7 +230,7 @@ class Client:
 
     @contextmanager
     def _listed(self, places: Collection[tuple[str, int]]) -> Iterator[int]:
-        """The library's own list of these partitions."""
+        """Builds librdkafka's list structure for these partitions."""
         listed = self._library.topic_partition_list_new(len(places))
         try:
             for topic, partition in places:
@@ -238,7 +240,7 @@ class Client:
             self._library.topic_partition_list_destroy(listed)
 
     def high_watermark(self, topic: str, partition: int) -> int:
-        """Where the partition ended when it was fetched last; 0 when that is not known."""
+        """Returns the partition's high watermark at the last fetch, or 0 if it is unknown."""
         low, high = c_int64(), c_int64()
         code = self._library.get_watermark_offsets(self._client, topic.encode(), partition, byref(low), byref(high))
         return max(0, high.value) if code == 0 else 0
@@ -248,11 +250,11 @@ class Client:
         return str(self._library.topic_name(topic).decode())
 
     def broker(self, message: int) -> int:
-        """The id of the broker that the message at this address came from; -1 when that is not known."""
+        """Returns the id of the broker that sent the message at this address, or -1 if it is unknown."""
         return int(self._library.message_broker_id(message))
 
     def close(self) -> None:
-        """Ends the connections; nothing may be started any more."""
+        """Closes the connections. All partitions must have been stopped."""
         for topic in self._topics.values():
             self._library.topic_destroy(topic)
         self._library.queue_destroy(self._queue)

@@ -1,6 +1,6 @@
-"""librdkafka's messages as columns, in compiled code: 0.3 µs an event in the place of 2.
+"""Decodes librdkafka messages into columns with numba, at 0.3 µs per event instead of 2 µs in Python.
 
-Compiled at the first call and kept on disk; addresses of C functions are arguments, so that this can be.
+The code is compiled on first use and cached on disk. Caching requires passing C function addresses as arguments.
 """
 
 from collections.abc import Callable
@@ -20,7 +20,7 @@ R = TypeVar("R")
 Ints = npt.NDArray[np.int64]
 Sums = npt.NDArray[np.uint32]
 
-# Bytes from a message's begin (rd_kafka_message_t).
+# Byte offsets of the fields of rd_kafka_message_t.
 _TOPIC, _PARTITION, _VALUE, _SIZE, _KEY, _KEY_SIZE, _OFFSET = 8, 16, 24, 32, 40, 48, 56
 _LANES = 16
 _POLYNOMIAL = 0xEDB88320
@@ -29,12 +29,12 @@ _POLYNOMIAL = 0xEDB88320
 def _compiled(function: Callable[P, R]) -> Callable[P, R]:
     try:
         return numba.njit(cache=True, nogil=True)(function)
-    except RuntimeError:  # neither the package's folder nor the user's can be written to
+    except RuntimeError:  # Neither the package directory nor the user's cache directory is writable.
         return numba.njit(nogil=True)(function)
 
 
 def _tables() -> Sums:
-    """Table k tells what a byte makes of a crc32 that k zero bytes follow."""
+    """Builds the lookup tables. Table k gives the CRC-32 contribution of a byte followed by k zero bytes."""
     tables = np.zeros((_LANES, 256), dtype=np.uint32)
     first = np.arange(256, dtype=np.uint32)
     for _ in range(8):
@@ -49,8 +49,10 @@ TABLES = _tables()
 
 
 class Columns(NamedTuple):
-    """Of a batch of messages; `named` is the address of what names the pub/sub topic, 0 for none, `named_size` its
-    length. `begin` has the places at which another topic, partition or kind of message begins, as many as `runs`.
+    """The columns of a batch of messages.
+
+    `named` is the address of the pub/sub topic's name, or 0 if there is none, and `named_size` is its length. `begin`
+    holds the index at which each run starts. A run ends when the topic, partition or kind of message changes.
     """
 
     offset: Ints
@@ -62,22 +64,22 @@ class Columns(NamedTuple):
 
     @classmethod
     def of_size(cls, size: int) -> "Columns":
-        """Room for so many messages."""
+        """Allocates columns for `size` messages."""
         return cls(*(np.zeros(size, dtype=np.int64) for _ in cls._fields))
 
 
-# --- what C and memory give -------------------------------------------------------------------------------------------
+# --- memory access and C calls ----------------------------------------------------------------------------------------
 
 
 def _built(generator: Callable[..., Any]) -> Any:
-    """An intrinsic, of which the first argument is numba's own."""
+    """Declares a numba intrinsic. Its first argument is numba's typing context."""
     return intrinsic(generator)
 
 
 def _loader(bits: int) -> Any:
     @_built
     def load(_context: Any, _address: Any) -> Any:
-        """The number at an address, which need not be a multiple of its size."""
+        """Loads an integer from an address, which need not be aligned."""
 
         def generate(_context: Any, builder: Any, _signature: Any, arguments: Any) -> Any:
             pointer = builder.inttoptr(arguments[0], ir.IntType(bits).as_pointer())
@@ -127,7 +129,7 @@ def _call_destroy(_context: Any, _function: Any, _message: Any) -> Any:
 
 @_compiled
 def _crc32(tables: Sums, at: np.uint64, size: np.uint64) -> np.uint32:
-    """zlib's crc32 of the bytes at an address, sixteen at a time."""
+    """Computes zlib's crc32 of the bytes at an address, sixteen bytes at a time."""
     crc, end = np.uint32(0xFFFFFFFF), at + size
     byte = np.uint32(0xFF)
     while end - at >= np.uint64(16):
@@ -156,8 +158,9 @@ def _read(
     tables: Sums,
     columns: Columns,
 ) -> int:
-    """Fills the columns for all messages; the number of runs. `header`: address of its name, 0 for none; `room`: of
-    three words for C to write to.
+    """Fills the columns for all messages and returns the number of runs.
+
+    `header` is the address of the header's name, or 0. `room` is the address of three scratch words for C to write to.
     """
     runs, last_topic, last_partition, last_error = 0, np.uint64(0), np.uint32(0), True
     for at in range(len(messages)):
@@ -197,25 +200,25 @@ def _destroy(messages: Addresses, function: int) -> None:
 
 
 class TopicNameSource(NamedTuple):
-    """What names an event's pub/sub topic: its key, or the header with the name at this address; else neither."""
+    """Where an event's pub/sub topic is named: in its key, in the header whose name is at this address, or neither."""
 
     by_key: bool
     header: int
 
 
 def read(messages: Addresses, named: TopicNameSource, room: Addresses, columns: Columns) -> int:
-    """Fills the columns for all messages, which stay; the number of runs. `room` are three words."""
+    """Fills the columns without freeing the messages, and returns the number of runs. `room` is three scratch words."""
     header, three_words = np.uint64(named.header), np.uint64(room.ctypes.data)
     return int(_read(messages, library().functions, named.by_key, header, three_words, TABLES, columns))
 
 
 def destroy(messages: Addresses) -> None:
-    """Gives the messages back to librdkafka; their addresses are good for nothing from then on."""
+    """Frees the messages. Their addresses are invalid afterwards."""
     _destroy(messages, library().functions.destroy)
 
 
 def warm() -> None:
-    """Compiles, or loads what was compiled; EnvironmentProblem where librdkafka cannot be called directly."""
+    """Compiles the code or loads it from the cache. Raises EnvironmentProblem if librdkafka cannot be called."""
     none, room = np.zeros(0, dtype=np.uint64), np.zeros(3, dtype=np.uint64)
     read(none, TopicNameSource(False, 0), room, Columns.of_size(0))
     destroy(none)

@@ -17,24 +17,24 @@ class LastError:
         self._said, self._refusal = "", ""
 
     def note(self, error: Any) -> None:
-        """Takes what is amiss with the client as a whole; most of it passes."""
+        """Records a client-level error. Most of these are transient."""
         self.of_client(error.code(), str(error.str()))
 
     def of_client(self, code: int, text: str) -> None:
-        """The same by its code."""
-        if not (code == _ALL_DOWN and self._said):  # that only counts what was said of each broker before
+        """Records a client-level error, given its code and text."""
+        if not (code == _ALL_DOWN and self._said):  # That code only summarizes the earlier errors of each broker.
             self._said = text
         if code in _LOGIN:
             self._refusal = text
 
     def raise_refusal(self, servers: str) -> None:
-        """Raises SettingsError where a broker refused the login."""
+        """Raises SettingsError if a broker refused the login."""
         if self._refusal:
             refusal, self._refusal = self._refusal, ""
             raise SettingsError(
-                f"The Kafka broker at {servers} refused the login: {refusal}", remedy="Correct user and password"
+                f"The Kafka broker at {servers} refused the login: {refusal}", remedy="Correct the user and password"
             )
 
     def said(self) -> str:
-        """The end of a message about a broker that is silent: what the client said last, or nothing."""
-        return f"; last it was said: {self._said}" if self._said else ""
+        """Returns the client's last error as a suffix for a timeout message, or "" if there was none."""
+        return f"; last client error: {self._said}" if self._said else ""

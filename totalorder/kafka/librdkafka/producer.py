@@ -1,7 +1,7 @@
-"""Brings records to topics of the domain's, and says when they are there: cuts, one a batch, and the job's requests.
+"""Writes the job's cuts (one per batch) and requests to the domain's topics, and waits for acknowledgement.
 
-librdkafka's producer: an acknowledged record takes it 1 to 1.5 ms and 0.25 ms of processor time where kafka-python's
-takes 3 to 5 and 1.4, on a local broker.
+It uses librdkafka's producer. On a local broker, an acknowledged write takes 1 to 1.5 ms and 0.25 ms of CPU time,
+compared with 3 to 5 ms and 1.4 ms for kafka-python.
 """
 
 import time
@@ -21,35 +21,37 @@ _DECIDED = {
     "acks": "all",
     "enable.idempotence": "true",
     "linger.ms": "0",
-    "message.timeout.ms": "0",  # never given up: how long to wait is the caller's decision
-    "compression.type": "none",  # the values are packed
+    "message.timeout.ms": "0",  # Retry forever: the caller decides how long to wait.
+    "compression.type": "none",  # The values are already compressed.
     "message.max.bytes": str(MAX_ROW_BYTES + (1 << 16)),
     "log_level": "0",
 }
 
 
 class Publisher:
-    """One process's way to the topic. After an error other than BrokerUnavailable it is of no more use: close it.
+    """A producer for one topic. Close it after any error other than BrokerUnavailable.
 
-    For one thread at a time.
+    Not thread-safe.
     """
 
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str], topic: str) -> None:
-        """`kafka`: settings of the connection by the Java client's names. Raises SettingsError for what cannot be."""
+        """`kafka` holds connection settings by Java name. Raises SettingsError if they are invalid."""
         self._servers, self._topic = bootstrap_servers, topic
         self._last_error = LastError()
         self._sent = self._acknowledged = 0
         self.reached = 0
-        """Behind the last record that all replicas have."""
+        """The offset after the last record that all replicas have acknowledged."""
         self._failure: Error | None = None
         settings = {**_DEFAULTS, **consumer_settings(bootstrap_servers, kafka), **_DECIDED}
         try:
             self._producer = Producer({**settings, "error_cb": self._last_error.note})
         except KafkaException as error:
-            raise SettingsError(f"librdkafka refuses its settings: {error}", remedy="Change them") from error
+            raise SettingsError(
+                f"librdkafka rejected its settings: {error}", remedy="Correct the kafka.* settings"
+            ) from error
 
     def send(self, record: WireRecord) -> None:
-        """Sends a record behind those before it, and does not wait for anything. Raises what an earlier one met."""
+        """Queues a record after the earlier ones, without waiting. Raises the error of an earlier record, if any."""
         self._raise_failure()
         try:
             self._producer.produce(
@@ -60,10 +62,10 @@ class Publisher:
         self._sent += 1
 
     def await_acknowledged(self, timeout_s: float) -> None:
-        """Returns when all replicas have everything that was sent.
+        """Waits until all replicas have every record that was sent.
 
-        BrokerUnavailable when that takes longer than `timeout_s`; it can be awaited again. Error when the broker
-        refuses a record, SettingsError when it refuses the login.
+        Raises BrokerUnavailable after `timeout_s`, in which case the caller may wait again. Raises Error if the broker
+        rejects a record, and SettingsError if it refuses the login.
         """
         deadline = time.monotonic() + timeout_s
         while self._acknowledged < self._sent and self._failure is None:
@@ -75,7 +77,7 @@ class Publisher:
         self._raise_failure()
 
     def close(self) -> None:
-        """Ends it; what is not acknowledged yet may or may not be written."""
+        """Closes the producer. Unacknowledged records may or may not be written."""
         self._producer.purge()
         self._producer.poll(0)
         self._producer.flush(0)
@@ -101,5 +103,5 @@ class Publisher:
     def _failed(self, why: str) -> Error:
         return Error(
             f"A record could not be written to {self._topic}: {why}",
-            remedy="The job may write there when it has WRITE on the topic, and the topic is as the job made it",
+            remedy="Check that the job has WRITE permission on the topic, and that the topic's settings are unchanged",
         )

@@ -1,7 +1,7 @@
-"""The Transport on confluent-kafka: librdkafka fetches and takes records apart in threads of its own.
+"""The confluent-kafka Transport. librdkafka fetches and parses records in its own threads.
 
-Kafka is asked for the ids of topics behind each fetch, as always, but nobody waits for the answer: what came of topics
-that are read by their ids is kept until it is there, and stamps and answers go on.
+As in the other transport, topic ids are checked after each fetch, but here the check is asynchronous. Records of topics
+that are read by id stay buffered until the response arrives, while stamps and grants continue to flow.
 """
 
 import time
@@ -54,7 +54,7 @@ _DEFAULTS = {
     "reconnect.backoff.max.ms": "1000",
     "fetch.queue.backoff.ms": "5",
     "fetch.error.backoff.ms": "50",
-    # What is read ahead, all partitions of a consumer together, is bounded by these; a fetch comes on top.
+    # These limit the read-ahead across all partitions of a consumer, not counting one fetch in flight.
     "queued.max.messages.kbytes": "4096",
     "fetch.max.bytes": "2097152",
     "max.partition.fetch.bytes": "1048576",
@@ -66,27 +66,27 @@ _PRODUCER = {
     "acks": "all",
     "enable.idempotence": "true",
     "linger.ms": "0",
-    "message.timeout.ms": "0",  # never given up: how long to wait is the caller's decision
+    "message.timeout.ms": "0",  # Retry forever: the caller decides how long to wait.
     "message.max.bytes": str(MAX_REQUEST_BYTES),
 }
 _MOST = 100_000
-"""That are taken out of librdkafka's queue at a time."""
+"""The most records to take from librdkafka's queue at a time."""
 _AHEAD = 2
-"""So many times what is returned at most is fetched ahead, however small the records are."""
+"""librdkafka reads ahead this many polls' worth of records, however small they are."""
 _ABSENT = (UnknownTopicOrPartitionError, InvalidTopicError, UnknownTopicIdError)
 _OTHER_LEADER = (FencedLeaderEpochError, LeaderNotAvailableError, NotLeaderForPartitionError, UnknownLeaderEpochError)
 _LIVELY_SLICE_S = 0.01
 _PRESSED_S, _PRESSED_SLICE_S = 0.1, 0.002
-"""Events are looked for that often in a backlog, or while Kafka is asked for ids."""
+"""The shorter interval at which to check for events during a backlog or a topic id request, and how long it applies."""
 _PAUSE_PER_PARTITION_S = 50e-6
-"""After an answer for so many partitions the next question waits so long: each takes some 5 µs to be taken apart."""
+"""The pause before the next topic id request, per partition in the response. Parsing one takes about 5 µs."""
 _ASK_AGAIN_S = 0.2
 _STALE_S = 2 * ANSWER_S
-"""That nobody answered a question so long ago says nothing of now: the application has not polled meanwhile."""
+"""An older failed request is no evidence of a current outage, because the application has not polled since."""
 
 
 class _Question(NamedTuple):
-    """For topics' ids, on its way."""
+    """A topic id request in flight."""
 
     asked: float
     by_id: set[str]
@@ -96,9 +96,9 @@ class _Question(NamedTuple):
 
 
 class LibrdkafkaTransport(KafkaTransport):
-    """See Transport, and KafkaPythonTransport, which takes the same arguments.
+    """Implements Transport with librdkafka. Takes the same arguments as KafkaPythonTransport.
 
-    Records of `prompt` topics are returned as soon as they come, those of others within about 50 ms.
+    Records of `prompt` topics are returned as soon as they arrive, and others within about 50 ms.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class LibrdkafkaTransport(KafkaTransport):
         outage_timeout_s: float = 60.0,
         max_poll_records: int = 1_000,
     ) -> None:
-        # It says in words why a login or a certificate does not do, which librdkafka tells as an absent broker.
+        # kafka-python explains a failed login or certificate, which librdkafka reports as an unreachable broker.
         kafka_clients.admin(bootstrap_servers, kafka, connect_timeout_s=connect_timeout_s).close()
         self._heard, self._most = ClientErrors(), min(max_poll_records, _MOST)
         given = consumer_settings(bootstrap_servers, kafka or {})
@@ -129,7 +129,9 @@ class LibrdkafkaTransport(KafkaTransport):
                 for fetching in (prompt_at_once, leisurely)
             ]
         except KafkaException as error:
-            raise SettingsError(f"librdkafka refuses its settings: {error}", remedy="Change them") from error
+            raise SettingsError(
+                f"librdkafka rejected its settings: {error}", remedy="Correct the kafka.* settings"
+            ) from error
         self._consumers = consumers
         self._first = LibrdkafkaConsumer(consumers[0], self._most, lambda _topic: "", at_once_bytes=PROMPT_BYTES)
         self._others = LibrdkafkaConsumer(consumers[1], self._most, lambda topic: self._by_id.id_of(topic))
@@ -139,7 +141,7 @@ class LibrdkafkaTransport(KafkaTransport):
         self._ask_at = self._came_at = self._try_again_at = 0.0
         self._closed = False
 
-    # --- questions ----------------------------------------------------------------------------------------------------
+    # --- requests -----------------------------------------------------------------------------------------------------
 
     def _described(self, topics: Collection[str]) -> dict[str, TopicDescription]:
         """See KafkaTransport."""
@@ -166,7 +168,7 @@ class LibrdkafkaTransport(KafkaTransport):
         return {at: int(answer.offset) for at, answer in self._answered_ends(partitions, begin=begin).items()}
 
     def _answered_ends(self, partitions: Collection[NamedPartition], *, begin: bool) -> dict[NamedPartition, Any]:
-        """With leaders' epochs. librdkafka 2.16 never looks for other leaders here than those that it knew first."""
+        """Returns offsets with leader epochs. librdkafka 2.16 does not refresh leaders for this request, so we do."""
         try:
             return self._ends_by_known_leaders(partitions, begin=begin)
         except _OTHER_LEADER:
@@ -202,7 +204,7 @@ class LibrdkafkaTransport(KafkaTransport):
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def _poll(self, timeout_s: float) -> list[Record]:
-        """See KafkaTransport. What it waits for is prompt topics: events wait for stamps in most cases."""
+        """See KafkaTransport. Blocks on the prompt topics, because events usually wait for their stamps."""
         self._raise_failed()
         for wait_s in (0.0, timeout_s) if timeout_s > 0 else (0.0,):
             waited, other = self._first, self._others
@@ -223,8 +225,9 @@ class LibrdkafkaTransport(KafkaTransport):
         return _LIVELY_SLICE_S if is_lively(self._came_at) else SLICE_S
 
     def _raise_failed(self) -> None:
-        """What is amiss with partitions of which all that came was returned: what cannot pass is raised, and the others
-        are tried again, all at once, or as many as can be asked about in a moment.
+        """Handles failed partitions that have no buffered records left.
+
+        Raises permanent errors, and retries as many of the other partitions as it can within _ASK_AGAIN_S.
         """
         begun_s, is_known = time.monotonic(), False
         if begun_s < self._try_again_at:
@@ -254,8 +257,10 @@ class LibrdkafkaTransport(KafkaTransport):
             raise explained from error
 
     def _is_there(self, failed: FailedPartition) -> bool:
-        """Whether the log has the offset that was missed, and was never without: librdkafka tells it also to those who
-        read the partition anew meanwhile, and a log that was cut short and has grown again must not pass for that.
+        """Returns whether the log has the offset that was reported missing, and has had it all along.
+
+        librdkafka also reports the error to a consumer that has since restarted the partition. That harmless case must
+        be distinguished from a log that was truncated and has grown again.
         """
         if failed.missed is None:
             return False
@@ -265,12 +270,12 @@ class LibrdkafkaTransport(KafkaTransport):
             return False
         if failed.leader_epoch is None:
             return failed.missed != failed.first
-        return bool(failed.leader_epoch == end.leader_epoch)  # a leader never cuts what it has written itself
+        return bool(failed.leader_epoch == end.leader_epoch)  # A leader never truncates its own writes.
 
-    # --- topics' ids --------------------------------------------------------------------------------------------------
+    # --- topic ids ----------------------------------------------------------------------------------------------------
 
     def _ask(self) -> None:
-        """Asks for the ids of topics of which something came, or that wait to be read; of all, now and then."""
+        """Requests the ids of topics that have new records or are waiting to be read, and periodically of all."""
         now = time.monotonic()
         if self._question is not None or now < self._ask_at:
             return
@@ -286,7 +291,7 @@ class LibrdkafkaTransport(KafkaTransport):
         self._question = _Question(now, by_id, named, doubts, self._asked_for(by_id | named))
 
     def _hear(self) -> None:
-        """Takes the answer when it is there."""
+        """Handles the response if it has arrived."""
         question = self._question
         if question is None or not all(answer.done() for answer in question.answers.values()):
             return
@@ -311,7 +316,7 @@ class LibrdkafkaTransport(KafkaTransport):
             reader.doubt(doubts)
 
     def _compare(self, question: _Question) -> dict[str, TopicDescription]:
-        """Confirms what came before the question; what is there."""
+        """Confirms the records fetched before the request, and returns the topics that exist."""
         described = _present(question.answers)
         present = {name: topic.topic_id for name, topic in described.items()}
         self._by_id.compare(question.by_id, present)
@@ -321,9 +326,9 @@ class LibrdkafkaTransport(KafkaTransport):
         return described
 
     def _compare_named(self, found: Mapping[str, str]) -> None:
-        """What is read by its name is returned before this; whoever got it hears at once that it may be of another.
+        """Raises at once if a topic read by name has a new id, because its records are returned before this check.
 
-        Of one that is missing librdkafka tells, or `_probe`: one broker may know of it later than another.
+        A missing topic is left to librdkafka or `_probe`, since one broker may learn of a topic later than another.
         """
         for name, topic_id in found.items():
             if self._reader(name).ids.setdefault(name, topic_id) != topic_id:
@@ -362,7 +367,7 @@ class LibrdkafkaTransport(KafkaTransport):
 
     def _delivered(self, partition: Partition, error: Any, record: Any) -> int:
         if error is None:
-            if record.offset() < 0:  # it was written by an attempt whose answer was lost
+            if record.offset() < 0:  # An earlier attempt wrote the record, but its response was lost.
                 raise KafkaTimeoutError
             return int(record.offset())
         reason = translated(error)
@@ -381,11 +386,13 @@ class LibrdkafkaTransport(KafkaTransport):
         self._producer.flush(0)
         for consumer in self._consumers:
             consumer.close()
-        del self._admin  # it has no other end
+        del self._admin  # It has no close method.
 
 
 def _result(answer: "Future[Any]") -> Any:
-    if not wait([answer], 2 * ANSWER_S).done:  # a TimeoutError may be of the application, which a signal handler raises
+    if not wait(
+        [answer], 2 * ANSWER_S
+    ).done:  # Do not catch TimeoutError: the application's signal handler may raise it.
         raise KafkaTimeoutError
     try:
         return answer.result()
@@ -394,7 +401,7 @@ def _result(answer: "Future[Any]") -> Any:
 
 
 def _present(answers: Mapping[str, "Future[Any]"]) -> dict[str, TopicDescription]:
-    """Those of the topics that were asked for that are there; waits for the answers."""
+    """Waits for the responses and returns the topics that exist."""
     found = {}
     for name, answer in answers.items():
         with suppress(*_ABSENT):
@@ -404,6 +411,6 @@ def _present(answers: Mapping[str, "Future[Any]"]) -> dict[str, TopicDescription
 
 
 def _hexadecimal(topic_id: Any) -> str:
-    """As kafka-python, stamps and grants write it."""
+    """Formats a topic id as kafka-python, stamps and grants do."""
     halves = (topic_id.get_most_significant_bits(), topic_id.get_least_significant_bits())
     return str(UUID(bytes=b"".join((half % (1 << 64)).to_bytes(8, "big") for half in halves)))

@@ -1,4 +1,4 @@
-"""Questions about topics and offsets that are asked a few times a batch, and waited for."""
+"""Blocking requests for topic metadata and offsets, which the job sends a few times per batch."""
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -28,29 +28,29 @@ from totalorder.kafka.raw.protocol import (
 Ints = npt.NDArray[np.int64]
 T = TypeVar("T")
 Asked = Sequence[tuple[str, int]]
-"""Topic and partition, none twice."""
+"""Distinct (topic, partition) pairs."""
 
 _PAUSE_S, _ASK_AGAIN_S = 0.05, 0.1
 _GONE_S = 1.0
-"""For so long a broker may not have heard yet of a topic that there is."""
+"""How long a broker may take to learn of a new topic."""
 
 
 class TopicGone(Error):
-    """Kafka has no such topic, or no such partition of it."""
+    """The topic or partition does not exist in Kafka."""
 
 
 class _NotNow(Exception):
-    """A broker cannot answer this just now."""
+    """A transient failure: the request should be retried."""
 
 
 class MetadataClient:
-    """Connections of its own. Each question is asked again for `timeout_s`; then BrokerUnavailable is raised.
+    """A client with its own connections. It retries each request for `timeout_s`, then raises BrokerUnavailable.
 
-    May be used in several threads, which then wait for each other.
+    It is thread-safe, and runs one request at a time.
     """
 
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str], *, timeout_s: float) -> None:
-        """Connects when something is asked. `kafka`: settings by Java name. Raises SettingsError."""
+        """Connects on first use. `kafka` holds settings by Java name. Raises SettingsError."""
         self._connector = Connector(bootstrap_servers, kafka)
         self._first = [Address(host.strip("[]"), int(port)) for host, _, port in _parts(bootstrap_servers)]
         self._timeout_s = timeout_s
@@ -63,21 +63,21 @@ class MetadataClient:
         self._leaders: tuple[frozenset[str], Cluster] | None = None
 
     def close(self) -> None:
-        """Ends all connections."""
+        """Closes all connections."""
         with self._lock:
             while self._wires:
                 self._wires.popitem()[1].close()
 
     def topics(self, names: Iterable[str]) -> dict[str, TopicMetadata]:
-        """Ids and leaders of those topics that exist. Raises Error for what a broker refuses to tell."""
+        """Returns the ids and leaders of the topics that exist. Raises Error if a broker refuses the request."""
         wanted = frozenset(names)
         with self._lock:
             return self._again(lambda left_s: self._ask_topics(wanted, left_s))
 
     def cluster(self, names: Iterable[str]) -> Cluster:
-        """The same with the brokers' addresses, and errors that may pass: what one broker knows.
+        """Returns one broker's metadata: the topics, the brokers' addresses and any transient errors.
 
-        Each time it is another broker that is asked first, since one may not have heard the news.
+        Each call starts with a different broker, because one broker's metadata may be stale.
         """
         wanted = frozenset(names)
         with self._lock:
@@ -85,17 +85,19 @@ class MetadataClient:
             return self._again(lambda left_s: self._ask_cluster(wanted, left_s))
 
     def told_ids(self, names: Iterable[str], *, by_all: bool = False) -> dict[str, set[str | None]]:
-        """Each id that brokers tell of a topic, None where it is not known: all brokers that lead one of its partitions
-        are asked, or all that there are. A broker that leads a new topic's partition knows it before it gives any of
-        its records; of the others any may lag behind. Raises Error for what a broker refuses to tell.
+        """Returns, for each topic, the set of ids that brokers report. None means that a broker does not know it.
+
+        Queries the leaders of the topics' partitions, or all brokers with `by_all`. A leader knows a new topic before
+        it serves any of its records, while other brokers may lag. Raises Error if a broker refuses the request.
         """
         wanted = frozenset(names)
         with self._lock:
             return self._again(lambda left_s: self._ask_ids(wanted, _brokers if by_all else _leaders, left_s))
 
     def gone(self, topic_ids: Mapping[str, str]) -> set[str]:
-        """Names of topics, given with their ids, that Kafka has no longer, or under another id: no broker tells theirs,
-        asked several times within a second, since one may not have heard yet of a topic that was made a moment ago.
+        """Returns the names of the topics that were deleted or recreated: no broker reports their given id.
+
+        Retries for a second, because a broker may not yet know a topic that was just created.
         """
         left, until_s = dict(topic_ids), time.monotonic() + _GONE_S
         while left:
@@ -108,26 +110,26 @@ class MetadataClient:
         return set(left)
 
     def ends(self, asked: Asked) -> Ints:
-        """The last stable offsets: what readers of committed records may read up to."""
+        """Returns the last stable offsets, up to which read_committed consumers can read."""
         return self.offsets_at(asked, LATEST)
 
     def earliest(self, asked: Asked) -> Ints:
-        """The first offsets that Kafka has."""
+        """Returns the log start offsets."""
         return self.offsets_at(asked, EARLIEST)
 
     def offsets_at(self, asked: Asked, time_ms: int) -> Ints:
-        """By place, the first offset whose record has at least this time; -1 where there is none.
+        """Returns each partition's first offset with a timestamp of at least `time_ms`, or -1 if there is none.
 
-        It may lie behind the end of what is committed. Raises TopicGone, and Error for what a broker refuses.
+        The offset may be beyond the last stable offset. Raises TopicGone, or Error if a broker refuses the request.
         """
         begun_s = time.monotonic()
         with self._lock:
             return self._again(lambda left_s: self._ask_offsets(asked, time_ms, begun_s, left_s))
 
-    # --- asking -------------------------------------------------------------------------------------------------------
+    # --- requests -----------------------------------------------------------------------------------------------------
 
     def _again(self, ask: Callable[[float], T]) -> T:
-        """`ask` is given the seconds that are left for it."""
+        """Retries `ask` with backoff, passing it the remaining seconds."""
         until_s, pause_s = time.monotonic() + self._timeout_s, _PAUSE_S
         while True:
             try:
@@ -177,7 +179,7 @@ class MetadataClient:
     def _checked(self, answer: bytes) -> Cluster:
         cluster = self._read_cluster(answer)
         if not cluster.brokers:
-            raise _NotNow("they know of no broker")
+            raise _NotNow("the metadata lists no brokers")
         for name, code in cluster.errors.items():
             if not issubclass(for_code(code), RetriableError):
                 raise refused(name, for_code(code))
@@ -190,7 +192,7 @@ class MetadataClient:
         return self._answer[1]
 
     def _ask_anyone(self, request: bytes, left_s: float) -> tuple[Address, bytes]:
-        """The first broker that answers, and what it answers."""
+        """Returns the address and response of the first broker that responds."""
         candidates = sorted(self._brokers) or self._first
         turn = self._turn % len(candidates)
         candidates = list(dict.fromkeys([*candidates[turn:], *candidates[:turn], *self._first]))
@@ -203,13 +205,13 @@ class MetadataClient:
         return last, self._ask({last: request}, left_s / len(candidates))[last]
 
     def _borne(self, error: SettingsError) -> Error:
-        """A broker that is just starting refuses logins that it will take a moment later."""
+        """Treats a refused login as transient once a broker has responded: a starting broker refuses valid logins."""
         if not self._brokers:
             raise error
         return BrokerUnavailable(error.what, remedy=error.remedy)
 
     def _ask(self, requests: Mapping[Address, bytes], timeout_s: float) -> dict[Address, bytes]:
-        """All at once. Raises the first Error, and gives up the connections that it cannot use any more."""
+        """Sends the requests concurrently. Raises the first Error, and closes connections that have become unusable."""
         until_s = time.monotonic() + timeout_s
         wires = {address: self._wire(address, timeout_s) for address in requests}
         try:
@@ -223,7 +225,7 @@ class MetadataClient:
 
     def _answered(self, outcome: bytes | Error | None, address: Address) -> bytes:
         if outcome is None:
-            raise _NotNow(f"{address.host}:{address.port} did not")
+            raise _NotNow(f"no response from {address.host}:{address.port}")
         if isinstance(outcome, Error):
             raise outcome
         return outcome
@@ -257,7 +259,7 @@ class MetadataClient:
         return found
 
     def _known_leaders(self, names: frozenset[str], left_s: float) -> Cluster:
-        """Asked for again after any failure; a leader that has moved says so."""
+        """Returns the cached leaders. Any failure clears the cache, and a former leader responds with an error."""
         if self._leaders is None or self._leaders[0] != names:
             self._leaders = (names, self._ask_cluster(names, left_s))
         return self._leaders[1]
@@ -270,7 +272,10 @@ class MetadataClient:
                 raise _NotNow(f"topic {name}: {for_code(cluster.errors[name]).__name__}")
             if topic is None or partition >= len(topic.leaders):
                 if time.monotonic() - begun_s > min(_GONE_S, self._timeout_s / 2):
-                    raise TopicGone(f"Kafka has no partition {partition} of topic {name}", remedy="Ask for its id.")
+                    raise TopicGone(
+                        f"Kafka has no partition {partition} of topic {name}",
+                        remedy="Check whether the topic was deleted or recreated.",
+                    )
                 raise _NotNow(f"no partition {partition} of topic {name}")
             address = cluster.brokers.get(topic.leaders[partition])
             if address is None:
@@ -286,14 +291,14 @@ class MetadataClient:
 
 
 def _whole(cluster: Cluster) -> Cluster:
-    """The same where it tells of all topics that it was asked for."""
+    """Returns the metadata if no topic has an error, and otherwise triggers a retry."""
     for name, code in cluster.errors.items():
         raise _NotNow(f"topic {name}: {for_code(code).__name__}")
     return cluster
 
 
 def _leaders(cluster: Cluster) -> set[Address]:
-    """Brokers that lead anything of the topics."""
+    """Returns the brokers that lead any partition of the topics."""
     led = {leader for topic in cluster.topics.values() for leader in topic.leaders}
     return {cluster.brokers[leader] for leader in led if leader in cluster.brokers}
 
@@ -307,8 +312,8 @@ def _parts(bootstrap_servers: str) -> list[tuple[str, str, str]]:
 
 
 def refused(topic: str, kind: type[BrokerResponseError]) -> Error:
-    """What to tell about an error code that does not pass."""
+    """Returns the error that reports a permanent error code."""
     return Error(
-        f"The Kafka brokers do not tell the ends of topic {topic}: {kind.__name__}",
+        f"The Kafka brokers refused to return the offsets of topic {topic}: {kind.__name__}",
         remedy="Allow the sequencer's user to read and describe it.",
     )

@@ -1,7 +1,7 @@
-"""Connections on which constant bytes are asked and bytes are answered, without a client library between.
+"""Broker connections that send prebuilt requests and return raw responses, without a client library.
 
-kafka-python connects, makes TLS and logs in; then its socket is taken over: for a question of some microseconds its
-event loop, timers and futures cost several times as much (docs/adr/0014). One question at a time is under way on each.
+kafka-python connects, negotiates TLS and logs in, and then we take over its socket. Its event loop, timers and futures
+would cost several times as much as the request itself (docs/adr/0014). Each connection has one request in flight.
 """
 
 import math
@@ -24,16 +24,16 @@ from totalorder.kafka.raw.protocol import MAX_ANSWER_BYTES, NAMES, VERSIONS, Add
 _NOT_YET = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _FIRST_BUFFER_BYTES = 1 << 16
 _LOGIN_SHARE = 0.85
-"""Of the time for which a login holds: the connection is made anew before the broker ends it."""
+"""The fraction of the SASL session lifetime after which we reconnect, before the broker closes the connection."""
 
 
 class BrokerConnection:
-    """A connection that is made and logged in. What goes wrong on it is an Error, and it is of no use afterwards."""
+    """An established, authenticated connection. Any failure raises an Error and makes the connection unusable."""
 
     def __init__(self, sock: socket.socket, address: Address, *, holds_s: float) -> None:
-        """`sock` does not block; `holds_s` is for how long the login holds, infinite where it does for ever.
+        """`sock` is non-blocking. `holds_s` is how long the login stays valid, and may be infinite.
 
-        `asked_s` is when the last question was asked, `took_s` how long the last answer took.
+        `asked_s` is when the last request was sent, and `took_s` is how long the last response took.
         """
         self.address = address
         self.expires_s = time.monotonic() + holds_s
@@ -47,17 +47,17 @@ class BrokerConnection:
 
     @property
     def is_usable(self) -> bool:
-        """Whether it can be asked: nothing failed on it, and nothing is under way."""
+        """Whether a request can be sent: the connection has not failed and has no request in flight."""
         return not self.is_asked and not self._is_broken
 
     def is_over(self) -> bool:
-        """Whether its login is about to end, or the broker hung up since the last answer."""
+        """Returns whether the login is about to expire, or the broker has disconnected since the last response."""
         if self._is_broken or time.monotonic() >= self.expires_s:
             return True
         if self.is_asked:
             return False
         try:
-            self._sock.recv(1)  # nothing is to come, so whatever comes ends it
+            self._sock.recv(1)  # No data is expected, so any result makes the connection unusable.
         except _NOT_YET:
             return False
         except OSError:
@@ -65,22 +65,22 @@ class BrokerConnection:
         return True
 
     def fileno(self) -> int:
-        """For select."""
+        """Returns the socket's file descriptor, for `select`."""
         return self._sock.fileno()
 
     @property
     def awaits(self) -> int:
-        """What poll() is to wait for."""
+        """The event mask for poll()."""
         return select.POLLIN | select.POLLOUT if self._unsent else select.POLLIN
 
     def ask(self, request: bytes) -> None:
-        """Begins to send; the answer to the question before must have come. Raises BrokerUnavailable."""
-        assert not self.is_asked, "one question at a time"
+        """Starts sending a request. The previous response must have arrived. Raises BrokerUnavailable."""
+        assert not self.is_asked, "only one request may be in flight"
         self.is_asked, self.asked_s, self._unsent = True, time.monotonic(), memoryview(request)
         self._send()
 
     def receive(self) -> bytes | None:
-        """The whole answer, or None when it is still to come. Raises BrokerUnavailable and AnswerError."""
+        """Returns the response, or None if it is incomplete. Raises BrokerUnavailable or ResponseError."""
         if self._unsent:
             self._send()
         if not self._has_come():
@@ -102,23 +102,23 @@ class BrokerConnection:
         try:
             while (missing := self._missing()) > 0:
                 if not (count := self._sock.recv_into(self._buffer[self._have :])):
-                    raise self.lost("it hung up")
+                    raise self.lost("it closed the connection")
                 self._have += count
         except _NOT_YET:
             return False
         except OSError as error:
             raise self.lost(error) from error
         if missing < 0:
-            raise self._unreadable("it is longer than it says")
+            raise self._unreadable("it is longer than its length prefix")
         return True
 
     def _missing(self) -> int:
-        """Bytes that are still to come; makes room for them."""
+        """Returns the number of bytes still expected, and grows the buffer to hold them."""
         if self._have < 4:
             return 4
         size: int = struct.unpack_from(">i", self._buffer)[0]
         if not 4 <= size <= MAX_ANSWER_BYTES:
-            raise self._unreadable(f"it says that it has {size} bytes")
+            raise self._unreadable(f"its length prefix is {size} bytes")
         if 4 + size > len(self._buffer):
             larger = memoryview(bytearray(4 + size))
             larger[: self._have] = self._buffer[: self._have]
@@ -126,7 +126,7 @@ class BrokerConnection:
         return 4 + size - self._have
 
     def close(self) -> None:
-        """Ends the connection; may be called twice."""
+        """Closes the connection. May be called twice."""
         self._sock.close()
 
     def _unreadable(self, reason: str) -> ResponseError:
@@ -142,7 +142,7 @@ class BrokerConnection:
 
 
 def receive_all(wires: Iterable[BrokerConnection], until_s: float) -> dict[BrokerConnection, bytes | Error]:
-    """What comes from wires that were asked until all have answered or failed, or monotonic time is `until_s`."""
+    """Collects a response or error from each connection, waiting until the monotonic time `until_s` at most."""
     poll, open_ = select.poll(), {}
     for wire in wires:
         open_[wire.fileno()] = wire
@@ -173,17 +173,19 @@ def _outcome(wire: BrokerConnection) -> bytes | Error | None:
 
 
 class Connector:
-    """Makes wires from settings. Its methods block, and may be called in any thread."""
+    """Opens broker connections. Its methods block and may be called from any thread."""
 
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str]) -> None:
-        """`kafka`: settings by Java name. Raises SettingsError."""
+        """`kafka` holds settings by Java name. Raises SettingsError."""
         check_settings(kafka)
         self.bootstrap_servers = bootstrap_servers
         self._settings = client_settings(kafka, "admin")
 
     def open(self, address: Address, timeout_s: float) -> BrokerConnection:
-        """Connects and logs in. Raises BrokerUnavailable when that takes longer, SettingsError for what cannot pass
-        with time, EnvironmentProblem for a broker that is too old or too new.
+        """Connects and logs in.
+
+        Raises BrokerUnavailable on timeout, SettingsError for a permanent failure, and EnvironmentProblem if the broker
+        is too old or too new.
         """
         settings = self._settings | {
             "bootstrap_servers": [f"{address.host}:{address.port}"],
@@ -194,7 +196,7 @@ class Connector:
             made = net.call_soon_with_future(_connected(net, address, settings, time.monotonic() + timeout_s))
             net.poll(timeout_ms=timeout_s * 1000, future=made)
             if not made.is_done:
-                raise self._unavailable(address, f"not within {timeout_s:g} s")
+                raise self._unavailable(address, f"timed out after {timeout_s:g} s")
             if made.exception is not None:
                 raise self._explained(address, made.exception) from made.exception
             return _taken_over(made.value, address)
@@ -220,7 +222,7 @@ class Connector:
 
 
 async def _connected(net: Any, address: Address, settings: Mapping[str, Any], until_s: float) -> Any:
-    """kafka-python's connection after its greeting and login, as KafkaConnectionManager._connect makes it."""
+    """Returns a kafka-python connection after the handshake and login, like KafkaConnectionManager._connect."""
     manager = connections.Connections(net, **settings)
     connection = KafkaConnection(net, **manager.config)
     connection.connection_made(await manager._build_transport(address, timeout_at=until_s))
@@ -230,7 +232,7 @@ async def _connected(net: Any, address: Address, settings: Mapping[str, Any], un
 
 
 def _taken_over(connection: Any, address: Address) -> BrokerConnection:
-    """The connection's socket: kafka-python's loop has nothing under way on it, and is closed."""
+    """Takes over the connection's socket. kafka-python's loop has nothing in flight on it and is then closed."""
     transport = connection.transport
     sock, transport._sock = transport._sock, None
     lifetime_ms = connection._reauth.session_lifetime_ms
@@ -241,8 +243,8 @@ def _taken_over(connection: Any, address: Address) -> BrokerConnection:
         if not lowest <= version <= highest:
             wire.close()
             raise EnvironmentProblem(
-                f"The Kafka broker at {address.host}:{address.port} does not speak version {version} of "
-                f"{NAMES[key]} (it does {lowest} to {highest})",
+                f"The Kafka broker at {address.host}:{address.port} does not support version {version} of "
+                f"{NAMES[key]} (it supports {lowest} to {highest})",
                 remedy="Use brokers of Apache Kafka 2.8 or newer.",
             )
     return wire

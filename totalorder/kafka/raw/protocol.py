@@ -1,8 +1,8 @@
-"""Questions for offsets and topics as bytes, and Kafka's answers read back: no I/O, and nothing believed unchecked.
+"""Encodes ListOffsets and Metadata requests, and decodes and validates the responses. Does no I/O.
 
-A question is asked hundreds of times a second, so its bytes are made once, and an answer of known shape is read as
-arrays: a Python object for each partition cost 20 ms a look at 1,000 partitions. ListOffsets 6 and Metadata 11 are what
-brokers from 2.8 to 4.1 speak; older ones have no topic ids.
+The same request is sent hundreds of times a second, so it is encoded once. A response with a known layout is decoded
+as arrays, because one Python object per partition costs 20 ms per sample at 1,000 partitions. Brokers from 2.8 to 4.1
+support ListOffsets 6 and Metadata 11. Older brokers have no topic ids.
 """
 
 import struct
@@ -20,10 +20,10 @@ Ints = npt.NDArray[np.int64]
 
 LIST_OFFSETS, METADATA = 2, 3
 VERSIONS = {LIST_OFFSETS: 6, METADATA: 11}
-"""Of each request, by its API key."""
+"""The version of each request, by API key."""
 NAMES = {LIST_OFFSETS: "ListOffsets", METADATA: "Metadata"}
 LATEST, EARLIEST = -1, -2
-"""In the place of a time: the end of what is committed, and the first offset that Kafka has."""
+"""Special timestamps that request the last stable offset and the log start offset."""
 MAX_ANSWER_BYTES = 1 << 26
 UNKNOWN_TOPIC = 3
 
@@ -37,12 +37,12 @@ _ENTRY = np.dtype(
 
 
 class ResponseError(Error):
-    """A broker's answer is not what its protocol says, or not to what was asked."""
+    """A broker's response violates the protocol or does not match the request."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(
-            f"A Kafka broker's answer cannot be read: {reason}",
-            remedy="Check what answers at its address, and that it is an Apache Kafka broker of version 2.8 or newer",
+            f"Invalid response from a Kafka broker: {reason}",
+            remedy="Check that the server at this address is an Apache Kafka broker, version 2.8 or newer",
         )
 
 
@@ -51,7 +51,7 @@ class ResponseError(Error):
 
 @dataclass(frozen=True, kw_only=True)
 class Offsets:
-    """Columns by the order of the question. `error` is 0 where the offset holds; -1 is no offset and no epoch."""
+    """Columns in request order. `error` is 0 if the offset is valid. An offset or epoch of -1 means none."""
 
     offset: Ints
     error: Ints
@@ -60,7 +60,7 @@ class Offsets:
 
 
 class _Shape(NamedTuple):
-    """Where an answer has what; another one of the same size and fixed bytes is read in the same places."""
+    """The layout of a response. Another response with the same size and fixed bytes has the same layout."""
 
     size: int
     throttle_at: int
@@ -70,11 +70,12 @@ class _Shape(NamedTuple):
 
 
 class OffsetsRequest:
-    """One broker is asked for the offsets of these partitions, as readers of committed records see them."""
+    """A read_committed ListOffsets request to one broker."""
 
     def __init__(self, asked: Sequence[tuple[str, int]], time_ms: int = LATEST) -> None:
-        """`asked`: topic and partition, none twice. `time_ms`: the first offset with at least this time; or LATEST or
-        EARLIEST.
+        """Encodes a request for the distinct (topic, partition) pairs in `asked`.
+
+        `time_ms` selects the first offset with at least this timestamp, or is LATEST or EARLIEST.
         """
         self._places: dict[str, dict[int, int]] = {}
         for place, (topic, partition) in enumerate(asked):
@@ -93,7 +94,7 @@ class OffsetsRequest:
         return b"".join([*parts, b"\0"])
 
     def read(self, answer: bytes) -> Offsets:
-        """`answer`: without its length in front. The same object as before where the answer is. Raises AnswerError."""
+        """Decodes a response without its length prefix. Repeated bytes give the same object. Raises ResponseError."""
         if self._last is not None and self._last[0] == answer:
             return self._last[1]
         found = self._read_as_before(answer)
@@ -101,7 +102,7 @@ class OffsetsRequest:
             self._shape = self._walked(answer)
             found = self._read_as_before(answer)
         if found is None:
-            raise ResponseError("its parts do not agree")
+            raise ResponseError("its fields are inconsistent")
         self._last = (answer, found)
         return found
 
@@ -111,7 +112,7 @@ class OffsetsRequest:
             return None
         if not np.array_equal(np.frombuffer(answer, np.uint8)[shape.fixed_at], shape.fixed):
             return None
-        # A view that has an entry at every byte: taking from it copies each entry as one piece.
+        # This view has an entry at every byte offset, so indexing it copies each entry in one piece.
         entries = np.ndarray((max(0, shape.size - _ENTRY.itemsize + 1),), _ENTRY, answer, strides=(1,))[
             shape.entries_at
         ]
@@ -136,15 +137,15 @@ class OffsetsRequest:
                 start = at.skip(_ENTRY.itemsize - 1)
                 place = places.get(struct.unpack_from(">i", answer, start)[0], -1)
                 if place < 0 or entries_at[place] >= 0:
-                    raise ResponseError("it names a partition that was not asked for, or one twice")
+                    raise ResponseError("it has a duplicate partition, or one that was not requested")
                 if at.skip(1) and answer[at.at - 1]:
-                    raise ResponseError("an offset comes with what this version of the protocol has not")
+                    raise ResponseError("an offset has tagged fields, which this protocol version does not define")
                 entries_at[place], left = start, left - 1
             at.tags()
         at.tags()
         at.end()
         if left:
-            raise ResponseError(f"{left} of the partitions that were asked for are missing")
+            raise ResponseError(f"{left} of the requested partitions are missing")
         return _shape_of(answer, throttle_at, entries_at)
 
 
@@ -167,14 +168,14 @@ def _checked(numbers: Ints) -> Ints:
 
 
 class Address(NamedTuple):
-    """Of a broker."""
+    """The address of a broker."""
 
     host: str
     port: int
 
 
 class TopicMetadata(NamedTuple):
-    """`leaders`: a broker's number for each partition, -1 where there is none. `topic_id` as a UUID is written."""
+    """A topic's id, formatted as a UUID, and the broker id of each partition's leader (-1 if there is none)."""
 
     topic_id: str
     leaders: tuple[int, ...]
@@ -182,7 +183,7 @@ class TopicMetadata(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
-    """What one broker knows: `topics` has those of the asked ones that exist, `errors` codes of those that may."""
+    """One broker's metadata. `topics` has the requested topics that exist, and `errors` has codes for unclear ones."""
 
     brokers: dict[int, Address]
     topics: dict[str, TopicMetadata]
@@ -190,20 +191,20 @@ class Cluster:
 
 
 def metadata_request(topics: Iterable[str]) -> bytes:
-    """Asks for ids, partitions and leaders of these topics, none of which is made by asking."""
+    """Encodes a request for the ids, partitions and leaders of these topics, with automatic creation disabled."""
     names = sorted(set(topics))
     entries = [_NO_ID + _compact(name) + b"\0" for name in names]
     return _framed(METADATA, _uvarint(len(names) + 1) + b"".join(entries) + _NO_OPERATIONS_NO_CREATION + b"\0")
 
 
 def read_metadata(answer: bytes) -> Cluster:
-    """`answer`: without its length in front. Raises AnswerError."""
+    """Decodes a response without its length prefix. Raises ResponseError."""
     at = _Cursor(answer)
     at.header(METADATA)
     at.skip(4)
     brokers = dict(_broker(at) for _ in range(at.count()))
-    at.text()  # the cluster's id
-    at.skip(4)  # its controller
+    at.text()  # cluster id
+    at.skip(4)  # controller id
     topics: dict[str, TopicMetadata] = {}
     errors: dict[str, int] = {}
     for _ in range(at.count()):
@@ -221,7 +222,7 @@ def read_metadata(answer: bytes) -> Cluster:
 
 def _broker(at: "_Cursor") -> tuple[int, Address]:
     number, host, port = at.number(">i"), at.text(), at.number(">i")
-    at.text()  # its rack
+    at.text()  # rack
     at.tags()
     if not host or not 0 < port < 1 << 16:
         raise ResponseError(f"broker {number} has no address")
@@ -231,9 +232,9 @@ def _broker(at: "_Cursor") -> tuple[int, Address]:
 def _topic(at: "_Cursor") -> tuple[int, str, TopicMetadata]:
     code, name = at.number(">h"), at.text()
     topic_id = str(UUID(bytes=at.bytes(16)))
-    at.skip(1)  # whether it is one of Kafka's own
+    at.skip(1)  # is_internal
     leaders = dict(_leader(at) for _ in range(at.count()))
-    at.skip(4)  # what one may do with it
+    at.skip(4)  # authorized operations
     at.tags()
     if sorted(leaders) != list(range(len(leaders))) or (code == 0 and not leaders):
         raise ResponseError(f"the partitions of topic {name!r} have gaps")
@@ -241,9 +242,9 @@ def _topic(at: "_Cursor") -> tuple[int, str, TopicMetadata]:
 
 
 def _leader(at: "_Cursor") -> tuple[int, int]:
-    at.skip(2)  # an error: there is no leader then, or a replica is missing
+    at.skip(2)  # error code: the partition has no leader, or a replica is unavailable
     partition, leader, _ = at.number(">i"), at.number(">i"), at.skip(4)
-    for _ in range(3):  # replicas, those in sync, those away
+    for _ in range(3):  # replicas, in-sync replicas, offline replicas
         at.skip(4 * at.count())
     at.tags()
     return partition, leader
@@ -253,7 +254,7 @@ def _leader(at: "_Cursor") -> tuple[int, int]:
 
 
 def _framed(key: int, body: bytes) -> bytes:
-    # The key is also the number by which an answer says what it answers: one question at a time is under way.
+    # The API key doubles as the correlation id, because only one request is in flight.
     head = struct.pack(">hhih", key, VERSIONS[key], key, len(_CLIENT_ID)) + _CLIENT_ID + b"\0"
     return struct.pack(">i", len(head) + len(body)) + head + body
 
@@ -272,17 +273,17 @@ def _compact(text: str) -> bytes:
 
 
 class _Cursor:
-    """Reads from the front; what would lie behind the end raises AnswerError."""
+    """Reads a response from front to back. Reading past the end raises ResponseError."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
         self.at = 0
 
     def skip(self, size: int) -> int:
-        """Returns where the skipped bytes begin."""
+        """Skips `size` bytes and returns where they start."""
         start = self.at
         if size < 0 or start + size > len(self._data):
-            raise ResponseError("it is cut short")
+            raise ResponseError("it is truncated")
         self.at = start + size
         return start
 
@@ -304,28 +305,28 @@ class _Cursor:
         raise ResponseError("a number is too long")
 
     def count(self) -> int:
-        """Of an array, each of whose entries takes at least a byte."""
+        """Reads an array length. Each entry must take at least one byte."""
         count = max(0, self.uvarint() - 1)
         if count > len(self._data) - self.at:
-            raise ResponseError("it is cut short")
+            raise ResponseError("it is truncated")
         return count
 
     def text(self) -> str:
-        """Empty where it is missing."""
+        """Reads a compact string. A null string gives ""."""
         try:
             return self.bytes(max(0, self.uvarint() - 1)).decode()
         except UnicodeDecodeError:
             raise ResponseError("a name is not UTF-8") from None
 
     def tags(self) -> None:
-        """Skips fields that only newer clients know."""
+        """Skips tagged fields, which only newer clients understand."""
         for _ in range(self.uvarint()):
             self.uvarint()
             self.skip(self.uvarint())
 
     def header(self, key: int) -> None:
         if self.number(">i") != key:
-            raise ResponseError("it answers another question")
+            raise ResponseError("its correlation id does not match the request")
         self.tags()
 
     def end(self) -> None:
