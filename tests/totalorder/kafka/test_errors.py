@@ -1,4 +1,4 @@
-"""Errors of Kafka that pass by themselves are an outage, whatever the broker calls them; the others stay refusals."""
+"""Every transient Kafka error counts as an outage, and other errors are reported as refusals."""
 
 import inspect
 
@@ -23,7 +23,7 @@ def test_what_is_retriable_is_an_outage(kind: type[KafkaError]) -> None:
 def test_one_that_stands_still_did_not_answer_and_one_that_elects_cannot_yet() -> None:
     with pytest.raises(BrokerUnavailable, match=r"did not answer in time .*after 15000 ms"), kafka_errors("h:1"):
         raise kafka.RequestTimedOutError("Request timed out after 15000 ms")
-    says = r"cannot answer this just now \(LeaderNotAvailableError: describing topic a"
+    says = r"returned a transient error \(LeaderNotAvailableError: describing topic a"
     with pytest.raises(BrokerUnavailable, match=says), kafka_errors("h:1"):
         raise_for_code(5, "describing topic a")
 

@@ -1,4 +1,4 @@
-"""How long the broker may hold a fetch: longer where it asks for many partitions, and while nothing comes."""
+"""The broker may hold a fetch for longer if it covers many partitions, or if the consumer is idle."""
 
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -20,7 +20,7 @@ def test_a_fetch_waits_longer_the_more_partitions_it_asks_for() -> None:
     waits_ms = [fetch_wait_ms(50, partitions) for partitions in range(2_000)]
     assert waits_ms == sorted(waits_ms)
     assert (waits_ms[4], waits_ms[250], waits_ms[500], waits_ms[1_000], waits_ms[-1]) == (50, 50, 100, 200, 200)
-    assert fetch_wait_ms(300, 4) == fetch_wait_ms(300, 2_000) == 300, "never less than it was told"
+    assert fetch_wait_ms(300, 4) == fetch_wait_ms(300, 2_000) == 300, "never below the minimum"
     assert waits_ms[-1] == LONGEST_WAIT_MS
 
 
@@ -28,7 +28,7 @@ A, B = TopicPartition("a", 0), TopicPartition("b", 0)
 
 
 def consumer(config: dict[str, Any], fetchable: list[TopicPartition]) -> Any:
-    """One whose next fetch would ask for these."""
+    """Returns a fake consumer whose next fetch would cover these partitions."""
     fetcher = SimpleNamespace(
         config=config,
         _fetchable_partitions=lambda: fetchable,
@@ -45,7 +45,7 @@ def consumer(config: dict[str, Any], fetchable: list[TopicPartition]) -> Any:
 def test_only_a_fetch_that_asks_for_all_that_is_read_is_held_for_long(
     is_idle: bool, rests: bool, fetchable: list[TopicPartition], paused: list[NamedPartition]
 ) -> None:
-    """What is left out of it, since it came just before, would wait for its end."""
+    """A partition that is omitted, because its records just arrived, would have to wait for the fetch to complete."""
     config = {"fetch_max_wait_ms": 7, "fetch_min_bytes": 9}
     one = consumer(config, fetchable)
     reader = KafkaPythonConsumer(one, lambda: None, most=1, most_bytes=1, wait_ms=50, rests=rests)
@@ -93,7 +93,7 @@ def test_no_more_than_a_fetch_is_asked_for_until_it_is_answered() -> None:
         return polled
 
     assert polls(0, 0, 0.1, 0) == [0, 100]
-    one._fetcher._nodes_with_pending_fetch_requests = {1}  # nothing was in the answer
+    one._fetcher._nodes_with_pending_fetch_requests = {1}  # The response was empty.
     assert polls(0, 0) == [0]
     one._fetcher._completed_fetches = ["something"]
     assert polls(0, 0) == [0, 0]
@@ -125,7 +125,7 @@ def test_the_broker_is_asked_to_hold_them_for_that_time(
     waits_ms: list[int],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As many partitions as are read just now count, and a setting of the user's own is not touched."""
+    """The wait follows the current number of partitions, unless the user has set it."""
     monkeypatch.setattr("totalorder.kafka.kafka_python.transport.is_lively", lambda _: lively)
     topic, prompt = new_topic("wide", partitions=500), new_topic("prompt")
     transport = KafkaPythonTransport(broker.bootstrap_servers, given, prompt=[prompt])
@@ -153,7 +153,7 @@ def test_the_broker_is_asked_to_hold_them_for_that_time(
 def test_what_comes_while_a_fetch_is_held_ends_it(
     broker: LocalBroker, new_topic: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However long that is to be held, and however little came."""
+    """This holds however long the wait is and however small the record."""
     monkeypatch.setattr("totalorder.kafka.kafka_python.transport.is_lively", lambda _: False)
     monkeypatch.setattr("totalorder.kafka.kafka_python.consumer.IDLE_MS", 20_000)
     topic, prompt = new_topic("events"), new_topic("prompt")
@@ -179,7 +179,7 @@ def test_what_comes_while_a_fetch_is_held_ends_it(
 
 
 def asked_ms(transport: KafkaPythonTransport, source: TopicPartition) -> int:
-    """What the next fetch of events would say."""
+    """Returns the wait of the next event fetch."""
     consumer = transport._others.consumer
     assert source in consumer.assignment()
     return int(consumer._fetcher.config["fetch_max_wait_ms"])

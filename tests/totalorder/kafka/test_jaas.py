@@ -1,4 +1,4 @@
-"""The JAAS line is read as Java's tokenizer reads it: tests/totalorder/kafka/test_security.py asks a real broker."""
+"""The JAAS line is parsed as Java's tokenizer parses it. test_security.py checks it against a real broker."""
 
 import pytest
 
@@ -37,7 +37,10 @@ def test_options(options: str, expected: tuple[str, str]) -> None:
         (f"{MODULE} required username='a';", "has no password"),
         (f"{MODULE} required username='a' password='b'", "one semicolon"),
         (f"{MODULE} required username='a' password='b'; {MODULE} required username='c' password='d';", "one semicolon"),
-        (f"{MODULE} required username='a' password=12345;", "password must be followed by = and a value, in quotes"),
+        (
+            f"{MODULE} required username='a' password=12345;",
+            "password must be followed by = and a value, quoted unless",
+        ),
         (f"{MODULE} required username='a' password=s3cret!;", "username|semicolon|followed"),
         (f"{MODULE} required username='a' password='b;", "password must be followed"),
         (f"{MODULE} required username='a' password;", "password must be followed"),
@@ -45,7 +48,7 @@ def test_options(options: str, expected: tuple[str, str]) -> None:
     ],
 )
 def test_what_java_refuses_is_refused_and_not_repeated(line: str, reason: str) -> None:
-    with pytest.raises(SettingsError, match=f"sasl.jaas.config is not understood: .*({reason})") as refused:
+    with pytest.raises(SettingsError, match=f"Cannot parse kafka.sasl.jaas.config: .*({reason})") as refused:
         user_and_password(line)
     assert "s3cret" not in str(refused.value)
     assert "12345" not in str(refused.value)

@@ -1,4 +1,4 @@
-"""How long silence is borne, by a clock of the test's own."""
+"""How long an outage is tolerated, measured with a fake clock."""
 
 import pytest
 from harness.logs import by_us
@@ -20,7 +20,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 def test_silence_counts_from_the_first_question_in_vain_and_ends_at_the_time_set(clock: Clock) -> None:
     outage = OutageTimer("b:1", 60.0)
-    clock.now += 300  # an application that does not poll: nobody asked
+    clock.now += 300  # The application does not poll, so no request is sent.
     begun = clock.now
     while clock.now < begun + 60:
         assert outage.left_s == 60 - (clock.now - begun)
@@ -44,7 +44,7 @@ def test_a_question_that_took_longer_than_silence_is_borne_is_not_waited_for(
     assert not by_us(caplog)
     outage.heard()
     outage.missed(clock.now, None)
-    assert "it is waited for, 60 s" in caplog.text
+    assert "retrying for 60 s" in caplog.text
 
 
 def test_an_answer_ends_it(clock: Clock) -> None:
@@ -62,7 +62,7 @@ def test_it_is_over_only_for_who_has_just_asked(clock: Clock) -> None:
     outage = OutageTimer("b:1", 60.0)
     asked, clock.now = clock.now, clock.now + 52
     outage.missed(asked, None)
-    clock.now += 9  # nobody asked meanwhile: the broker may be back
+    clock.now += 9  # No request was sent in the meantime, so the broker may be back.
     assert outage.left_s == -1
     outage.raise_if_over()
     assert outage.wants_question
@@ -71,7 +71,7 @@ def test_it_is_over_only_for_who_has_just_asked(clock: Clock) -> None:
 
 
 def test_of_the_time_in_which_nobody_asked_a_little_counts(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
-    """What is asked seldom may meet two outages, with good hours between, and one that lasts ends it all the same."""
+    """Rare requests may hit two outages that are hours apart. A lasting outage must still time out."""
     outage = OutageTimer("b:1", 60.0)
     outage.missed(clock.now, None)
     clock.now += 10
@@ -96,13 +96,15 @@ def test_it_says_what_no_broker_does(clock: Clock, caplog: pytest.LogCaptureFixt
     clock.now += 4
     outage.heard()
     assert by_us(caplog) == [
-        "no Kafka broker at b:1 takes records; it is waited for, 10 s",
-        "the Kafka broker at b:1 takes records again, after 4 s",
+        "no Kafka broker at b:1 accepts records; retrying for 10 s",
+        "the Kafka broker at b:1 accepts records again, after 4 s",
     ]
     asked, clock.now = clock.now, clock.now + 6
     outage.missed(asked, None)
     asked, clock.now = clock.now, clock.now + 4
-    with pytest.raises(BrokerUnavailable, match=r"has taken a record for 10 s \(x\[0\]\)\. Check the topic's leader"):
+    with pytest.raises(
+        BrokerUnavailable, match=r"has accepted a record for 10 s \(x\[0\]\)\. Check the topic's leader"
+    ):
         outage.missed(asked, "x[0]")
 
 

@@ -1,4 +1,4 @@
-"""What may pass is borne for so many seconds, however often it is tried."""
+"""Transient errors are retried for a fixed time, regardless of the number of attempts."""
 
 import threading
 from pathlib import Path
@@ -34,7 +34,7 @@ def test_failures_far_apart_are_two_faults_where_it_is_said_so() -> None:
 
 
 def unavailable() -> None:
-    raise BrokerUnavailable("the broker at h:1 stands still")
+    raise BrokerUnavailable("the broker at h:1 is stalled")
 
 
 def test_an_outage_has_a_line_at_its_begin_and_its_end_and_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:

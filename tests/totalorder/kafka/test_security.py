@@ -1,4 +1,4 @@
-"""Logins and TLS against a real broker: what fits connects, and what cannot pass is told at once and by its reason."""
+"""SASL and TLS against a real broker: valid settings connect, and permanent failures are explained immediately."""
 
 import time
 from collections.abc import Iterator
@@ -43,7 +43,7 @@ def test_what_fits_connects(secure: SecureBroker, make: Any) -> None:
 
 
 def refusal(servers: str, settings: dict[str, str], make: Any = kafka_clients.consumer) -> str:
-    """What is told at once, though there would be much time to try again."""
+    """Returns the error, which must be raised long before the connect timeout."""
     begun = time.monotonic()
     with pytest.raises(SettingsError) as told:
         make(servers, settings, connect_timeout_s=LONG_S)
@@ -101,7 +101,7 @@ def test_a_mechanism_that_the_broker_does_not_offer(secure: SecureBroker) -> Non
 
 def test_a_login_where_none_is_taken(secure: SecureBroker) -> None:
     said = refusal(secure.bootstrap_servers, login())
-    assert "takes no login at this address, and kafka.security.protocol=SASL_PLAINTEXT" in said
+    assert "does not use SASL on this listener, but kafka.security.protocol=SASL_PLAINTEXT" in said
 
 
 def test_certificates_that_do_not_fit(secure: SecureBroker) -> None:
@@ -115,12 +115,12 @@ def test_certificates_that_do_not_fit(secure: SecureBroker) -> None:
 def test_a_client_without_tls_where_it_is_expected(secure: SecureBroker, settings: dict[str, str]) -> None:
     protocol = settings.get("security.protocol", "PLAINTEXT")
     said = refusal(secure.tls, settings)
-    assert f"does not speak Kafka's protocol without TLS, and kafka.security.protocol={protocol}." in said
+    assert f"does not speak plaintext Kafka, and kafka.security.protocol={protocol}." in said
 
 
 @pytest.mark.parametrize("protocol", ["PLAINTEXT", "SSL"])
 def test_a_broker_that_only_hangs_up_expects_another_protocol(secure: SecureBroker, protocol: str) -> None:
-    """It says no word, and may be one that is just going down: that is borne for the time given."""
+    """The broker gives no reason and may just be shutting down, so the client retries until the timeout."""
     settings = {"security.protocol": protocol} | (tls(secure) if protocol == "SSL" else {})
-    with pytest.raises(BrokerUnavailable, match=rf"hangs up: does it expect another .*than {protocol}\?"):
+    with pytest.raises(BrokerUnavailable, match=rf"closed the connection\. Does it expect a .*other than {protocol}\?"):
         kafka_clients.admin(secure.login, settings, connect_timeout_s=1.0)

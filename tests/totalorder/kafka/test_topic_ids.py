@@ -1,4 +1,4 @@
-"""Which topics are read, by Kafka's ids, when brokers do not agree at once: nothing is gone before it is certain."""
+"""Reading by topic id while brokers briefly disagree. A topic counts as deleted only once that is certain."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ PLACE = NamedPartition("a", 0)
 
 
 class Consumer:
-    """Only ever closed."""
+    """A fake consumer that only records whether it was closed."""
 
     def __init__(self) -> None:
         self.closed = False
@@ -23,7 +23,7 @@ class Consumer:
 
 
 class Asked:
-    """What is read, a clock, and what Kafka says."""
+    """A TopicIdGuard with a fake clock and scripted topic ids."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -36,7 +36,7 @@ class Asked:
         return self.consumers[-1]
 
     def told(self, after_s: float = 0.0, /, **present: str) -> list[Partition]:
-        """Kafka has these ids, and no other topic; what is gone then."""
+        """Reports that Kafka has exactly these topic ids, and returns the partitions that vanished."""
         self.now += after_s
         self.by_id.compare({"a", "b"}, present)
         return self.by_id.vanished()
@@ -68,7 +68,7 @@ def test_nothing_is_read_before_its_id_is_known() -> None:
 
 
 def test_what_waits_is_asked_for_however_often_others_are(asked: Asked) -> None:
-    """That a question for what came of others is on its way, or one follows the other, must not put it off."""
+    """Continuous id checks for other topics must not postpone the check for a waiting topic."""
     asked.by_id.read(OTHER, 0)
     for _ in range(2):
         assert asked.by_id.due == {"b"}
@@ -76,7 +76,7 @@ def test_what_waits_is_asked_for_however_often_others_are(asked: Asked) -> None:
             asked.by_id.compare({"a"}, {"a": "1"})
             assert asked.by_id.due == {"b"}
         assert asked.told(a="1") == []
-        assert asked.by_id.due == set(), "not at once again"
+        assert asked.by_id.due == set(), "the next check comes after a pause"
         for _ in range(3):
             asked.now += ASK_AGAIN_S / 2
             asked.by_id.compare({"a"}, {"a": "1"})
@@ -93,7 +93,7 @@ def test_a_topic_that_one_broker_does_not_know_is_read_on_when_another_one_does(
         assert asked.told(a="1") == []
         assert asked.reader.next == {PLACE: 8}
         assert asked.reader.is_paused(PLACE)
-    assert len(asked.consumers) == 1, "it holds nothing of another topic"
+    assert len(asked.consumers) == 1, "the consumer holds no records of another topic"
 
 
 def test_what_is_missed_for_long_is_gone_and_told_once(asked: Asked) -> None:

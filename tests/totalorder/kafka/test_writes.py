@@ -1,4 +1,4 @@
-"""A record that is written while no broker takes it: how long it is waited for, and what is said of that."""
+"""How long a write waits while no broker accepts it, and what is logged."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -27,7 +27,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 class Slow(KafkaTransport):
-    """Takes a record after so many seconds of a clock."""
+    """A transport that accepts a record after `takes_s` seconds of a fake clock."""
 
     def __init__(self, clock: Clock, takes_s: float) -> None:
         reader: Any = None
@@ -45,7 +45,7 @@ class Slow(KafkaTransport):
     ) -> int:
         taken_at = self.clock.now + self.takes_s
         for wait_s in waits:
-            assert wait_s > 0, "it turns without end"
+            assert wait_s > 0, "it would loop forever"
             self.longest_s = max(self.longest_s, wait_s)
             self.clock.now = min(self.clock.now + wait_s, taken_at)
             if self.clock.now == taken_at:
@@ -68,8 +68,8 @@ def test_a_write_that_waits_says_so_and_goes_on(clock: Clock, caplog: pytest.Log
     transport = Slow(clock, 10)
     assert transport.send(PLACE, b"k", b"v") == 7
     assert by_us(caplog) == [
-        "no Kafka broker at b:1 takes records; it is waited for, 57 s",
-        "the Kafka broker at b:1 takes records again, after 10 s",
+        "no Kafka broker at b:1 accepts records; retrying for 57 s",
+        "the Kafka broker at b:1 accepts records again, after 10 s",
     ]
     assert transport.longest_s == 3
     assert transport.silent_s == 0
@@ -92,7 +92,7 @@ def test_one_that_is_never_taken_ends_at_the_time_set(clock: Clock, caplog: pyte
 def test_ack_and_close_wait_once_and_not_twice_for_an_outage(
     clock: Clock, monkeypatch: pytest.MonkeyPatch, silent_s: int
 ) -> None:
-    """Also where reading has borne a part of it before."""
+    """This also holds if reads have already used up part of the outage timeout."""
     world = World()
     transport = world.transport()
     subscriber = world.subscriber("a", transport=transport)
@@ -108,7 +108,7 @@ def test_ack_and_close_wait_once_and_not_twice_for_an_outage(
         subscriber.ack(event)
     assert clock.now == begun + 60
     subscriber.close()
-    assert clock.now == begun + 60 + ANSWER_S, "one more try, of the time that an answer may take"
+    assert clock.now == begun + 60 + ANSWER_S, "one more attempt, with the usual response timeout"
     assert transport.closed
 
 

@@ -390,9 +390,8 @@ class LibrdkafkaTransport(KafkaTransport):
 
 
 def _result(answer: "Future[Any]") -> Any:
-    if not wait(
-        [answer], 2 * ANSWER_S
-    ).done:  # Do not catch TimeoutError: the application's signal handler may raise it.
+    # Avoid catching TimeoutError, which the application's signal handler may raise too.
+    if not wait([answer], 2 * ANSWER_S).done:
         raise KafkaTimeoutError
     try:
         return answer.result()

@@ -1,4 +1,4 @@
-"""Which failures of connections stay, and that what a broker says before it hangs up is heard."""
+"""Which connection errors are permanent, and that a broker's last message before a disconnect is read."""
 
 import ssl
 
@@ -24,7 +24,7 @@ def test_what_came_with_the_end_is_read_first(said: bytes, end: Exception | None
 
 
 def wrapped(error: ssl.SSLError) -> Exception:
-    """As kafka-python does it: raised while that one was handled."""
+    """Wraps the error as kafka-python does, by raising another one while handling it."""
     outer = KafkaConnectionError(f"Handshake failed: {error}")
     outer.__context__ = error
     assert isinstance(outer, Exception)

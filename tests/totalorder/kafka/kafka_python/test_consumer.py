@@ -1,4 +1,4 @@
-"""What is kept of what kafka-python fetched: nothing is lost, doubled or returned while it is paused."""
+"""The buffer of fetched kafka-python records loses nothing, duplicates nothing and holds back paused partitions."""
 
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ MOST, KEPT = 4, 10
 
 
 class Consumer:
-    """Logs that never end, with nothing at offsets that are multiples of 7, and values of so many bytes."""
+    """A fake consumer of endless logs, with gaps at multiples of 7 and values of `value_bytes` bytes."""
 
     def __init__(self, value_bytes: int = 1) -> None:
         self.positions: dict[TopicPartition, int] = {}
@@ -36,7 +36,7 @@ class Consumer:
     def poll(self, timeout_ms: int, max_records: int) -> dict[TopicPartition, list[Any]]:
         found: dict[TopicPartition, list[Any]] = {}
         for at, position in self.positions.items():
-            assert position >= 0, "it was told where to begin"
+            assert position >= 0, "the partition was assigned without a seek"
             logged = expected(position)
             offsets = [next(logged) for _ in range(min(6, max_records))]
             max_records -= len(offsets)
@@ -67,7 +67,7 @@ def reader_of(consumer: Consumer, **more: int) -> KafkaPythonConsumer:
 
 
 def taken(reader: KafkaPythonConsumer) -> list[Any]:
-    """As the transport does it."""
+    """Takes records as the transport does."""
     found = reader.take()
     if not found:
         for at, records in reader.poll(0).items():
@@ -93,7 +93,7 @@ STEPS = st.lists(
 def test_what_is_returned_is_what_a_plain_list_would_hold(steps: list[Any]) -> None:
     reader = reader_of(Consumer())
     twins: dict[NamedPartition, int] = {}
-    """Of each partition that is read, the offset that is due next."""
+    """The next expected offset of each partition being read."""
     paused: set[NamedPartition] = set()
     for step in [
         *[("read", at, 1) for at in (A, B, C)],
@@ -139,12 +139,12 @@ def test_what_is_paused_is_not_fetched_twice() -> None:
     reader.read(A, 1)
     taken(reader)
     first = taken(reader)
-    assert [one.offset for one in first] == [2, 3, 4, 5], "at first one alone, as it may have been large"
+    assert [one.offset for one in first] == [2, 3, 4, 5], "the first poll takes one record, which may be large"
     reader.pause(A)
     assert taken(reader) == []
     reader.resume(A)
     assert [one.offset for one in taken(reader)] == [6, 8]
-    assert consumer.positions == {}, "and the consumer has not been asked since"
+    assert consumer.positions == {}, "the consumer has not been polled since"
     assert [one.offset for one in taken(reader)] == [9, 10, 11, 12]
 
 
@@ -154,7 +154,7 @@ def test_of_large_values_few_come_at_a_time() -> None:
     reader.read(A, 1)
     assert [len(taken(reader)) for _ in range(3)] == [1, 2, 2]
     consumer.value_bytes = 5_000
-    assert [len(taken(reader)) for _ in range(3)] == [1, 1, 1], "also where those before were smaller"
+    assert [len(taken(reader)) for _ in range(3)] == [1, 1, 1], "also when earlier values were smaller"
     consumer.value_bytes = 0
     assert [len(taken(reader)) for _ in range(3)] == [1, 4, 2]
 

@@ -1,4 +1,4 @@
-"""What is compressed in Kafka is unpacked up to a bound by kafka-python, whoever reads."""
+"""Every kafka-python consumer limits the decompressed size of a batch."""
 
 import re
 import subprocess
@@ -34,7 +34,7 @@ WAYS: dict[str, Callable[[Any], Any]] = {
 
 @pytest.fixture(params=sorted(WAYS))
 def read(request: pytest.FixtureRequest) -> Callable[[bytes], list[Any]]:
-    """All records of what a fetch brought, as either kind of consumer has them."""
+    """Returns a function that decodes a fetch response, once for each kind of consumer."""
 
     def all_of(content: bytes) -> list[Any]:
         consumer = WAYS[request.param](SimpleNamespace(_fetcher=SimpleNamespace()))
@@ -77,10 +77,10 @@ def test_a_batch_may_have_so_many_bytes_unpacked_and_no_more(
     content = packed_batches.zeros(5_000, codec)
     (whole,) = read(content)
     assert whole.value == bytes(5_000)
-    beside = 9  # lengths, and what else stands around that value
+    beside = 9  # The lengths and other fields around the value.
     monkeypatch.setattr(decompression, "MAX_UNPACKED_BYTES", 5_000 + beside)
     assert read(content) == [whole]
-    with pytest.raises(UnsupportedCodecError, match=r"orders\[3\]@0 has more than 5,009 bytes when unpacked"):
+    with pytest.raises(UnsupportedCodecError, match=r"orders\[3\]@0 has more than 5,009 bytes when decompressed"):
         read(packed_batches.zeros(5_001, codec))
 
 
@@ -119,7 +119,7 @@ def test_of_one_that_is_larger_little_more_is_unpacked(
 @pytest.mark.parametrize("codec", sorted(CODECS))
 def test_what_is_damaged_is_told_and_not_passed_over(read: Callable[[bytes], list[Any]], codec: str) -> None:
     for content in (b"", b"rubbish", CODECS[codec][1](bytes(5_000))[:-9]):
-        with pytest.raises(Exception, match=r"cannot be unpacked|invalid record|invalid number") as told:
+        with pytest.raises(Exception, match=r"cannot be decompressed|invalid record|invalid number") as told:
             read(packed_batches.packed(content, CODECS[codec][0]))
         assert type(told.value).__module__ == "kafka.errors"
 
@@ -145,7 +145,7 @@ except EventsLost as error:
 
 
 def stopped(transport: str, broker: LocalBroker, topic: str) -> tuple[int, str]:
-    """By how many MB a process grew that read the topic by this transport, and what it said in the end."""
+    """Reads the topic in a new process. Returns that process's memory growth in MB, and its error."""
     command = [sys.executable, "-c", _READING.replace("TRANSPORT", transport), broker.bootstrap_servers, topic]
     told = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout
     grown_mb, _, words = told.partition(" ")
@@ -154,7 +154,7 @@ def stopped(transport: str, broker: LocalBroker, topic: str) -> tuple[int, str]:
 
 @pytest.fixture(scope="module")
 def gigabyte() -> bytes:
-    """A batch that becomes one."""
+    """A batch that decompresses to a gigabyte."""
     batch = packed_batches.zeros(1_000 * MB, "zstd")
     assert len(batch) < 50_000
     return batch
@@ -167,7 +167,7 @@ def test_some_kilobytes_that_a_broker_takes_do_not_become_a_gigabyte_in_a_subscr
     topic = new_topic("packed")
     assert packed_batches.publish(broker.bootstrap_servers, topic, gigabyte) == 0
     grown_mb, words = stopped("kafka_python.KafkaPythonTransport", broker, topic)
-    assert f"{topic}[0]@0 has more than {MAX_UNPACKED_BYTES:,} bytes when unpacked" in words
+    assert f"{topic}[0]@0 has more than {MAX_UNPACKED_BYTES:,} bytes when decompressed" in words
     assert grown_mb < 400
 
 
@@ -175,7 +175,7 @@ def test_some_kilobytes_that_a_broker_takes_do_not_become_a_gigabyte_in_a_subscr
 def test_librdkafka_unpacks_no_more_zstd_than_it_may_receive(
     broker: LocalBroker, new_topic: NewTopic, gigabyte: bytes
 ) -> None:
-    """Of gzip and lz4 it has no bound: docs/operations/security.md says so."""
+    """librdkafka has no limit for gzip and lz4, as docs/operations/security.md states."""
     topic = new_topic("packed")
     assert packed_batches.publish(broker.bootstrap_servers, topic, gigabyte) == 0
     _, words = stopped("librdkafka.LibrdkafkaTransport", broker, topic)
@@ -191,7 +191,7 @@ def test_what_the_job_and_the_commands_read_by_kafka_python_is_bounded_too(
     assert packed_batches.publish(broker.bootstrap_servers, topic, packed_batches.zeros(3 * MB, "gzip")) == 0
     settings = make_settings(domain="d", topics=[topic], bootstrap_servers=broker.bootstrap_servers, checkpoint_dir="/")
     with (
-        pytest.raises(Error, match=rf"{topic}\[0\]@0 has more than 2,097,152 bytes when unpacked"),
+        pytest.raises(Error, match=rf"{topic}\[0\]@0 has more than 2,097,152 bytes when decompressed"),
         ranges.reader(settings) as consumer,
     ):
         list(ranges.records(consumer, ranges.held(consumer, {topic: 1}), 10))

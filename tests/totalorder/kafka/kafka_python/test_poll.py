@@ -1,4 +1,4 @@
-"""In which order the transport on kafka-python asks its two consumers."""
+"""The order in which the kafka-python transport polls its two consumers."""
 
 from collections.abc import Collection
 from itertools import pairwise
@@ -16,7 +16,7 @@ from totalorder.kafka.transport import Partition, Record
 
 
 class Asked:
-    """A transport whose consumers always have something, and a clock."""
+    """A transport whose consumers always have records, with a fake clock."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 0.0
@@ -26,7 +26,7 @@ class Asked:
         monkeypatch.setattr("totalorder.kafka.kafka_python.transport.time.monotonic", lambda: self.now)
 
     def after(self, seconds: float) -> list[Any]:
-        """What a poll finds that much later."""
+        """Advances the clock and returns the result of a poll."""
         self.now += seconds
         return [record for records in self.transport._came(0.0) for record in records]
 
@@ -59,7 +59,7 @@ def test_who_polls_seldom_gets_both(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_topic_of_which_nothing_comes_is_asked_for_however_often_others_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may be gone: that must be noticed while events of others come all the time."""
+    """A deleted topic must be noticed even while other topics receive events continuously."""
     asked = Asked(monkeypatch)
     reader = KafkaPythonConsumer(None, lambda: None, most=1, most_bytes=1)
     by_id, told = TopicIdGuard(reader, lambda: asked.now), list[tuple[float, set[str]]]()

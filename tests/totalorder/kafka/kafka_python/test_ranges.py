@@ -1,4 +1,4 @@
-"""Ranges of the domain's own topics, read on a real broker while somebody deletes what comes first."""
+"""Reads ranges of an internal topic on a real broker while its oldest records are deleted."""
 
 from collections.abc import Callable, Iterator
 
@@ -27,13 +27,13 @@ def source(broker: LocalBroker, new_topic: Callable[..., str]) -> TopicPartition
 
 @pytest.fixture
 def consumer(broker: LocalBroker) -> Iterator[KafkaConsumer]:
-    """One that makes up no offset by itself."""
+    """A consumer that never resets offsets."""
     with kafka_clients.consumer(broker.bootstrap_servers, auto_offset_reset="none") as consumer:
         yield consumer
 
 
 def offsets(consumer: KafkaConsumer, source: TopicPartition, *, trimmed: bool) -> list[int]:
-    """What comes of all ten."""
+    """Reads the range of all ten records and returns their offsets."""
     return [one.offset for one in ranges.records(consumer, {source: (0, COUNT)}, 30, trimmed=trimmed)]
 
 

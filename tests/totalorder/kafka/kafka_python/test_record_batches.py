@@ -1,4 +1,4 @@
-"""Batches by columns beside kafka-python, which takes them apart record by record."""
+"""Compares columnar batch decoding with kafka-python's record-by-record decoding."""
 
 import gzip
 import struct
@@ -24,13 +24,13 @@ from totalorder.kafka.transport import Record
 AT = TopicPartition("a", 3)
 ALL = 1 << 30
 NONE, GZIP = 0, 1
-"""Compressions."""
+"""Compression codecs."""
 LOG_APPEND_TIME = 0x08
 BEHIND_LENGTH = struct.calcsize(">qi")
 
 
 def batch(begin: int, records: list[Any], *, compression: int = NONE, producer: int = -1, attributes: int = 0) -> bytes:
-    """Of (offset behind the last one, timestamp, key, value, headers)."""
+    """Builds a batch from (offsets to skip, timestamp, key, value, headers) tuples."""
     builder = MemoryRecordsBuilder(
         2,
         compression,
@@ -75,7 +75,7 @@ def plain(record: Any) -> Record:
 def both(
     content: bytes, takes: list[int], *, fetch_offset: int = 0, aborted: Any = (), crcs: bool = True
 ) -> list[Record]:
-    """What comes of them in so many at a time, all that the fetcher looks at being alike."""
+    """Decodes the content both ways, in steps of `takes`, and checks that records and fetcher state agree."""
     drained: list[Any] = []
     given: dict[str, Any] = {
         "check_crcs": crcs,
@@ -109,7 +109,7 @@ def taken(part: Any, most: int) -> list[Any]:
 
 
 def of_a_codec(told: list[Any]) -> bool:
-    """Whether it is an error of a codec's own, which kafka-python lets through and we tell as one of Kafka's."""
+    """Returns whether this is a codec's own error, which kafka-python lets through and we report as a Kafka error."""
     return told[:1] != [] and told[0] in (zlib.error, OSError, gzip.BadGzipFile, EOFError, RuntimeError, ZstdError)
 
 
@@ -140,7 +140,7 @@ BATCHES = st.lists(
 
 
 def log_of(batches: list[Any]) -> tuple[bytes, int]:
-    """Batches one behind another, transactions' ends among them; and the offset behind all."""
+    """Returns the concatenated batches, including transaction markers, and their end offset."""
     content, end = b"", 0
     for records, compression, producer, attributes, commits in batches:
         content += batch(end, records, compression=compression, producer=producer, attributes=attributes)
@@ -162,7 +162,7 @@ def _small_stretches() -> Any:
 @pytest.mark.parametrize("attributes", [0, LOG_APPEND_TIME])
 @pytest.mark.parametrize("compression", [NONE, GZIP])
 def test_a_batch_has_what_kafka_python_has_however_much_is_taken_at_a_time(compression: int, attributes: int) -> None:
-    """And whatever lies before what was to be fetched, as in batches that are compressed."""
+    """The fetch offset lies inside the batch, as it can with compressed batches."""
     records: list[Any] = [(0, 5, None, b"v", []), (2, 6, b"k", None, [("h", b"x"), ("", None)]), (0, 7, b"", b"", [])]
     content = batch(3, records * 4, compression=compression, attributes=attributes)
     for most in (2, 3, 50):
@@ -193,7 +193,7 @@ def test_a_record_that_is_broken_is_told_behind_those_before_it(what: str, numbe
 
 
 def test_what_lies_behind_the_last_record_is_told() -> None:
-    """And so is a record that is not there."""
+    """A missing record is reported too."""
     content = batch(0, [(0, 5, None, b"v", [])] * 6)
     (at,) = (at for at in range(len(content)) if content[at : at + 4] == struct.pack(">i", 6))
     for count in (5, 7):
@@ -202,7 +202,7 @@ def test_what_lies_behind_the_last_record_is_told() -> None:
 
 
 def test_a_large_batch_is_taken_apart_by_columns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And is not, where it is not as it should be, or too large."""
+    """A batch that is too small or too large is decoded record by record."""
     monkeypatch.setattr(record_batches, "_FEW", 100)
     monkeypatch.setattr(record_batches, "_AT_ONCE", 1_000)
     slow: list[int] = []
@@ -242,7 +242,7 @@ def test_columns_have_what_kafka_python_has(
 def test_what_is_broken_is_told_as_kafka_python_tells_it(
     batches: list[Any], share: float, flip: int, crcs: bool
 ) -> None:
-    """Behind the same records. What says how long a batch is stays, as a fetch is cut by it before."""
+    """The error follows the same records. The batch length is not corrupted, because it is used to split the fetch."""
     content, begin = bytearray(log_of(batches)[0]), BEHIND_LENGTH
     content[begin + int(share * (len(log_of(batches[:1])[0]) - begin))] ^= flip
     both(bytes(content), [3] * 30, fetch_offset=-(1 << 62), crcs=crcs)

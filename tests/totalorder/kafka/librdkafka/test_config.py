@@ -1,4 +1,4 @@
-"""The whole table of settings: what each name becomes, and that librdkafka takes it."""
+"""Checks how every setting is translated, and that librdkafka accepts the result."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ VALUES = {
     "client.dns.lookup": "use_all_dns_ips",
     "client.id": "me",
     "client.rack": "r",
-    # librdkafka wants these to fit to others that are not given here.
+    # librdkafka requires these to be consistent with the defaults of other settings.
     "fetch.max.bytes": "2000000",
     "receive.message.max.bytes": "200000000",
     "reconnect.backoff.ms": "50",
@@ -43,7 +43,7 @@ def translated(**given: str) -> dict[str, str]:
 
 
 def test_every_name_that_other_clients_take_is_decided_on() -> None:
-    """A user has one table for all clients: a name that kafka-python's translation takes must not end the job here."""
+    """All clients share one table of settings, so a name that is valid for kafka-python must not stop the job here."""
     taken = {*config._names(), *config._SPECIAL}
     assert taken - {*known_names()} == set(REFUSED)
 
@@ -79,7 +79,7 @@ def test_names_that_mean_nothing_here(name: str) -> None:
 @pytest.mark.parametrize("name", sorted(FILES))
 def test_files_must_be_there(name: str) -> None:
     assert consumer_settings("localhost:9092", {name: __file__}) == {FILES[name]: __file__} | SERVERS
-    with pytest.raises(SettingsError, match=rf"no file nowhere \(for kafka\.{name}\)"):
+    with pytest.raises(SettingsError, match=rf"File not found: nowhere \(for kafka\.{name}\)"):
         consumer_settings("localhost:9092", {name: "nowhere"})
 
 
@@ -90,9 +90,9 @@ def test_names_that_cannot_be_set(name: str) -> None:
 
 
 def test_an_unknown_name_is_refused_with_the_nearest() -> None:
-    with pytest.raises(SettingsError, match=r"kafka\.sasl\.mechanim is no .*Did you mean kafka\.sasl\.mechanism\?"):
+    with pytest.raises(SettingsError, match=r"Unknown .*kafka\.sasl\.mechanim\. Did you mean kafka\.sasl\.mechanism\?"):
         translated(sasl_mechanim="PLAIN")
-    with pytest.raises(SettingsError, match=r"kafka\.ssl\.provider is no setting"):
+    with pytest.raises(SettingsError, match=r"Unknown Kafka client setting for reading events: kafka\.ssl\.provider"):
         translated(ssl_provider="x")
 
 
@@ -101,11 +101,11 @@ def test_security() -> None:
     assert translated(sasl_mechanism="SCRAM-SHA-512") == {"sasl.mechanism": "SCRAM-SHA-512"}
     assert translated(sasl_mechanisms="PLAIN") == {"sasl.mechanism": "PLAIN"}
     for bad in ({"security_protocol": "TLS"}, {"sasl_mechanism": "AWS_MSK_IAM"}, {"sasl_mechanism": "plain"}):
-        with pytest.raises(SettingsError, match=r"not known here|no login that librdkafka can do"):
+        with pytest.raises(SettingsError, match=r"Unsupported value|Unsupported SASL mechanism"):
             translated(**bad)
     line = "org.apache.kafka.common.security.scram.ScramLoginModule required username='u' password=\"p;\";"
     assert translated(sasl_jaas_config=line) == {"sasl.username": "u", "sasl.password": "p;"}
-    with pytest.raises(SettingsError, match="is not understood"):
+    with pytest.raises(SettingsError, match="Cannot parse"):
         translated(sasl_jaas_config="Krb5LoginModule required;")
 
 
@@ -125,7 +125,7 @@ def test_stores(tmp_path: Path) -> None:
     assert found == {"ssl.keystore.location": str(p12), "ssl.keystore.password": "p"}
     with pytest.raises(SettingsError, match=r"keystore\.type is JKS, and librdkafka reads PEM and PKCS12"):
         translated(ssl_keystore_location=str(jks))
-    with pytest.raises(SettingsError, match="There is no file"):
+    with pytest.raises(SettingsError, match="File not found"):
         translated(ssl_keystore_location=str(tmp_path / "none.p12"))
 
 

@@ -1,4 +1,4 @@
-"""What is kept of what librdkafka fetched: nothing is lost, doubled or returned too early, and there is a bound."""
+"""The buffer of fetched librdkafka records is bounded, and no record is lost, duplicated or returned too early."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -21,11 +21,11 @@ from totalorder.kafka.transport import Record
 A, B, NAMED = NamedPartition("a", 0), NamedPartition("b", 1), NamedPartition("named", 0)
 BY_ID = {"a": "id-a", "b": "id-b"}
 MAKE: Any = Message
-"""Its stubs know names of arguments only."""
+"""Message, untyped, because its stubs allow only keyword arguments."""
 
 
 def message(at: NamedPartition, offset: int, *, code: int = 0, value: bytes | None = b"v", **more: Any) -> Message:
-    """confluent-kafka's own."""
+    """Builds a real confluent-kafka message."""
     error = Told(code) if code else None
     given: dict[str, Any] = {"headers": None, "leader_epoch": 7} | more
     made: Message = MAKE(*at, offset, value=value, error=error, timestamp=(1, 5), **given)
@@ -33,7 +33,7 @@ def message(at: NamedPartition, offset: int, *, code: int = 0, value: bytes | No
 
 
 class Broken(Message):
-    """Its header has a name that is not UTF-8."""
+    """A message with a header name that is not UTF-8."""
 
     def headers(self) -> None:
         raise SystemError("returned a result with an exception set") from UnicodeDecodeError("utf-8", b"x", 0, 1, "why")
@@ -44,8 +44,10 @@ def broken(at: NamedPartition, offset: int) -> Message:
 
 
 class Consumer:
-    """Logs that never end, with nothing at offsets that are multiples of 7. A fetch begins one offset too early;
-    what was fetched of a partition is dropped when that is stopped. `ahead` messages are fetched ahead.
+    """A fake consumer of endless logs, with gaps at multiples of 7.
+
+    A fetch starts one offset too early. Stopping a partition discards its fetched messages. It reads `ahead` messages
+    ahead.
     """
 
     def __init__(self, ahead: int = 30) -> None:
@@ -54,11 +56,11 @@ class Consumer:
         self._ahead = ahead
         self.fetched = 0
         self.led: list[set[str]] = []
-        """The topics whose leaders were asked for, each time."""
+        """The topics of each leader lookup."""
         self.silent = False
 
     def offsets_for_times(self, partitions: list[Any], *, timeout: float) -> None:
-        assert timeout < 1, "librdkafka asks by itself after a second"
+        assert timeout < 1, "librdkafka looks leaders up itself after a second"
         self.led.append({at.topic for at in partitions})
         if self.silent:
             raise KafkaException(Told(Told._TIMED_OUT))
@@ -66,8 +68,8 @@ class Consumer:
     def incremental_assign(self, partitions: list[Any]) -> None:
         for at in partitions:
             place = NamedPartition(at.topic, at.partition)
-            assert place not in self.assigned, "it is stopped before"
-            assert any(at.topic in topics for topics in self.led), "else it waits for librdkafka's next look"
+            assert place not in self.assigned, "it must be unassigned first"
+            assert any(at.topic in topics for topics in self.led), "it would wait for librdkafka's next scan"
             self.assigned[place] = max(0, at.offset - 1)
 
     def incremental_unassign(self, partitions: list[Any]) -> None:
@@ -126,7 +128,7 @@ END: list[Any] = [
 @settings(max_examples=300)
 @given(STEPS)
 def test_what_is_returned_is_what_a_plain_list_would_hold(steps: list[Any]) -> None:
-    """The twin of each partition: a log from where it was read, and whether anything may come of it now."""
+    """The model of each partition is its log from the start offset, and whether its records may be returned now."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(librdkafka_reader, "_LEAST_KEPT", 8)
         patch.setattr(librdkafka_reader, "KEPT_RECORDS", 20)
@@ -134,7 +136,7 @@ def test_what_is_returned_is_what_a_plain_list_would_hold(steps: list[Any]) -> N
         reader = reader_of(consumer)
         twins: dict[NamedPartition, Iterator[int]] = {}
         reads: dict[NamedPartition, int] = {}
-        """How often each was begun to be read."""
+        """How often reading was started for each partition."""
         paused: set[NamedPartition] = set()
         received: dict[NamedPartition, int] = {}
         confirmed: dict[NamedPartition, int] = {}
@@ -179,13 +181,13 @@ def test_what_is_returned_is_what_a_plain_list_would_hold(steps: list[Any]) -> N
                     for at in twins:
                         for offset in offsets(found, at):
                             assert offset == next(twins[at])
-                            assert at == NAMED or offset < confirmed[at], "not before Kafka was asked"
+                            assert at == NAMED or offset < confirmed[at], "returned before the topic id was confirmed"
                             last[at] = offset + 1
             for at in twins:
                 assert last[at] <= reader.position(at) <= received[at]
-                assert len(reader._flows[at].kept) <= 20 + 10, "no more than there is room, and what came at once"
+                assert len(reader._flows[at].kept) <= 20 + 10, "the limit plus one receive"
         for at in twins:
-            assert reader.position(at) == received[at], "nothing stays behind"
+            assert reader.position(at) == received[at], "no record stays buffered"
             assert next(twins[at]) >= received[at]
 
 
@@ -215,16 +217,16 @@ def test_librdkafka_does_not_wait_for_its_next_look_at_new_topics(
     consumer = RealConsumer(settings, logger=log)
     producer = Producer({"bootstrap.servers": broker.bootstrap_servers})
     reader = LibrdkafkaConsumer(consumer, 10, lambda _topic: "")
-    # Who waits for it has a look for each topic; one may come by itself while the broker takes its time.
+    # Without our lookup, each topic needs one periodic scan. A scan can also happen by chance if the broker is slow.
     topics = 0
     while topics - sum("refresh unavailable topics" in line and "Request metadata" in line for line in logged) < 3:
         topics += 1
-        assert topics <= 20, "nearly all were found by the next look"
+        assert topics <= 20, "nearly all topics were found by the periodic scan"
         at = NamedPartition(new_topic("led"), 0)
         producer.produce(at.topic, b"v")
         assert producer.flush(BOUND_S) == 0
         reader.read(at, 0)
-        wait_until(lambda: reader.receive(0.1) > 0 and reader.take(10) != [], f"the record of {at.topic} comes")
+        wait_until(lambda: reader.receive(0.1) > 0 and reader.take(10) != [], f"the record of {at.topic} arrives")
     consumer.close()
     assert any("query partition leaders" in line for line in logged)
 
@@ -326,7 +328,7 @@ def test_what_is_amiss_is_told_behind_what_came_before_it() -> None:
     assert found is not None
     assert (found.at, found.offset, type(found.error)) == (A, 0, TopicAuthorizationFailedError)
     reader.stop(A)
-    assert reader.failed() is None, "something of the other is still to be returned"
+    assert reader.failed() is None, "the other partition still has a buffered record"
     assert len(reader.take(10)) == 1
     found = reader.failed()
     assert found is not None
@@ -358,7 +360,7 @@ def test_an_offset_from_which_reading_went_on_is_not_missed_once_more() -> None:
     consumer.queue = [message(NAMED, offset) for offset in range(5, 9)]
     reader.receive(0)
     assert offsets(reader.take(10), NAMED) == [5, 6, 7, 8]
-    assert reader.failed() is None, "what was missed came"
+    assert reader.failed() is None, "the missing offset has arrived"
     for amiss in (
         message(NAMED, 0, code=Told.TOPIC_AUTHORIZATION_FAILED),
         message(NAMED, 8, code=Told._LOG_TRUNCATION),
@@ -383,11 +385,11 @@ def test_nothing_comes_behind_a_record_that_cannot_be_read() -> None:
     assert reader.position(NAMED) == 2
 
 
-# --- messages by columns, and one by one ------------------------------------------------------------------------------
+# --- columnar and one-by-one decoding ---------------------------------------------------------------------------------
 
 
 class OneByOne:
-    """The twin of what a reader takes in of a partition."""
+    """A reference implementation that decodes one partition's messages one by one."""
 
     def __init__(self, topic_id: str) -> None:
         self.topic_id, self.records = topic_id, list[Record]()

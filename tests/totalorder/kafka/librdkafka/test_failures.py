@@ -1,4 +1,4 @@
-"""Partitions that librdkafka cannot read, many at a time."""
+"""Handling many failed librdkafka partitions at once."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -13,7 +13,7 @@ from totalorder.kafka.librdkafka.transport import LibrdkafkaTransport
 
 @dataclass
 class Reader:
-    """Has partitions that failed, each with this error, until they are tried again."""
+    """A fake consumer whose partitions have failed with this error until they are retried."""
 
     error: KafkaError
     left: list[str]
@@ -32,7 +32,7 @@ class Reader:
 
 
 class Transport(LibrdkafkaTransport):
-    """Without a broker; `asked` names what it asks of one."""
+    """A transport without a broker. `asked` records the requests that it would send."""
 
     def __init__(self, *readers: Reader) -> None:
         self._first, self._others = readers  # type: ignore[assignment]
@@ -58,7 +58,7 @@ def test_all_that_failed_for_want_of_a_leader_is_tried_again_at_once() -> None:
     assert (first.tried, others.tried, transport.asked) == (ALL[:7], ALL[7:], [])
     first.left.append("t[0]")
     transport._raise_failed()
-    assert first.left, "what fails again at once is not tried without a pause"
+    assert first.left, "a repeated failure is retried only after a pause"
 
 
 def test_topics_are_asked_for_once_and_each_partition_that_cannot_be_read_is_asked_about() -> None:

@@ -1,4 +1,4 @@
-"""Cuts on a real broker: there in order once they are acknowledged, whatever the broker does meanwhile."""
+"""Acknowledged cuts are stored in order on a real broker, even if the broker stalls."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -86,7 +86,7 @@ def test_a_broker_that_stands_still_is_waited_for_as_long_as_is_said_and_then_ag
 def test_an_absent_broker_is_named() -> None:
     publisher = Publisher("127.0.0.1:1", {}, "d.cuts")
     publisher.send(CutEncoder().encode(cut(1)))
-    with pytest.raises(BrokerUnavailable, match=r"last it was said: .*127\.0\.0\.1:1"):
+    with pytest.raises(BrokerUnavailable, match=r"last client error: .*127\.0\.0\.1:1"):
         publisher.await_acknowledged(2)
     publisher.close()
 
@@ -134,11 +134,11 @@ def test_login_and_tls_as_the_java_client_names_them(secure: SecureBroker, tmp_p
 
 
 def test_a_value_that_cannot_be_is_told() -> None:
-    """The source's process makes it first: else the job would end with Python's own words."""
-    with pytest.raises(SettingsError, match=r"librdkafka refuses its settings: .*fetch\.min\.bytes"):
+    """The source's process creates the producer first, so without this error the job would end with a traceback."""
+    with pytest.raises(SettingsError, match=r"librdkafka rejected its settings: .*fetch\.min\.bytes"):
         Publisher("127.0.0.1:1", {"fetch.min.bytes": "many"}, "d.cuts")
 
 
 def test_an_unknown_setting_is_named() -> None:
-    with pytest.raises(SettingsError, match=r"kafka\.lingr\.ms is no setting"):
+    with pytest.raises(SettingsError, match=r"Unknown Kafka client setting for reading events: kafka\.lingr\.ms"):
         Publisher("127.0.0.1:1", {"lingr.ms": "1"}, "d.cuts")

@@ -1,4 +1,4 @@
-"""Constant questions and the reading of answers, beside kafka-python's own classes; and answers that are broken."""
+"""Compares request encoding and response decoding with kafka-python's, and checks malformed responses."""
 
 import random
 from typing import Any
@@ -29,7 +29,7 @@ SEEDS = st.integers(0, 1 << 32)
 
 
 def encoded(message: Any, version: int, number: int, client_id: str | None = None) -> bytes:
-    """With its header, without its length in front, by kafka-python."""
+    """Encodes a message with kafka-python, with its header but without the length prefix."""
     message.API_VERSION = version
     message.with_header(correlation_id=number, **({"client_id": client_id} if client_id else {}))
     return bytes(message.encode(header=True))
@@ -44,7 +44,7 @@ def unframed(request: bytes) -> bytes:
 
 
 def offsets_answer(told: list[tuple[str, int, int, int, int]], throttle_ms: int = 0) -> bytes:
-    """`told`: topic, partition, error, offset, epoch; topics in the order in which they come first."""
+    """Encodes (topic, partition, error, offset, epoch) tuples. Topics appear in order of first occurrence."""
     topics: dict[str, list[Any]] = {}
     for topic, partition, error, offset, epoch in told:
         entry = ListOffsetsResponse.ListOffsetsTopicResponse.ListOffsetsPartitionResponse(
@@ -72,7 +72,7 @@ def test_the_question_for_offsets_has_kafka_pythons_bytes(asked: list[tuple[str,
 
 @given(ASKED, SEEDS)
 def test_offsets_come_in_the_order_of_the_question(asked: list[tuple[str, int]], seed: int) -> None:
-    """Whatever the order of the answer, and also when the next one comes in another."""
+    """This holds for any order in the response, even if the order changes between responses."""
     chance = random.Random(seed)
     question = OffsetsRequest(asked)
     for _ in range(3):
@@ -112,7 +112,7 @@ def test_an_equal_answer_is_the_same_object() -> None:
     ],
 )
 def test_an_answer_to_another_question_is_refused(told: list[tuple[str, int, int, int, int]]) -> None:
-    """Also after one that was as it should be."""
+    """This also holds after a valid response."""
     right = offsets_answer([("orders", 0, 0, 5, 1), ("orders", 1, 0, 6, 1)])
     for answers in ([], [right]):
         question = OffsetsRequest([("orders", 0), ("orders", 1)])
@@ -132,7 +132,7 @@ def test_an_answer_with_something_behind_it_is_refused() -> None:
 
 
 def mutated(answer: bytes, chance: random.Random) -> bytes:
-    """Some bytes changed, taken out, put in, or cut off."""
+    """Changes, removes or inserts some bytes, or truncates the response."""
     data = bytearray(answer)
     for _ in range(chance.choice([1, 1, 2, 5])):
         at = chance.randrange(len(data) + 1)
@@ -163,7 +163,7 @@ def test_a_broken_answer_about_offsets_is_an_error_of_ours_or_has_only_other_num
         return
     assert len(read.offset) == len(read.error) == len(read.epoch) == len(asked)
     assert int(read.offset.min()) >= -1
-    # A dumb reader of the same bytes finds the same.
+    # kafka-python decodes the same values from these bytes.
     twin = ListOffsetsResponse.decode(broken, version=6, header=True)
     found = {(topic.name, part.partition_index): part for topic in twin.topics for part in topic.partitions}
     assert [found[source].offset for source in asked] == read.offset.tolist()
@@ -281,7 +281,7 @@ def test_noise_is_an_error_of_ours(size: int) -> None:
 
 
 def test_an_answer_that_promises_too_much_is_refused_before_it_is_believed() -> None:
-    """Two thousand million entries in twelve bytes."""
+    """The response claims two billion entries in a few bytes."""
     promise = METADATA.to_bytes(4, "big") + b"\0" + bytes(4) + b"\xff\xff\xff\xff\x07"
-    with pytest.raises(ResponseError, match="cut short"):
+    with pytest.raises(ResponseError, match="is truncated"):
         read_metadata(promise)
