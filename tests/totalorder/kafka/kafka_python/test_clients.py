@@ -1,4 +1,4 @@
-"""Settings in Java's and librdkafka's names become kafka-python's; what cannot be is refused by name."""
+"""Java and librdkafka settings are translated for kafka-python, and errors name any invalid setting."""
 
 import socket
 import threading
@@ -70,27 +70,27 @@ def test_pem_stores(tmp_path: Path, role: Role) -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"group.id": "g"}, r"kafka\.group\.id cannot be set: .*assigns them itself"),
+        ({"group.id": "g"}, r"kafka\.group\.id cannot be set: .*assigns partitions itself"),
         ({"kafka.enable.auto.commit": "true"}, "cannot be set"),
         ({"isolation.level": "read_uncommitted"}, "aborted transactions"),
         ({"bootstrap.servers": "x:1"}, "bootstrap_servers"),
         ({"securty.protocol": "SSL"}, r"Did you mean kafka\.security\.protocol\?"),
         ({"ssl.trustore.location": "x"}, r"Did you mean kafka\.ssl\.truststore\.location\?"),
-        ({"zzz": "1"}, "no Kafka client setting"),
-        ({"api.version": "1"}, "no Kafka client setting"),
+        ({"zzz": "1"}, "Unknown Kafka client setting"),
+        ({"api.version": "1"}, "Unknown Kafka client setting"),
         ({"request.timeout.ms": "soon"}, "not a whole number"),
         ({"check.crcs": "maybe"}, "not true or false"),
-        ({"ssl.truststore.location": "/store.jks"}, "reads no other key store"),
-        ({"ssl.ca.location": "/no/such/ca.pem"}, "no file /no/such/ca.pem"),
-        ({"ssl.endpoint.identification.algorithm": "dns"}, "unknown"),
-        ({"sasl.jaas.config": "com.example.OtherLoginModule required;"}, "jaas.config is not understood"),
-        ({"sasl.jaas.config": 'x.PlainLoginModule required username="u";'}, "jaas.config is not understood"),
+        ({"ssl.truststore.location": "/store.jks"}, "the only type that Python reads"),
+        ({"ssl.ca.location": "/no/such/ca.pem"}, "File not found: /no/such/ca.pem"),
+        ({"ssl.endpoint.identification.algorithm": "dns"}, "Unsupported value: .*algorithm='dns'"),
+        ({"sasl.jaas.config": "com.example.OtherLoginModule required;"}, "Cannot parse kafka.sasl.jaas.config"),
+        ({"sasl.jaas.config": 'x.PlainLoginModule required username="u";'}, "Cannot parse kafka.sasl.jaas.config"),
         (
             {"security.protocol": "SASL-SSL"},
             r"kafka\.security\.protocol='SASL-SSL'.*PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL",
         ),
-        ({"security.protocol": "SSLL"}, "security.protocol='SSLL' is not known here"),
-        ({"security.protocol": ""}, "security.protocol='' is not known here"),
+        ({"security.protocol": "SSLL"}, "Unsupported value: kafka.security.protocol='SSLL'"),
+        ({"security.protocol": ""}, "Unsupported value: kafka.security.protocol=''"),
         ({"sasl.mechanism": "plain"}, "sasl.mechanism='plain'.*Use one of PLAIN, SCRAM-SHA-256"),
         ({"sasl.mechanisms": "SCRAM-SHA-1"}, "sasl.mechanisms='SCRAM-SHA-1'"),
         ({"compression.type": "zip"}, "compression.type='zip'.*none, gzip, snappy, lz4, zstd"),
@@ -114,13 +114,13 @@ LOGIN = {"security.protocol": "SASL_SSL", "sasl.mechanism": "PLAIN", "sasl.jaas.
     [
         (
             LOGIN | {"security.protocol": "PLAINTEXT"},
-            r"kafka\.sasl\.mechanism is given, and .*PLAINTEXT logs nobody in",
+            r"kafka\.sasl\.mechanism is set, but .*PLAINTEXT does not use SASL",
         ),
-        ({"sasl.jaas.config": PLAIN_JAAS}, r"kafka\.sasl\.jaas\.config is given, and .*PLAINTEXT logs nobody in"),
-        ({"security.protocol": "SSL", "sasl.username": "u"}, r"sasl\.username is given, and .*=SSL logs nobody in"),
-        ({"ssl.ca.location": __file__}, r"ssl\.ca\.location is given, and .*PLAINTEXT encrypts nothing"),
-        (LOGIN | {"security.protocol": "SASL_PLAINTEXT", "ssl.certificate.location": __file__}, "encrypts nothing"),
-        ({"security.protocol": "SASL_SSL"}, r"there is no kafka\.sasl\.mechanism"),
+        ({"sasl.jaas.config": PLAIN_JAAS}, r"kafka\.sasl\.jaas\.config is set, but .*PLAINTEXT does not use SASL"),
+        ({"security.protocol": "SSL", "sasl.username": "u"}, r"sasl\.username is set, but .*=SSL does not use SASL"),
+        ({"ssl.ca.location": __file__}, r"ssl\.ca\.location is set, but .*PLAINTEXT does not use TLS"),
+        (LOGIN | {"security.protocol": "SASL_PLAINTEXT", "ssl.certificate.location": __file__}, "does not use TLS"),
+        ({"security.protocol": "SASL_SSL"}, r"kafka\.sasl\.mechanism is not set"),
         ({"security.protocol": "sasl_ssl", "sasl.mechanism": "PLAIN", "sasl.username": "u"}, "needs a user and a pass"),
     ],
 )
@@ -139,12 +139,12 @@ def test_settings_that_belong_together() -> None:
 
 @pytest.mark.parametrize("given", [["localhost:9092"], None, 9092])
 def test_addresses_are_one_text(given: Any) -> None:
-    with pytest.raises(SettingsError, match=r"bootstrap_servers is .*and no text\. Write all of them in one text"):
+    with pytest.raises(SettingsError, match=r"bootstrap_servers must be a string, not .*\. Separate the addresses"):
         server_list(given)
 
 
 def test_settings_are_a_table() -> None:
-    with pytest.raises(SettingsError, match=r"kafka is .*and no table"):
+    with pytest.raises(SettingsError, match=r"kafka must be a mapping, not"):
         kafka_clients.consumer("127.0.0.1:1", ["security.protocol=SSL"])  # type: ignore[arg-type]
 
 
