@@ -153,7 +153,7 @@ class OverlayNode:
                 "parent": tree.parent and tree.parent.peer.address,
                 "children": sorted(child.address for child in tree.children),
                 "reads_kafka": tree.reading,
-                "lag_s": None if ring is None else round(self.trees.meter.lag(ring.high, self._running_s), 2),
+                "behind_s": None if ring is None else round(self.trees.meter.lag(ring.high, self._running_s), 2),
             }
         mesh = {"id": self.me.hex_id, "address": self.me.address, "joined": self.pastry.joined, "peers": peers}
         return {"mesh": mesh, "trees": trees}

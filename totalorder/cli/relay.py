@@ -23,9 +23,7 @@ from totalorder.cli.options import (
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
-    from totalorder.relay.core.sources import SpanSource
     from totalorder.relay.server.feed import Feed
-    from totalorder.subscriber import Position
 
 _SECONDS = {"": 1, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
@@ -88,6 +86,23 @@ def run(
     upstream_ca: Annotated[
         Path | None, _option("--upstream-ca", "FILE", "The certificate authority of the upstream relay.")
     ] = None,
+    peer_listen: Annotated[
+        str | None, _option("--peer-listen", "HOST:PORT", "Run in a mesh of relays, and accept their links here.")
+    ] = None,
+    peer_advertise: Annotated[
+        str | None, _option("--peer-advertise", "HOST:PORT", "The address that other relays connect to, if it differs.")
+    ] = None,
+    join: Annotated[
+        list[str] | None, _option("--join", "HOST:PORT", "The peer address of a relay in the mesh. Repeatable.")
+    ] = None,
+    peer_cert: Annotated[
+        Path | None, _option("--peer-cert", "FILE", "This relay's PEM certificate for the mesh.")
+    ] = None,
+    peer_key: Annotated[Path | None, _option("--peer-key", "FILE", "The private key of --peer-cert.")] = None,
+    peer_ca: Annotated[Path | None, _option("--peer-ca", "FILE", "The certificate authority of the mesh.")] = None,
+    replaces: Annotated[
+        str | None, _option("--replaces", "ID", "Take the place of this dead or slow relay in the mesh.")
+    ] = None,
     client: Annotated[
         str, _option("--client", "kafka-python|confluent", 'The Kafka client. "confluent" needs the extra "fast".')
     ] = "kafka-python",
@@ -100,6 +115,8 @@ def run(
     if context.invoked_subcommand is not None:
         return
 
+    from totalorder.relay.mesh.settings import MeshSettings
+    from totalorder.relay.mesh.source import MeshSource
     from totalorder.relay.server.process import run_relay
     from totalorder.relay.server.relay import Relay
     from totalorder.relay.server.settings import RelaySettings, parse_address
@@ -111,6 +128,13 @@ def run(
         )
     if upstream and publish:
         raise SettingsError("A leaf relay cannot publish", remedy="Send events to a relay that reads Kafka")
+    if peer_listen is None and (join or peer_advertise or peer_cert or peer_key or peer_ca or replaces is not None):
+        raise SettingsError(
+            "--join, --replaces and the other --peer flags need --peer-listen",
+            remedy="Add the address at which other relays reach this one, such as --peer-listen 127.0.0.1:8471",
+        )
+    if upstream and peer_listen is not None:
+        raise SettingsError("A leaf relay cannot be part of a mesh", remedy="Use either --upstream or --peer-listen")
     host, port = parse_address("--listen", listen)
     settings = RelaySettings(
         host=host,
@@ -141,30 +165,40 @@ def run(
 
         library = cast("Literal['kafka-python', 'confluent']", client)  # The Reader checks it.
         feed = KafkaFeed(domain, bootstrap_servers=bootstrap_servers, client=library, kafka=client_settings)
+    mesh = None
+    if peer_listen is not None:
+        mesh_settings = MeshSettings(
+            listen=peer_listen,
+            advertise=peer_advertise,
+            join=_names(join),
+            cert=peer_cert,
+            key=peer_key,
+            ca=peer_ca,
+            replaces=replaces,
+        )
+        mesh = MeshSource(mesh_settings, feed)
 
     async def create() -> Relay:
         from totalorder.relay.server.publisher import KafkaPublisher
 
         Relay.check(settings)
         with said_if_long(f"Connecting to {', '.join(upstream or [bootstrap_servers])} ... (Ctrl-C stops)"):
-            order = await feed.open()
-        source, publisher = _source(feed, order), None
+            await feed.open()
+        publisher = None
         if publish:
             publisher = KafkaPublisher(
                 domain, settings.publish, bootstrap_servers=bootstrap_servers, kafka=client_settings
             )
-        return Relay(settings, feed, source=source, publisher=publisher)
+        relay = Relay(settings, feed, source=mesh, publisher=publisher)
+        if mesh is not None:
+            mesh.on_replaced = relay.stop
+        return relay
 
     def announce(relay: Relay) -> None:
         served = "all topics" if settings.topics is None else printable(", ".join(settings.topics).encode())
         print(f"Serving {served} of the domain {relay.origin.domain} at {relay.url}/ (Ctrl-C stops)", flush=True)
 
     run_relay(create, announce, max_clients=max_clients)
-
-
-def _source(feed: "Feed", order: "Position") -> "SpanSource | None":  # noqa: ARG001
-    """Return the source of spans, or None for a relay that reads all of its trees itself."""
-    return None
 
 
 def keygen(

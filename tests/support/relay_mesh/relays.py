@@ -1,6 +1,7 @@
 """Simulated relays and clients around the product's overlay node, rings and views."""
 
 from dataclasses import dataclass
+from functools import cache
 
 from relay_mesh.network import WINDOW
 
@@ -10,6 +11,7 @@ from totalorder.relay.core.views import View
 from totalorder.relay.overlay.ids import format_id
 from totalorder.relay.overlay.messages import Peer
 from totalorder.relay.overlay.node import OverlayNode
+from totalorder.subscriber.filters import Filter
 
 ORDER = "shop/log"
 HISTORY_S = 3.0
@@ -195,7 +197,7 @@ class Client:
     def subscribe(self, topics, above, relay=None):
         self.history.append((self.position, topics, above, []))
         trees = {WHOLE_DOMAIN} if self.world.one_tree else topics
-        self.view = View(frozenset(trees), frozenset(topics), None if above is None else AmountAbove(above))
+        self.view = View(frozenset(trees), frozenset(topics), None if above is None else _filter(above))
         self.connect(relay)
 
     def connect(self, relay=None):
@@ -217,9 +219,6 @@ class Client:
         )
 
 
-@dataclass(frozen=True)
-class AmountAbove:
-    limit: int
-
-    def matches(self, *, topic, key, value, headers):
-        return int(value[10:-1]) > self.limit
+@cache
+def _filter(above):
+    return Filter.parse(f"amount > {above}")
