@@ -1,1 +1,13 @@
-"""`totalorder bench relay`."""
+"""`totalorder bench relay`: real relay processes and real sockets on loopback.
+
+Each server runs in a process of its own, and all clients run in the benchmark's process. Except in `latency`, relays
+read a synthetic feed whose events depend only on the time, so that no broker or Spark job competes for the CPUs.
+
+feed       the schedule of batches, and the feed that follows it
+processes  child processes, and their CPU time and memory
+servers    the relay, a bare aiohttp server and nats-server
+clients    many light clients that count events and note when they arrive
+fanout     deliveries per CPU-second, latency and memory per client
+failover   resuming after a relay dies, and repairing a tree
+latency    the latency of a relay's clients and of a Reader, on real Kafka and Spark
+"""

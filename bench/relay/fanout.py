@@ -1,0 +1,80 @@
+"""One server sends batches to many clients: its CPU time, its memory, and the latency of each delivery."""
+
+import asyncio
+from contextlib import AsyncExitStack
+from enum import StrEnum
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+
+from totalorder.bench.relay import clients, servers
+from totalorder.bench.relay.feed import Schedule, SyntheticFeed
+from totalorder.bench.relay.processes import Child, cpu_seconds, heap_bytes
+
+
+class Server(StrEnum):
+    """The servers and ways of using them that are compared."""
+
+    RELAY = "relay, WebSocket"
+    RELAY_SSE = "relay, server-sent events"
+    RELAY_FILTERS = "relay, a different filter per client"
+    BARE = "bare aiohttp, a frame per batch"
+    NATS_PACKED = "nats-server, a message per batch"
+    NATS = "nats-server, a message per event"
+
+
+class Trial(NamedTuple):
+    """The result of one server's run."""
+
+    deliveries_per_cpu_s: float
+    idle_client_kib: float
+    median_ms: float
+    p99_ms: float
+    """From the time at which a batch is due to its arrival at a client."""
+
+
+_CLIENTS: dict[Server, clients.Connect] = {
+    Server.RELAY: clients.relay_websocket,
+    Server.RELAY_SSE: clients.relay_sse,
+    Server.RELAY_FILTERS: partial(clients.relay_websocket, own_filter=True),
+    Server.BARE: clients.bare_websocket,
+    Server.NATS_PACKED: clients.nats_websocket,
+    Server.NATS: clients.nats_websocket,
+}
+
+
+async def measure(server: Server, *, audience_size: int, events_per_batch: int, batches: int) -> Trial:
+    """Start a server, connect the clients, send the batches, and check that each client received them all."""
+    schedule, events = Schedule(events_per_batch, batches), events_per_batch * batches
+    async with AsyncExitStack() as stack:
+        pid, url = await _start(stack, server, schedule)
+        audience = await stack.enter_async_context(clients.Audience(_CLIENTS[server], url))
+        # The first clients make the server allocate things that all clients share.
+        first = audience_size // 10
+        await audience.add(first)
+        heap = heap_bytes(pid)
+        await audience.add(audience_size - first)
+        await asyncio.sleep(0.1)
+        heap = heap_bytes(pid) - heap
+        schedule.start()
+        cpu_s = cpu_seconds(pid)
+        await audience.received(events)
+        cpu_s = cpu_seconds(pid) - cpu_s
+        due = np.repeat([schedule.due_at(batch + 1) for batch in range(batches)], events_per_batch)
+        median, p99 = 1_000 * np.percentile(audience.arrivals(events) - due, [50, 99])
+    return Trial(audience_size * events / cpu_s, heap / 1024 / (audience_size - first), median, p99)
+
+
+async def _start(stack: AsyncExitStack, server: Server, schedule: Schedule) -> tuple[int, str]:
+    if server in (Server.NATS, Server.NATS_PACKED):
+        nats = await stack.enter_async_context(servers.nats_server())
+        await stack.enter_context(
+            Child(servers.publish_to_nats, nats.url, schedule, server is not Server.NATS)
+        ).result()
+        return nats.pid, nats.websocket_url
+    if server is Server.BARE:
+        child = stack.enter_context(Child(servers.serve_bare, schedule))
+    else:
+        child = stack.enter_context(Child(servers.serve_relay, SyntheticFeed(schedule)))
+    return child.pid, await child.result()

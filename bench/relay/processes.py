@@ -1,0 +1,98 @@
+"""Child processes that run one coroutine each and end with their parent, and what Linux reports about a process."""
+
+import asyncio
+import multiprocessing
+import os
+import resource
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Self
+
+import uvloop
+
+from totalorder.errors import EnvironmentProblem, Error
+
+TIMEOUT_S = 120.0
+"""The longest wait for anything. It is generous because the machine may be overloaded."""
+
+Report = Callable[[Any], None]
+
+# Fifty relays start in a second or two if they are forked from a process that has imported everything.
+_CONTEXT = multiprocessing.get_context("forkserver")
+_OPEN_FILES = 4_096
+
+
+class Child:
+    """Runs `main(report, *arguments)` in another process, from entry to exit of the context."""
+
+    def __init__(self, main: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        _CONTEXT.set_forkserver_preload(["totalorder.bench.relay.servers"])
+        self._name = main.__name__
+        self._pipe, self._other_end = _CONTEXT.Pipe()
+        self._process = _CONTEXT.Process(target=_run, args=(self._other_end, main, arguments), daemon=True)
+
+    def __enter__(self) -> Self:
+        self._process.start()
+        self._other_end.close()
+        assert self._process.pid is not None
+        self.pid = self._process.pid
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+        self._process.join()
+        self._pipe.close()
+
+    async def result(self) -> Any:
+        """Return the next value that the child reports."""
+        await until(self._pipe.poll, f"the process {self._name}")
+        try:
+            return self._pipe.recv()
+        except EOFError:
+            raise Error(f"A benchmark process failed: {self._name}", remedy="See its error above") from None
+
+
+def _run(pipe: Connection, main: Callable[..., Awaitable[None]], arguments: tuple[object, ...]) -> None:
+    async def supervised() -> None:
+        # The parent never writes, so the pipe becomes readable only when the parent has ended.
+        asyncio.get_running_loop().add_reader(pipe.fileno(), os._exit, 1)
+        await main(pipe.send, *arguments)
+
+    os.setsid()  # Ctrl-C is for the parent, which then kills its children.
+    allow_many_files()
+    uvloop.run(supervised())
+
+
+async def until(condition: Callable[[], bool], what: str) -> None:
+    """Wait for a condition, or raise Error after TIMEOUT_S."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise Error(f"Timed out after {TIMEOUT_S:g} s waiting for {what}", remedy="Run it again on a quiet machine")
+        await asyncio.sleep(0.02)
+
+
+def allow_many_files() -> None:
+    """Raise this process's limit on open files, which is often 1,024."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= hard < _OPEN_FILES:
+        raise EnvironmentProblem(f"Too few open files are allowed: {hard}", remedy=f"Raise ulimit -Hn to {_OPEN_FILES}")
+    if 0 <= soft < _OPEN_FILES:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (_OPEN_FILES, hard))
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process's threads, including their time in the kernel."""
+    nanoseconds = 0
+    for path in Path(f"/proc/{pid}/task").glob("*/schedstat"):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            nanoseconds += int(path.read_text().split()[0])
+    return nanoseconds / 1e9
+
+
+def heap_bytes(pid: int) -> int:
+    """Return the resident memory of a process that is not backed by files. Socket buffers are not part of it."""
+    return 1024 * int(Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0])
