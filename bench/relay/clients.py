@@ -88,6 +88,10 @@ class Audience:
         """Wait until the clients have received this many events on average."""
         await self._until(lambda: self._received >= events * len(self._tasks), f"{events} events at each client")
 
+    def frames(self) -> float:
+        """Return how many frames with events a client has received on average."""
+        return sum(len(counts) - counts.count(0) for counts in self._counts) / len(self._counts)
+
     def arrivals(self, events: int) -> npt.NDArray[np.float64]:
         """Return when each client (row) received each event (column). Raise Error unless each received `events`."""
         wrong = [sum(counts) for counts in self._counts if sum(counts) != events]

@@ -52,11 +52,12 @@ def measure_fanout(request: Request, clients: int) -> _Part:
     )
     details = Table(
         title=f"With {_USUAL_BATCH} events per batch",
-        columns=("server", "rate / bare aiohttp", "median ms", "p99 ms", "KiB per idle client"),
+        columns=("server", "rate / bare", "frames per batch", "median ms", "p99 ms", "KiB per idle client"),
         rows=[
             (
                 server,
                 f"{each.deliveries_per_cpu_s / usual[Server.BARE].deliveries_per_cpu_s:.2f}",
+                f"{each.frames_per_batch:.2f}",
                 f"{each.median_ms:.0f}",
                 f"{each.p99_ms:.0f}",
                 f"{each.idle_client_kib:.1f}",

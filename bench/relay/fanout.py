@@ -28,6 +28,8 @@ class Trial(NamedTuple):
     """The result of one server's run."""
 
     deliveries_per_cpu_s: float
+    frames_per_batch: float
+    """Below 1, the server or the clients fell behind and several batches shared a frame, which raises the rate."""
     idle_client_kib: float
     median_ms: float
     p99_ms: float
@@ -63,7 +65,9 @@ async def measure(server: Server, *, audience_size: int, events_per_batch: int, 
         cpu_s = cpu_seconds(pid) - cpu_s
         due = np.repeat([schedule.due_at(batch + 1) for batch in range(batches)], events_per_batch)
         median, p99 = 1_000 * np.percentile(audience.arrivals(events) - due, [50, 99])
-    return Trial(audience_size * events / cpu_s, heap / 1024 / (audience_size - first), median, p99)
+    return Trial(
+        audience_size * events / cpu_s, audience.frames() / batches, heap / 1024 / (audience_size - first), median, p99
+    )
 
 
 async def _start(stack: AsyncExitStack, server: Server, schedule: Schedule) -> tuple[int, str]:

@@ -1,4 +1,4 @@
-"""`totalorder demo`: real flights through a real broker and Spark, compared with plain Kafka consumers."""
+"""`totalorder demo`: orders real flights on a real broker and Spark, and checks what the readers received."""
 
 import json
 from typing import Annotated
@@ -24,34 +24,46 @@ def register(app: typer.Typer) -> None:
 def run(
     events: Annotated[
         int | None,
-        typer.Option(min=100, max=_WHOLE_YEAR, help=f"How many events of the year 2013 ({_EVENTS:,} by default)."),
+        typer.Option(min=100, max=_WHOLE_YEAR, help=f"The number of flight events from 2013. Default: {_EVENTS:,}."),
     ] = None,
     minutes: Annotated[
         float | None,
-        typer.Option(min=0.01, max=_MOST_MINUTES, help=f"How long publishing them takes ({_MINUTES:g} by default)."),
+        typer.Option(min=0.01, max=_MOST_MINUTES, help=f"How long publishing takes. Default: {_MINUTES:g}."),
     ] = None,
     quick: Annotated[
-        bool, typer.Option("--quick", help=f"Only {_QUICK_EVENTS:,} events in {60 * _QUICK_MINUTES:g} seconds.")
+        bool, typer.Option("--quick", help=f"Publish only {_QUICK_EVENTS:,} events in {60 * _QUICK_MINUTES:g} seconds.")
+    ] = False,
+    relay: Annotated[
+        bool, typer.Option("--relay", help="Show the events in a browser through several relays, and kill one of them.")
     ] = False,
     json_output: Json = False,
 ) -> None:
-    """Exit code 1 if subscribers disagree, an event is missing or repeated, or a process died."""
+    """Run the demo. The exit code is 1 if orders differ, an event is missing or repeated, or a process fails."""
     require("demo")
     from rich.console import Console
 
-    import totalorder.streaming  # noqa: F401 (a pyspark that does not fit is told before a broker is started)
-    from totalorder.demo.run import Plan, run_demo
-    from totalorder.demo.screen import figures_table
+    import totalorder.streaming  # noqa: F401 (reports an incompatible pyspark before a broker is started)
 
-    plan = Plan(
-        events=events or (_QUICK_EVENTS if quick else _EVENTS),
-        publish_s=60 * (minutes or (_QUICK_MINUTES if quick else _MINUTES)),
-    )
-    # Programs read standard output; what is only for people goes to the other one.
-    found = run_demo(plan, Console(stderr=json_output))
-    if json_output:
-        print(json.dumps(found.as_json()))
+    count = events or (_QUICK_EVENTS if quick else _EVENTS)
+    publish_s = 60 * (minutes or (_QUICK_MINUTES if quick else _MINUTES))
+    # With --json, standard output carries only the result.
+    progress = Console(stderr=json_output)
+    if relay:
+        require("relay")
+        from totalorder.demo.relay.run import run_demo as run_relay_demo
+        from totalorder.demo.relay.verdict import render
+
+        verdict = run_relay_demo(events=count, publish_s=publish_s, console=progress)
+        ok, data, table = verdict.ok, verdict.as_json(), render(verdict)
     else:
-        Console().print(figures_table(found))
-    if not found.ok:
+        from totalorder.demo.run import Plan, run_demo
+        from totalorder.demo.screen import figures_table
+
+        found = run_demo(Plan(events=count, publish_s=publish_s), progress)
+        ok, data, table = found.ok, found.as_json(), figures_table(found)
+    if json_output:
+        print(json.dumps(data))
+    else:
+        Console().print(table)
+    if not ok:
         raise typer.Exit(1)

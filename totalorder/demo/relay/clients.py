@@ -28,7 +28,7 @@ class Record(NamedTuple):
 
 @dataclass(frozen=True)
 class Interest:
-    """What a client reads. `accepts` repeats `where` in Python, so that the verdict does not trust the relay's filter."""
+    """What a client reads. `accepts` repeats `where` in Python, as a check of the relay's filter."""
 
     name: str
     topics: Sequence[str]

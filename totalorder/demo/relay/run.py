@@ -39,7 +39,7 @@ class _Relay:
     url: str
 
     def status(self) -> dict[str, Any]:
-        return fetch_status(self.url, token=None, ca_file=None)
+        return fetch_status(self.url)
 
 
 def run_demo(*, events: int, publish_s: float, console: Console) -> Verdict:
@@ -149,7 +149,9 @@ class _Run:
             self._send_through(min(count, first + int((count - first) * (time.monotonic() - start) / seconds)))
             self._processes.check()
             received = sum(len(client.records) for client in self._clients)
-            self._screen.note(f"{len(self._sent):,} of {total:,} events, {received:,} deliveries", (len(self._sent), total))
+            self._screen.note(
+                f"{len(self._sent):,} of {total:,} events, {received:,} deliveries", (len(self._sent), total)
+            )
 
     def _send_through(self, count: int) -> None:
         for flight in self._flights[len(self._sent) : count]:
