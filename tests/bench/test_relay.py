@@ -36,7 +36,8 @@ def test_the_feed_yields_each_event_once_and_not_before_it_is_due():
                 assert all(schedule.due_at((entry.g + 2) // 3) <= time.monotonic() for entry in chunk.entries)
                 seen += [entry.g for entry in chunk.entries]
                 if chunk.through == 6:
-                    return seen
+                    break
+        return seen
 
     assert asyncio.run(read()) == [2, 3, 4, 5, 6]
     assert (len(VALUE), json.loads(VALUE)["note"].count(MARK)) == (200, 1)
