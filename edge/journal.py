@@ -51,6 +51,7 @@ class Journal:
             self.created = self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0] == 0
             if not self.created:
                 self._check(group)
+            self._db.execute("PRAGMA page_size = 1024")  # A commit changes a few bytes in each of several pages.
             self._db.execute("PRAGMA journal_mode = WAL")
             self._db.execute("PRAGMA synchronous = FULL")
             self._db.execute("PRAGMA cache_size = -1000")

@@ -29,7 +29,7 @@ class Monitor:
         self._warned: dict[str, float] = {}
         self._sizes: deque[tuple[float, int]] = deque(maxlen=60)
         self._peers: set[str] = set()
-        self.uplink: Mapping[str, object] | None = None
+        self.uplink: Mapping[str, str | int | float | bool | None] | None = None
 
     def warn(self, kind: str, message: str, *args: object) -> None:
         """Log a warning unless one of this kind was logged within the last minute."""

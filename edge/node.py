@@ -261,7 +261,8 @@ class Node:
         self._closing.set()
         with self._lock:
             self._ended = True
-        waiting: list[Future[Any]] = [item[-1] for item in (*self._publishes, *self._uplink_waits)]
+        waiting: list[Future[Any]] = [future for _, _, future in self._publishes]
+        waiting += [future for _, future in self._uplink_waits]
         while not self._commands.empty():
             waiting.append(self._commands.get()[1])
         for future in [self.started, *self._running, *(f for f in waiting if f.set_running_or_notify_cancel())]:

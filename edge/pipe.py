@@ -14,7 +14,8 @@ from concurrent.futures import CancelledError
 
 import msgspec
 
-from totalorder.edge.core.events import MAX_VALUE_BYTES, EdgeEvent, Missed
+from totalorder.edge.core.events import MAX_VALUE_BYTES, EdgeEvent, Missed, Place
+from totalorder.edge.core.messages import ROUND_S
 from totalorder.edge.group import EdgeGroup
 from totalorder.edge.monitor import LOG
 from totalorder.errors import LimitExceeded, PayloadError, SettingsError
@@ -74,6 +75,7 @@ class Pipe:
         self._group, self._topic, self._json_input = group, topic, json_input
         self._receipts, self._deliver, self._exit_at_eof = receipts, deliver, exit_at_eof
         self._read = self._handled = 0
+        self._published = self._printed = Place(0, 0, 0)
         self.refused = 0
 
     async def run(self) -> None:
@@ -113,6 +115,8 @@ class Pipe:
         async for item in self._group:
             _print(_as_json(item))
             await self._group.ack(item)
+            if isinstance(item, EdgeEvent):
+                self._printed = max(self._printed, item.place)
             await asyncio.sleep(0)  # A long backlog must not keep the input and the signals waiting.
 
     async def _publish_input(self) -> None:
@@ -134,6 +138,8 @@ class Pipe:
             self._handled += len(batch)
         if not self._exit_at_eof:
             await asyncio.Event().wait()
+        while self._deliver and self._printed < self._published:
+            await asyncio.sleep(ROUND_S)
 
     async def _publish(self, number: int, line: bytes) -> None:
         line = line.removesuffix(b"\r")
@@ -141,7 +147,8 @@ class Pipe:
             return
         receipt: dict[str, object]
         try:
-            receipt = {"published": str(await self._group.publish(*self._parse(line)))}
+            self._published = await self._group.publish(*self._parse(line))
+            receipt = {"published": str(self._published)}
         except (LimitExceeded, PayloadError, SettingsError) as error:
             self.refused += 1
             LOG.error("Line %d was not published. %s", number, error)

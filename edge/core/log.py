@@ -107,12 +107,13 @@ class EventLog:
         return found if entry.part == entry.parts - 1 else found - entry.part - 1
 
     def trimmable(self, keep_for_uplink: bool) -> Iterator[tuple[SourceState, int, int]]:
-        """Yield each source with entries that only retention keeps, their end, and the round of the oldest."""
+        """Yield each source with events that only retention keeps, their end, and when the oldest was complete."""
         for source, state in self.sources.items():
             last = min(state.acked, state.complete, state.uplinked if keep_for_uplink else state.top)
             if last > state.floor:
                 if source not in self._oldest:
-                    self._oldest[source] = self._store.entries(source, state.floor, state.floor + 1)[0][1]
+                    end = state.floor + self._store.entries(source, state.floor, state.floor + 1)[0][0].parts
+                    self._oldest[source] = self._store.entries(source, end - 1, end)[0][1]
                 yield state, last, self._oldest[source]
 
     def trim(self, cutoff: int, keep_for_uplink: bool) -> None:

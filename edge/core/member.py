@@ -89,7 +89,7 @@ class Member:
         self._fresh: list[Entry] = []
         self._fresh_bytes = self._published_bytes = 0
         self._earlier_balls: deque[list[Entry]] = deque(maxlen=3)
-        self._committed_round = self.state.round
+        self._committed_round = self._delivery_round = self.state.round
         self._committed_deliveries = self.state.deliveries
         self._dirty = False
         self._join_low, self._join_until = 0, self.state.round + JOIN_ROUNDS
@@ -299,8 +299,10 @@ class Member:
                 self._record(source, floor, Outcome.MISSED)
 
     def _deliver(self) -> None:
-        if self._queue:
+        # Delivering costs a disk sync, so a steady stream is delivered in every second round.
+        if self._queue and self.state.round > self._delivery_round + 1:
             for (_, source, sequence), late in self._queue.release(self._repair.barrier()):
+                self._delivery_round = self.state.round
                 self.counts["delivered"] += 1
                 self.counts["late"] += late
                 self._record(source, sequence, Outcome.LATE if late else Outcome.IN_ORDER)
@@ -324,7 +326,7 @@ class Member:
         if self.used_bytes > 0.9 * self.settings.journal_bytes:  # Retention gives way, an eighth at a time.
             oldest = min((arrived for _, _, arrived in self.log.trimmable(keep)), default=now)
             cutoff = max(cutoff, min(oldest + (now - oldest) // 8, now - _MIN_RETENTION_ROUNDS))
-        self.log.trim(cutoff, keep)
+        self.log.trim(cutoff - self._repair.extra_retention, keep)
         self.used_bytes = self._store.used_bytes()
 
     # The application's side

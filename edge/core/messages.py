@@ -57,7 +57,7 @@ class Digest(Struct, array_like=True, tag=2):
     low: Number
     high: Number
     rows: list[tuple[Number, Number, Number]]
-    budget: Annotated[int, Meta(ge=1, le=64)]
+    budget: Annotated[int, Meta(ge=2, le=64)]
     urgent: bool
 
 
@@ -81,9 +81,13 @@ class Query(Struct, array_like=True, tag=4):
 
 
 class Holdings(Struct, array_like=True, tag=5):
-    """Each row has a source, the last deleted sequence number, its time, and the last sequence number."""
+    """Each row has a source, the last deleted sequence number, its time, and the last sequence number.
+
+    `kept` is set in the response to a query. The sender then keeps the entries that it has for some seconds more.
+    """
 
     rows: list[tuple[Number, Number, Number, Number]]
+    kept: bool
 
 
 class Gossip(Struct, array_like=True, tag=6):

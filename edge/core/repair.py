@@ -28,8 +28,10 @@ _RETRY_ROUNDS = 3
 _SPREADING_ROUNDS = 2
 _MAX_DIGESTS = 8
 _RESPONSE_DATAGRAMS = 24
+_ROUTINE_DATAGRAMS = 2
 _HOLDINGS_ROWS = 30
 _MAX_SEARCH_ROUNDS = 250
+_KEEP_ROUNDS = 400
 _START: PlaceKey = (0, 0, 0)
 
 
@@ -44,12 +46,14 @@ class _Wait:
 
 @dataclass(slots=True)
 class _Search:
-    """A search among all peers for a source's next entries, which one peer has trimmed up to `floor`."""
+    """A search among all peers for a source's next entries, which one peer has trimmed.
 
-    floor: int
-    floor_time: int
+    `best` has the least floor that a response named, its time and that peer. `lacking` has the peers that responded.
+    """
+
     since: int
     blocks_delivery: bool
+    best: tuple[int, int, Address] | None = None
     lacking: set[int] = field(default_factory=set)
 
 
@@ -65,6 +69,7 @@ class Repair:
         self._searches: dict[int, _Search] = {}
         self._busy_until = 0
         self._turn = 0
+        self._keep_until = 0
 
     def catch_up(self) -> None:
         """Hold delivery back until a peer has said what this member lacks."""
@@ -107,7 +112,7 @@ class Repair:
             self._request_missing()
         if routine is not None and not self._backlogs:
             self._turn += 1
-            self._send_digests([self._turn % self._digest_count()], routine, urgent=False)
+            self._send_digests([self._turn % self._digest_count()], routine, _ROUTINE_DATAGRAMS, urgent=False)
 
     def _request_missing(self) -> None:
         waits = [*self._backlogs.values(), *self._gaps.values()]
@@ -125,7 +130,8 @@ class Repair:
         if self._backlogs:  # A member that lags in one range of sources probably lags in the others.
             self._turn += 1
             indexes += [(self._turn + step) % count for step in range(min(count, _MAX_DIGESTS))]
-        self._send_digests(list(dict.fromkeys(indexes))[:_MAX_DIGESTS], holder, urgent=bool(self._gaps))
+        indexes = list(dict.fromkeys(indexes))[:_MAX_DIGESTS]
+        self._send_digests(indexes, holder, _RESPONSE_DATAGRAMS // len(indexes), urgent=bool(self._gaps))
         self._busy_until = self._state.round + _RETRY_ROUNDS
 
     def _digest_count(self) -> int:
@@ -135,11 +141,11 @@ class Repair:
         ids, start, end = self._log.ids, index * DIGEST_ROWS, (index + 1) * DIGEST_ROWS
         return ids[start - 1] + 1 if index else 0, ids[end - 1] if end < len(ids) else MAX_SOURCE
 
-    def _send_digests(self, indexes: list[int], to: Address, *, urgent: bool) -> None:
+    def _send_digests(self, indexes: list[int], to: Address, budget: int, *, urgent: bool) -> None:
         for index in indexes:
             states = [self._log.sources[s] for s in self._log.ids[index * DIGEST_ROWS : (index + 1) * DIGEST_ROWS]]
             rows = [(s.source, s.top, s.top - min(s.uplinked, s.complete)) for s in states]
-            self._outbox.append((Digest(*self._range(index), rows, _RESPONSE_DATAGRAMS // len(indexes), urgent), [to]))
+            self._outbox.append((Digest(*self._range(index), rows, budget, urgent), [to]))
 
     def on_digest(self, sender: Peer, digest: Digest) -> None:
         log, has = self._log, {source: top for source, top, _ in digest.rows}
@@ -151,12 +157,12 @@ class Repair:
             elif top < state.top:
                 ranges.append((source, top, state.top))
         if trimmed:
-            self.on_query(sender, Query(trimmed[: 4 * _HOLDINGS_ROWS]))
+            self._send_holdings(sender, trimmed[: 4 * _HOLDINGS_ROWS], kept=False)
         batches = []
         if ranges:
             newest = self._state.round - (0 if digest.urgent else _SPREADING_ROUNDS)
             entries = (entry for entry, arrived in log.scan(ranges) if arrived <= newest)
-            batches = list(islice(pack(entries), max(digest.budget, 2)))
+            batches = list(islice(pack(entries), digest.budget))
         pending = batches[0][0].key if len(batches) > 1 else None
         for number, batch in enumerate(batches or [[]], 1):
             self._outbox.append(
@@ -172,27 +178,38 @@ class Repair:
             self._busy_until = 0
 
     def on_query(self, sender: Peer, query: Query) -> None:
+        self._keep_until = self._state.round + _KEEP_ROUNDS
+        self._send_holdings(sender, query.sources, kept=True)
+
+    @property
+    def extra_retention(self) -> int:
+        """The rounds by which to delay trimming while a peer searches.
+
+        Without the delay, steady trimming would delete the oldest entries again before the peer could fetch them.
+        """
+        return _KEEP_ROUNDS if self._state.round < self._keep_until else 0
+
+    def _send_holdings(self, to: Peer, sources: list[int], *, kept: bool) -> None:
         rows = [
             (source, s.floor, s.floor_time, s.top) if (s := self._log.sources.get(source)) else (source, 0, 0, 0)
-            for source in query.sources
+            for source in sources
         ]
-        self._outbox.extend((Holdings(some), [sender.address]) for some in chunks(rows, _HOLDINGS_ROWS))
+        self._outbox.extend((Holdings(some, kept), [to.address]) for some in chunks(rows, _HOLDINGS_ROWS))
 
     def on_holdings(self, sender: Peer, holdings: Holdings) -> None:
         now = self._state.round
         for source, floor, floor_time, top in holdings.rows:
             state, search = self._log.sources.get(source) or self._log.edit(source), self._searches.get(source)
-            if floor > state.top:
-                if search is None:
-                    search = self._searches[source] = _Search(floor, floor_time, now, top > state.delivered)
-                search.floor, search.floor_time = min((search.floor, search.floor_time), (floor, floor_time))
             if search is None:
-                continue
-            if floor <= state.top < top:
+                if floor > state.top:
+                    self._searches[source] = _Search(now, blocks_delivery=top > state.delivered)
+            elif floor <= state.top < top:
                 del self._searches[source]
                 self._gaps[source] = _Wait(self._end(source), now + BARRIER_ROUNDS, sender.address)
-            else:
+            elif holdings.kept:
                 search.lacking.add(sender.source)
+                if floor > state.top and (search.best is None or floor < search.best[0]):
+                    search.best = floor, floor_time, sender.address
 
     def search(self) -> list[tuple[int, int, int]]:
         """Query peers for trimmed entries, and return (source, floor, time) for those that no live peer has."""
@@ -207,9 +224,11 @@ class Repair:
             # The minimum gives a member that has just started or merged the time to learn who is alive.
             due = now - search.since >= (_MAX_SEARCH_ROUNDS if unasked else BARRIER_ROUNDS)
             if due and state.delivered >= state.complete:
-                lost.append((source, search.floor, search.floor_time))
                 del self._searches[source]
-                self._gaps[source] = _Wait((search.floor_time, source, search.floor), now + 2 * _RETRY_ROUNDS, None)
+                if search.best is not None:
+                    floor, time, holder = search.best
+                    lost.append((source, floor, time))
+                    self._gaps[source] = _Wait((time, source, floor), now + 2 * _RETRY_ROUNDS, holder)
             elif due:
                 search.blocks_delivery = False  # The source's earlier events must be delivered first.
             for address in unasked:

@@ -1,5 +1,6 @@
 """`totalorder edge`: run and inspect the members of an edge group."""
 
+import sys
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -46,7 +47,9 @@ def run(
         bool, typer.Option("--receipts", help="Print each input line's place when the event is on disk.")
     ] = False,
     publish_only: Annotated[bool, typer.Option("--publish-only", help="Do not print the group's events.")] = False,
-    exit_at_eof: Annotated[bool, typer.Option("--exit-at-eof", help="Stop when all input is published.")] = False,
+    exit_at_eof: Annotated[
+        bool, typer.Option("--exit-at-eof", help="Stop when all input is published and printed.")
+    ] = False,
     start: Annotated[
         Literal["now", "earliest"], typer.Option(help="Where a member with a new journal starts to deliver.")
     ] = "now",
@@ -67,9 +70,10 @@ def run(
         Path | None, typer.Option(metavar="FILE", help="For drills: drop the datagrams that this JSON file describes.")
     ] = None,
 ) -> None:
-    """Run a member: publish each input line, and print events as JSON lines.
+    """Run a member that publishes lines and prints events.
 
-    The member runs until it gets SIGINT or SIGTERM. The exit code is 1 if it refused an input line.
+    Each input line is one event, and each delivery is one line of JSON. The member runs until it gets SIGINT or
+    SIGTERM. The exit code is 1 if it refused an input line.
     """
     require("edge")
     import asyncio
@@ -80,6 +84,8 @@ def run(
     from totalorder.edge.pipe import Pipe
     from totalorder.edge.settings import check_name
 
+    if sys.stdout is None and (receipts or not publish_only):
+        raise SettingsError("Standard output is closed", remedy="Redirect it to a file, or use --publish-only.")
     gateway = None
     if uplink is not None:
         from totalorder.edge.uplink import Uplink
@@ -180,7 +186,7 @@ def _describe(status: dict[str, Any]) -> list[tuple[str, str]]:
 def demo(
     kafka: Annotated[bool, typer.Option(help="Start a local Kafka broker and uplink to it. This needs Java.")] = True,
 ) -> None:
-    """Run eight members on this machine through loss, a split and a crash."""
+    """Show eight members surviving loss, a split and a crash."""
     require("edge")
     from totalorder.edge.demo.run import run_demo
 
