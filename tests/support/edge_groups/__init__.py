@@ -1,0 +1,1 @@
+"""Test support for edge groups: an independent checker, a seeded simulation, and groups of real processes."""
