@@ -20,7 +20,7 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup demo test test-long simulate torture mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
+.PHONY: help setup browser demo test test-slow test-long simulate torture mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
 
 help:
 	@echo "make setup | demo | test | test-long | simulate | torture | mutants | vectors | api | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
@@ -28,16 +28,24 @@ help:
 setup:
 	@$(PYTHON) scripts/setup.py
 
+# The set-up, and Chromium and Node.js for the tests of the relay's page and JavaScript client.
+browser:
+	@$(PYTHON) scripts/setup.py --browser
+
 demo: setup
 	@$(VENV)/totalorder demo $(ARGS)
 
-# Three processes, each with a broker and a Spark of its own, which take the next test as they are ready: tests on a
-# broker wait so much that two would leave a third of two cores idle.
+# Three workers, because broker tests wait so much that two would leave a third of two cores idle. One worker runs all
+# Spark tests of this tier, so Spark starts once. tests/support/tiers.py defines the tiers.
 test: setup
-	@$(VENV)/python -m pytest -n 3 --maxschedchunk 1 -m "not long" $(ARGS)
+	@$(VENV)/python -m pytest -n 3 --dist loadgroup -m "not slow and not long" $(ARGS)
 
-# What CI has no time for, before a release and after a change of what it is about.
-test-long: setup
+# The other tests that CI runs. Each worker has its own broker and Spark.
+test-slow: browser
+	@$(VENV)/python -m pytest -n 3 --maxschedchunk 1 -m "slow and not long" $(ARGS)
+
+# Tests that CI has no time for. Run them before a release, and after a change to their subject.
+test-long: browser
 	@$(VENV)/python -m pytest -n 2 --maxschedchunk 1 -m long $(ARGS)
 	@$(MAKE) --no-print-directory -j 2 $(addprefix smoke-,$(SMOKED_LONG) $(SMOKED_LONG_WITH_FILES))
 
@@ -86,7 +94,7 @@ smoke-%:
 # What CI runs before the tests, two at a time: types keep one core busy, and benchmarks wait now and then. All of
 # them, even when one fails.
 checks: setup
-	@$(MAKE) --no-print-directory -k -j 2 lint typecheck $(addprefix smoke-,$(SMOKED) $(SMOKED_WITH_FILES))
+	@$(MAKE) --no-print-directory -k -j 2 lint typecheck docs $(addprefix smoke-,$(SMOKED) $(SMOKED_WITH_FILES))
 
 lint: setup
 	@$(VENV)/ruff check .

@@ -30,6 +30,8 @@ def main() -> None:
     install_packages()
     ensure_java()
     fetch_jars()
+    if "--browser" in sys.argv:
+        ensure_browser()
 
 
 def say(text: str) -> None:
@@ -130,6 +132,13 @@ def ensure_java() -> None:
         if not apt_install(JAVA_PACKAGES):
             fail(problem.remedy)
         find_java()
+
+
+def ensure_browser() -> None:
+    """Install Chromium and Node.js, which the tests of the relay's JavaScript client need."""
+    for program, package in (("chromium", "chromium"), ("node", "nodejs")):
+        if shutil.which(program) is None and not apt_install((package,)):
+            fail(f"the browser tests need {program} on PATH; install the package {package}")
 
 
 def apt_install(names: "tuple[str, ...]") -> bool:

@@ -1,4 +1,4 @@
-"""One real broker for the whole run, started when the first test asks for it."""
+"""Test tiers, and one real broker per worker, started when the first test needs it."""
 
 import signal
 from collections.abc import Callable, Generator, Iterator
@@ -7,6 +7,7 @@ import pytest
 from hypothesis import settings
 from kafka import KafkaAdminClient
 from kafka.errors import InvalidReplicationFactorError
+from tiers import is_slow
 from waiting import wait_until
 
 from totalorder.broker import LocalBroker
@@ -15,27 +16,35 @@ from totalorder.sequencer.wire import invariants
 
 NewTopic = Callable[..., str]
 
-# The speed of a machine is nobody's fault; a failing example prints what repeats it.
+# No deadline, because machines are noisy. A failing example prints a blob that reproduces it.
 settings.register_profile("totalorder", deadline=None, print_blob=True)
 settings.load_profile("totalorder")
 
 
 _WALKS_EVERY = 7
-"""Whole states are walked at each so many-th chance (sequencer/wire/invariants.py)."""
+"""The expensive invariants are checked at every seventh opportunity (sequencer/wire/invariants.py)."""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def pytest_configure() -> None:
-    """A shell starts what it puts in the background with Ctrl-C ignored, and what tests start would inherit that."""
+    """Restore Ctrl-C: a shell starts background jobs with SIGINT ignored, and child processes would inherit that."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark the slow tier before `-m` selects tests, and keep the fast tier's Spark tests on one worker."""
+    for item in items:
+        if is_slow(item):
+            item.add_marker(pytest.mark.slow)
+        elif item.get_closest_marker("spark"):
+            item.add_marker(pytest.mark.xdist_group("spark"))
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol() -> Generator[None, object, object]:
-    """Commands that a test runs within this process leave handlers of signals, and what is forked later has them too:
-    a process that does not end by SIGTERM, for one.
-    """
+    """Restore signal handlers after each test. Commands install their own, and later forks would inherit them."""
     former = {number: signal.getsignal(number) for number in _SIGNALS}
     try:
         return (yield)
@@ -46,7 +55,7 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _whole_states() -> Iterator[None]:
-    """Dear invariants are looked at in the process of the tests."""
+    """Enable the expensive invariant checks in the test process."""
     with invariants.looking(_WALKS_EVERY):
         yield
 
@@ -77,7 +86,7 @@ def unique_name(_unique: Iterator[int]) -> Callable[[str], str]:
 
 
 def _is_made(admin: KafkaAdminClient, name: str, partitions: int, configs: dict[str, str]) -> bool:
-    """False where no broker can take the topic just now: a machine that stood still has had its broker fenced."""
+    """Create a topic. Return False if the broker is fenced at the moment, as after a stall of the machine."""
     try:
         admin.create_topics({name: {"num_partitions": partitions, "configs": configs}})
     except InvalidReplicationFactorError:

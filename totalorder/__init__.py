@@ -1,7 +1,7 @@
 """Total notification ordering on Kafka: any two subscribers deliver their common events in one order.
 
-This module is the door: the public names, loaded at first use, so that `import totalorder` costs nothing and needs
-neither Spark nor a Kafka client.
+This module exports the public API. Each name loads on first use, so `import totalorder` is fast and needs neither
+Spark nor a Kafka client. The package also holds the settings, errors, command line, local broker and Kafka layer.
 """
 
 from importlib import import_module
@@ -9,6 +9,13 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from totalorder.broker import LocalBroker as LocalBroker
+    from totalorder.edge import (
+        EdgeEvent as EdgeEvent,
+        EdgeGroup as EdgeGroup,
+        Missed as Missed,
+        Place as Place,
+        Uplink as Uplink,
+    )
     from totalorder.errors import (
         AlreadyDone as AlreadyDone,
         BrokerUnavailable as BrokerUnavailable,
@@ -30,6 +37,12 @@ if TYPE_CHECKING:
         StoreUnavailable as StoreUnavailable,
         SubscriptionEnded as SubscriptionEnded,
         WireError as WireError,
+    )
+    from totalorder.relay import (
+        AccessDenied as AccessDenied,
+        AsyncRelayReader as AsyncRelayReader,
+        RelayReader as RelayReader,
+        RelayUnavailable as RelayUnavailable,
     )
     from totalorder.subscriber import (
         AsyncSubscriber as AsyncSubscriber,
@@ -71,7 +84,14 @@ _ERRORS = (
     "SubscriptionEnded",
     "WireError",
 )
+_OF_EXTRAS = {
+    "SqlAlchemyPositions": "totalorder.subscriber.positions.sqlalchemy",
+    **dict.fromkeys(("AccessDenied", "AsyncRelayReader", "RelayReader", "RelayUnavailable"), "totalorder.relay"),
+    **dict.fromkeys(("EdgeEvent", "EdgeGroup", "Missed", "Place", "Uplink"), "totalorder.edge"),
+}
+"""Names that need an extra. `from totalorder import *` leaves them out."""
 _HOMES = {
+    **_OF_EXTRAS,
     "AsyncSubscriber": "totalorder.subscriber",
     "Event": "totalorder.subscriber",
     "EventBatch": "totalorder.subscriber",
@@ -80,7 +100,6 @@ _HOMES = {
     "PassedOver": "totalorder.subscriber",
     "Position": "totalorder.subscriber",
     "Retry": "totalorder.subscriber",
-    "SqlAlchemyPositions": "totalorder.subscriber.positions.sqlalchemy",
     "SqlitePositions": "totalorder.subscriber",
     "Reader": "totalorder.subscriber",
     "Subscriber": "totalorder.subscriber",
@@ -88,10 +107,7 @@ _HOMES = {
     "payloads": "totalorder.subscriber",
 } | dict.fromkeys(_ERRORS, "totalorder.errors")
 
-_OF_EXTRAS = {"SqlAlchemyPositions"}
-"""What `from totalorder import *` must not ask for."""
-
-__all__ = ["__version__", *sorted(_HOMES.keys() - _OF_EXTRAS)]
+__all__ = ["__version__", *sorted(_HOMES.keys() - _OF_EXTRAS.keys())]
 
 
 def __getattr__(name: str) -> object:

@@ -14,9 +14,10 @@ STEPS = 800
 
 
 @pytest.mark.timeout(1200)
-def test_overlapping_processes_of_an_id_never_deliver_twice_without_a_flag() -> None:
+@pytest.mark.parametrize("seeds", [SEEDS[::3], pytest.param([*SEEDS[1::3], *SEEDS[2::3]], marks=pytest.mark.slow)])
+def test_overlapping_processes_of_an_id_never_deliver_twice_without_a_flag(seeds) -> None:
     delivered, failed = 0, []
-    for seed in SEEDS:
+    for seed in seeds:
         try:
             world = TwinWorld(seed)
             world.run(STEPS)
@@ -26,5 +27,5 @@ def test_overlapping_processes_of_an_id_never_deliver_twice_without_a_flag() -> 
             failed.append((seed, traceback.format_exc()))
     if failed:
         seed, trace = failed[0]
-        pytest.fail(f"{len(failed)} of {len(SEEDS)} worlds, first seed {seed}:\n{trace}", pytrace=False)
-    assert delivered > 10 * len(SEEDS)
+        pytest.fail(f"{len(failed)} of {len(seeds)} runs, first seed {seed}:\n{trace}", pytrace=False)
+    assert delivered > 10 * len(seeds)

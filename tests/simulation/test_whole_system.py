@@ -1,51 +1,57 @@
-"""The whole system from one seed. A failure tells the command that repeats it; for more seeds: `make simulate`."""
+"""The whole system from one seed. A failure prints the command that reproduces it; `make simulate` runs more seeds."""
 
 import pytest
 from sim.run import Case, run
 
 RARE = (2489, 16355)
-"""Worlds that show what few do. 2489: a request to retire a topic, which is not signed as it must be, comes in the
-batch that has the first events of that topic, and changes nothing (`_topics_shown` of the engine). 16355: of a
-partition that is new to a subscriber with m = 2, one stamps partition names an offset before another one names an
-earlier, in the same batch (`ready_batch` of the delivery machine). When a change of the simulation makes another world
-of it, look for one: break that rule, and run many.
+"""Runs that reach rare cases. 2489: an unsigned request to retire a topic arrives in the batch with the topic's first
+events, and must change nothing (the engine). 16355: with m = 2, two stamps partitions name offsets of a new partition
+in descending order within one batch (`ready_batch` of the delivery machine). If a change to the simulation alters these
+runs, find replacements by breaking the rule and running many seeds.
 """
 FAILED_ONCE = (1379, 2470, 2635, 5531, 5645, 6870, 7335, 8785, 9632)
 CAME_LATER = ("tenants", "rekeys", "outruns")
-"""Faults that those worlds did not have, and that would make others of them."""
+"""Faults that those runs did not have. Enabling them would change the schedule."""
 REKEYED = 2861
-"""The checkpoint is lost amid a batch that refuses a former key's request; stamps show that, and grants do not yet."""
+"""The checkpoint is lost during a batch that rejects a former key's request. Stamps show it, and grants do not yet."""
 FORGOTTEN = 5190
-"""Compaction takes a grant of more topics that nobody has seen, and the audit `gaps` misses their events."""
+"""Compaction removes a grant of more topics before anyone has read it, and the audit `gaps` misses their events."""
 OUTRUN = 1458
-"""A log of stamps begins with a late copy, behind which batches are missing."""
-LATER = (
-    Case(4376, 295, ("pauses", "bytes", "stands")),  # retention outruns a leap that has found a partition empty
-    Case(7145, 218, ("bytes",)),  # two contents of the last cut differ by a claim alone
+"""A stamps partition starts with a stale duplicate, and batches after it are missing."""
+MINIMISED = (
+    Case(4376, 295, ("pauses", "bytes", "stands")),  # retention overtakes a gap skip that found a partition empty
+    Case(7145, 218, ("bytes",)),  # two versions of the last cut differ only by a claim
     Case(8057, 32, ("anew", "bytes", "stands", "fails")),  # two splits before the first batch
-    Case(9955, 23, ("pauses", "mixes")),  # a Reader stops at a loss in a batch that another partition has no more
+    Case(9955, 23, ("pauses", "mixes")),  # a Reader stops at a loss in a batch that another partition has deleted
 )
-"""Found among 10,000, and made small."""
-CASES = (
-    *map(Case, (*range(200), REKEYED, FORGOTTEN)),
+REGRESSIONS = (
+    *map(Case, (REKEYED, FORGOTTEN)),
     *(Case(seed, without=CAME_LATER) for seed in (*RARE, *FAILED_ONCE)),
     Case(OUTRUN, without=("tenants", "rekeys")),
-    *LATER,
+    *MINIMISED,
 )
+GROUPS = [
+    pytest.param((*map(Case, range(40)), *REGRESSIONS), id="0-39 and regressions"),
+    *(
+        pytest.param(tuple(map(Case, range(first, first + 80))), id=f"{first}-{first + 79}", marks=pytest.mark.slow)
+        for first in (40, 120)
+    ),
+]
 
 
 @pytest.mark.timeout(1200)
-def test_promise_holds_in_every_world() -> None:
+@pytest.mark.parametrize("cases", GROUPS)
+def test_promise_holds_in_every_world(cases) -> None:
     delivered = lost = redelivered = leaps = snapshots = 0
-    for case in CASES:
+    for case in cases:
         outcome = run(case)
         if outcome.failure:
             pytest.fail(f"{outcome.case.command}\n{outcome.failure}", pytrace=False)
         delivered += outcome.delivered
         lost, redelivered = lost + outcome.lost, redelivered + outcome.redelivered
         leaps, snapshots = leaps + outcome.leaps, snapshots + outcome.snapshots
-    assert delivered - lost > 50 * len(CASES)
-    assert lost > len(CASES)
-    assert redelivered > len(CASES)
-    assert leaps > 0.1 * len(CASES)
-    assert snapshots > 0.1 * len(CASES)
+    assert delivered - lost > 50 * len(cases)
+    assert lost > len(cases)
+    assert redelivered > len(cases)
+    assert leaps > 0.1 * len(cases)
+    assert snapshots > 0.1 * len(cases)

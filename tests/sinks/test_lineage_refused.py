@@ -44,7 +44,7 @@ class Unreachable:
 
 
 def test_what_fails_at_the_end_does_not_hide_the_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("totalorder.sinks.runner.Topics", Unreachable)
+    monkeypatch.setattr("totalorder.sinks.runner.TopicAdmin", Unreachable)
     job = Lineage(LineageSettings(tables=str(tmp_path), domain="nowhere"))
     with capture_logs() as said, pytest.raises(PreflightFailed, match=r"has no topic nowhere\.cuts, nowhere\.grants"):
         job.start()

@@ -1,4 +1,4 @@
-"""The package is what the folders are, imports cost what they must, and tools and pins agree with each other."""
+"""The package list matches the folders, imports stay light, and the pins match the dependencies."""
 
 import importlib.metadata
 import re
@@ -48,8 +48,10 @@ def test_every_public_name_is_there() -> None:
 
 
 def test_completion_offers_every_public_name() -> None:
-    """Those of extras too, which `import *` must not ask for."""
-    assert set(dir(totalorder)) == {*totalorder.__all__, "SqlAlchemyPositions"}
+    """Including the names of extras, which `import *` leaves out."""
+    relay = {"AccessDenied", "AsyncRelayReader", "RelayReader", "RelayUnavailable"}
+    edge = {"EdgeEvent", "EdgeGroup", "Missed", "Place", "Uplink"}
+    assert set(dir(totalorder)) == {*totalorder.__all__, "SqlAlchemyPositions", *relay, *edge}
 
 
 def test_the_door_is_light() -> None:
@@ -66,7 +68,7 @@ def test_who_has_no_key_pair_does_not_load_cryptography() -> None:
 
 
 def test_receipts_are_made_without_pyarrow() -> None:
-    """It takes 35 MB, and imports pandas on the way where that is installed: half a second."""
+    """pyarrow takes 35 MB, and half a second to import pandas if that is installed."""
     row = "dict.fromkeys(('generation', 'sequence', 'topic', 'source', 'offset', 'n', 'g', 'delivered_ms'), one)"
     made = (
         "import numpy as np; from totalorder.sequencer.wire.receipts import Receipts, encode_receipts\n"

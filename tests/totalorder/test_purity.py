@@ -1,4 +1,4 @@
-"""The pure rooms decide, and touch nothing: what a file of theirs may import, and call."""
+"""The pure packages have no clock, I/O or randomness of their own. This limits what they may import and call."""
 
 import ast
 from collections.abc import Iterator
@@ -10,10 +10,10 @@ ROOT = Path(__file__).resolve().parents[2]
 CALCULATING = {
     "bisect", "collections", "contextlib", "cryptography", "dataclasses", "functools", "hashlib", "heapq", "hmac",
     "itertools", "json", "math", "nanoarrow", "numba", "numpy", "pyarrow", "re", "struct", "typing", "zlib",
-    "zstandard",
+    "zstandard", "array", "base64", "enum", "msgspec", "operator",
 }  # fmt: skip
-"""What has no clock, does no I/O, and starts nothing by itself."""
-ROOMS = {
+"""Libraries that only compute."""
+PACKAGES = {
     "sequencer": {"totalorder.errors", "totalorder.sequencer"},
     "sequencer/wire": {"totalorder.errors", "totalorder.sequencer.wire"},
     "subscriber/delivery": {"totalorder.errors", "totalorder.sequencer.wire", "totalorder.subscriber.delivery"},
@@ -21,8 +21,13 @@ ROOMS = {
         *("totalorder.errors", "totalorder.sequencer.wire"),
         *("totalorder.subscriber.delivery", "totalorder.subscriber.reading"),
     },
+    "relay/core": {"totalorder.errors", "totalorder.relay.core"},
+    "relay/overlay": {"totalorder.errors", "totalorder.relay.core", "totalorder.relay.overlay"},
+    "edge/core": {"totalorder.errors", "totalorder.edge.core"},
 }
-FORBIDDEN_CALLS = {"open", "input", "print", "exec", "eval", "__import__"}
+SEEDED = {"edge/core"}
+"""Packages that take a `Random` from their caller. They may name the class, but must not create one."""
+FORBIDDEN_CALLS = {"open", "input", "print", "exec", "eval", "__import__", "Random"}
 
 
 def imported(tree: ast.AST) -> Iterator[str]:
@@ -33,29 +38,32 @@ def imported(tree: ast.AST) -> Iterator[str]:
             yield "." * node.level + (node.module or "")
 
 
-def strange(source: str, rooms: set[str]) -> list[str]:
-    """What a file imports or calls that a pure room may not."""
+def impurities(source: str, packages: set[str]) -> list[str]:
+    """The imports and calls in a file that a pure package may not have."""
     tree = ast.parse(source)
     found = [
         name
         for name in imported(tree)
         if name.partition(".")[0] not in CALCULATING
-        and not any(name == room or name.startswith(f"{room}.") for room in rooms)
+        and not any(name == package or name.startswith(f"{package}.") for package in packages)
     ]
     calls = [node.func for node in ast.walk(tree) if isinstance(node, ast.Call)]
     found += [call.id for call in calls if isinstance(call, ast.Name) and call.id in FORBIDDEN_CALLS]
-    # numpy and cryptography have chance, and Arrow and zstandard have files.
+    # numpy and cryptography offer randomness, and Arrow and zstandard offer files.
     attributes = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     return found + sorted(
         attributes & {"random", "generate", "memory_map", "OSFile", "from_path", "from_url", "open", "fs", "datetime64"}
     )
 
 
-@pytest.mark.parametrize("room", sorted(ROOMS))
-def test_a_pure_room_has_no_clock_no_chance_and_no_io(room: str) -> None:
-    files = sorted((ROOT / room).rglob("*.py"))
+@pytest.mark.parametrize("package", sorted(PACKAGES))
+def test_a_pure_package_has_no_clock_no_chance_and_no_io(package: str) -> None:
+    files = sorted((ROOT / package).rglob("*.py"))
     assert len(files) > 4
-    wrong = {path.name: strange(path.read_text(encoding="utf-8"), ROOMS[room]) for path in files}
+    sources = {path.name: path.read_text(encoding="utf-8") for path in files}
+    if package in SEEDED:
+        sources = {name: source.replace("from random import Random\n", "") for name, source in sources.items()}
+    wrong = {name: impurities(source, PACKAGES[package]) for name, source in sources.items()}
     assert not {name: found for name, found in wrong.items() if found}
 
 
@@ -73,7 +81,7 @@ def test_a_pure_room_has_no_clock_no_chance_and_no_io(room: str) -> None:
     ],
 )
 def test_the_rule_would_see_it(source: str) -> None:
-    assert strange(source, ROOMS["sequencer"])
+    assert impurities(source, PACKAGES["sequencer"])
 
 
 def test_a_subscriber_has_of_the_sequencer_what_goes_over_the_wire() -> None:
