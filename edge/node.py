@@ -236,19 +236,16 @@ class Node:
         if not member.state.joined:
             self._journal.rollback()
             return
-
-        def unconfirmed() -> bool:
-            return member.source in member.log.sources and member.replicated < member.log.sources[member.source].top
-
         while True:
             self._next_round()
-            waited = member.state.round - start
-            reachable = member.membership.live() or (waited < _LINGER_ROUNDS // 4 and member.membership.contacts())
-            if not (unconfirmed() and reachable and waited < _LINGER_ROUNDS) and not (
-                self._uplink_thread and self._uplink_thread.is_alive() and waited < _UPLINK_STOP_ROUNDS
-            ):
+            waited, confirmed = member.state.round - start, member.confirm()
+            # A member that has just started may not have heard its peers yet.
+            patience = _LINGER_ROUNDS if member.membership.live() else _LINGER_ROUNDS // 4
+            spreading = not confirmed and member.membership.contacts() and waited < patience
+            uplinking = self._uplink_thread and self._uplink_thread.is_alive() and waited < _UPLINK_STOP_ROUNDS
+            if not spreading and not uplinking:
                 break
-        if unconfirmed() and member.membership.contacts():
+        if not confirmed and member.membership.contacts():
             LOG.warning(
                 "Events not confirmed: no peer has confirmed this member's last events. They are in %s, and the "
                 "member sends them when it runs again.",

@@ -70,7 +70,6 @@ class Member:
     Attributes:
         counts: How many events this run has published, delivered, delivered late and missed.
         used_bytes: The size of the store at the last check.
-        replicated: The last entry of this run that a peer has confirmed.
         was_known: The member joined as a newcomer at an address that the group already knew.
     """
 
@@ -95,7 +94,7 @@ class Member:
         self._join_low, self._join_until = 0, self.state.round + JOIN_ROUNDS
         self.counts: Counter[str] = Counter()
         self.used_bytes = store.used_bytes()
-        self.replicated = 0
+        self._replicated = 0
         self.was_known = False
         for entry, _ in self.log.scan((s.source, max(s.delivered, s.floor), s.complete) for s in sources):
             if entry.part == entry.parts - 1:
@@ -136,6 +135,15 @@ class Member:
         self._dirty = True
         return Place(time, self.source, top + parts)
 
+    def confirm(self) -> bool:
+        """Return whether a peer has confirmed all events of this run. If not, query one in the next round."""
+        own = self.log.sources.get(self.source)
+        if own is None or own.top <= self._replicated:
+            return True
+        if live := self.membership.live():
+            self._outbox.append((Query([self.source]), [self._random.choice(live).address]))
+        return False
+
     def commit(self) -> None:
         """Make all changes durable."""
         self.state.last = self._queue.last
@@ -165,8 +173,8 @@ class Member:
                     self.state.uplink = self._dirty = True
             case Query():
                 self._repair.on_query(sender, message)
-            case Holdings() if self.accepting:
-                self._repair.on_holdings(sender, message)
+            case Holdings():
+                self._on_holdings(sender, message)
             case Who():
                 self.membership.on_who(sender, message)
             case Roster():
@@ -197,11 +205,14 @@ class Member:
     def _on_digest(self, sender: Peer, digest: Digest) -> None:
         sources = self.log.sources
         for source, top, waiting in digest.rows:
-            if source == self.source:
-                self.replicated = max(self.replicated, top)
             if top > waiting and (state := sources.get(source)) and top - waiting > state.uplinked:
                 self.log.edit(source).uplinked = top - waiting
         self._repair.on_digest(sender, digest)
+
+    def _on_holdings(self, sender: Peer, holdings: Holdings) -> None:
+        self._replicated = max([self._replicated, *(row[3] for row in holdings.rows if row[0] == self.source)])
+        if self.accepting:
+            self._repair.on_holdings(sender, holdings)
 
     # Joining
 

@@ -137,6 +137,21 @@ async def test_events_that_all_journals_deleted_are_reported_as_missed(member):
             assert event.value == b"new"
 
 
+@in_loop
+async def test_closing_waits_for_a_peer_to_have_the_events_or_warns(member, caplog):
+    async with member("a") as a:
+        async with member("b", a) as b:
+            await b.publish("t", bytes(20_000))
+        assert "Events not confirmed" not in caplog.text
+        assert values(await take(a, 1)) == [bytes(20_000)]
+        async with member("b", a) as b:
+            b.set_faults(Faults(block=[a.address]))
+            await b.publish("t", b"unsent")
+        assert "Events not confirmed" in caplog.text
+        async with member("b", a):
+            assert values(await take(a, 1)) == [b"unsent"]
+
+
 class ListUplink:
     def __init__(self):
         self.written, self.broken = [], False
