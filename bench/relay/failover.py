@@ -1,11 +1,15 @@
-"""How long clients wait when a relay is killed or stalls. They use the product's client, and check every g."""
+"""How long clients wait when a relay is killed or stalls. They use the product's client, and check every g.
+
+Each batch has one event, so a batch's number is its g. All clients decode their events in one process, which would
+become the bottleneck with larger batches.
+"""
 
 import asyncio
 import os
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, NamedTuple
 
@@ -17,7 +21,6 @@ from totalorder.bench.relay.servers import HOST, serve_mesh_relay, serve_relay
 from totalorder.errors import Error
 from totalorder.relay.client.stream import Connector, follow
 
-_EVENTS_PER_BATCH = 10
 _LEAD_S = 0.01
 
 
@@ -27,6 +30,7 @@ class Follower:
     def __init__(self, relays: Sequence[str]) -> None:
         self.history: list[tuple[float, int]] = []
         """The time and the position of each update."""
+        self.on_update: Callable[[Follower, float, int], None] = lambda *_: None
         self.task = asyncio.create_task(self._follow(relays))
 
     def reached_at(self, g: int) -> float:
@@ -42,6 +46,7 @@ class Follower:
             if [entry.g for entry in update.entries] != list(range(after + 1, update.position.g + 1)):
                 raise Error(f"A client missed or repeated events after g {after}", remedy="Please report this")
             self.history.append((time.monotonic(), update.position.g))
+            self.on_update(self, *self.history[-1])
 
 
 @asynccontextmanager
@@ -93,7 +98,7 @@ class Resume(NamedTuple):
 
 async def resume(clients: int) -> Resume:
     """Connect all clients to one relay, start a second, and kill the first."""
-    schedule = Schedule(_EVENTS_PER_BATCH)
+    schedule = Schedule(events_per_batch=1)
     feed = SyntheticFeed(schedule)
     async with AsyncExitStack() as stack:
         # The second relay's port refuses connections until all clients have settled on the first relay.
@@ -106,20 +111,18 @@ async def resume(clients: int) -> Resume:
         followers = await stack.enter_async_context(_following([relays] * clients))
         await stack.enter_context(Child(serve_relay, feed, port)).result()
         schedule.start()
-        await _all_reach(followers, 5 * _EVENTS_PER_BATCH)
+        await _all_reach(followers, 5)
         killed_at, batch = await _signal_before_a_batch(schedule, victim.pid, signal.SIGKILL)
         current_at: dict[Follower, float] = {}
 
-        def all_current() -> bool:
-            for follower in set(followers).difference(current_at):
-                if follower.task.done():
-                    follower.task.result()
-                for at, g in follower.history:
-                    if g >= _EVENTS_PER_BATCH * max(batch, schedule.due_by(at) - 1):
-                        current_at.setdefault(follower, at)
-            return len(current_at) == clients
+        def note_if_current(follower: Follower, now: float, g: int) -> None:
+            if g >= max(batch, schedule.due_by(now) - 1):
+                current_at.setdefault(follower, now)
 
-        await until(all_current, "all clients to catch up")
+        for follower in followers:
+            follower.on_update = note_if_current
+        await until(lambda: len(current_at) == clients or any(x.task.done() for x in followers), "clients to catch up")
+        await _all_reach(followers, batch)
         status = await _status(relays[1])
     return Resume(max(current_at.values()) - killed_at, status["counters"].get("replays", 0))
 
@@ -145,7 +148,7 @@ async def repair(relays: int, faults: Sequence[tuple[str, signal.Signals]]) -> l
 
     The forwarder is the relay with the most children apart from the root.
     """
-    schedule = Schedule(_EVENTS_PER_BATCH)
+    schedule = Schedule(events_per_batch=1)
     results = []
     async with AsyncExitStack() as stack:
         started: list[tuple[int, str, str]] = []
@@ -166,8 +169,8 @@ async def repair(relays: int, faults: Sequence[tuple[str, signal.Signals]]) -> l
             victim.follower.task.cancel()
             others = [member.follower for member in members.values()]
             failed_at, batch = await _signal_before_a_batch(schedule, victim.pid, number)
-            await _all_reach(others, batch * _EVENTS_PER_BATCH)
-            seconds = max(follower.reached_at(batch * _EVENTS_PER_BATCH) for follower in others) - failed_at
+            await _all_reach(others, batch)
+            seconds = max(follower.reached_at(batch) for follower in others) - failed_at
             if number is signal.SIGSTOP:
                 os.kill(victim.pid, signal.SIGKILL)
             fault = f"{role} {'stalls' if number is signal.SIGSTOP else 'is killed'}"

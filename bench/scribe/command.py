@@ -54,7 +54,7 @@ def run(request: Request) -> Outcome:
     largest = _summary(lookups[sizes[-1]], costs)
     del overlay
 
-    joining = size.pick(smoke=24, quick=200, full=1_000)
+    joining = size.pick(smoke=24, quick=200, full=500)
     request.say(f"Joining {joining:,} nodes by messages")
     small, failures = {}, broken(lookups)
     for method in ("filled", "joined"):
