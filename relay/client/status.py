@@ -51,31 +51,38 @@ def fetch_status(relay: str, *, token: str | None = None, ca_file: Path | None =
 
 
 def status_lines(status: dict[str, Any]) -> Iterator[str]:
-    """Yield the status as text: a summary, and a table with one row for each tree."""
+    """Yield the status as text: a summary, a table of the trees and, in a mesh, a table of the peers."""
     clients = status["clients"]
     summary = {
         "status": status["status"] + (f" by {status['lag_s']} s" if status["status"] == "lagging" else ""),
         "position": f"{status['position']}, last advanced {status['idle_s']} s ago",
-        "clients": f"{clients['connected']} in {clients['views']} views, {clients['behind']} behind, "
-        f"{clients['replaying']} waiting for or in a replay",
+        "clients": f"{clients['connected']} connected, {clients['behind']} catching up from memory, "
+        f"{clients['replaying']} from a replay",
         "replays": f"{status['replays']} running",
         "history": f"{status['history_bytes'] / 2**20:.1f} of {status['history_limit_bytes'] / 2**20:g} MiB",
     }
-    others = {name: value for name, value in status.items() if name not in {*_SUMMARY, "trees"} and value}
-    for name, value in (summary | others).items():
-        yield f"{name:<9} {_cell(value)}"
-    trees = status["trees"]
-    columns = list(dict.fromkeys(name for tree in trees.values() for name, value in tree.items() if value is not None))
-    rows = [["tree", *columns], *([name, *(_cell(tree.get(key)) for key in columns)] for name, tree in trees.items())]
+    mesh = status.get("mesh", {})
+    summary |= {"filter": status.get("where"), "id": mesh.get("id"), "peer port": mesh.get("address")}
+    for name, value in [*summary.items(), *(("problem", problem) for problem in mesh.get("problems", ()))]:
+        if value is not None:
+            yield f"{name:<10} {value}"
+    yield from _table([{"tree": name, **tree} for name, tree in status["trees"].items()])
+    yield from _table([{"peer": peer["id"], **peer, "id": None} for peer in mesh.get("peers", ())])
+
+
+def _table(records: list[dict[str, Any]]) -> Iterator[str]:
+    columns = list(dict.fromkeys(name for record in records for name, value in record.items() if value is not None))
+    rows = [columns, *([_cell(record.get(name)) for name in columns] for record in records)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    yield ""
-    for row in rows if trees else [["no trees"]]:
-        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+    if records:
+        yield ""
+        for row in rows:
+            yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
 def _cell(value: object) -> str:
-    if isinstance(value, dict):
-        return ", ".join(f"{name} {_cell(item)}" for name, item in value.items())
+    if isinstance(value, bool):
+        return "yes" if value else "no"
     if isinstance(value, list):
         return ", ".join(map(_cell, value)) or "-"
     return "-" if value is None else str(value)

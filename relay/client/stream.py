@@ -98,9 +98,10 @@ async def follow(
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as http:
         while True:
             request = ReadRequest(None if topics is None else list(topics), where, start, await connector.token())
-            served = -1
+            # On a slow link a large frame may take longer than the timeout, so each failed round doubles it.
+            served, timeout_factor = -1, 2 ** min(failures // len(relays), 3)
             try:
-                async with aclosing(_connection(http, connector, relays[0], request)) as updates:
+                async with aclosing(_connection(http, connector, relays[0], request, timeout_factor)) as updates:
                     async for update in updates:
                         start, timeout_s, served = str(update.position), connector.outage_timeout_s, served + 1
                         yield update
@@ -126,7 +127,7 @@ async def follow(
 
 
 async def _connection(
-    http: aiohttp.ClientSession, connector: Connector, relay: str, request: ReadRequest
+    http: aiohttp.ClientSession, connector: Connector, relay: str, request: ReadRequest, timeout_factor: int
 ) -> AsyncGenerator[Update, None]:
     async with asyncio.timeout(_CONNECT_S):
         ws = await http.ws_connect(
@@ -147,7 +148,7 @@ async def _connection(
         yield Update(position, (), relay, start.where, start.heartbeat_s)
         connected_at = time.monotonic()
         while True:
-            frame = await _receive(ws, start.heartbeat_s * _SILENT_HEARTBEATS + 1)
+            frame = await _receive(ws, (start.heartbeat_s * _SILENT_HEARTBEATS + 1) * timeout_factor)
             if not isinstance(frame, EventsFrame) or frame.after != position.g:
                 raise _Retry(f"a frame does not follow g {position.g}")
             position = position.at(frame.through)

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache
 
@@ -18,7 +19,7 @@ from totalorder.relay.server.tokens import Permissions
 from totalorder.relay.server.trees import TreeTable
 from totalorder.sequencer.wire.names import valid_topic
 from totalorder.subscriber import Position
-from totalorder.subscriber.filters import Filter
+from totalorder.subscriber.filters import EventFields, Filter, Headers
 
 MAX_TOPICS = 100
 """The most topics that one client may name."""
@@ -26,7 +27,20 @@ MAX_TOPICS = 100
 _LOG = logging.getLogger("totalorder.relay")
 _LOOKUPS = 2
 _AHEAD_S = 1.0
+_SHARED_VALUE_BYTES = 2_048
 _parse_filter = lru_cache(maxsize=1024)(Filter.parse)
+_shared_fields = lru_cache(maxsize=1024)(EventFields)
+
+
+@dataclass(frozen=True, slots=True)
+class _SharedFilter:
+    """A filter that shares the parsed values of recent events with all others, since each user may have its own."""
+
+    filter: Filter
+
+    def matches(self, *, topic: str, key: bytes | None, value: bytes | None, headers: Headers) -> bool:
+        fields = _shared_fields if len(value or b"") <= _SHARED_VALUE_BYTES else EventFields
+        return self.filter.accepts(fields(topic, key, value, headers))
 
 
 class Admission:
@@ -39,17 +53,15 @@ class Admission:
         self._topics = None if settings.topics is None else frozenset(settings.topics)
         self._where = None if settings.where is None else Filter.parse(settings.where)
         self._timeout_s = settings.start_timeout_s
-        self._lookups = asyncio.Semaphore(_LOOKUPS)
+        self._slots = asyncio.Semaphore(_LOOKUPS)
+        self._lookups: set[asyncio.Task[int | Exception]] = set()
 
     def view(self, request: ReadRequest, permissions: Permissions) -> tuple[View, str | None]:
         """Return the client's view and the text of its filter, which includes the token's filter."""
         topics = self._checked_topics(request.topics, permissions)
-        where = _filter(request.where, "filter")
-        if (required := _filter(permissions.where, "filter in the token")) is not None:
-            try:
-                where = required if where is None else required & where
-            except SettingsError as error:
-                raise Refusal("bad_request", error.what, remedy=error.remedy) from None
+        where = _filter(request.where)
+        if (required := _filter(permissions.where, " (in the token)")) is not None:
+            where = required if where is None else required & where
         if self._where is not None and (where is None or not where.implies(self._where)):
             raise Refusal(
                 "not_served",
@@ -57,7 +69,7 @@ class Admission:
                 remedy="Add that condition to your filter with AND, or use another relay",
             )
         trees = frozenset({WHOLE_DOMAIN}) if self._topics is None or topics is None else topics
-        return View(trees, topics, where), None if where is None else where.text
+        return View(trees, topics, where and _SharedFilter(where)), None if where is None else where.text
 
     def _checked_topics(self, names: list[str] | None, permissions: Permissions) -> frozenset[str] | None:
         if names is None:
@@ -139,26 +151,42 @@ class Admission:
             bounds = view.bounds(trees.rings)
             return 0 if bounds is None else max(bounds)  # Without bounds there is a failure, and the caller refuses.
         if not isinstance(start, int):
-            async with self._lookups:
-                return await locate(self._feed, view.trees, start)
+            return await self._look_up(view, start)
         # A client may come from a relay that was a little ahead. A position that the order has not reached must be
         # refused, because the client would silently skip the events up to it.
         with suppress(TimeoutError):
             async with asyncio.timeout(_AHEAD_S):
                 await trees.wait_for(lambda: start <= trees.highest)
-        if start > trees.highest:
-            async with self._lookups:
-                if start > trees.highest:
-                    await locate(self._feed, view.trees, start)
-                    trees.highest = max(trees.highest, start)
-        return start
+        return start if start <= trees.highest else await self._look_up(view, start)
+
+    async def _look_up(self, view: View, start: FeedStart) -> int:
+        """Locate a start in the feed. A lookup keeps its slot when its client leaves, because its thread goes on."""
+
+        async def look_up() -> int | Exception:
+            try:
+                if isinstance(start, int) and start <= self._trees.highest:  # An earlier lookup has confirmed it.
+                    return start
+                cursor = await locate(self._feed, view.trees, start)
+                self._trees.highest = max(self._trees.highest, cursor)
+                return cursor
+            except Exception as error:
+                return error
+            finally:
+                self._slots.release()
+
+        await self._slots.acquire()
+        task = asyncio.create_task(look_up())
+        self._lookups.add(task)
+        task.add_done_callback(self._lookups.discard)
+        if isinstance(result := await asyncio.shield(task), Exception):
+            raise result
+        return result
 
 
-def _filter(text: str | None, name: str) -> Filter | None:
+def _filter(text: str | None, source: str = "") -> Filter | None:
     if text is None:
         return None
     try:
         return _parse_filter(text)
     except SettingsError as error:
-        what = error.what if name == "filter" else f"Invalid {name}: {error.what}"
-        raise Refusal("bad_request", what, remedy=error.remedy) from None
+        raise Refusal("bad_request", error.what + source, remedy=error.remedy) from None

@@ -195,7 +195,8 @@ class Stream {
     let restarts = 0;
     while (!this.#closed) {
       this.#report({ state: "connecting", relay: relays[0], lagS: 0 });
-      const outcome = await this.#attempt(relays[0]);
+      // On a slow link a large frame may take longer than the timeout, so each failed round doubles it.
+      const outcome = await this.#attempt(relays[0], 2 ** Math.min(Math.floor(failures / relays.length), 3));
       if (this.#closed) return;
       this.#report({ state: "connecting", reason: outcome.reason });
       while (outcome.full && this.#frames.length && !this.#closed) await this.#changed();
@@ -220,7 +221,7 @@ class Stream {
     }
   }
 
-  async #attempt(relay) {
+  async #attempt(relay, timeoutFactor) {
     let token = this.#options.token;
     try {
       if (typeof token === "function") token = await token();
@@ -228,11 +229,11 @@ class Stream {
       // The token usually comes over the same network that has just failed.
       return { reason: `the token function failed: ${error?.message ?? error}` };
     }
-    return this.#closed ? {} : this.#connect(relay, token);
+    return this.#closed ? {} : this.#connect(relay, token, timeoutFactor);
   }
 
   /** Reads from one relay, and resolves with the reason when the connection is over. */
-  #connect(relay, token) {
+  #connect(relay, token, timeoutFactor) {
     return new Promise((resolve) => {
       const { topics, where, WebSocket } = this.#options;
       const start = this.#order ? `${this.#order}/${this.#received}` : (this.#options.start ?? "now");
@@ -278,9 +279,11 @@ class Stream {
             this.#delivered = frame.through;
           }
         }
-        expect(heartbeatMs * SILENT_HEARTBEATS + 1_000);
+        expect((heartbeatMs * SILENT_HEARTBEATS + 1_000) * timeoutFactor);
         const lagS = frame.lag_s ?? 0;
-        if (this.#bufferedChars > MAX_BUFFERED_CHARS) return end({ reason: "the buffer is full", full: true, stay: true });
+        if (this.#bufferedChars > MAX_BUFFERED_CHARS) {
+          return end({ reason: "the buffer is full", full: true, stay: true });
+        }
         // When all relays lag, the stream stays at each for a heartbeat, so that it does not spin.
         if (lagS >= MAX_LAG_S && this.#relays.length > 1 && performance.now() - connectedAt >= heartbeatMs) {
           return end({ reason: `the relay lags by ${lagS} s` });

@@ -1,11 +1,13 @@
-"""`totalorder read`: prints events in the domain's one order from any place on, without a subscription."""
+"""`totalorder read`: prints events in the domain's order from any position, without a subscription."""
 
 import json
 import logging
 import signal
 import sys
 import time
-from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
@@ -28,6 +30,7 @@ from totalorder.errors import Error, SettingsError
 
 if TYPE_CHECKING:
     from totalorder.kafka.factory import Client
+    from totalorder.relay import RelayReader
     from totalorder.subscriber import Reader
 
 _LOG = logging.getLogger("totalorder.subscriber")
@@ -36,22 +39,22 @@ _POLL_S = 0.5
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("read", help="Print the events of some topics in the domain's one order, without a subscription.")(run)
+    app.command("read", help="Print the events of some topics in the domain's order, without a subscription.")(run)
 
 
 def run(
-    topics: Annotated[list[str] | None, typer.Argument(help="The pub/sub topics; or else --pattern.")] = None,
+    topics: Annotated[list[str] | None, typer.Argument(help="The pub/sub topics, unless --pattern is given.")] = None,
     pattern: Annotated[
-        str | None, typer.Option("--pattern", metavar="REGEX", help="All topics whose whole name this fits.")
+        str | None, typer.Option("--pattern", metavar="REGEX", help="Read all topics whose whole name matches.")
     ] = None,
     start: Annotated[
         str,
         typer.Option(
             "--start",
             metavar="earliest|now|POSITION|TIME",
-            help='Where to begin. "earliest": where Kafka still has everything of the topics; a position as this and '
-            "`subscribe --json` print them: behind it; a time such as 2026-11-30T18:00Z (without a zone: this "
-            "machine's): what was stamped since.",
+            help='Where to start. "earliest" starts after the last event that Kafka has deleted from these topics. '
+            "A position, as printed by this command or `subscribe --json`, starts after that event. A time such as "
+            "2026-11-30T18:00Z (local time if it has no zone) starts with the events that were stamped from then on.",
         ),
     ] = "earliest",
     until: Annotated[
@@ -59,10 +62,10 @@ def run(
         typer.Option(
             "--until",
             metavar="now|POSITION|TIME",
-            help='Where to end: with a position, before a time; without a word, and without --follow, "now".',
+            help='Where to end: at a position (inclusive) or a time (exclusive). Default without --follow: "now".',
         ),
     ] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with what comes, until Ctrl-C.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events until Ctrl-C.")] = False,
     most: Annotated[int | None, typer.Option("--max", "-n", min=1, help="Stop after this many events.")] = None,
     timeout_s: Annotated[
         float | None,
@@ -70,17 +73,29 @@ def run(
             "--timeout",
             min=0,
             metavar="SECONDS",
-            help="Stop when no event came for this long; before the end of what was to be read that is a failure.",
+            help="Stop after this long without an event. Without --follow, stopping before the end is an error.",
         ),
     ] = None,
     where: Where = None,
     on_lost: OnLost = "fail",
+    relays: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--relay",
+            metavar="URL",
+            help="Read through this relay instead of from Kafka; the relay determines the domain. Repeatable.",
+        ),
+    ] = None,
+    token_file: Annotated[
+        Path | None,
+        typer.Option("--token-file", metavar="FILE", help="The token for --relay. It is read for each connection."),
+    ] = None,
     client: Annotated[
         str,
         typer.Option(
             "--client",
             metavar="kafka-python|confluent",
-            help='What reads: "confluent" (the extra "fast") takes less time and processor.',
+            help='The Kafka client. "confluent" is faster and needs the extra "fast".',
         ),
     ] = "kafka-python",
     domain: Domain = DEFAULT_DOMAIN,
@@ -88,29 +103,40 @@ def run(
     kafka: Kafka = None,
     as_json: Json = False,
 ) -> None:
-    """Writes nothing to Kafka, and needs no job; at the end it says on stderr from which position to go on."""
+    """Print the events, then write the last position to stderr. This needs no job and writes nothing to Kafka."""
     settings = kafka_settings(kafka)
     if follow and until is not None:
-        raise SettingsError("--follow has no end, and --until gives one", remedy="Leave one of them out")
+        raise SettingsError("--follow and --until exclude each other", remedy="Use one of them")
+    if relays and pattern is not None:
+        raise SettingsError("--relay and --pattern exclude each other", remedy="Name the topics, or none for all")
+    if token_file is not None and not relays:
+        raise SettingsError("--token-file needs --relay", remedy="Add --relay URL")
 
     from totalorder.subscriber import Reader
 
     end = None if follow else place_of("--until", "now" if until is None else until, "now")
     with saying(as_json=as_json) as log:
         log.setLevel(logging.INFO)
-        with said_if_long(f"looking for the beginning in domain {domain} on {bootstrap_servers} … (Ctrl-C ends)"):
-            reader: Reader[Any] = Reader(
-                topics or None,
-                pattern=pattern,
-                where=where,
-                domain=domain,
-                bootstrap_servers=bootstrap_servers,
-                start=place_of("--start", start, "earliest", "now"),
-                until=end,
-                on_lost=cast("Literal['fail', 'skip']", on_lost),  # it is checked there
-                client=cast("Client", client),  # likewise
-                kafka=settings,
-            )
+        first = place_of("--start", start, "earliest", "now")
+        common: dict[str, Any] = {"where": where, "start": first, "until": end, "on_lost": on_lost}
+        source = f"at {', '.join(relays)}" if relays else f"in domain {domain} on {bootstrap_servers}"
+        with said_if_long(f"finding the start {source} … (Ctrl-C stops)"):
+            if relays:
+                from totalorder.relay import RelayReader
+
+                reader: Reader[Any] | RelayReader[Any] = RelayReader(
+                    topics or None, relays=relays, token=_token_of(token_file), **common
+                )
+            else:
+                reader = Reader(
+                    topics or None,
+                    pattern=pattern,
+                    domain=domain,
+                    bootstrap_servers=bootstrap_servers,
+                    client=cast("Client", client),  # The Reader validates it.
+                    kafka=settings,
+                    **common,
+                )
         with reader:
             signal.signal(signal.SIGTERM, lambda *_: reader.stop())
             try:
@@ -121,9 +147,24 @@ def run(
                 print(json.dumps({"position": position}) if as_json else f"read through {position}", file=sys.stderr)
 
 
-def _print_all(reader: "Reader[Any]", end: object, most: int | None, timeout_s: float | None, *, as_json: bool) -> None:
-    """Error where nothing came for `timeout_s` and the end is not reached."""
-    printed, last, told = 0, time.monotonic(), False
+def _token_of(file: Path | None) -> Callable[[], str] | None:
+    if file is None:
+        return None
+
+    def token() -> str:
+        try:
+            return file.read_text(errors="replace").strip()
+        except OSError as error:
+            raise SettingsError(f"Cannot read the token file: {file}: {error.strerror}") from None
+
+    return token
+
+
+def _print_all(
+    reader: "Reader[Any] | RelayReader[Any]", end: object, most: int | None, timeout_s: float | None, *, as_json: bool
+) -> None:
+    """Print events until a limit is reached. Raise Error if none arrives for `timeout_s` before the end."""
+    printed, last, reported = 0, time.monotonic(), False
     while (most is None or printed < most) and not reader.stopped:
         event = reader.poll(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
         if event is not None:
@@ -135,9 +176,9 @@ def _print_all(reader: "Reader[Any]", end: object, most: int | None, timeout_s: 
             return
         if timeout_s is not None and silent_s >= timeout_s:
             raise Error(
-                f"no event came for {timeout_s:g} s, and {'the end' if end == 'now' else end} is not reached",
-                remedy="Go on later from the position that was read through, or give a longer --timeout",
+                f"No event arrived for {timeout_s:g} s, and {'the end' if end == 'now' else end} is not reached",
+                remedy="Continue later from the last position with --start, or use a longer --timeout",
             )
-        if not told and end not in (None, "now") and silent_s >= wait_notice.LONG_S:
-            told = True
-            _LOG.info("waits until the order reaches %s: that takes events … (Ctrl-C ends)", end)
+        if not reported and end not in (None, "now") and silent_s >= wait_notice.LONG_S:
+            reported = True
+            _LOG.info("waiting for new events until the order reaches %s … (Ctrl-C stops)", end)

@@ -99,6 +99,14 @@ def test_silent_connections_are_closed(start_relay):
     assert b"The body did not arrive" in read_to_end(bodiless)
 
 
+def test_clients_that_leave_during_a_lookup_cannot_multiply_the_readers(start_relay):
+    relay = start_relay(start_timeout_s=0.1)
+    relay.feed.slow_to_open = True
+    for _ in range(4):
+        assert relay.json("/v1/events?topic=orders&start=earliest")[1]["code"] == "unavailable"
+    assert relay.feed.starts.count("earliest") == 2
+
+
 def test_clients_beyond_the_limit_are_told_to_retry(order, start_relay):
     relay = start_relay(max_clients=1)
     with RelayReader(["orders"], relays=relay.url) as reader:

@@ -50,7 +50,7 @@ class MemoryFeed:
 
     def __init__(self, order, *, chunk=50):
         self.order, self.chunk = order, chunk
-        self.stalled, self.error = False, None
+        self.stalled, self.slow_to_open, self.error = False, False, None
         self.starts, self.reading, self.most_reading = [], 0, 0
 
     async def open(self):
@@ -71,6 +71,8 @@ class MemoryFeed:
     async def read(self, trees, start):
         self.starts.append(start)
         await asyncio.sleep(0.001)
+        while self.slow_to_open:
+            await asyncio.sleep(0.01)
         if self.error:
             raise self.error
         after, order, yielded_at = self._locate(start), self.order, 0

@@ -137,13 +137,13 @@ def test_read_says_once_what_end_it_waits_for(
     polls_behind: list[int] = []
 
     def on_poll() -> bool:
-        polls_behind.extend([1] if "waits until" in said() else [])
+        polls_behind.extend([1] if "waiting for new events" in said() else [])
         return len(polls_behind) > 5
 
     reading(monkeypatch, on_poll)
     _, errors = run(*READ, "--until", PLACE, *flags)
-    word = form.format(f"waits until the order reaches {PLACE}: that takes events … (Ctrl-C ends)")
-    assert errors.count("waits until") == errors.replace("\\u2026", "…").count(word) == 1
+    word = form.format(f"waiting for new events until the order reaches {PLACE} … (Ctrl-C stops)")
+    assert errors.count("waiting for new events") == errors.replace("\\u2026", "…").count(word) == 1
 
 
 @pytest.mark.parametrize(("flags", "code"), [(("--follow",), 0), (("--until", PLACE), 1), ((), 1)])
@@ -158,7 +158,7 @@ def test_read_ends_where_nothing_comes_for_as_long_as_is_said(
     errors = capsys.readouterr().err
     assert f"read through {PLACE.replace('42', '7')}\n" in errors
     where = PLACE if flags else "the end"
-    assert (f"no event came for 0.01 s, and {where} is not reached. Go on later" in errors) == bool(code)
+    assert (f"No event arrived for 0.01 s, and {where} is not reached. Continue later" in errors) == bool(code)
 
 
 def test_read_takes_no_empty_end_for_now(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -177,9 +177,7 @@ def test_read_does_not_follow_to_an_end(
     with pytest.raises(SystemExit) as done:
         main((*READ, "--timeout", "0.01", "--follow", "--until", until))
     assert done.value.code == 2
-    assert capsys.readouterr().err == (
-        "totalorder: --follow has no end, and --until gives one. Leave one of them out\n"
-    )
+    assert capsys.readouterr().err == ("totalorder: --follow and --until exclude each other. Use one of them\n")
 
 
 @pytest.mark.parametrize(("flags", "expected"), [((), "starting Kafka…\n"), (("--json",), "")])

@@ -1,0 +1,144 @@
+"""The JavaScript client in Node, against real relays."""
+
+import json
+import shutil
+import subprocess
+from contextlib import ExitStack, contextmanager
+from importlib.resources import files
+
+import pytest
+from relay_server.faulty import FAULTS, faulty_relay
+from waiting import BOUND_S, wait_until
+
+from totalorder.relay.server import trees
+from totalorder.relay.server.tokens import generate_keys, sign_token
+
+pytestmark = pytest.mark.slow
+
+PRELUDE = """
+import { read } from "./client.mjs";
+import { once } from "node:events";
+const input = JSON.parse(process.argv[2]);
+const say = (value) => console.log(JSON.stringify(value));
+const pause = async () => { await once(process.stdin.resume(), "data"); process.stdin.destroy(); };
+const take = async (stream, count) => {
+  const gs = [];
+  while (gs.length < count) gs.push((await stream.next()).value.g);
+  return gs;
+};
+"""
+
+
+@pytest.fixture
+def node(tmp_path):
+    """Run a script that has `input`, `say`, `pause` and `take`. It must exit by itself once its streams are closed."""
+    assert shutil.which("node"), "these tests need Node 20.10 or later on PATH"
+    (tmp_path / "client.mjs").write_bytes((files("totalorder.relay") / "static/client.js").read_bytes())
+
+    @contextmanager
+    def run(script, value):
+        (tmp_path / "test.mjs").write_text(PRELUDE + script)
+        command = ["node", "--no-warnings", "--experimental-websocket", tmp_path / "test.mjs", json.dumps(value)]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+            try:
+                yield lambda: json.loads(process.stdout.readline()), lambda: process.stdin.write(b"\n")
+                assert process.wait(BOUND_S) == 0
+            finally:
+                process.kill()
+
+    return run
+
+
+def test_a_change_continues_after_the_last_delivered_event(order, start_relay, node):
+    for topic in ("orders", "payments") * 3:
+        order.add(topic, {"amount": order.end + 1})
+    script = """
+    const stream = read(input, { topics: ["orders"], start: "shop/log1/0" });
+    say([await take(stream, 1), stream.position]);
+    stream.change({ topics: ["orders", "payments"], where: "amount <> 3" });
+    say([await take(stream, 4), stream.position]);
+    stream.close();
+    """
+    with node(script, start_relay().url) as (output, _):
+        assert output() == [[1], "shop/log1/1"]
+        assert output() == [[2, 4, 5, 6], "shop/log1/6"]
+
+
+def test_a_stream_leaves_relays_that_stop_freeze_or_lag(order, start_relay, node, monkeypatch):
+    monkeypatch.setattr(trees.TreeTable, "lag_s", lambda table, *_: getattr(table, "fake_lag_s", 0))
+    stops, freezes, lags, works = relays = [start_relay(heartbeat_s=0.2) for _ in range(4)]
+    script = """
+    const stream = read(input, { topics: ["orders"], start: "shop/log1/0", shuffle: false });
+    for await (const event of stream) {
+      say([event.g, stream.status.relay]);
+      if (event.g === 4) break;
+    }
+    """
+    with node(script, [relay.url for relay in relays]) as (output, _):
+        assert [order.add("orders"), stops.url] == output()
+        stops.stop()
+        assert [order.add("orders"), freezes.url] == output()
+        thaw = freezes.freeze()
+        assert [order.add("orders"), lags.url] == output()
+        thaw.set()
+        lags.feed.stalled, lags.relay._trees.fake_lag_s = True, 5
+        assert [order.add("orders"), works.url] == output()
+
+
+def test_a_faulty_frame_is_never_delivered(node):
+    script = """
+    for (const relay of input) {
+      const stream = read(relay, { topics: ["orders"], start: "shop/log1/0" });
+      say(await take(stream, 3));
+      stream.close();
+    }
+    """
+    with ExitStack() as stack:
+        relays = [stack.enter_context(faulty_relay(fault)) for fault in FAULTS]
+        with node(script, [url for url, _ in relays]) as (output, _):
+            for _, starts in relays:
+                assert output() == [1, 2, 3]
+                assert starts[1] == "shop/log1/1"
+
+
+def test_refusals_losses_and_misspelled_options_are_errors(order, start_relay, node):
+    order.add("orders")
+    order.lose("orders", partitions=2)
+    script = """
+    const start = "shop/log1/0";
+    for (const options of [{ topics: ["none"] }, { topics: ["orders"], start }, { topic: "orders" }]) {
+      const gs = [];
+      try {
+        for await (const event of read(input, options)) gs.push(event.g);
+      } catch (error) {
+        say([gs, error.code ?? error.name]);
+      }
+    }
+    const stream = read(input, { topics: ["orders"], start, onLost: "skip" });
+    for (let i = 0; i < 3; i++) say([(await stream.next()).value.lost ?? false, stream.position]);
+    stream.close();
+    """
+    with node(script, start_relay().url) as (output, _):
+        assert [output() for _ in range(3)] == [[[], "not_served"], [[1], "events_lost"], [[], "TypeError"]]
+        assert [output() for _ in range(3)] == [[False, "shop/log1/1"], [True, "shop/log1/1"], [True, "shop/log1/2"]]
+
+
+def test_a_slow_application_has_a_bounded_buffer_and_a_token_for_each_connection(order, start_relay, node, tmp_path):
+    generate_keys(tmp_path / "key.pem", tmp_path / "keys.json")
+    order.add("orders", b"x" * 100_000, count=120)
+    relay = start_relay(jwks=tmp_path / "keys.json")
+    script = """
+    let tokens = 0;
+    const token = async () => (tokens++ ? input.token : Promise.reject(new Error("offline")));
+    const onStatus = ({ reason }) => reason.includes("full") && tokens === 2 && say(reason);
+    const stream = read(input.url, { topics: ["orders"], start: "shop/log1/0", token, onStatus });
+    await pause();
+    say([await take(stream, 120), tokens]);
+    stream.close();
+    """
+    token = sign_token(tmp_path / "key.pem", {"read": ["orders"]}, ttl_s=600)
+    with node(script, {"url": relay.url, "token": token}) as (output, resume):
+        assert output() == "the buffer is full"
+        wait_until(lambda: not relay.clients(), "the client has disconnected")
+        resume()
+        assert output() == [order.gs("orders"), 3]
