@@ -62,7 +62,7 @@ def test_a_first_batch_that_takes_no_position_misses_none(first: int) -> None:
 
 
 def test_of_gaps_only_those_are_excused_that_a_process_without_receipts_was_handed() -> None:
-    world, tables, gaps = next(filter(None, map(with_gaps, (130, *range(1000)))))
+    world, tables, gaps = next(filter(None, map(with_gaps, (107, *range(1000)))))
     check_audits(world, tables)
     for process in world.by_nonce.values():
         process.handed = [handed for handed in process.handed if handed.event.g != gaps[0]["g"]]
@@ -71,7 +71,7 @@ def test_of_gaps_only_those_are_excused_that_a_process_without_receipts_was_hand
 
 
 def with_gaps(seed: int) -> tuple[sim_world.World, dict[str, pa.Table], list[dict[str, Any]]] | None:
-    """A world, its tables and what `gaps` shows of them, if anything: one in fifty has that, as 130 had."""
+    """A world, its tables and what `gaps` shows of them, if anything: one in fifty has that, as 107 does."""
     with sim_world.World(seed) as world:
         world.run(STEPS)
         world.heal()

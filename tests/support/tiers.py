@@ -16,7 +16,6 @@ SLOW = (
     "integration/test_cookbook.py",
     "integration/test_demo.py",
     "integration/test_subscriber_outage.py",
-    "sinks/test_audits_translated.py::test_of_gaps_only_those_are_excused_that_a_process_without_receipts_was_handed",
     "subscriber/positions/test_effects_once.py",
     "totalorder/test_image.py",
     "totalorder/test_mutants.py::test_a_fault_that_tests_miss_is_told",
