@@ -42,7 +42,7 @@ INTERESTS = (
     Interest("arrivals", (EAST, WEST)),
     Interest("late flights", TOPICS, "delay_min > 30", lambda flight: flight["delay_min"] > 30),
     Interest("JFK and LAX", (NEW_YORK, WEST), "airport IN ('JFK', 'LAX')", lambda x: x["airport"] in ("JFK", "LAX")),
-    Interest("early in the east", (EAST,), "delay_min < 0", lambda flight: flight["delay_min"] < 0),
+    Interest("early arrivals", (EAST, WEST), "delay_min < 0", lambda flight: flight["delay_min"] < 0),
 )
 
 

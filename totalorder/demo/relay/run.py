@@ -116,12 +116,13 @@ class _Run:
 
     def invite_browser(self) -> None:
         """Print the address of a page that reads from the relay that will be killed. On a terminal, wait for it."""
+        self._screen.phase("page", "its address is above")
         others = [relay.url for relay in self._relays if relay is not self._victim]
         query = urlencode({"relay": [self._victim.url, others[0]], "start": "earliest"}, doseq=True, safe=":/")
         self._console.print(f"\nOpen this page. It reads from relay {self._victim.number} until that is killed:")
         self._console.print(Text(f"{others[0]}/?{query}\n", style="cyan"), soft_wrap=True)
         if self._console.is_terminal:
-            self._screen.phase("browser", f"waiting up to {_BROWSER_S:g} s for the page")
+            self._screen.note(f"waiting up to {_BROWSER_S:g} s for a browser")
             own, end = self._victim.status()["clients"]["connected"], time.monotonic() + _BROWSER_S
             self._wait(lambda: time.monotonic() > end or self._victim.status()["clients"]["connected"] > own, "Waiting")
 
