@@ -39,7 +39,7 @@ async def measure(servers: str, *, audience_size: int, warm_up_s: int, seconds: 
         await audience.add(audience_size)
         producer = stack.enter_context(Child(_produce, servers, events))
         await audience.received(events)
-        sent, read = (np.array(await each.result())[skipped:] for each in (producer, reader))
+        sent, read = [np.array(await each.result())[skipped:] for each in (producer, reader)]
         received = audience.arrivals(events)[:, skipped:]
     return Latency(
         *(tuple(1_000 * np.percentile(x, [50, 99])) for x in (read - sent, received - sent, received - read))

@@ -16,7 +16,7 @@ _LABELS = {
     "last_pending_ms": "last message processed, LMPT (ms)",
     "finished_ms": "all delivered after (ms)",
 }
-_STYLES = {
+_STYLES: dict[str, dict[str, Any]] = {
     "Basic": {"color": "C0", "marker": "v"},
     "Synch": {"color": "C1", "marker": "s", "markersize": 7},
     "Increm": {"color": "C3", "marker": "^"},
