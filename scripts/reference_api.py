@@ -22,6 +22,8 @@ SECTIONS = {
     "Handlers and payloads": ("Retry", "payloads"),
     "Position stores": ("SqlitePositions", "SqlAlchemyPositions", "PositionStore"),
     "Callbacks and metrics": ("Granted", "Changed", "Stalled", "Wait", "Hold", "Metrics"),
+    "Relay clients": ("RelayReader", "AsyncRelayReader"),
+    "Edge groups": ("EdgeGroup", "EdgeEvent", "Missed", "Place", "Uplink"),
     "A broker for tests": ("LocalBroker",),
 }
 TOP = """# Python API
