@@ -1,12 +1,14 @@
-"""A process that starts one program and sees to its end: by order, or when the process that asked for it is gone.
+"""A helper process that runs one program and ends it on request, or when the owning process dies.
 
-`python -I -S _reaper.py OWNER_PID GRACE_S REMOVE LOG PROGRAM…`.
-Standard input is a pipe held by the owner: the byte `s`
-stops the program (SIGTERM, after GRACE_S seconds SIGKILL), `k` kills it, and the pipe's end (the owner is gone,
-however it died) kills it too. The pipe alone is not enough: a forked child of the owner may hold a copy, so the
-parent's pid is watched as well. On Linux the program also dies with this process, should this be the one that is
-killed. REMOVE, if not empty, is a folder to delete when the owner is gone. The program's output is appended to LOG;
-its pid, and at its end its exit code, are the two lines on standard output. Standard library only.
+Usage: `python -I -S _reaper.py OWNER_PID GRACE_S REMOVE LOG PROGRAM…`. It uses only the standard library.
+
+Standard input is a pipe held by the owner. The byte `s` stops the program with SIGTERM, followed by SIGKILL after
+GRACE_S seconds. The byte `k` kills it, and so does end of file, which means that the owner has died. A forked child of
+the owner may keep the pipe open, so the parent's pid is watched too. On Linux the program also dies if this process is
+killed.
+
+REMOVE, if not empty, is a directory to delete when the owner dies. The program's output is appended to LOG. Standard
+output has two lines: the program's pid and, at the end, its exit code.
 """
 
 import contextlib
@@ -25,7 +27,7 @@ _PR_SET_PDEATHSIG = 1
 
 def main() -> int:
     owner, grace_s, remove, log = int(sys.argv[1]), float(sys.argv[2]), sys.argv[3], sys.argv[4]
-    # Ctrl-C and SIGTERM are for the owner, who then tells this process.
+    # The owner handles Ctrl-C and SIGTERM, and then instructs this process.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     with open(log, "ab") as output:
@@ -46,7 +48,7 @@ def main() -> int:
 
 
 def _before_exec(guard: int) -> Callable[[], None]:
-    """What the child does before it becomes the program: default signals again, and on Linux: die with the guard."""
+    """Returns the child's pre-exec hook. It restores default signals and, on Linux, makes the child die with us."""
     prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
 
     def prepare() -> None:
@@ -54,14 +56,14 @@ def _before_exec(guard: int) -> Callable[[], None]:
             signal.signal(number, signal.SIG_DFL)
         if prctl is not None:
             prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-            if os.getppid() != guard:  # it died before the call above
+            if os.getppid() != guard:  # The parent died before the prctl call.
                 os._exit(1)
 
     return prepare
 
 
 def _watch(child: subprocess.Popen[bytes], owner: int, grace_s: float) -> bool:
-    """Returns when the child has ended or has to; True if the reason is that the owner is gone."""
+    """Waits until the child has exited or must be killed. Returns True if the reason is that the owner died."""
     ended, notice = os.pipe()
     os.set_blocking(notice, False)
     signal.set_wakeup_fd(notice)
@@ -83,7 +85,7 @@ def _watch(child: subprocess.Popen[bytes], owner: int, grace_s: float) -> bool:
 
 
 def _say(number: int) -> None:
-    with contextlib.suppress(OSError):  # nobody may be left to listen
+    with contextlib.suppress(OSError):  # The owner may have closed the pipe.
         os.write(1, f"{number}\n".encode())
 
 

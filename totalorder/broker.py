@@ -1,4 +1,4 @@
-"""A real Kafka broker on this machine: one process in KRaft mode, for tests, demos and first steps."""
+"""Runs a real single-node Kafka broker in KRaft mode on this machine, for tests, demos and first experiments."""
 
 import contextlib
 import fcntl
@@ -30,14 +30,14 @@ _GUARD = Path(__file__).with_name("_reaper.py")
 _LOGGING = Path(__file__).with_name("data") / "broker-log4j2.properties"
 _STOP_GRACE_S = 20.0
 _TAIL_LINES = 25
-# Kafka logs its settings as it starts, a line for each of some hundred: what it says else would not be among the last.
+# Kafka logs several hundred settings at start-up, one per line. They would crowd everything else out of the log tail.
 _SETTING = re.compile(r"\t[\w.]+ = ")
 _FULL_BYTES = 1 << 20
-# Below the range that the system takes for outgoing connections: a port found free stays free over a restart.
+# These are below the system's ephemeral port range, so a free port stays free across a restart.
 _FREE_PORTS = range(20_000, 30_000)
 _PORT_TRIES = 200
 _START_TRIES = 3
-_BUSY = "the machine may be too busy: start it again."
+_BUSY = "the machine may be overloaded, so try again."
 
 _DEFAULTS = {
     "process.roles": "broker,controller",
@@ -50,7 +50,7 @@ _DEFAULTS = {
     "default.replication.factor": "1",
     "min.insync.replicas": "1",
     "message.max.bytes": "1048588",
-    # One node: internal topics have one replica, and few partitions, each of which costs files.
+    # With one node, internal topics have one replica. They get one partition, because each partition costs files.
     "offsets.topic.replication.factor": "1",
     "offsets.topic.num.partitions": "1",
     "transaction.state.log.replication.factor": "1",
@@ -60,14 +60,14 @@ _DEFAULTS = {
     "share.coordinator.state.topic.min.isr": "1",
     "share.coordinator.state.topic.num.partitions": "1",
     "group.initial.rebalance.delay.ms": "0",
-    # After a crash the broker is let in again only when its former session is over (9 s by default).
+    # After a crash, the broker can register again only when its old session has expired (9 s by default).
     "broker.session.timeout.ms": "4000",
     "broker.heartbeat.interval.ms": "1000",
-    # A laptop's share of memory and threads; the cleaner's default buffer alone is 128 MB.
+    # Limit memory and threads to suit a laptop. The cleaner's default buffer alone is 128 MB.
     "log.cleaner.dedupe.buffer.size": str(16 << 20),
     "num.network.threads": "2",
-    # The system's own sizes: Kafka's 100 kB are full with some hundred small requests of a client that sends one for
-    # each partition, and the kernel then drops segments.
+    # Use the system's buffer sizes. Kafka's 100 kB fill up when a client sends one small request for each of several
+    # hundred partitions, and the kernel then drops segments.
     "socket.receive.buffer.bytes": "-1",
     "socket.send.buffer.bytes": "-1",
     "num.io.threads": "4",
@@ -76,10 +76,10 @@ _OWNED = ("listeners", "advertised.listeners", "controller.quorum.voters", "log.
 
 
 class LocalBroker:
-    """A single-node Kafka that lives no longer than the process that started it.
+    """A single-node Kafka broker that never outlives the process that started it.
 
-    As a context manager it starts on entry and stops on exit. After `stop()` or `kill()`, `start()` starts it again on
-    the same ports and data. Not for use from several threads at once."""
+    As a context manager, it starts on entry and closes on exit. After `stop()` or `kill()`, `start()` restarts it with
+    the same ports and data. It is not thread-safe."""
 
     def __init__(
         self,
@@ -91,14 +91,23 @@ class LocalBroker:
         heap_mb: int = 512,
         start_timeout_s: float = 120.0,
     ) -> None:
-        """Where `port`, `controller_port` are None: free ones; where `data_dir` is: a temporary one, removed at last.
+        """Configures the broker without starting it.
 
-        `settings` are the broker's own (as in server.properties) and override the defaults. Raises SettingsError for
-        those that this class decides itself."""
+        Args:
+            port: The port for clients. None picks a free one.
+            controller_port: The port of the KRaft controller. None picks a free one.
+            data_dir: The data directory. None uses a temporary one, which `close()` removes.
+            settings: Broker settings, as in server.properties. They override the defaults.
+            heap_mb: The JVM's maximum heap size.
+            start_timeout_s: How long to wait for the broker to become ready.
+
+        Raises:
+            SettingsError: `settings` includes one that this class controls, such as `listeners`.
+        """
         self._settings = dict(settings or {})
         for name in _OWNED:
             if name in self._settings:
-                raise SettingsError(f"The local broker decides {name} itself", remedy="Leave it out.")
+                raise SettingsError(f"The local broker sets {name} itself", remedy="Remove the setting.")
         self._wanted_port, self._wanted_controller_port = port, controller_port
         self._port: int | None = port
         self._controller_port: int | None = controller_port
@@ -109,11 +118,11 @@ class LocalBroker:
         self._guard: subprocess.Popen[bytes] | None = None
         self._pid: int | None = None
 
-    # --- what it is ---------------------------------------------------------------------------------------------------
+    # --- properties ---------------------------------------------------------------------------------------------------
 
     @property
     def port(self) -> int:
-        """The port for clients. Known from the first start on."""
+        """The port for clients. An automatically chosen port is available after the first start."""
         if self._port is None:
             raise Error("The broker has no port before it is started", remedy="Call start() first.")
         return self._port
@@ -125,7 +134,7 @@ class LocalBroker:
 
     @property
     def data_dir(self) -> Path:
-        """The folder of the broker's data, settings and log."""
+        """The directory with the broker's data, settings and log."""
         if self._data_dir is None:
             raise Error("The broker has no data folder before it is started", remedy="Call start() first.")
         return self._data_dir
@@ -137,7 +146,7 @@ class LocalBroker:
 
     @property
     def pid(self) -> int | None:
-        """The process id of the broker's Java, None while it does not run."""
+        """The process id of the broker's JVM, or None if it is not running."""
         return self._pid if self.running else None
 
     @property
@@ -145,7 +154,7 @@ class LocalBroker:
         """Whether the process is alive."""
         return self._guard is not None and self._guard.poll() is None
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
         self.start()
@@ -157,10 +166,12 @@ class LocalBroker:
         self.close()
 
     def start(self) -> None:
-        """Start and wait until the broker serves clients.
+        """Starts the broker and waits until it serves clients.
 
-        Raises EnvironmentProblem (no Java; a port or the data folder is in use) or BrokerUnavailable (it did not come
-        up; the end of its log is in the message)."""
+        Raises:
+            EnvironmentProblem: Java is missing, or a port or the data directory is in use.
+            BrokerUnavailable: The broker did not start. The message includes the end of its log.
+        """
         if self.running:
             return None
         fresh = self._data_dir is None
@@ -169,7 +180,7 @@ class LocalBroker:
                 try:
                     return self._start_once()
                 except BrokerUnavailable:
-                    # A port that was free a moment ago may be taken by now; then another is tried.
+                    # Another process may have taken the port since we found it free. If so, try another.
                     chosen_by_us = fresh and self._wanted_port is None
                     if attempt == _START_TRIES or not chosen_by_us or "already in use" not in self.log_tail():
                         raise
@@ -182,20 +193,20 @@ class LocalBroker:
             raise
 
     def stop(self) -> None:
-        """Stop cleanly (by force after 20 seconds) and wait for the end. The data stays until `close()`."""
+        """Stops the broker gracefully, or kills it after 20 seconds, and waits for it to exit. Keeps the data."""
         self._end(b"s")
 
     def kill(self) -> None:
-        """End it as a crash would, and wait for the end. The data stays until `close()`."""
+        """Kills the broker, as in a crash, and waits for it to exit. Keeps the data."""
         self._end(b"k")
 
     def close(self) -> None:
-        """Stop, and remove the data folder if it is a temporary one."""
+        """Stops the broker and removes the data directory if it is temporary."""
         self.stop()
         self._discard()
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait until the broker ends by itself, at most `timeout_s` seconds; whether it has."""
+        """Waits up to `timeout_s` seconds for the broker to exit, and returns whether it has."""
         if self._guard is not None:
             try:
                 self._guard.wait(timeout_s)
@@ -204,7 +215,7 @@ class LocalBroker:
         return True
 
     def log_tail(self, lines: int = _TAIL_LINES) -> str:
-        """The last lines of the broker's log but its settings; and a full disk, of which the log cannot tell."""
+        """Returns the last lines of the broker's log, without its settings dump. Adds a note if the disk is full."""
         try:
             log = self.log_path.read_text(encoding="utf-8", errors="replace").splitlines()
             free = shutil.disk_usage(self.data_dir).free
@@ -244,7 +255,7 @@ class LocalBroker:
             self._data_dir.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise EnvironmentProblem(
-                f"The data folder {self._data_dir} cannot be made: {error.strerror}", remedy="Give another one."
+                f"Cannot create the data folder {self._data_dir}: {error.strerror}", remedy="Choose another folder."
             ) from error
 
     def _take_ports(self) -> None:
@@ -271,7 +282,7 @@ class LocalBroker:
             (self.data_dir / "server.properties").write_text("".join(lines), encoding="utf-8")
 
     def _format(self, command: list[str]) -> None:
-        """Prepare the storage, once: a note in the data folder tells that it was done and finished."""
+        """Formats the storage once. A marker file in the data directory records that formatting completed."""
         note = self.data_dir / "formatted"
         if note.exists():
             return
@@ -294,13 +305,13 @@ class LocalBroker:
         if done.returncode != 0:
             raise BrokerUnavailable(
                 f"The data folder {self.data_dir} could not be formatted:\n{done.stdout.strip()}",
-                remedy="Give an empty folder, or check the settings named above.",
+                remedy="Use an empty folder, or check the settings named above.",
             )
         with _writing(self.data_dir):
             note.write_text(f"{cluster_id}\n", encoding="utf-8")
 
     def _launch(self, command: list[str], lock: int) -> None:
-        """Start Java under a guard, which keeps the data folder's lock while it lives."""
+        """Starts the JVM under the reaper process, which holds the data directory's lock while it runs."""
         temporary = str(self.data_dir) if self._given_data_dir is None else ""
         guard = [sys.executable, "-I", "-S", str(_GUARD), str(os.getpid()), str(_STOP_GRACE_S), temporary]
         self._guard = subprocess.Popen(
@@ -318,15 +329,15 @@ class LocalBroker:
         deadline = time.monotonic() + self._start_timeout_s
         while self.running and (left_s := deadline - time.monotonic()) > 0:
             if self._guard is not None and self._guard.stdout is not None and not _accepts(self.port):
-                select.select([self._guard.stdout], [], [], min(0.05, left_s))  # readable: it has ended
+                select.select([self._guard.stdout], [], [], min(0.05, left_s))  # It becomes readable on exit.
                 continue
             with contextlib.suppress(BrokerUnavailable):
                 admin(self.bootstrap_servers, connect_timeout_s=min(2.0, left_s)).close()
                 return
         if self.running:
-            state, remedy = f"was not ready after {self._start_timeout_s:g} s", f"Where that names no cause: {_BUSY}"
+            state, remedy = f"was not ready after {self._start_timeout_s:g} s", f"If the log shows no cause, {_BUSY}"
         else:
-            state, remedy = "ended while it started", "The log above names the cause."
+            state, remedy = "exited during start-up", "The log above shows the cause."
         raise BrokerUnavailable(
             f"The local broker {state}; the end of {self.log_path}:\n{self.log_tail()}", remedy=remedy
         )
@@ -337,13 +348,13 @@ class LocalBroker:
             return
         assert guard.stdin is not None
         assert guard.stdout is not None
-        with contextlib.suppress(BrokenPipeError):  # it has ended by itself
+        with contextlib.suppress(BrokenPipeError):  # It has already exited.
             guard.stdin.write(order)
             guard.stdin.flush()
         try:
             guard.wait(_STOP_GRACE_S + 10)
         except subprocess.TimeoutExpired:
-            guard.kill()  # Java dies with it
+            guard.kill()  # The JVM dies with it.
             guard.wait()
         with contextlib.suppress(BrokenPipeError):
             guard.stdin.close()
@@ -356,7 +367,7 @@ class LocalBroker:
 
 
 def _new_cluster_id() -> str:
-    """A random id; the tool that formats would take one that begins with '-' for an option."""
+    """Returns a random id that does not start with '-', which the storage tool would parse as an option."""
     while (found := urlsafe_b64encode(uuid.uuid4().bytes).decode().rstrip("=")).startswith("-"):
         pass
     return found
@@ -364,18 +375,19 @@ def _new_cluster_id() -> str:
 
 @contextlib.contextmanager
 def _writing(data_dir: Path) -> Iterator[None]:
-    """Within, what the system says against writing there is told in words."""
+    """Turns an OSError in the block into an error about the data directory."""
     try:
         yield
     except OSError as error:
         raise EnvironmentProblem(
-            f"The data folder {data_dir} cannot be written: {error.strerror}", remedy="Make room, or give another one."
+            f"The data folder {data_dir} cannot be written: {error.strerror}",
+            remedy="Free some disk space, or choose another folder.",
         ) from error
 
 
 @contextlib.contextmanager
 def _locked(data_dir: Path) -> Iterator[int]:
-    """A lock on the folder, as a file descriptor to hand on; whoever holds a copy holds the lock."""
+    """Locks the directory and yields the lock's file descriptor. Any process with a copy of it holds the lock."""
     with _writing(data_dir):
         opened = (data_dir / "in-use.lock").open("w")
     with opened as file:
@@ -384,17 +396,17 @@ def _locked(data_dir: Path) -> Iterator[int]:
         except BlockingIOError:
             raise EnvironmentProblem(
                 f"The data folder {data_dir} is in use by another local broker",
-                remedy="Stop that one, or give another folder.",
+                remedy="Stop that broker, or choose another folder.",
             ) from None
         yield file.fileno()
 
 
 def _check_free(port: int) -> None:
     if not 0 < port < 1 << 16:
-        raise SettingsError(f"{port} is not a port number", remedy="Give one from 1 to 65535, or none for a free one.")
+        raise SettingsError(f"{port} is not a port number", remedy="Use 1 to 65535, or omit it to pick a free port.")
     if not is_port_free(port):
         raise EnvironmentProblem(
-            f"Port {port} on {HOST} is in use", remedy="Give another one, or none: then a free one is picked."
+            f"Port {port} on {HOST} is in use", remedy="Choose another port, or omit it to pick a free one."
         )
 
 
@@ -403,15 +415,14 @@ def _free_port(*, besides: int | None = None) -> int:
         port = random.choice(_FREE_PORTS)
         if port != besides and is_port_free(port):
             return port
-    raise EnvironmentProblem(f"No free port found in {_FREE_PORTS}", remedy="Give one.")
+    raise EnvironmentProblem(f"No free port found in {_FREE_PORTS}", remedy="Specify a port.")
 
 
 def is_port_free(port: int) -> bool:
-    """Whether a server could listen on this port of this machine now."""
+    """Returns whether a server could listen on this local port now."""
     with socket.socket() as probe:
-        probe.setsockopt(
-            socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
-        )  # as Kafka does: a closed connection's rest is no user
+        # Kafka sets this too, so a connection in TIME_WAIT does not block the port.
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((HOST, port))
         except OSError:

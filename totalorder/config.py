@@ -1,6 +1,7 @@
-"""The sequencer's settings: TOML file < environment (`TOTALORDER_…`) < flags, as one typed and frozen model.
+"""The sequencer's settings, as one typed and frozen model.
 
-Every fault is a SettingsError that names the setting, the reason and the remedy, for an unknown key the nearest one.
+Flags override environment variables (`TOTALORDER_…`), which override the TOML file. An invalid setting raises a
+SettingsError with the setting's name, the reason and a remedy. For an unknown key it suggests the closest known one.
 """
 
 import os
@@ -27,17 +28,17 @@ from totalorder.sequencer.wire.names import DomainTopics
 ENV_PREFIX = "TOTALORDER_"
 DAY_MS = 86_400_000
 _OTHER_VARIABLES = ("cache", "ivy_settings")
-"""What is said by environment variables alone."""
+"""Options that exist only as environment variables."""
 _SLIP = 0.8
-"""Likeness from which a name counts as a misspelt one: two letters changed places in a name of five, the shortest."""
+"""The similarity at which a name counts as a typo. It allows two swapped letters in the shortest, five-letter name."""
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _TOPIC_BY = re.compile(r"topic|key|header:.+", re.DOTALL)
 _NO_TOPICS = "the setting topics (or else topic_pattern) is missing"
 _OWN_SETTING = "totalorder sets it itself"
 _REFUSED_KAFKA = {
-    "group.id": "with it Spark may read what another reader of the group has committed: events would be missed",
-    "bootstrap.servers": "it is the setting bootstrap_servers",
+    "group.id": "Spark could start from offsets that another member of the group committed, and miss events",
+    "bootstrap.servers": "use the setting bootstrap_servers instead",
     "isolation.level": "aborted records must never be stamped",
     "auto.offset.reset": "the offsets to read are in the checkpoint",
     "enable.auto.commit": "the offsets to read are in the checkpoint",
@@ -47,12 +48,12 @@ _REFUSED_KAFKA = {
     "value.serializer": _OWN_SETTING,
     "interceptor.classes": "an interceptor may change what is read",
     "transactional.id": "Spark's sink does not take part in transactions",
-    "acks": "a stamp that a broker may forget is no stamp",
-    "enable.idempotence": "without it the producer may change the order of records",
+    "acks": "a broker must never lose an acknowledged stamp",
+    "enable.idempotence": "a producer without idempotence may reorder records",
 }
 
 
-# pydantic's kinds of faults in a user's words; what stands in braces is the fault's own.
+# User-facing text for pydantic's error types. The fields in braces come from the error's context.
 _WHOLE, _NUMBER, _TABLE = "must be a whole number", "must be a number", "must be a table of names and values"
 _REASONS = {
     **dict.fromkeys(("int_parsing", "int_type", "int_from_float"), _WHOLE),
@@ -71,7 +72,7 @@ _REASONS = {
 
 
 class TopicSettings(BaseModel):
-    """How the domain's own topics are made; it has no effect on topics that exist."""
+    """Settings for creating the domain's internal topics. They do not change topics that already exist."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -80,7 +81,7 @@ class TopicSettings(BaseModel):
     min_insync_replicas: int | None = Field(default=None, ge=1)
     """`min.insync.replicas` of the domain's internal topics. If it is not set, the broker's default applies."""
     stamps_retention_ms: int = Field(default=14 * DAY_MS, ge=-1)
-    """How long stamps are kept (-1: for ever). Keep it longer than the retention of every event topic."""
+    """How long Kafka keeps stamps, or -1 for no limit. It should exceed the retention of every event topic."""
 
     @field_validator("replication_factor")
     @classmethod
@@ -91,79 +92,92 @@ class TopicSettings(BaseModel):
 
 
 class Settings(BaseSettings):
-    """Everything that the sequencer job can be told."""
+    """The settings of the sequencer job."""
 
     model_config = SettingsConfigDict(
         env_prefix=ENV_PREFIX, env_nested_delimiter="__", extra="forbid", frozen=True, validate_default=True
     )
 
     domain: str = "totalorder"
-    """The universe of order; prefix of its own topics."""
+    """The name of the domain: a set of topics that share one order. It is also the prefix of its internal topics."""
     bootstrap_servers: str = "localhost:9092"
+    """The Kafka bootstrap servers, as `host:port` separated by commas."""
     topics: Annotated[tuple[str, ...], NoDecode] = ()
-    """Event topics by name; or else `topic_pattern`."""
+    """The Kafka topics whose events the job orders. Set either this or `topic_pattern`."""
     topic_pattern: str | None = None
-    """Regular expression that the whole name of an event topic matches; new topics that match are admitted."""
+    """A regular expression that selects event topics by their whole name, including topics that are created later."""
     topic_by: str = "topic"
-    """What names an event's pub/sub topic: "topic" (the Kafka topic), "key" or "header:NAME"."""
+    """Where an event's pub/sub topic comes from: "topic" (the Kafka topic), "key" (the record key) or "header:NAME"."""
     topic_order: Annotated[tuple[str, ...], NoDecode] = ()
-    """Event topics of which the earlier one comes first where looks and record times leave it open."""
+    """Event topics in tie-break order. If offset samples and record timestamps do not decide the order of two events,
+    the one whose topic is listed earlier comes first."""
     checkpoint_dir: str
-    """Where the job's state lives: a local directory (locked while the job runs) or a Hadoop URI."""
+    """Where the job stores its state: a local directory, which is locked while the job runs, or a Hadoop URI."""
     min_subscriptions: int = Field(default=1, ge=1, le=2)
-    """m of the sequencing groups."""
+    """How many subscriptions must contain two topics for the job to order them relative to each other. With 2, stamps
+    are smaller, but subscribers agree only pairwise, not on a single order."""
     shards: int = Field(default=1, ge=1, le=MAX_SHARDS)
+    """The number of shards that compute stamps in parallel, at most `stamps_partitions`. To change it for an existing
+    domain, use `totalorder reshard`."""
     stamps_partitions: int = Field(default=4, ge=1, le=MAX_STAMPS_PARTITIONS)
+    """The number of partitions of the stamps topic. To increase it for an existing domain, use `totalorder reshard`."""
     keyframe_every: int = Field(default=1024, ge=1)
+    """The interval between keyframes, in events of a topic. A keyframe is a stamp with all its vector clock entries.
+    Other stamps hold only the entries that changed."""
     trigger_ms: int = Field(default=0, ge=0)
-    """Interval of micro-batches; 0: the next one begins when there is something to do."""
+    """The interval between micro-batches. With 0, the next batch starts as soon as there is input."""
     starting_offsets: Literal["earliest", "latest"] = "earliest"
-    """Where a new domain begins; later starts go on where the last one stopped."""
+    """Where a new domain starts reading its event topics. After a restart, the job resumes from its checkpoint."""
     unroutable: Literal["skip", "fail"] = "skip"
-    """What to do about an event whose pub/sub topic cannot be told: log and count it, or stop."""
+    """What to do with an event that has no valid pub/sub topic. "skip" logs and counts it, and "fail" stops the job."""
     on_topic_deleted: Literal["retire", "stop"] = "retire"
-    """What to do about an event topic that was deleted: go on without it, and with one that is created again under its
-    name as another topic; or stop. What was not stamped of it is lost either way, and told."""
+    """What to do when an event topic is deleted. "retire" continues without it, and treats a recreated topic as a new
+    one. "stop" stops the job. In both cases, events that were not yet stamped are lost, and the loss is reported."""
     on_data_loss: Literal["fail", "record"] = "fail"
-    """What to do where retention has removed events before they were stamped: stop; or go on, and give what is lost a
-    place in the order, so that every subscriber is told."""
+    """What to do when retention removes events before they are stamped. "fail" stops the job. "record" continues and
+    gives the loss a place in the order, so that every subscriber is notified."""
     max_events_per_batch: int = Field(default=100_000, ge=1, le=10_000_000)
+    """The approximate maximum number of events in a micro-batch."""
     reading_tasks: int = Field(default=1, ge=1, le=256)
-    """How many tasks read a large batch from Kafka; with more than one, a shuffle follows them."""
+    """How many Spark tasks read a large batch from Kafka. More than one adds a shuffle."""
     look_ms: float = Field(default=5.0, ge=1, le=10_000)
-    """How often, at most, the ends of all partitions are looked at; what one look sees and the one before did not is
-    a slice of the order. Looks are fewer where they would take too much of a core, and in an idle domain."""
+    """The minimum interval between offset samples. A sample reads the end offsets of all partitions, and the events
+    between two samples form a slice of the order. The job samples less often if the domain is idle or if sampling would
+    use too much CPU."""
     look_warn_ms: float = Field(default=250.0, gt=0)
-    """A longer look, with the pause before it, is told in the log."""
+    """The job logs a warning if an offset sample, together with the pause before it, takes longer than this."""
     look_patience_ms: float = Field(default=10_000.0, ge=0, le=600_000)
-    """How long looks wait for a broker that does not answer before its partitions are left out of them."""
+    """How long offset sampling waits for an unresponsive broker before it continues without its partitions."""
     topic_poll_s: float = Field(default=5.0, gt=0, le=86_400)
-    """How often topics are looked at: new ones that match, and recreated ones."""
+    """How often the job checks for new matching topics and for recreated topics."""
     broker_timeout_s: float = Field(default=15.0, gt=0, le=3_600)
-    """How long a broker may take to answer before it counts as absent."""
+    """How long a broker may take to respond before it counts as unreachable."""
     standstill_timeout_s: float = Field(default=300.0, ge=5, le=604_800)
-    """How long nothing of the job may move, while it has something to do, before it ends: a process that is stopped, a
-    call without an answer. It is told long before."""
+    """How long the job may make no progress while it has work, before it exits with an error. Typical causes are a
+    suspended process or a call that never returns. The job logs a warning long before this timeout."""
     fast_checkpoint_fs: bool | None = None
-    """Write checkpoints without a forked process for each file; by default on a local master with a local directory."""
+    """Whether to write checkpoints without forking a process for each file. If it is not set, it is enabled when the
+    Spark master and the checkpoint directory are both local."""
     master: str = "local[2]"
-    """Spark master, where spark-submit gives none."""
+    """The Spark master URL, unless spark-submit provides one."""
     log_format: Literal["console", "json"] = "console"
+    """The log format: "console" for people, or "json" for one JSON object per line."""
     verbose: bool = False
-    """A log line for each batch; else a summary every few seconds."""
+    """Whether to log a line for each batch instead of a summary every few seconds."""
     control_key_file: str | None = None
-    """A file with the domain's control keys, one a line: with it requests on control must be signed with one of them.
-    The first is the one that the job itself signs with."""
+    """A file with the domain's control keys, one per line. If it is set, control requests must be signed with one of
+    them. The job signs its own requests with the first key."""
     topic_settings: TopicSettings = TopicSettings()
+    """Settings for creating the domain's internal topics."""
     kafka: dict[str, str] = {}
-    """Passed to every Kafka client, in the names of the Java client, such as `security.protocol`."""
+    """Settings for every Kafka client, under the Java client's names, such as `security.protocol`."""
     spark: dict[str, str] = {}
-    """Passed to Spark, such as `spark.driver.memory`."""
+    """Spark settings, such as `spark.driver.memory`."""
 
     @field_validator("topics", "topic_order", mode="before")
     @classmethod
     def _split(cls, value: object) -> object:
-        """An environment variable or a flag gives one text with commas."""
+        """Splits the comma-separated string that an environment variable or a flag provides."""
         return tuple(name.strip() for name in value.split(",") if name.strip()) if isinstance(value, str) else value
 
     @field_validator("topics", "topic_order")
@@ -174,7 +188,7 @@ class Settings(BaseSettings):
             if not _TOPIC.fullmatch(name) or name in (".", ".."):
                 raise ValueError(f"{name!r} is not the name of a Kafka topic{hint}")
         if len(set(value)) < len(value):
-            raise ValueError("a topic stands twice")
+            raise ValueError("a topic is listed twice")
         return value
 
     @field_validator("topic_pattern")
@@ -196,7 +210,7 @@ class Settings(BaseSettings):
     @field_validator("kafka", "spark", mode="before")
     @classmethod
     def _texts(cls, value: object) -> object:
-        """TOML has numbers and booleans; Kafka and Spark know texts."""
+        """Converts TOML numbers and booleans to the strings that Kafka and Spark expect."""
         return {key: _text(entry) for key, entry in value.items()} if isinstance(value, Mapping) else value
 
     @field_validator("kafka")
@@ -207,7 +221,7 @@ class Settings(BaseSettings):
             if reason := _REFUSED_KAFKA.get(key):
                 raise ValueError(f"{key} cannot be set: {reason}")
         if plain:
-            from totalorder.kafka.config import check_for_java  # here: without such settings nothing needs Kafka yet
+            from totalorder.kafka.config import check_for_java  # Imported late: only these settings need Kafka yet.
 
             try:
                 check_for_java(plain)
@@ -223,25 +237,25 @@ class Settings(BaseSettings):
         if self.topics and self.topic_pattern:
             raise ValueError("give either topics or topic_pattern, and not both")
         if mine := sorted(own.intersection(self.topics)):
-            raise ValueError(f"topics: {mine[0]} is the domain's own topic and cannot be an event topic")
+            raise ValueError(f"topics: {mine[0]} is an internal topic of the domain and cannot be an event topic")
         if unknown := [name for name in self.topic_order if not self.selects(name)]:
-            raise ValueError(f"topic_order: {unknown[0]} is none of the event topics")
+            raise ValueError(f"topic_order: {unknown[0]} is not one of the event topics")
         if self.shards > self.stamps_partitions:
             raise ValueError(f"shards ({self.shards}) cannot be more than stamps_partitions ({self.stamps_partitions})")
         return self
 
     @property
     def own_topics(self) -> DomainTopics:
-        """Names of the domain's own topics."""
+        """The names of the domain's internal topics."""
         return DomainTopics(domain=self.domain)
 
     @property
     def checkpoint_is_local(self) -> bool:
-        """Whether the checkpoint is a directory of this machine, and no URI of a shared store."""
+        """Whether the checkpoint is a local directory rather than the URI of a shared store."""
         return "://" not in self.checkpoint_dir
 
     def selects(self, topic: str) -> bool:
-        """Whether a Kafka topic is one of the event topics."""
+        """Returns whether a Kafka topic is one of the event topics."""
         if topic in self.own_topics.own() or topic.startswith("__"):
             return False
         if self.topic_pattern is None:
@@ -255,14 +269,36 @@ S = TypeVar("S", bound=BaseSettings)
 def load_settings(
     config: Path | None = None, flags: Mapping[str, Any] | None = None, *, command: str = "sequence"
 ) -> Settings:
-    """The sequencer's settings, as one of its commands is given them; see `load`."""
+    """Loads the sequencer's settings from a TOML file, the environment and flags.
+
+    Args:
+        config: The TOML file, if any.
+        flags: Values that override the file and the environment. Values of None are ignored.
+        command: The command whose help an error message refers to.
+
+    Returns:
+        The validated settings.
+
+    Raises:
+        SettingsError: A setting is unknown, missing or invalid.
+    """
     return load(Settings, config, flags or {}, command=command)
 
 
 def load(model: type[S], config: Path | None, flags: Mapping[str, Any], *, command: str) -> S:
-    """Settings from a TOML file, the environment and flags, the later ones winning; a flag that is None was not given.
+    """Loads any settings model from a TOML file, the environment and flags. Later sources override earlier ones.
 
-    `command` is the one that takes them. Raises SettingsError.
+    Args:
+        model: The settings class.
+        config: The TOML file, if any.
+        flags: Values that override the file and the environment. Values of None are ignored.
+        command: The command whose help an error message refers to.
+
+    Returns:
+        The validated settings.
+
+    Raises:
+        SettingsError: A setting is unknown, missing or invalid.
     """
     table = _read(config) if config else {}
     _refuse_unknown(table, model.model_fields, f"in {config}")
@@ -276,13 +312,23 @@ def load(model: type[S], config: Path | None, flags: Mapping[str, Any], *, comma
 
 
 def make_settings(**values: Any) -> Settings:
-    """Settings from values alone, for programs and tests; SettingsError when they do not fit."""
+    """Builds the sequencer's settings from keyword arguments alone, ignoring the environment.
+
+    Args:
+        **values: The settings, by name.
+
+    Returns:
+        The validated settings.
+
+    Raises:
+        SettingsError: A setting is unknown, missing or invalid.
+    """
     _refuse_unknown(values, Settings.model_fields, "among the values given")
     return _checked(_reading(Settings, environment=False, table={}), values)
 
 
 def _reading(model: type[S], *, environment: bool, table: Mapping[str, Any]) -> type[S]:
-    """The model with its sources: values given, then the environment if wanted, then a table."""
+    """Returns a subclass of the model that reads, in order of precedence: arguments, the environment, `table`."""
 
     class Read(model):  # type: ignore[valid-type, misc]
         @classmethod
@@ -306,16 +352,16 @@ def _checked(
     origin: Callable[[tuple[str, ...]], str] = ".".join,
     command: str = "sequence",
 ) -> S:
-    """`origin` tells what a user wrote to set the value at this place."""
+    """Validates the values. `origin` returns the flag, variable or key with which the user set a value."""
     try:
         return model(**values)
     except ValidationError as error:
         faults = "; ".join(_fault(fault, origin, model) for fault in error.errors())
         raise SettingsError(faults, remedy=f"`totalorder {command} --help` lists the settings") from None
-    except ValueError as error:  # pydantic-settings: an environment variable that should hold JSON
+    except ValueError as error:  # pydantic-settings raises this if an environment variable should hold JSON.
         field = re.search(r'field "(\w+)"', str(error))
         what = f"{ENV_PREFIX}{field[1].upper()} is not JSON" if field else str(error)
-        raise SettingsError(what, remedy='A table in the environment is written like {"name": "value"}') from None
+        raise SettingsError(what, remedy='In the environment, write a table as {"name": "value"}') from None
 
 
 def _fault(fault: Any, origin: Callable[[tuple[str, ...]], str], model: type[BaseSettings]) -> str:
@@ -330,7 +376,7 @@ def _fault(fault: Any, origin: Callable[[tuple[str, ...]], str], model: type[Bas
 
 
 def _origin(place: tuple[str, ...], flags: Mapping[str, Any], table: Mapping[str, Any], config: Path | None) -> str:
-    """The flag, the environment variable or the key of the file, whichever wins."""
+    """Returns the flag, environment variable or file key that supplied the effective value."""
     if _holds(flags, place):
         return f"--{place[1 if place[0] == 'topic_settings' else 0].replace('_', '-')}"
     written = {name.upper(): name for name in os.environ}
@@ -358,15 +404,16 @@ def _read(path: Path) -> dict[str, Any]:
 
 def _refuse_unknown(table: object, known: Iterable[str], where: str) -> None:
     if not isinstance(table, Mapping):
-        return  # pydantic says what is wrong with it
+        return  # pydantic reports the wrong type.
     for key in table:
         if key not in known:
             raise SettingsError(f"unknown setting {key!r} {where}", remedy=_nearest(str(key), known))
 
 
 def refuse_misspelt_environment(model: type[BaseSettings]) -> None:
-    """Other programs may have TOTALORDER_… variables of their own, so only what looks like a slip is refused: of the
-    name of a setting of the sequencer or of `model`. SettingsError.
+    """Raises SettingsError for an environment variable that looks like a misspelt setting of the sequencer or `model`.
+
+    Other unknown TOTALORDER_… variables are allowed, because other programs may define their own.
     """
     known = {**Settings.model_fields, **model.model_fields, **dict.fromkeys(_OTHER_VARIABLES)}
     for name in sorted(os.environ):
@@ -376,14 +423,14 @@ def refuse_misspelt_environment(model: type[BaseSettings]) -> None:
         close = get_close_matches(key, known, 1, _SLIP)
         if close and key not in known:
             raise SettingsError(
-                f"the environment variable {name} names no setting",
+                f"the environment variable {name} is not a known setting",
                 remedy=f"Write {ENV_PREFIX}{close[0].upper()}, or unset it",
             )
 
 
 def _nearest(key: str, known: Iterable[str]) -> str:
     close = get_close_matches(key.replace("-", "_").lower(), list(known), 1, 0.0)
-    return f"The nearest one that exists is {close[0]!r}"
+    return f"The closest known setting is {close[0]!r}"
 
 
 def _text(value: object) -> object:

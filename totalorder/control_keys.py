@@ -1,4 +1,4 @@
-"""Control keys as they are kept: in a file, one a line, which no setting, log or list of processes shows."""
+"""Reads and writes control keys. They are kept in a file so that no setting, log or process list shows them."""
 
 import os
 import secrets
@@ -13,14 +13,14 @@ _MOST_BYTES = 1_000_000
 
 
 def keys_in(text: str) -> tuple[str, ...]:
-    """The keys of a file's text; empty lines, and those that begin with #, are none."""
-    # Not splitlines(): what a tenant sends as one line must not be two.
+    """Returns the keys in a file's text, one per line. Ignores empty lines and lines that start with #."""
+    # splitlines() also splits at other characters, which could turn a line that a tenant sent into two keys.
     lines = (line.strip() for line in text.split("\n"))
     return tuple(line for line in lines if line and not line.startswith("#"))
 
 
 def read_keys(path: str, setting: str = "control_key_file") -> tuple[str, ...]:
-    """The keys of a file, which `setting` names. SettingsError, which shows no key."""
+    """Reads the keys in a file. Raises SettingsError, which names `setting` and never shows a key."""
     try:
         with Path(path).open("rb") as file:
             content = file.read(_MOST_BYTES + 1)
@@ -32,12 +32,12 @@ def read_keys(path: str, setting: str = "control_key_file") -> tuple[str, ...]:
     except UnicodeDecodeError:
         raise SettingsError(f"{setting} {path} is not text") from None
     if not keys:
-        raise SettingsError(f"{setting} {path} has no key", remedy="Write one a line")
+        raise SettingsError(f"{setting} {path} has no key", remedy="Write one key per line")
     return keys
 
 
 def read_signatures(path: str | None, domain: str) -> Signatures | None:
-    """What tells signed requests from others; None where the domain takes unsigned ones."""
+    """Returns the signature verifier for a key file, or None if the domain accepts unsigned requests."""
     if path is None:
         return None
     keys = read_keys(path)
@@ -48,14 +48,14 @@ def read_signatures(path: str | None, domain: str) -> Signatures | None:
 
 
 def write_new_pair(path: str, id_: str) -> PublicKey:
-    """Makes a key pair for an id, and writes it to a new file that its owner alone may read. SettingsError."""
+    """Creates a key pair for an id in a new file that only its owner can read. Raises SettingsError."""
     secret = SecretKey(id=id_, raw=secrets.token_bytes(KEY_BYTES))
     try:
         with open(path, "x", encoding="ascii", opener=partial(os.open, mode=0o600)) as file:
             file.write(f"{secret.line}\n# for the job: {secret.public.line}\n")
     except FileExistsError:
-        remedy = "Name a new file; that of a pair has the line for the job in its comment"
-        raise SettingsError(f"{path} is there already, and may hold a key", remedy=remedy) from None
+        remedy = "Name a new file. An existing key pair's file has the public key for the job in a comment"
+        raise SettingsError(f"{path} already exists and may hold a key", remedy=remedy) from None
     except OSError as error:
         raise SettingsError(f"{path} cannot be written: {error.strerror}") from None
     return secret.public

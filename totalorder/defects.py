@@ -1,4 +1,4 @@
-"""How an invariant of totalorder's that does not hold is told: as a defect of its own, and nobody else's."""
+"""Reports a failed assertion in totalorder's own code as a bug in totalorder, not in the application."""
 
 import linecache
 import platform
@@ -10,10 +10,10 @@ _PACKAGE = __name__.partition(".")[0]
 
 
 def defect_in(error: BaseException, *, stopped: str) -> Defect | None:
-    """The error to raise in place of an assertion of totalorder's own code that failed; None for any other error.
+    """Returns the Defect to raise for a failed assertion in totalorder's code, or None for any other error.
 
-    What a library or an application asserts is told by its own error, also where totalorder called it, as a store.
-    `stopped` is a sentence on what does not go on now, and how one goes on.
+    Assertions in a library or the application keep their own error, even in code that totalorder calls, such as a
+    position store. `stopped` is a sentence that says what has stopped and how to continue.
     """
     if not isinstance(error, AssertionError) or error.__traceback__ is None:
         return None
@@ -27,6 +27,6 @@ def defect_in(error: BaseException, *, stopped: str) -> Defect | None:
     where = f"{module}, line {line}; version {__version__}, Python {platform.python_version()}"
     return Defect(
         f"an invariant of totalorder does not hold: {broken} ({where})",
-        remedy=f"This is a defect of totalorder, and none of your application. {stopped}. Report this message, the "
-        "traceback of its cause, and what the log had before",
+        remedy=f"This is a bug in totalorder, not in your application. {stopped}. Report this message, the "
+        "traceback of its cause, and the preceding log lines",
     )

@@ -1,4 +1,4 @@
-"""The way into the command `totalorder`: from here on Ctrl-C ends it without a word, amid imports too."""
+"""The entry point of the `totalorder` command. From here on, Ctrl-C exits silently, even during imports."""
 
 import signal
 
@@ -6,7 +6,7 @@ from totalorder.interrupts import end_at_once
 
 
 def main() -> None:
-    """See totalorder.cli.app, which is imported here only: that takes a while."""
+    """Installs the Ctrl-C handler, then imports and runs totalorder.cli.app, which is slow to import."""
     signal.signal(signal.SIGINT, end_at_once)
     from totalorder.cli.app import main as run
 

@@ -1,6 +1,6 @@
-"""Ctrl-C while this process is in what must not be left by an exception at any place.
+"""Handles Ctrl-C in code that must not be interrupted by an exception at an arbitrary point.
 
-The command imports this before it can see to Ctrl-C: nothing that takes a while may be imported here.
+The command imports this module before it can handle Ctrl-C, so it must import nothing slow.
 """
 
 import contextlib
@@ -10,17 +10,19 @@ import threading
 from collections.abc import Callable, Iterator
 
 INTERRUPTED = 128 + 2
-"""What a shell reports for a process that SIGINT ended."""
+"""The exit code that shells report for a process ended by SIGINT."""
 
 
 def end_at_once(*_: object) -> None:
-    """While nothing was begun that an end would tear. An exception amid an import may come out as any other one."""
+    """Exits immediately, for use before any work has started. During an import, KeyboardInterrupt can surface as any
+    other exception.
+    """
     os._exit(INTERRUPTED)
 
 
 @contextlib.contextmanager
 def own_interrupt() -> Iterator[None]:
-    """Keeps this process's way with Ctrl-C: what runs within puts its own in the place."""
+    """Restores this process's SIGINT handler after a block that may replace it."""
     handler = signal.getsignal(signal.SIGINT)
     try:
         yield
@@ -31,7 +33,7 @@ def own_interrupt() -> Iterator[None]:
 
 @contextlib.contextmanager
 def interrupts_kept() -> Iterator[Callable[[], None]]:
-    """Within, SIGINT waits until what this gives is called, behind it."""
+    """Defers SIGINT during the block. Call the yielded function afterwards to deliver it."""
     kept: list[int] = []
 
     def obey() -> None:

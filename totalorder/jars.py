@@ -1,7 +1,7 @@
-"""The jars that pyspark does not ship: the Kafka source and Delta for Spark, and a Kafka broker.
+"""Downloads and verifies the jars that pyspark does not ship: Spark's Kafka source, Delta and a Kafka broker.
 
-`data/jars.toml` names every jar with its size and SHA-256. Ivy, which is part of pyspark, fetches what is missing into
-a cache folder; nothing that differs from the lock is ever handed out. `scripts/lock_jars.py` writes the lock.
+The lock file `data/jars.toml`, written by `scripts/lock_jars.py`, lists every jar with its size and SHA-256. Ivy, which
+is part of pyspark, downloads missing jars into a cache directory. A jar that differs from the lock is never used.
 """
 
 import fcntl
@@ -44,7 +44,7 @@ LineSink = Callable[[str], None]
 
 @dataclass(frozen=True, kw_only=True)
 class Jar:
-    """One line of the lock: Maven coordinates, the file's size in bytes and its SHA-256 in hex."""
+    """One entry of the lock file: Maven coordinates, the size in bytes and the SHA-256 in hex."""
 
     organisation: str
     name: str
@@ -58,9 +58,9 @@ class Jar:
 
 
 def jar_paths(jar_set: str) -> list[Path]:
-    """The files of `jar_set` ("spark", "broker" or "fastfs"), fetched first if need be, each checked against the lock.
+    """Returns the verified files of `jar_set` ("spark", "broker" or "fastfs"), downloading any that are missing.
 
-    Progress goes to stderr. Raises EnvironmentProblem where a jar cannot be had or is not what the lock says.
+    Prints progress to stderr. Raises EnvironmentProblem if a jar cannot be downloaded or differs from the lock.
     """
     jars = locked_jars(jar_set)
     folder = cache_dir() / "jars" / jar_set
@@ -68,7 +68,7 @@ def jar_paths(jar_set: str) -> list[Path]:
     if _known_good(folder, jars):
         return paths
     with _exclusive(cache_dir() / "jars"):
-        if not _known_good(folder, jars):  # another process may have fetched them while this one waited
+        if not _known_good(folder, jars):  # Another process may have fetched them while we waited.
             missing = [jar for jar in jars if not (folder / jar.file_name).exists()]
             if missing:
                 _fetch(jar_set, missing, folder)
@@ -77,12 +77,12 @@ def jar_paths(jar_set: str) -> list[Path]:
 
 
 def jars_present(jar_set: str) -> bool:
-    """Whether all files of the set lie in the cache, unchanged since they were checked."""
+    """Returns whether all files of the set are cached and unchanged since they were verified."""
     return _known_good(cache_dir() / "jars" / jar_set, locked_jars(jar_set))
 
 
 def locked_jars(jar_set: str) -> tuple[Jar, ...]:
-    """What the lock says about one set."""
+    """Returns the lock file's entries for one set."""
     return _read_lock(_LOCK_FILE)[jar_set]
 
 
@@ -93,7 +93,7 @@ def _read_lock(path: Path) -> dict[str, tuple[Jar, ...]]:
 
 
 def cache_dir() -> Path:
-    """Where downloads are kept: TOTALORDER_CACHE, or `.cache` of a checkout, or the user's cache folder."""
+    """Returns the download directory: TOTALORDER_CACHE, a checkout's `.cache`, or the user's cache directory."""
     if chosen := os.environ.get("TOTALORDER_CACHE"):
         return Path(chosen).absolute()
     root = Path(__file__).resolve().parent.parent
@@ -106,7 +106,7 @@ def cache_dir() -> Path:
 
 
 def _known_good(folder: Path, jars: Sequence[Jar]) -> bool:
-    """Whether every file is as it was (size, time of change) when it was checked; saves hashing 50 MB at each start."""
+    """Returns whether all sizes and mtimes are unchanged since verification, to avoid hashing 50 MB at each start."""
     try:
         checked = json.loads((folder / "checked.json").read_text(encoding="utf-8"))
         return all(checked.get(jar.file_name) == [jar.sha256, *_stat(folder / jar.file_name)] for jar in jars)
@@ -120,7 +120,7 @@ def _stat(path: Path) -> list[int]:
 
 
 def _verify(folder: Path, jars: Sequence[Jar]) -> None:
-    """Hash every file and note the result. Raises EnvironmentProblem at the first that differs from the lock."""
+    """Hashes every file and records the result. Raises EnvironmentProblem if one differs from the lock."""
     for jar in jars:
         check_file(folder / jar.file_name, jar)
     checked = {jar.file_name: [jar.sha256, *_stat(folder / jar.file_name)] for jar in jars}
@@ -128,17 +128,17 @@ def _verify(folder: Path, jars: Sequence[Jar]) -> None:
 
 
 def check_file(path: Path, jar: Jar) -> None:
-    """Raises EnvironmentProblem unless `path` holds exactly the bytes that the lock promises."""
+    """Raises EnvironmentProblem unless the file's SHA-256 matches the lock."""
     actual = sha256_of(path)
     if actual != jar.sha256:
         raise EnvironmentProblem(
-            f"{path} is not the file that the lock promises (SHA-256 {actual}, expected {jar.sha256})",
-            remedy="Delete it and start again; if it comes back like this, do not use it.",
+            f"Checksum mismatch: {path} differs from the lock file (SHA-256 {actual}, expected {jar.sha256})",
+            remedy="Delete it and try again. If the new download differs too, do not use it.",
         )
 
 
 def sha256_of(path: Path) -> str:
-    """SHA-256 of a file's bytes, in hex."""
+    """Returns the SHA-256 of a file, in hex."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
@@ -152,7 +152,7 @@ def _write_atomically(path: Path, text: str) -> None:
 
 @contextmanager
 def _exclusive(folder: Path) -> Iterator[None]:
-    """One process at a time; the operating system lets go of the lock when its holder dies."""
+    """Locks the directory against other processes. The operating system releases the lock if its holder dies."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as file:
         try:
@@ -167,8 +167,8 @@ def _exclusive(folder: Path) -> Iterator[None]:
 
 
 def _fetch(jar_set: str, jars: Sequence[Jar], folder: Path) -> None:
-    """Fetch into a folder aside, check, and only then move into place: a half-written jar is never seen."""
-    _ivy_jar()  # without it nothing can be fetched: told before anything else is
+    """Downloads into a temporary directory and verifies before moving into place, so a partial jar is never used."""
+    _ivy_jar()  # Report a missing Ivy before doing anything else.
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix="fetch-") as aside_name:
         aside = Path(aside_name)
@@ -194,10 +194,10 @@ def run_ivy(
     pattern: str = "[artifact]-[revision].[ext]",
     on_line: LineSink = lambda _line: None,
 ) -> None:
-    """Let Ivy fetch (organisation, name, version) triples from the public repository into `into`.
+    """Downloads (organisation, name, version) triples from the public Maven repository into `into`, using Ivy.
 
-    Only what is named, unless `transitive`. Raises EnvironmentProblem with Ivy's last words after three attempts;
-    `home` is Ivy's own cache, which holds what a failed attempt did fetch.
+    Dependencies are included only with `transitive`. After three failed attempts, raises EnvironmentProblem with the
+    end of Ivy's output. `home` is Ivy's cache, which keeps whatever a failed attempt downloaded.
     """
     java = find_java()
     ivy = _ivy_jar()
@@ -214,14 +214,14 @@ def run_ivy(
         if code == 0:
             return
     raise EnvironmentProblem(
-        "Ivy could not fetch the jars; its last words:\n" + "\n".join(tail), remedy=_network_remedy()
+        "Ivy could not fetch the jars; the end of its output:\n" + "\n".join(tail), remedy=_network_remedy()
     )
 
 
 def _network_remedy() -> str:
     return (
-        "The first run needs the network (the public Maven repository, or a mirror for which TOTALORDER_IVY_SETTINGS "
-        "names an Ivy settings file). What was fetched is kept: run the same command again."
+        "The first run needs access to the public Maven repository, or to a mirror configured in the Ivy settings file "
+        "that TOTALORDER_IVY_SETTINGS names. Completed downloads are kept, so run the same command again."
     )
 
 
@@ -229,8 +229,9 @@ def _ivy_jar() -> Path:
     spec = find_spec("pyspark")
     if spec is None or spec.origin is None:
         raise EnvironmentProblem(
-            "Jars have to be fetched first, by Ivy of pyspark: that needs the extra 'spark', which is not installed",
-            remedy="pip install 'totalorder[spark]'.",
+            "Downloading jars needs Ivy from the extra 'spark', which is not installed",
+            remedy="Install it from the checkout or URL that totalorder came from. "
+            "In a checkout: pip install '.[spark]'",
         )
     found = sorted((Path(spec.origin).parent / "jars").glob("ivy-*.jar"))
     if not found:
@@ -239,7 +240,7 @@ def _ivy_jar() -> Path:
 
 
 def _settings_xml(cache: Path, *, transitive: bool) -> str:
-    # Without `transitive` no pom is read: the lock already names every jar.
+    # Without `transitive`, no POM is read, because the lock already lists every jar.
     return f"""<ivysettings>
   <settings defaultResolver="public"/>
   <caches defaultCacheDir={quoteattr(str(cache))}/>
@@ -265,7 +266,7 @@ def _ivy_xml(coordinates: Iterable[tuple[str, str, str]], *, transitive: bool) -
 
 
 def _run_watched(command: list[str], on_line: LineSink) -> tuple[int, list[str]]:
-    """Run `command`, hand on each line it prints, and end it when it has been silent for too long.
+    """Runs `command`, passes each output line to `on_line`, and kills it if it prints nothing for too long.
 
     Returns its exit code and its last lines.
     """
@@ -292,7 +293,7 @@ def _run_watched(command: list[str], on_line: LineSink) -> tuple[int, list[str]]
 
 
 class _Progress:
-    """Shows what arrives: a bar on a terminal, else a line for each jar."""
+    """Shows download progress: a bar on a terminal, or otherwise a line for each jar."""
 
     def __init__(self, jar_set: str, jars: Sequence[Jar]) -> None:
         self._jar_set = jar_set
@@ -317,7 +318,7 @@ class _Progress:
             self._bar.stop()
 
     def line(self, line: str) -> None:
-        """Take one line of Ivy's: `[SUCCESSFUL ] org.apache.kafka#kafka_2.13;4.1.1!kafka_2.13.jar (599ms)`."""
+        """Parses an Ivy line: `[SUCCESSFUL ] org.apache.kafka#kafka_2.13;4.1.1!kafka_2.13.jar (599ms)`."""
         match = _ARRIVED.search(line)
         jar = self._by_module.get((match[1], match[2])) if match else None
         if jar is None or jar.file_name in self._arrived:

@@ -1,4 +1,4 @@
-"""Finding a Java that fits: Spark 4.2 and Kafka 4.1 are only run here on Java 17 and 21."""
+"""Finds a supported Java. totalorder runs Spark 4.2 and Kafka 4.1 only on Java 17 and 21."""
 
 import os
 import re
@@ -12,15 +12,15 @@ from totalorder.errors import EnvironmentProblem
 
 SUPPORTED_VERSIONS = (17, 21)
 SHORT_RUN = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:+UseSerialGC"
-"""Options of a Java that is soon over: it compiles less, and takes half the processor time of the first minutes. Room
-for compiled code stays as it is otherwise: it would be 48 MB, half of which Spark fills with its first queries.
+"""JVM options for short runs. Compiling less halves the CPU time of the first minutes. The code cache keeps its usual
+size, because it would otherwise shrink to 48 MB, and Spark's first queries fill half of that.
 """
 OPTIONS = ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS")
-"""Variables of the environment whose options every Java takes."""
+"""Environment variables from which every JVM takes options."""
 _PROBE_TIMEOUT_S = 30
 _REMEDY = (
     "Install Java 17 or 21 (Debian, Ubuntu: apt-get install openjdk-17-jre-headless; Fedora: dnf install "
-    "java-21-openjdk-headless; macOS: brew install openjdk@21) and let JAVA_HOME or PATH lead to it"
+    "java-21-openjdk-headless; macOS: brew install openjdk@21) and point JAVA_HOME or PATH to it"
 )
 
 
@@ -38,9 +38,9 @@ class JavaHome:
 
 
 def find_java() -> JavaHome:
-    """The first Java 17 or 21 among JAVA_HOME, PATH and the usual places of the system.
+    """Returns the first Java 17 or 21 in JAVA_HOME, PATH or the system's usual locations.
 
-    Raises EnvironmentProblem, naming what was found instead.
+    Raises EnvironmentProblem, which lists what was found instead.
     """
     refused = []
     for source, executable in _candidates():
@@ -53,9 +53,9 @@ def find_java() -> JavaHome:
 
 
 def _given_options() -> str:
-    """A word on options that every Java takes from the environment: a wrong one keeps each from running."""
+    """Returns a remedy that lists JVM options set in the environment. An invalid one stops every JVM from starting."""
     given = " ".join(f"{name}={os.environ[name]}" for name in OPTIONS if os.environ.get(name))
-    return f" Or unset what every Java is given: {given}" if given else ""
+    return f" Or unset these options, which apply to every JVM: {given}" if given else ""
 
 
 def _candidates() -> Iterator[tuple[str, Path]]:
@@ -76,7 +76,7 @@ def _usual_places(version: int) -> Iterator[tuple[str, str]]:
 
 
 def _probe(executable: Path) -> JavaHome | None:
-    """Ask the program itself: PATH may hold a shim whose folder says nothing about the Java that it starts."""
+    """Runs the program to get its home and version, because PATH may hold a shim that starts a Java elsewhere."""
     try:
         answer = subprocess.run(
             [executable, "-XshowSettings:properties", "-version"],

@@ -1,18 +1,18 @@
-"""A word on a long wait: without it a program that waits looks like one that hangs."""
+"""Prints notices during long waits, so that a waiting program does not seem to hang."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import Event, Thread, Timer
 
 LONG_S = 3.0
-"""How long a wait may last without a word, in seconds."""
+"""Seconds before the first notice."""
 MOST_SILENCE_S = 30.0
-"""How long it may last without another word."""
+"""The longest interval between notices, in seconds."""
 
 
 @contextmanager
 def when_long(say: Callable[[], object]) -> Iterator[None]:
-    """Calls `say`, once and from a thread of its own, when the block has lasted `LONG_S`."""
+    """Calls `say` once, from another thread, if the block takes longer than `LONG_S`."""
     timer = Timer(LONG_S, say)
     timer.daemon = True
     timer.start()
@@ -24,7 +24,7 @@ def when_long(say: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def while_long(say: Callable[[], object]) -> Iterator[None]:
-    """Calls `say` again and again, from a thread of its own, while the block lasts: more and more seldom."""
+    """Calls `say` from another thread at increasing intervals until the block ends."""
     over = Event()
 
     def keep_saying() -> None:

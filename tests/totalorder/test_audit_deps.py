@@ -1,4 +1,4 @@
-"""What `make audit-deps` makes of pip-audit's answers: silence of the database is never taken for a good word."""
+"""How `make audit-deps` interprets pip-audit's output. A missing response never counts as a pass."""
 
 import importlib.util
 import json

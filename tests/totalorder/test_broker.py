@@ -1,4 +1,4 @@
-"""The local broker on its real jars: it starts, keeps data over restarts, and is gone whenever its owner is."""
+"""The local broker, with its real jars: it starts, keeps data across restarts, and dies with its owner."""
 
 import json
 import signal
@@ -78,8 +78,8 @@ time.sleep(600)
 
 @pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGHUP])
 def test_command_says_its_address_and_stops_on_a_signal_in_the_background_too(sent: signal.Signals) -> None:
-    """A shell starts what it puts in the background with SIGINT ignored, which the process inherits."""
-    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup it would be ignored by what is started, too
+    """A shell starts background jobs with SIGINT ignored, and the process inherits that."""
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # Under nohup, the child would ignore the signal too.
     shell = 'trap "" INT; exec "$0" -m totalorder.cli broker --port 0 --json'
     process = subprocess.Popen(
         ["/bin/sh", "-c", shell, sys.executable], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -126,7 +126,7 @@ def test_failed_start_shows_why_and_leaves_nothing() -> None:
 def test_one_that_is_too_slow_says_so_and_shows_what_its_log_says_beside_settings(tmp_path: Path) -> None:
     (tmp_path / "formatted").touch()
     broker = LocalBroker(data_dir=tmp_path, start_timeout_s=0)
-    with pytest.raises(BrokerUnavailable, match=r"not ready after 0 s(.|\n)*may be too busy"):
+    with pytest.raises(BrokerUnavailable, match=r"not ready after 0 s(.|\n)*may be overloaded"):
         broker.start()
     assert not broker.running
     settings = [f"\tname.of.{number} = value" for number in range(300)]

@@ -1,4 +1,4 @@
-"""The examples in conf/ are settings that work, and name the versions that the lock has."""
+"""The examples in conf/ are valid settings, and their versions match the jar lock file."""
 
 from pathlib import Path
 

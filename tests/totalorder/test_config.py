@@ -1,4 +1,4 @@
-"""Settings: where they come from, which one wins, and what a fault says."""
+"""The sources of settings, their precedence, and the errors for invalid values."""
 
 from pathlib import Path
 
@@ -47,21 +47,21 @@ def test_topics_from_one_text(monkeypatch: pytest.MonkeyPatch) -> None:
         ({**GIVEN, "kafka": {"group.id": "g"}}, "group.id cannot be set"),
         ({**GIVEN, "kafka": {"kafka.group.id": "g"}}, "group.id cannot be set"),
         ({**GIVEN, "kafka": {"acks": 0}}, "acks cannot be set"),
-        ({**GIVEN, "kafka": {"sasl.username": "u"}}, "kafka.sasl.username means nothing to Spark's Kafka client. Give"),
-        ({**GIVEN, "kafka": {"kafka.ssl.ca.location": "ca"}}, "Give kafka.ssl.truststore.location instead"),
+        ({**GIVEN, "kafka": {"sasl.username": "u"}}, "Spark's Kafka client does not support kafka.sasl.username. Use"),
+        ({**GIVEN, "kafka": {"kafka.ssl.ca.location": "ca"}}, "Use kafka.ssl.truststore.location instead"),
         (
             {**GIVEN, "kafka": {"kafka.security.protocol": "SASL-SSL"}},
             "Use one of PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL",
         ),
         ({**GIVEN, "topic_pattern": "x"}, "either topics or topic_pattern"),
-        ({**GIVEN, "topic_order": ("a", "b")}, "topic_order: b is none of the event topics"),
-        ({**GIVEN, "topic_order": ("a", "a")}, "stands twice"),
+        ({**GIVEN, "topic_order": ("a", "b")}, "topic_order: b is not one of the event topics"),
+        ({**GIVEN, "topic_order": ("a", "a")}, "is listed twice"),
         ({**GIVEN, "look_ms": 0}, "look_ms"),
         ({**GIVEN, "reading_tasks": 0}, "reading_tasks"),
         ({"checkpoint_dir": "x"}, "topics (or else topic_pattern) is missing"),
         ({"topics": ("a",)}, "the setting checkpoint_dir is missing. "),
-        ({**GIVEN, "topics": ("totalorder.control",)}, "domain's own"),
-        ({**GIVEN, "topics": ("a", "a")}, "stands twice"),
+        ({**GIVEN, "topics": ("totalorder.control",)}, "internal topic of the domain"),
+        ({**GIVEN, "topics": ("a", "a")}, "is listed twice"),
         ({**GIVEN, "topics": ("a b",)}, "not the name of a Kafka topic; patterns are for topic_pattern"),
         ({**GIVEN, "topic_order": ("a", "b.*")}, "'b.*' is not the name of a Kafka topic. `totalorder sequence"),
         ({"checkpoint_dir": "x", "topic_pattern": "("}, "not a regular expression"),
@@ -173,7 +173,7 @@ def test_a_misspelt_variable_is_refused_with_the_right_name(
     monkeypatch: pytest.MonkeyPatch, name: str, meant: str
 ) -> None:
     monkeypatch.setenv(name, "x")
-    with pytest.raises(SettingsError, match=rf"{name} names no setting\. Write {meant},"):
+    with pytest.raises(SettingsError, match=rf"{name} is not a known setting\. Write {meant},"):
         load_settings(None, GIVEN)
 
 

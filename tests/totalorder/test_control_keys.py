@@ -1,4 +1,4 @@
-"""Control keys: read from files alone, shown by nothing; the command that makes one for an id."""
+"""Control keys are read only from files and are never displayed. Also tests `totalorder control-key`."""
 
 import traceback
 from pathlib import Path
@@ -78,7 +78,7 @@ def test_the_command_prints_the_key_of_an_id(tmp_path: Path) -> None:
     done = invoke("control-key", "billing", "--domain", "shop", "--control-key-file", path)
     assert done.output.strip() == key_of(KEY, domain="shop", signer="billing")
     for words, why in (
-        (["/retire", "--control-key-file", path], "cannot be a subscriber's id"),
+        (["/retire", "--control-key-file", path], "Invalid subscriber id"),
         (["billing"], "--control-key-file is missing"),
         (["billing", "--domain", "a b", "--control-key-file", path], "domain"),
     ):
@@ -103,7 +103,7 @@ def test_the_command_makes_a_pair_and_prints_only_what_the_job_needs(tmp_path: P
     assert invoke("control-key", "billing", "--new-pair", str(tmp_path / "another")).output.strip() != public
 
 
-@pytest.mark.parametrize(("name", "why"), [("keys", "is there already"), ("none/keys", "cannot be written")])
+@pytest.mark.parametrize(("name", "why"), [("keys", "already exists"), ("none/keys", "cannot be written")])
 def test_a_pair_is_written_over_nothing(tmp_path: Path, name: str, why: str) -> None:
     path = written(tmp_path, KEY)
     done = invoke("control-key", "billing", "--new-pair", str(tmp_path / name))
@@ -114,7 +114,7 @@ def test_a_pair_is_written_over_nothing(tmp_path: Path, name: str, why: str) -> 
 
 @pytest.mark.parametrize("between", ["\r", "\x0b", "\x0c", "\x1c", "\x1d", "\x1e"])
 def test_a_tenants_one_line_brings_no_control_key_with_it(tmp_path: Path, between: str) -> None:
-    """It is one line to `wc -l`, and a terminal shows nothing of what stands before a carriage return."""
+    """`wc -l` counts it as one line, and a terminal hides the text before a carriage return."""
     public = SecretKey(id="billing", raw=b"p" * 32).public.line
     with pytest.raises(SettingsError, match="key 2 is neither"):
         read_signatures(written(tmp_path, KEY, f"{OTHER}{between}{public}"), "d")

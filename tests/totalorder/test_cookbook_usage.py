@@ -1,4 +1,4 @@
-"""The scripts of docs/cookbook say how they are called. What they do, tests/integration/test_cookbook.py shows."""
+"""The scripts in docs/cookbook print their usage. tests/integration/test_cookbook.py tests their behaviour."""
 
 import runpy
 from pathlib import Path

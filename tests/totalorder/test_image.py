@@ -1,4 +1,4 @@
-"""The image of the job: the steps of its Dockerfile, run in an empty folder instead of a container."""
+"""Tests the job's image by running the steps of its Dockerfile in an empty directory instead of a container."""
 
 import re
 import shutil
@@ -15,11 +15,11 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCKERFILE = ROOT / "docker" / "job.Dockerfile"
 IGNORED = (ROOT / ".dockerignore").read_text().split()
 OF_THE_SYSTEM = ("apt-get", "useradd")
-"""Steps that begin so want root and another system's package lists."""
+"""Steps with these prefixes are skipped, because they need root and another system's package lists."""
 
 
 def instructions() -> Iterator[tuple[str, str]]:
-    """(COPY, what follows) and so on, line by line."""
+    """Yields each instruction as a keyword, such as COPY, and its arguments."""
     lines = [line for line in DOCKERFILE.read_text().splitlines() if not line.startswith("#")]
     for line in "\n".join(lines).replace("\\\n", "").splitlines():
         word, _, rest = line.strip().partition(" ")
@@ -28,14 +28,14 @@ def instructions() -> Iterator[tuple[str, str]]:
 
 
 class Image(FreshPython):
-    """A folder that stands for the image's file system, with a Python in which only the package is missing."""
+    """A directory that stands in for the image's file system, with a Python that lacks only this package."""
 
     def at(self, path: str) -> Path:
-        """A path of the image."""
+        """Maps a path in the image to a local path."""
         return self.root / path.lstrip("/") if path.startswith("/") else self.folder / path
 
     def build(self) -> None:
-        """All steps, in order."""
+        """Runs all steps in order."""
         for word, rest in instructions():
             if word == "WORKDIR":
                 self.folder = self.at(rest)
@@ -49,7 +49,7 @@ class Image(FreshPython):
                 self.run("/bin/sh", "-c", rest)
 
     def copy(self, *words: str) -> None:
-        """A folder's content goes into the target, files by their names."""
+        """Copies as COPY does: a directory's contents, or a file under its own name."""
         *sources, target = words
         for name in sources:
             source, to = ROOT / name, self.at(target)
@@ -65,7 +65,7 @@ class Image(FreshPython):
 def test_the_image_can_be_made_and_runs_the_job(tmp_path: Path) -> None:
     image = Image(tmp_path, "totalorder[spark]")
     image.at("/opt/totalorder").mkdir(parents=True)
-    image.at("/opt/totalorder/cache").symlink_to(cache_dir())  # fetched already
+    image.at("/opt/totalorder/cache").symlink_to(cache_dir())  # The jars are already downloaded.
     image.build()
     assert "--checkpoint-dir" in image.run("totalorder", "sequence", "--help")
     found = image.run("python", "-c", "import totalorder.sinks.audit.auditor as last; print(last.__file__)")

@@ -1,4 +1,4 @@
-"""Ctrl-C that waits: it is neither lost nor raised amid what it must not break."""
+"""A deferred Ctrl-C is neither lost nor raised inside the protected block."""
 
 import signal
 

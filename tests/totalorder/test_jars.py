@@ -1,4 +1,4 @@
-"""The jar cache: only what the lock promises is handed out, and a filled cache needs neither Java nor network."""
+"""The jar cache returns only files that match the lock, and a full cache needs neither Java nor the network."""
 
 import hashlib
 import re
@@ -18,7 +18,7 @@ GOOD = Jar(organisation="org.example", name="good", version="1.0", size=13, sha2
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The cache's folder of the set "fastfs", which the lock lets consist of one small file, already there."""
+    """The cache directory of the set "fastfs", whose fake lock lists one small file that is already cached."""
     monkeypatch.setenv("TOTALORDER_CACHE", str(tmp_path))
     monkeypatch.setattr(jars, "_read_lock", lambda _path: {"fastfs": (GOOD,)})
     monkeypatch.setattr(jars, "run_ivy", lambda *_args, **_kwargs: pytest.fail("nothing was missing"))
@@ -45,7 +45,7 @@ def test_tampered_file_is_refused(folder: Path, checked_before: bool) -> None:
         jars.jar_paths("fastfs")
     (folder / GOOD.file_name).write_bytes(b"other bytes!!")
     assert not jars.jars_present("fastfs")
-    with pytest.raises(EnvironmentProblem, match=r"good-1\.0\.jar is not the file that the lock promises"):
+    with pytest.raises(EnvironmentProblem, match=r"Checksum mismatch: .*good-1\.0\.jar differs from the lock"):
         jars.jar_paths("fastfs")
 
 
@@ -65,7 +65,7 @@ def test_fetched_file_with_other_content_never_gets_into_the_cache(
         (into / GOOD.file_name).write_bytes(b"other bytes!!")
 
     monkeypatch.setattr(jars, "run_ivy", fetch_something_else)
-    with pytest.raises(EnvironmentProblem, match="not the file that the lock promises"):
+    with pytest.raises(EnvironmentProblem, match="Checksum mismatch: .* differs from the lock"):
         jars.jar_paths("fastfs")
     assert not (folder / GOOD.file_name).exists()
 
@@ -93,7 +93,7 @@ def test_ivy_that_fails_is_an_error_with_its_last_words(tmp_path: Path, monkeypa
     java.chmod(0o755)
     monkeypatch.setattr(jars, "find_java", lambda: JavaHome(path=tmp_path / "java", version=17))
     monkeypatch.setattr(jars, "_ivy_jar", lambda: tmp_path / "ivy.jar")
-    with pytest.raises(EnvironmentProblem, match=r"no route(?s:.*)needs the network"):
+    with pytest.raises(EnvironmentProblem, match=r"no route(?s:.*)needs access to the public Maven"):
         jars.run_ivy([("org.example", "good", "1.0")], tmp_path / "into", home=tmp_path / "home")
 
 

@@ -1,4 +1,4 @@
-"""Which Java is taken, with small scripts that answer as one."""
+"""Which Java is chosen, tested with small scripts that pose as `java`."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from totalorder.errors import EnvironmentProblem
 
 
 def fake_java(home: Path, specification: str, *, exit_code: int = 0) -> Path:
-    """A `java` that says it is this version; its home."""
+    """Creates a fake `java` that reports this version, and returns its home."""
     program = home / "bin" / "java"
     program.parent.mkdir(parents=True)
     program.write_text(
@@ -59,7 +59,7 @@ def test_options_that_keep_every_java_from_running_are_named(tmp_path: Path, mon
     monkeypatch.setenv("JAVA_HOME", str(fake_java(tmp_path / "jdk", "17", exit_code=1)))
     monkeypatch.setenv("JAVA_TOOL_OPTIONS", "-XX:+UseG1GC")
     monkeypatch.setenv("_JAVA_OPTIONS", "-XX:+UseSerialGC")
-    says = r"no Java that runs.*unset .* given: JAVA_TOOL_OPTIONS=-XX:\+UseG1GC _JAVA_OPTIONS=-XX:\+UseSerialGC"
+    says = r"no Java that runs.*unset .* every JVM: JAVA_TOOL_OPTIONS=-XX:\+UseG1GC _JAVA_OPTIONS=-XX:\+UseSerialGC"
     with pytest.raises(EnvironmentProblem, match=says):
         java.find_java()
 

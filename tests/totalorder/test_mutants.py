@@ -1,4 +1,4 @@
-"""The faults of tests/mutants still fit their sources; `make mutants` tries them."""
+"""The mutants in tests/mutants still match their source files. `make mutants` runs them."""
 
 import subprocess
 import sys
@@ -20,7 +20,7 @@ def tried(script: Path) -> subprocess.CompletedProcess[str]:
 
 
 def test_each_fault_fits_its_source() -> None:
-    """Where one does not: the source has changed, and so must the fault, in tests/mutants."""
+    """If this fails, the source has changed, so update the mutant in tests/mutants."""
     checked = check(SCRIPT)
     assert checked.returncode == 0, checked.stderr
     assert checked.stdout.endswith(" faults fit\n")
@@ -56,7 +56,7 @@ def test_one_that_does_not_fit_is_named(tmp_path: Path, fault: str, source: str,
 
 
 def test_a_fault_that_tests_miss_is_told(tmp_path: Path) -> None:
-    """The whole way, in a tree of two files: one fault is found, one is not, one is equivalent."""
+    """Runs the whole tool on a two-file tree, with one killed, one surviving and one equivalent mutant."""
     script, lists, room = tmp_path / "scripts" / "mutants.py", tmp_path / "tests" / "mutants", tmp_path / "sequencer"
     for folder in (script.parent, lists, room):
         folder.mkdir(parents=True)

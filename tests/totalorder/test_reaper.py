@@ -1,4 +1,4 @@
-"""The guard, with a cheap program in the broker's place: however its owner or itself ends, the program ends too."""
+"""Tests the reaper with a cheap program instead of a broker. The program ends however the owner or the reaper ends."""
 
 import os
 import signal
@@ -24,7 +24,7 @@ Start = Callable[..., subprocess.Popen[str]]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Start a guard with this process as its owner."""
+    """Returns a function that starts a reaper owned by this process."""
     guards = []
 
     def begin(program: list[str], *, grace_s: float = 20, remove: str = "") -> subprocess.Popen[str]:
@@ -42,12 +42,12 @@ def start(tmp_path: Path) -> Iterator[Start]:
 def pid_of_program(guard: subprocess.Popen[str], log: Path) -> int:
     assert guard.stdout is not None
     pid = int(guard.stdout.readline())
-    wait_until(lambda: "up" in log.read_text(), "the program says that it is up")
+    wait_until(lambda: "up" in log.read_text(), "the program has started")
     return pid
 
 
 def order(guard: subprocess.Popen[str], letter: str) -> int:
-    """Give the order; the program's exit code."""
+    """Sends the command and returns the program's exit code."""
     answer, _ = guard.communicate(letter, timeout=30)
     return int(answer)
 
@@ -104,7 +104,7 @@ def test_program_dies_with_the_guard(start: Start, tmp_path: Path) -> None:
 
 
 def test_owner_killed_while_a_fork_of_it_holds_the_pipe(tmp_path: Path) -> None:
-    """The pipe does not end then; that the parent's pid changes is what tells."""
+    """The pipe stays open in this case, so the reaper must notice that its parent's pid has changed."""
     owner_code = f"""
 import os, subprocess, sys, time
 guard = subprocess.Popen([sys.executable, "-I", "-S", {str(GUARD)!r}, str(os.getpid()), "20", "",

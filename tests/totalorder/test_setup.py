@@ -1,4 +1,4 @@
-"""The set-up script's decisions; that it works is shown by whoever runs `make`."""
+"""The decisions of the set-up script. Running `make` tests the script as a whole."""
 
 import importlib.util
 import os
@@ -13,7 +13,7 @@ SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "setup.py"
 
 @pytest.fixture
 def setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """The script as a module, with its environment and stamp in a folder of the test."""
+    """The script as a module, with its inputs and stamp file in a temporary directory."""
     spec = importlib.util.spec_from_file_location("set_up", SCRIPT)
     assert spec is not None
     assert spec.loader is not None

@@ -1,4 +1,4 @@
-"""How names are told."""
+"""Shortened lists of names, and spelling suggestions."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What the judge of `make torture` finds."""
+"""The violations that the checker of `make torture` detects."""
 
 import pytest
 from fault_injection.checker import Delivered, Place, pairs, violations
@@ -7,7 +7,7 @@ LOGS: dict[Place, int] = {("a", 0, 0): 1, ("a", 0, 1): 2, ("b", 0, 0): 3, ("b", 
 
 
 def told(*places: tuple[str, int], marked: tuple[int, ...] = ()) -> list[Delivered]:
-    """Deliveries with g by their places in `a0 a1 b0 b1`; those at `marked` say that they may be repetitions."""
+    """Builds deliveries whose g is their index in `a0 a1 b0 b1`. Those at `marked` are flagged as redeliveries."""
     order = sorted(LOGS)
     return [
         Delivered((topic, 0, offset), LOGS[topic, 0, offset], order.index((topic, 0, offset)), at in marked)

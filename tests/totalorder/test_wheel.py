@@ -1,4 +1,4 @@
-"""What `pip install totalorder` brings: the files that the docs mention, and commands that name the extra they need."""
+"""A base install of the wheel has the files that the docs mention, and commands name the extra that they need."""
 
 import shutil
 import stat
@@ -44,7 +44,7 @@ def test_readme_says_how_an_installed_job_is_submitted(base: FreshPython, tmp_pa
     steps = "\n".join(lines[begin : lines.index("```", begin)])
     assert "$T/streaming/job.py" in steps
     submit = base.bin / "spark-submit"
-    submit.write_text('#!/bin/sh\nexec python "$@" --help\n')  # without Spark, it tells that the file is one to run
+    submit.write_text('#!/bin/sh\nexec python "$@" --help\n')  # Without Spark, this shows that the file is runnable.
     submit.chmod(submit.stat().st_mode | stat.S_IXUSR)
     said = base.run("/bin/sh", "-e", "-c", f"cd {tmp_path}\n{steps}".replace("streaming/job.py", job))
     assert "--broker-timeout-s" in said
@@ -67,18 +67,18 @@ def test_a_command_without_its_extra_names_it_and_begins_nothing(
     base: FreshPython, extra: str, words: list[str]
 ) -> None:
     said = base.run("totalorder", *words, code=1)
-    assert said.endswith(f"pip install 'totalorder[{extra}]'.\n")
+    assert said.endswith(f"pip install '.[{extra}]'\n")
     assert f"the extra {extra!r}" in said
     assert not set(said.split()) & {"Fetching", "Traceback", "py4j", "nats_server"}
 
 
 def test_fetching_jars_without_ivy_is_a_message(base: FreshPython) -> None:
     said = base.run("python", "-m", "totalorder.jars", "broker", code=1)
-    assert said.endswith("pip install 'totalorder[spark]'.\n")
+    assert said.endswith("pip install '.[spark]'\n")
     assert not set(said.split()) & {"Fetching", "Traceback"}
 
 
 @pytest.mark.parametrize("words", [["topics"], ["publish", "a"], ["subscribe", "a", "--id", "b"], ["inspect"]])
 def test_the_others_need_no_extra(base: FreshPython, words: list[str]) -> None:
-    """They come as far as to make a client, which refuses the setting."""
-    assert "kafka.akcs is no Kafka client setting" in base.run("totalorder", *words, "--kafka", "akcs=1", code=2)
+    """They get as far as creating a client, which rejects the setting."""
+    assert "Unknown Kafka client setting: kafka.akcs" in base.run("totalorder", *words, "--kafka", "akcs=1", code=2)

@@ -1,1 +1,5 @@
-"""The command line. `app` puts the commands together; each command is a module of its own with a `register`."""
+"""The `totalorder` command line.
+
+Each command is a module with a `register` function. `app` assembles them and turns errors into messages and exit codes.
+`jobs` has the commands that run Spark, `admin` has the other operator commands, and `options` has the shared flags.
+"""

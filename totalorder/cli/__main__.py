@@ -1,4 +1,4 @@
-"""`python -m totalorder.cli` is `totalorder`."""
+"""Makes `python -m totalorder.cli` run the `totalorder` command."""
 
 from totalorder.entry import main
 

@@ -1,4 +1,4 @@
-"""`totalorder`: puts the commands together and turns errors into messages.
+"""Assembles the `totalorder` commands and turns errors into messages and exit codes.
 
 A command is a module of this package, named in `COMMANDS`, with one function::
 
@@ -6,10 +6,10 @@ A command is a module of this package, named in `COMMANDS`, with one function::
         @app.command("name", help="…")   # or app.command("name")(run)
         def run(bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS) -> None: ...
 
-Its top level imports only typer, `totalorder.errors` and light modules of this package (`options`, `extras`): pyspark,
-kafka, pyarrow, rich and the rest of the package are imported inside the functions, so that `totalorder --help` is quick
-and a base install needs no Spark. A command raises `totalorder.Error` (shown as one message, exit code 1;
-SettingsError: 2) or `typer.Exit(code)`.
+At the top level, such a module imports only typer, `totalorder.errors` and this package's light modules (`options`,
+`extras`). It imports pyspark, kafka, pyarrow, rich and the rest of totalorder inside functions, so that
+`totalorder --help` is fast and a base install needs no Spark. A command fails by raising `typer.Exit(code)` or
+`totalorder.Error`, which is printed as one message. The exit code is then 2 for SettingsError and 1 otherwise.
 """
 
 import errno
@@ -49,8 +49,8 @@ COMMANDS = (
 )
 
 UNREAD = 128 + 13
-"""What a shell reports for a program that SIGPIPE ended, as `head` ends others: not 0, since what was left unread may
-be what the code would tell of, as an audit's verdict."""
+"""The exit code when the output pipe is closed, for example by `head`. Shells use it for SIGPIPE. It is not 0, because
+the command was cut short and its real exit code, such as an audit's verdict, is unknown."""
 
 
 def _version(wanted: bool) -> None:
@@ -63,10 +63,10 @@ def _version(wanted: bool) -> None:
 
 def _root(
     version: Annotated[  # noqa: ARG001
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and stop.")
+        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """One order for all subscribers of a Kafka domain."""
+    """Give Kafka consumers one order across topics and partitions."""
     if "--help" not in sys.argv and any(name.upper().startswith("TOTALORDER_") for name in os.environ):
         from totalorder.config import refuse_misspelt_environment
         from totalorder.sinks.settings import LineageSettings
@@ -75,8 +75,8 @@ def _root(
 
 
 def build_app() -> typer.Typer:
-    """The application with every command registered."""
-    # Plain help: tables cut the names of options and variables on a terminal of 80 columns.
+    """Returns the application with every command registered."""
+    # Use plain help, because rich's tables truncate option and variable names on an 80-column terminal.
     app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
     app.callback()(_root)
     for name in COMMANDS:
@@ -85,34 +85,34 @@ def build_app() -> typer.Typer:
 
 
 def _end_unwritten(error: OSError) -> NoReturn:
-    """The output cannot be written: its disk is full, or whoever read it has had enough and needs no word about it."""
-    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else Python tries again at its end
+    """Exits because the output cannot be written. A full disk is reported, and a closed pipe is not."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Otherwise Python retries the flush at exit.
     if error.errno == errno.EPIPE:
         sys.exit(UNREAD)
-    print(f"totalorder: {error.strerror}. Make room where files or the output go.", file=sys.stderr)
+    print(f"totalorder: {error.strerror}. Free some space where the output or files are written.", file=sys.stderr)
     sys.exit(1)
 
 
 def _end_failed(error: Error) -> NoReturn:
-    if isinstance(error, Defect) and error.__cause__ is not None:  # it asks for that to be reported
+    if isinstance(error, Defect) and error.__cause__ is not None:  # The message asks the user to report this traceback.
         traceback.print_exception(error.__cause__)
     print(f"totalorder: {error}", file=sys.stderr)
     sys.exit(2 if isinstance(error, SettingsError) else 1)
 
 
 def _hear_sigint() -> None:
-    """From here on Ctrl-C is an exception, for commands to end in good order.
+    """Makes Ctrl-C raise KeyboardInterrupt from now on, so that commands can stop gracefully.
 
-    A shell starts what it puts in the background with SIGINT ignored, and Python leaves it so: none could end it.
+    A shell starts background jobs with SIGINT ignored, and Python keeps that setting, so SIGINT could not stop them.
     """
     if signal.getsignal(signal.SIGINT) in (signal.SIG_IGN, end_at_once):
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def main(args: Sequence[str] | None = None) -> None:
-    """Run the command line `args` (default: the process's own) and exit with its code.
+    """Runs the command line `args`, or else the process's arguments, and exits.
 
-    0: done; 1: it failed; 2: wrong usage or settings; 130: Ctrl-C; 141: whoever read the output has closed it.
+    Exit codes: 0 for success, 1 for failure, 2 for wrong usage or settings, 130 for Ctrl-C, 141 for a closed pipe.
     """
     try:
         try:
@@ -120,10 +120,10 @@ def main(args: Sequence[str] | None = None) -> None:
             _hear_sigint()
             command.main(args=args, prog_name="totalorder")
         finally:
-            if sys.stdout is not None:  # it was closed by whoever started this
+            if sys.stdout is not None:  # It is None if the parent process closed it.
                 sys.stdout.flush()
     except SystemExit as end:
-        if isinstance(end.__context__, BrokenPipeError):  # click and rich, who print for us, end so too
+        if isinstance(end.__context__, BrokenPipeError):  # click and rich turn a broken pipe into SystemExit.
             _end_unwritten(end.__context__)
         raise
     except KeyboardInterrupt:
@@ -137,7 +137,7 @@ def main(args: Sequence[str] | None = None) -> None:
     except Error as error:
         _end_failed(error)
     except AssertionError as error:
-        defect = defect_in(error, stopped="The command has stopped there; what it had saved is kept")
+        defect = defect_in(error, stopped="The command has stopped, and everything that it saved is kept")
         if defect is None:
             raise
         defect.__cause__ = error

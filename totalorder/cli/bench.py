@@ -1,4 +1,4 @@
-"""`totalorder bench`: measures, and prints ratios within the run."""
+"""`totalorder bench`: runs benchmarks and prints ratios measured within the same run."""
 
 import json
 import signal
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
     from totalorder.bench.outcome import Outcome, Table
 
 _BENCHMARKS = {
-    "kernel": "Timestamps a second of the compiled kernel, against a plain one in Python.",
-    "job": "Throughput and delay of the sequencer job, against Spark queries that only copy.",
-    "bytes": "What timestamps take on the broker, an event.",
+    "kernel": "Stamps per second of the compiled kernel, compared with a Python version.",
+    "job": "Throughput and latency of the sequencer job, compared with Spark queries that only copy.",
+    "bytes": "Broker storage that stamps use per event.",
     "growth": "Cost of an event and of a subscription as topics and subscriptions grow.",
-    "shards": "The stamping job in 1, 2 and 4 shards on separate executors.",
-    "peers": "The same load through other ways to order events.",
-    "figures": "The paper's figures, measured here.",
-    "partitions": "Delay and memory of the job as event topics have more partitions, against a copy.",
-    "subscriber": "A backlog through a Subscriber, beside the clients that it reads by.",
-    "start": "Delay of the first minute behind a start of everything, beside a plain consumer.",
-    "order": "How often an event comes before the one that caused it, by how soon after it was published.",
+    "shards": "The sequencer job with 1, 2 and 4 shards on separate executors.",
+    "peers": "The same load on other ways of ordering events.",
+    "figures": "The paper's figures, measured on this machine.",
+    "partitions": "Latency and memory of the job as the partition count grows, compared with a copy query.",
+    "subscriber": "A Subscriber reading a backlog, compared with its underlying Kafka clients.",
+    "start": "Latency in the first minute after a cold start, compared with a plain consumer.",
+    "order": "How often an event is ordered before its cause, by the time between the two.",
     "relay": "Fan-out, memory, latency and failover of relays, compared with a bare aiohttp server and NATS.",
     "scribe": "Hops, delay penalty and stress of Scribe trees, simulated with the relay's routing code.",
     "replication": "The nine on-demand replication protocols and the relay's protocol, simulated.",
@@ -40,27 +40,27 @@ _BENCHMARKS = {
     "epto": "The figures of the EpTO paper, simulated with the edge group's ordering code.",
 }
 _WRITING = ("bytes", "growth", "figures", "partitions", "order", "scribe", "replication", "epto")
-"""Those that leave plots and data behind."""
-Quick = Annotated[bool, typer.Option("--quick", help="Smaller sizes: a minute to four, and rougher figures.")]
-Smoke = Annotated[bool, typer.Option("--smoke", help="Only prove that it runs: the figures mean nothing.")]
-Json = Annotated[bool, typer.Option("--json", help="Print one JSON object, for programs.")]
+"""The benchmarks that write plots and data files."""
+Quick = Annotated[bool, typer.Option("--quick", help="Use smaller sizes: one to four minutes, with rougher figures.")]
+Smoke = Annotated[bool, typer.Option("--smoke", help="Only check that it runs. The figures mean nothing.")]
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 Beside = Annotated[
     Path | None,
     typer.Option(
         "--beside",
         metavar="PYTHON",
-        help="Compare with the job of another installation, instead of with copies: the Python that has it.",
+        help="Compare with the job of the installation that has this Python, instead of with copy queries.",
     ),
 ]
-Out = Annotated[Path, typer.Option("--out", metavar="DIR", help="Where plots and data are put.")]
+Out = Annotated[Path, typer.Option("--out", metavar="DIR", help="Directory for plots and data.")]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the group with one command a benchmark."""
+    """Add the group, with one command per benchmark."""
     group = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
     for name, text in _BENCHMARKS.items():
         group.command(name, help=text)(_command(name))
-    app.add_typer(group, name="bench", help="Measure it on this machine (docs/performance/README.md).")
+    app.add_typer(group, name="bench", help="Run benchmarks on this machine (docs/performance/README.md).")
 
 
 def _command(name: str) -> Callable[..., None]:
@@ -82,7 +82,7 @@ def _command(name: str) -> Callable[..., None]:
 
 def _measure(name: str, out: Path, *, quick: bool, smoke: bool, as_json: bool, beside: Path | None = None) -> None:
     if quick and smoke:
-        raise SettingsError("--quick and --smoke are two sizes", remedy="Give one")
+        raise SettingsError("--quick and --smoke cannot be combined", remedy="Give only one")
     require("bench")
     if name in _WRITING:
         _make(out)
@@ -105,16 +105,16 @@ def _measure(name: str, out: Path, *, quick: bool, smoke: bool, as_json: bool, b
     if outcome.broken:
         raise Error(
             f"bench {name} breaks a claim: {'; '.join(outcome.broken)}",
-            remedy="Run it again on a quiet machine; if it stays, it is a fault of totalorder: please report it",
+            remedy="Run it again on a quiet machine. If it fails again, please report it as a bug in totalorder",
         )
 
 
 def _make(out: Path) -> None:
-    """Before the work whose results go there."""
+    """Creates the output directory before the benchmark runs, so that a bad path fails early."""
     try:
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise SettingsError(f"--out: {out} cannot be made: {error.strerror}", remedy="Name another folder") from None
+        raise SettingsError(f"--out: {out} cannot be created: {error.strerror}", remedy="Name another folder") from None
 
 
 def _written(outcome: "Outcome", out: Path) -> Sequence[Path]:
@@ -123,15 +123,13 @@ def _written(outcome: "Outcome", out: Path) -> Sequence[Path]:
     except OSError as error:
         raise Error(
             f"--out: {error.filename or out} cannot be written: {error.strerror}",
-            remedy="Make room there, or name another folder, and measure again for plots and data",
+            remedy="Free some space or name another folder, then run the benchmark again to get its plots and data",
         ) from None
 
 
 @contextmanager
 def _ended_by_signals() -> Iterator[None]:
-    """SIGTERM, and SIGHUP of a terminal that is closed, as Ctrl-C: what runs is stopped, and temporary folders are
-    removed, on the way out.
-    """
+    """Treats SIGTERM and SIGHUP like Ctrl-C, so that processes are stopped and temporary folders are removed."""
     asked = 0
 
     def end(number: int, _frame: FrameType | None) -> None:
@@ -144,8 +142,8 @@ def _ended_by_signals() -> Iterator[None]:
     try:
         yield
     except Exception:
-        # A call into Java that was cut short may spoil the one that stops Spark; Java then ends with this process. And
-        # what is said on a closed terminal is an error.
+        # An interrupted call into the JVM can break the call that stops Spark; the JVM then exits with this process.
+        # Printing to a closed terminal also raises.
         if asked:
             sys.exit(128 + asked)
         raise

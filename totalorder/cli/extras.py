@@ -1,4 +1,4 @@
-"""What a base install is without: which extra of the package brings it, told before a command has begun anything."""
+"""Reports which extra provides a missing package, before a command starts any work."""
 
 from importlib.util import find_spec
 
@@ -18,14 +18,14 @@ _BROUGHT_ALONG = {"py4j": "spark", "deltalake": "spark", "google": "spark", "grp
 
 
 def require(extra: str) -> None:
-    """Raises EnvironmentProblem where a package of the extra is not installed."""
+    """Raises EnvironmentProblem if a package of the extra is not installed."""
     for module in _MODULES[extra]:
         if find_spec(module) is None:
             raise _missing(extra)
 
 
 def problem_of(error: ModuleNotFoundError) -> EnvironmentProblem | None:
-    """The error in words, where an extra brings the module; None for any other module."""
+    """Returns an error that names the extra with the missing module, or None if no extra provides it."""
     module = (error.name or "").partition(".")[0]
     for extra, modules in _MODULES.items():
         if module in modules:
@@ -35,6 +35,7 @@ def problem_of(error: ModuleNotFoundError) -> EnvironmentProblem | None:
 
 def _missing(extra: str) -> EnvironmentProblem:
     return EnvironmentProblem(
-        f"This command needs the extra {extra!r}, which is not installed, or not in full",
-        remedy=f"pip install 'totalorder[{extra}]'.",
+        f"This command needs the extra {extra!r}, which is missing or incomplete",
+        remedy="Install it from the checkout or URL that totalorder came from. "
+        f"In a checkout: pip install '.[{extra}]'",
     )

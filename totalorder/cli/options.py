@@ -1,4 +1,4 @@
-"""What several commands share: options and their values, a word on a long wait, what a terminal is shown, a closed one.
+"""Options and helpers that several commands share: parsing values, wait notices, SIGHUP and safe terminal output.
 
 Use options as annotations: `def run(servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS, kafka: Kafka = None)`.
 """
@@ -26,19 +26,21 @@ BootstrapServers = Annotated[
         "-b",
         metavar="HOST:PORT,…",
         envvar="TOTALORDER_BOOTSTRAP_SERVERS",
-        help="Kafka brokers to begin with.",
+        help="Kafka bootstrap servers.",
     ),
 ]
 Domain = Annotated[
     str,
-    typer.Option("--domain", "-d", envvar="TOTALORDER_DOMAIN", help="The universe of order, a prefix of its topics."),
+    typer.Option(
+        "--domain", "-d", envvar="TOTALORDER_DOMAIN", help="The domain: a set of topics that share one order."
+    ),
 ]
 OnLost = Annotated[
     str,
     typer.Option(
         "--on-lost",
         metavar="fail|skip",
-        help='What Kafka has no longer: "fail", or "skip" it and print in its place what is lost.',
+        help='When Kafka has deleted undelivered events: "fail", or "skip" them and print what was lost.',
     ),
 ]
 Kafka = Annotated[
@@ -53,7 +55,7 @@ ControlKeyFile = Annotated[
         "--control-key-file",
         metavar="FILE",
         envvar="TOTALORDER_CONTROL_KEY_FILE",
-        help="A file whose first line is the key that signs requests, where the domain wants that.",
+        help="File whose first line is the key for signing requests, if the domain requires signatures.",
     ),
 ]
 Where = Annotated[
@@ -62,11 +64,11 @@ Where = Annotated[
         "--where", metavar="CONDITION", help="Print only matching events, such as: amount > 100 AND region = 'EU'."
     ),
 ]
-Json = Annotated[bool, typer.Option("--json", help="Print JSON, one value a line, for programs.")]
+Json = Annotated[bool, typer.Option("--json", help="Print JSON, one value per line.")]
 
 
 def pairs(option: str, given: list[str] | None, *, form: str = "KEY=VALUE", example: str = "") -> dict[str, str]:
-    """The values of a repeatable option KEY=VALUE as a table; SettingsError, which may show an example, for others."""
+    """Parses a repeatable KEY=VALUE option. Raises SettingsError, showing `example` if given, for other formats."""
     found: dict[str, str] = {}
     for pair in given or ():
         key, sign, value = pair.partition("=")
@@ -78,20 +80,20 @@ def pairs(option: str, given: list[str] | None, *, form: str = "KEY=VALUE", exam
 
 
 def kafka_settings(given: list[str] | None) -> dict[str, str]:
-    """The values of `--kafka KEY=VALUE` as a table; a `kafka.` in front of a key is taken off."""
+    """Parses the values of `--kafka KEY=VALUE`, removing any `kafka.` prefix from the keys."""
     plain = [pair.strip().removeprefix("kafka.") for pair in given or ()]
     found = pairs("--kafka", plain, example="security.protocol=SSL")
     return {key: value.strip() for key, value in found.items()}
 
 
 def spark_settings(given: list[str] | None) -> dict[str, str]:
-    """The values of `--spark KEY=VALUE` as a table."""
+    """Parses the values of `--spark KEY=VALUE`."""
     found = pairs("--spark", given, example="spark.driver.memory=4g")
     return {key: value.strip() for key, value in found.items()}
 
 
 def place_of(option: str, given: str, *words: str) -> Any:
-    """A word, a position, or a time; SettingsError for anything else."""
+    """Parses one of `words`, a position or a time. Raises SettingsError for anything else."""
     from totalorder.subscriber import Position
 
     if given in words:
@@ -108,17 +110,17 @@ def place_of(option: str, given: str, *words: str) -> Any:
 
 
 def on_hangup(handler: Callable[[int, FrameType | None], None]) -> None:
-    """Has SIGHUP, which a terminal sends that is closed, handled; `nohup` leaves it ignored, and so does this."""
+    """Installs a handler for SIGHUP, which a closed terminal sends, unless `nohup` has set it to be ignored."""
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         signal.signal(signal.SIGHUP, handler)
 
 
 def said_if_long(text: str) -> AbstractContextManager[None]:
-    """Says `text` on stderr, once, when the block lasts long."""
+    """Prints `text` to stderr once if the block takes long."""
     return when_long(lambda: print(text, file=sys.stderr, flush=True))
 
 
 def printable(value: bytes) -> str:
-    """On one line, and without control characters, which could write to the terminal."""
+    """Decodes bytes as one line of text, escaping control characters so that they cannot affect the terminal."""
     text = value.decode("utf-8", "backslashreplace")
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)

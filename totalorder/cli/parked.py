@@ -1,4 +1,4 @@
-"""`totalorder parked`: what subscribers have put aside, brought back or dropped."""
+"""`totalorder parked`: lists, replays or drops the events on a dead-letter topic."""
 
 import json
 import sys
@@ -18,35 +18,31 @@ if TYPE_CHECKING:
     from totalorder.kafka.transport import Partition, Record, Transport
     from totalorder.subscriber.api.dead_letter import ParkedEvent
 
-Topic = Annotated[str, typer.Argument(help="The Kafka topic that run() was given as `park`.")]
+Topic = Annotated[str, typer.Argument(help="The dead-letter topic that was passed to run() as `park`.")]
 Places = Annotated[
-    list[str] | None, typer.Argument(metavar="PARTITION@OFFSET", help="Which ones, as `list` names them.")
+    list[str] | None, typer.Argument(metavar="PARTITION@OFFSET", help="The parked events, as shown by `list`.")
 ]
-Everything = Annotated[bool, typer.Option("--all", help="All that lie there.")]
+Everything = Annotated[bool, typer.Option("--all", help="Select all parked events.")]
 _MOST_PASSED_OVER = 10
-"""No more of what is none of ours is told one by one."""
+"""The most foreign records to report individually."""
 _Found = dict[str, tuple["Partition", "ParkedEvent"]]
-"""By place: the partition, and what is parked there."""
+"""Maps PARTITION@OFFSET to the partition and the event that is parked there."""
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     group = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
-    group.command("create", help="Create a topic to park on: compacted, so that nothing that lies there expires.")(
-        create
-    )
-    group.command("list", help="Show the events that are parked there.")(list_)
+    group.command("create", help="Create a dead-letter topic. It is compacted, so parked events never expire.")(create)
+    group.command("list", help="List the parked events.")(list_)
     group.command(
         "replay",
-        help="Publish parked events to their topics again, each as a NEW event, behind all that is there: every "
-        "subscriber of the topic gets it once more, at its new place in the order, not where it was. Then they are "
-        "parked no longer.",
+        help="Publish parked events to their topics again, and remove them from the dead-letter topic. Each becomes a "
+        "NEW event at the end of the order, not at its original position, and every subscriber of the topic receives "
+        "it again.",
         short_help="Publish parked events again, as new ones.",
     )(replay)
-    group.command("drop", help="Give parked events up: they are parked no longer.")(drop)
-    app.add_typer(
-        group, name="parked", help="Show the events that a handler could not take, bring them back, or drop them."
-    )
+    group.command("drop", help="Remove parked events from the dead-letter topic without replaying them.")(drop)
+    app.add_typer(group, name="parked", help="List, replay or drop the events on a dead-letter topic.")
 
 
 def create(
@@ -54,14 +50,14 @@ def create(
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
 ) -> None:
-    """One partition, compacted."""
+    """Creates a compacted topic with one partition."""
     settings = kafka_settings(kafka)
 
     from totalorder.kafka.kafka_python import clients as kafka_clients
 
     with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
         if topic in admin.list_topics():
-            raise Error(f"The topic {topic} is there already", remedy="Its cleanup.policy should be compact.")
+            raise Error(f"Topic already exists: {topic}", remedy="Check that its cleanup.policy is compact.")
         admin.create_topics({topic: {"num_partitions": 1, "configs": {"cleanup.policy": "compact"}}})
         admin.wait_for_topics([topic])
     print(f"Created {topic}.")
@@ -73,7 +69,7 @@ def list_(
     kafka: Kafka = None,
     as_json: Json = False,
 ) -> None:
-    """Reads to the present end and changes nothing."""
+    """Reads the topic to its current end and changes nothing."""
     with _transport(topic, bootstrap_servers, kafka) as transport:
         found = _parked(transport, topic)
     for where, (_, parked) in found.items():
@@ -91,7 +87,7 @@ def replay(
         typer.Option(
             "--to",
             metavar="TOPIC",
-            help="Publish them to this Kafka topic instead of their own: one that only those read who lack them.",
+            help="Publish to this Kafka topic instead, such as one that only the failed subscriber reads.",
         ),
     ] = None,
     client: Annotated[
@@ -99,13 +95,13 @@ def replay(
         typer.Option(
             "--client",
             metavar="kafka-python|confluent",
-            help='What writes: "confluent" (the extra "fast") can write headers without a value too.',
+            help='The Kafka client. "confluent" (the extra "fast") can also write headers that have no value.',
         ),
     ] = "kafka-python",
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
 ) -> None:
-    """Each is taken back when it is durable; a crash between the two leaves it parked, and published."""
+    """Removes each event once its copy is durable. A crash in between leaves it both parked and published."""
     _check_chosen(places, everything=everything)
     with _transport(topic, bootstrap_servers, kafka, client) as transport:
         for where, at, parked in _chosen(transport, topic, places):
@@ -125,7 +121,7 @@ def drop(
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
 ) -> None:
-    """A record without a value takes each back."""
+    """Writes a tombstone for each event."""
     _check_chosen(places, everything=everything)
     with _transport(topic, bootstrap_servers, kafka) as transport:
         for where, at, parked in _chosen(transport, topic, places):
@@ -157,34 +153,35 @@ def _absent(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> Err
 
     with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
         meant = did_you_mean(topic, admin.list_topics())
-    return Error(f"There is no topic {topic}", remedy=f"{meant}Give the one that run() was given as `park`.")
+    return Error(f"There is no topic {topic}", remedy=f"{meant}Give the topic that was passed to run() as `park`.")
 
 
 def _check_chosen(places: Sequence[str] | None, *, everything: bool) -> None:
     if bool(places) == everything:
         raise SettingsError(
-            "places and --all are both given" if places else "which of the parked events is not said",
-            remedy="Give one of both: places as `list` names them, or --all",
+            "places and --all are both given" if places else "no parked events were selected",
+            remedy="Give either PARTITION@OFFSET, as shown by `list`, or --all",
         )
 
 
 def _chosen(
     transport: "Transport", topic: str, places: Sequence[str] | None
 ) -> "list[tuple[str, Partition, ParkedEvent]]":
-    """Without places all of them."""
+    """Returns the parked events at `places`, or all of them if there are no places."""
     found = _parked(transport, topic)
     if not places and not found:
         _tell_nothing(topic)
     absent = [where for where in places or () if where not in found]
     if absent:
         raise Error(
-            f"nothing is parked at {', '.join(absent)} of {topic}", remedy="`totalorder parked list` shows what is"
+            f"nothing is parked at {', '.join(absent)} of {topic}",
+            remedy="`totalorder parked list` shows the parked events",
         )
     return [(where, *found[where]) for where in dict.fromkeys(places or found)]
 
 
 def _parked(transport: "Transport", topic: str) -> _Found:
-    """What lies there, in its order. A later record of the same key stands in the place of an earlier one."""
+    """Returns the parked events in log order. A later record replaces an earlier one with the same key."""
     from totalorder.kafka.scan import records_of
     from totalorder.kafka.transport import Partition
 
@@ -199,7 +196,7 @@ def _parked(transport: "Transport", topic: str) -> _Found:
                 passed_over += 1
                 if passed_over <= _MOST_PASSED_OVER:
                     place = f"{record.topic}[{record.partition}]@{record.offset}"
-                    print(f"passed over {place}, {_shown(parked.what)}", file=sys.stderr)
+                    print(f"skipped {place}, {_shown(parked.what)}", file=sys.stderr)
                 continue
             found.pop(newest.pop(record.key, ""), None)
             if parked is not None:
@@ -211,13 +208,13 @@ def _parked(transport: "Transport", topic: str) -> _Found:
 
 
 def _check_lasts(transport: "Transport", topic: str) -> None:
-    """Nothing is parked where it would expire: there lie events, which are not read through to find that out."""
+    """Rejects a topic that is not compacted. It holds ordinary events, so reading all of it would be wasted work."""
     cleanup = transport.cleanup(topic)
     if cleanup is not None and "compact" not in cleanup:
         raise Error(
             f"{topic} has no parked events: it is not compacted (cleanup.policy={','.join(sorted(cleanup))}), and "
-            "run() parks on no such topic",
-            remedy="Give the one that run() was given as `park`",
+            "run() parks only on compacted topics",
+            remedy="Give the topic that was passed to run() as `park`",
         )
 
 
@@ -227,14 +224,14 @@ def _tell_nothing(topic: str) -> None:
 
 def _tell_foreign(topic: str, count: int) -> None:
     print(
-        f"{topic} has {count:,} records that are no parked events, all passed over: is it the topic that run() was "
-        "given as `park`?",
+        f"{topic} has {count:,} records that are not parked events, all skipped. Is it the topic that was passed to "
+        "run() as `park`?",
         file=sys.stderr,
     )
 
 
 def _read(record: "Record") -> "ParkedEvent | WireError | None":
-    """None for what takes another one back; an error, for what is none of ours."""
+    """Decodes a record. Returns None for a tombstone, and the error for a record that is not a parked event."""
     from totalorder.subscriber.api.dead_letter import ParkedEvent
 
     if record.value is None:
@@ -246,7 +243,7 @@ def _read(record: "Record") -> "ParkedEvent | WireError | None":
 
 
 def _require_writable(parked: "ParkedEvent") -> None:
-    """kafka-python 3.0.12 refuses what is rare."""
+    """Raises for the rare records that kafka-python 3.0.12 cannot write."""
     if (parked.key is None and parked.value is None) or any(value is None for _, value in parked.headers):
         raise Error(
             f"{_event(parked)} has a header without a value, or neither key nor value, which kafka-python cannot write",
@@ -255,22 +252,24 @@ def _require_writable(parked: "ParkedEvent") -> None:
 
 
 def _target(transport: "Transport", parked: "ParkedEvent", to: str | None) -> "Partition":
-    """Where an event is published again: its own partition, so that its key stays where it was."""
+    """Returns the partition to publish to. It keeps the original number, so that the key stays in its partition."""
     from totalorder.kafka.transport import Partition
     from totalorder.sequencer.wire.names import DomainTopics
 
     about = parked.about
     topic = about.kafka_topic if to is None else to
     own = {name.removeprefix("d") for name in DomainTopics(domain="d").own()}
-    if topic.endswith(tuple(own)):  # else who may write to this topic could have the operator write there
+    # Otherwise anyone who can write to the dead-letter topic could make the operator write to an internal topic.
+    if topic.endswith(tuple(own)):
         raise Error(
-            f"{_event(parked)} says it is of {_shown(topic)}, which belongs to a domain", remedy="Give --to, or drop"
+            f"{_event(parked)} stays parked: {_shown(topic)} is an internal topic of a domain",
+            remedy="Give another topic with --to, or drop the event",
         )
     count = transport.partitions(topic)
     if not count:
         raise Error(
             f"{_event(parked)} stays parked: there is no topic {_shown(topic)}",
-            remedy="Give --to a topic that is there, or drop it",
+            remedy="Give an existing topic with --to, or drop the event",
         )
     return Partition(topic, about.partition % count)
 
@@ -302,5 +301,5 @@ def _json_line(where: str, parked: "ParkedEvent") -> str:
 
 
 def _shown(text: str) -> str:
-    """Text of others, which could write to the terminal."""
+    """Escapes untrusted text so that it cannot affect the terminal."""
     return printable(text.encode("utf-8", "backslashreplace"))

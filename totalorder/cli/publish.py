@@ -1,4 +1,4 @@
-"""`totalorder publish`: lines of text become events."""
+"""`totalorder publish`: publishes lines of text as events."""
 
 import json
 import sys
@@ -29,27 +29,26 @@ _ANSWER_TIMEOUT_S = 60
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command(
-        "publish", help="Publish each line of standard input, or of a file, as an event; empty lines are none."
-    )(run)
+    app.command("publish", help="Publish each non-empty line of standard input, or of a file, as an event.")(run)
 
 
 def run(
     topic: Annotated[str, typer.Argument(help="The Kafka topic.")],
-    file: Annotated[Path | None, typer.Argument(help="A file of lines. Not given, or -: standard input.")] = None,
+    file: Annotated[Path | None, typer.Argument(help="The input file. Default, or -: standard input.")] = None,
     key: Annotated[str | None, typer.Option("--key", "-k", help="The key of every event.")] = None,
     key_separator: Annotated[
-        str | None, typer.Option("--key-separator", help="Each line is KEY, this text, VALUE.", metavar="TEXT")
+        str | None,
+        typer.Option("--key-separator", help="Split each line into key and value at this text.", metavar="TEXT"),
     ] = None,
     header: Annotated[
         list[str] | None,
-        typer.Option("--header", "-H", metavar="NAME=VALUE", help="A header of every event. Repeatable."),
+        typer.Option("--header", "-H", metavar="NAME=VALUE", help="Add this header to every event. Repeatable."),
     ] = None,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
     as_json: Json = False,
 ) -> None:
-    """Publish and print the count; an empty line is no event. Stops at the first refusal."""
+    """Publishes the non-empty lines and prints their number. Stops at the first error."""
     if key is not None and key_separator is not None:
         raise SettingsError("--key and --key-separator exclude each other", remedy="Give one of them.")
     headers = [_header(text) for text in header or ()]
@@ -60,7 +59,7 @@ def run(
     with _lines(file) as lines, kafka_clients.kafka_errors(bootstrap_servers):
         _require_topic(topic, bootstrap_servers, settings)
         if lines.isatty():
-            print(f"Each line becomes an event of {topic}; Ctrl-D ends.", file=sys.stderr, flush=True)
+            print(f"Each line becomes an event of {topic}. Press Ctrl-D to finish.", file=sys.stderr, flush=True)
         producer = kafka_clients.producer(bootstrap_servers, settings)
         try:
             count = _publish(producer, topic, _records(lines, key, key_separator), headers)
@@ -95,7 +94,7 @@ def _lines(file: Path | None) -> Iterator[IO[bytes]]:
 def _records(
     lines: Iterable[bytes], key: str | None, key_separator: str | None
 ) -> Iterator[tuple[bytes | None, bytes]]:
-    """(key, value) of each line that is not empty, without its end. Raises Error for one that lacks the separator."""
+    """Yields (key, value) for each non-empty line. Raises Error for a line without the separator."""
     fixed = key.encode() if key is not None else None
     for number, line in enumerate(lines, start=1):
         text = line.removesuffix(b"\n").removesuffix(b"\r")
@@ -114,7 +113,7 @@ def _records(
 
 
 def _require_topic(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> None:
-    """A producer would wait a minute for a topic that is not there; and would make it, where brokers allow that."""
+    """Checks that the topic exists. A producer would wait a minute for it, or create it if the brokers allow that."""
     from totalorder.kafka.kafka_python import clients as kafka_clients
 
     with kafka_clients.admin(bootstrap_servers, settings) as admin:
@@ -131,7 +130,7 @@ def _publish(
     records: Iterable[tuple[bytes | None, bytes]],
     headers: list[tuple[str, bytes]],
 ) -> int:
-    """Send all, in order, and wait for every answer. Returns their number."""
+    """Sends all records in order, waits for every acknowledgement, and returns their number."""
     unanswered: deque[Any] = deque()
     count = 0
     try:
@@ -141,7 +140,7 @@ def _publish(
                 unanswered.popleft().get(timeout=_ANSWER_TIMEOUT_S)
                 count += 1
     finally:
-        # Also after an error or Ctrl-C: what was handed over is on its way, and the count should be true.
+        # Wait even after an error or Ctrl-C: these records are already in flight, and the count must be accurate.
         for future in unanswered:
             future.get(timeout=_ANSWER_TIMEOUT_S)
             count += 1

@@ -1,4 +1,4 @@
-"""`totalorder subscribe`: prints events as they are delivered, and acknowledges each one printed."""
+"""`totalorder subscribe`: prints events as they are delivered, and acknowledges each after printing it."""
 
 import base64
 import json
@@ -41,34 +41,37 @@ _OFFSETS = ("kafka_topic", "topic_id", "partition", "first_offset", "last_offset
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("subscribe", help="Print the events of some topics in the domain's one order.")(run)
+    app.command("subscribe", help="Subscribe to topics and print their events in the domain's order.")(run)
 
 
 def run(
     id: Annotated[  # noqa: A002
-        str, typer.Option("--id", help="The subscriber's name. One process holds it; a new one goes on where it was.")
+        str, typer.Option("--id", help="The subscriber id. One process holds it at a time, and a new one resumes it.")
     ],
-    topics: Annotated[list[str] | None, typer.Argument(help="The pub/sub topics; or else --pattern.")] = None,
+    topics: Annotated[
+        list[str] | None, typer.Argument(help="The pub/sub topics. Alternatively, use --pattern.")
+    ] = None,
     pattern: Annotated[
         str | None,
         typer.Option(
             "--pattern",
             metavar="REGEX",
-            help="All Kafka topics that the domain reads, now or later, whose whole name this fits.",
+            help="Subscribe to all current and future Kafka topics of the domain whose whole name matches.",
         ),
     ] = None,
     most: Annotated[int | None, typer.Option("--max", "-n", min=1, help="Stop after this many events.")] = None,
     timeout_s: Annotated[
-        float | None, typer.Option("--timeout", min=0, metavar="SECONDS", help="Stop when no event came for this long.")
+        float | None, typer.Option("--timeout", min=0, metavar="SECONDS", help="Stop after this long without an event.")
     ] = None,
     start: Annotated[
         str,
         typer.Option(
             "--start",
             metavar="saved|now|earliest|POSITION|TIME",
-            help='Where to begin. "saved": where this id was; "now": behind all that is there; "earliest": where Kafka '
-            "still has everything of the topics; a position as --json prints it: behind it; a time such as "
-            "2026-11-30T18:00Z. All but the first give up what is owed before.",
+            help='Where to start. "saved" resumes at this id\'s position. "now" starts after all existing events. '
+            '"earliest" starts at the oldest point from which Kafka has every event of the topics. You can also give a '
+            "position that --json printed, to start after it, or a time such as 2026-11-30T18:00Z. Any value other "
+            'than "saved" discards undelivered events before the new start position.',
         ),
     ] = "saved",
     where: Where = None,
@@ -77,25 +80,31 @@ def run(
         bool,
         typer.Option(
             "--end",
-            help="End the subscription when --max or --timeout is reached: what was not printed is given up, and the "
-            "next start of this id is at the present. Not given, or Ctrl-C: the next start goes on from here.",
+            help="End the subscription when --max or --timeout is reached. Unprinted events are discarded, and this id "
+            "next starts at the present. Without --end, or after Ctrl-C, the next start resumes from here.",
         ),
     ] = False,
     lease_s: Annotated[
-        int, typer.Option("--lease", min=0, metavar="SECONDS", help="It ends when not renewed for so long; 0: never.")
+        int,
+        typer.Option(
+            "--lease",
+            min=0,
+            metavar="SECONDS",
+            help="The subscription expires if it is not renewed for this long. 0 means never.",
+        ),
     ] = 86_400,
     start_timeout_s: Annotated[
         float, typer.Option("--start-timeout", min=0.1, metavar="SECONDS", help="Wait this long for the sequencer.")
     ] = 60.0,
     receipts: Annotated[
-        bool, typer.Option("--receipts/--no-receipts", help="Tell the domain what was delivered, for audits.")
+        bool, typer.Option("--receipts/--no-receipts", help="Write delivery receipts, which audits use.")
     ] = True,
     client: Annotated[
         str,
         typer.Option(
             "--client",
             metavar="kafka-python|confluent",
-            help='What reads and writes: "confluent" (the extra "fast") takes less time and processor.',
+            help='The Kafka client. "confluent" (the extra "fast") is faster and uses less CPU.',
         ),
     ] = "kafka-python",
     domain: Domain = DEFAULT_DOMAIN,
@@ -104,7 +113,7 @@ def run(
     control_key_file: ControlKeyFile = None,
     as_json: Json = False,
 ) -> None:
-    """Runs until `--max`, `--timeout` or a signal; a stop of any kind loses nothing and prints nothing twice."""
+    """Runs until `--max`, `--timeout` or a signal. Stopping loses no event and prints none twice."""
     settings = kafka_settings(kafka)
 
     from totalorder.control_keys import read_keys
@@ -112,7 +121,7 @@ def run(
 
     control_key = read_keys(control_key_file)[0] if control_key_file else None
     with saying(as_json=as_json) as log:
-        with said_if_long(f"waiting for the sequencer of domain {domain} on {bootstrap_servers} … (Ctrl-C ends)"):
+        with said_if_long(f"waiting for the sequencer of domain {domain} on {bootstrap_servers} … (Ctrl-C to stop)"):
             subscriber = Subscriber(
                 topics or None,
                 pattern=pattern,
@@ -121,11 +130,11 @@ def run(
                 domain=domain,
                 bootstrap_servers=bootstrap_servers,
                 start=place_of("--start", start, "saved", "now", "earliest"),
-                on_lost=cast("Literal['fail', 'skip']", on_lost),  # it is checked there
+                on_lost=cast("Literal['fail', 'skip']", on_lost),  # Subscriber validates this and `client`.
                 lease_s=lease_s,
                 start_timeout_s=start_timeout_s,
                 receipts=receipts,
-                client=cast("Client", client),  # likewise
+                client=cast("Client", client),
                 kafka=settings,
                 control_key=control_key,
             )
@@ -139,7 +148,7 @@ def run(
 
 
 class _Said(logging.Handler):
-    """What the library logs, on stderr; but why it stopped, which is said in the end anyway."""
+    """Prints the library's log to stderr. Errors are omitted, because they are printed on exit."""
 
     def __init__(self, *, as_json: bool) -> None:
         super().__init__()
@@ -154,8 +163,9 @@ class _Said(logging.Handler):
 
 @contextmanager
 def saying(*, as_json: bool) -> Iterator[logging.Logger]:
-    """Warnings of the library are said within the block, and more if its logger's level is set so. For a program
-    the error that ends the block is such a line too.
+    """Prints the library's warnings during the block, and more if the caller lowers the logger's level.
+
+    With `as_json`, an error that ends the block is printed as a JSON line too.
     """
     log, said = logging.getLogger("totalorder.subscriber"), _Said(as_json=as_json)
     level = log.level
@@ -173,12 +183,12 @@ def saying(*, as_json: bool) -> Iterator[logging.Logger]:
 
 
 def _say_granted(subscriber: "Subscriber", *, as_json: bool) -> None:
-    """On stderr: what was published before is not for a new subscription, and standard output is for events alone."""
+    """Prints where the subscription starts, since it gets no earlier events. Uses stderr, as stdout is for events."""
     granted, after = subscriber.granted_g, subscriber.metrics().g
     if as_json:
         said = json.dumps({"subscribed_at_g": granted, "after_g": after})
     else:
-        said = f"subscribed at g {granted}" + (f", going on after g {after}" if after < granted else "")
+        said = f"subscribed at g {granted}" + (f", resuming after g {after}" if after < granted else "")
     print(said, file=sys.stderr, flush=True)
 
 
@@ -196,7 +206,7 @@ def _print_all(subscriber: "Subscriber", most: int | None, timeout_s: float | No
 
 
 def event_line(event: "Event | Lost", *, as_json: bool) -> str:
-    """What is printed of what was delivered."""
+    """Formats a delivered event or loss notice as one line."""
     from totalorder.subscriber import Lost
 
     if isinstance(event, Lost):
@@ -205,7 +215,7 @@ def event_line(event: "Event | Lost", *, as_json: bool) -> str:
 
 
 def lost_line(lost: "Lost") -> str:
-    """The like for what stands in the place of lost events."""
+    """Formats a loss notice as text."""
     place = f"{lost.kafka_topic}[{lost.partition}]@{lost.first_offset}"
     more = f" to {lost.last_offset}" if lost.last_offset > lost.first_offset else ""
     number = "" if lost.n is None else f"#{lost.n}"
@@ -228,7 +238,7 @@ def _passed_over(lost: "Lost") -> str:
 
 
 def lost_json_line(lost: "Lost") -> str:
-    """The like for a program."""
+    """Formats a loss notice as JSON."""
     told = {name: value for name, value in lost._asdict().items() if name not in ("origin", "passed_over")}
     if (passed := lost.passed_over) is not None:
         offsets = [dict(zip(_OFFSETS, (*source, *ends), strict=True)) for source, ends in passed.offsets.items()]
@@ -237,12 +247,12 @@ def lost_json_line(lost: "Lost") -> str:
 
 
 def _position(event: "Event | Lost") -> str | None:
-    """Where to go on behind it; none with min_subscriptions = 2."""
+    """Returns the position for resuming after the event, or None with min_subscriptions = 2."""
     return None if event.origin is None else str(event.position)
 
 
 def text_line(event: "Event") -> str:
-    """One event for a person: its place in the order, its topic and number there, where it lies, key and value."""
+    """Formats an event as text: g, topic#n, its Kafka partition and offset, key and value."""
     place = f"{event.kafka_topic}[{event.partition}]@{event.offset}"
     key = "" if event.key is None else f"{printable(event.key)}: "
     value = "(null)" if event.value is None else printable(event.value)
@@ -251,7 +261,7 @@ def text_line(event: "Event") -> str:
 
 
 def json_line(event: "Event") -> str:
-    """One event for a program; bytes that are not UTF-8 stand under `…_base64`."""
+    """Formats an event as JSON. Bytes that are not UTF-8 appear under `…_base64`."""
     record: dict[str, object] = {
         "g": event.g,
         "topic": event.topic,
@@ -272,7 +282,7 @@ def json_line(event: "Event") -> str:
 
 
 def bytes_field(name: str, value: bytes | None) -> dict[str, str | None]:
-    """Bytes for a program: text where they are UTF-8."""
+    """Returns a JSON field for the bytes: text if they are UTF-8, and base64 otherwise."""
     if value is None:
         return {name: None}
     try:

@@ -1,14 +1,19 @@
-"""`totalorder demo`: a day's work of New York's airports, ordered, and compared with plain Kafka consumers.
+"""`totalorder demo`: orders New York flight events and compares the result with plain Kafka consumers.
 
-flights    the real events: departures and arrivals of 2013
-world      who publishes what, and who subscribes to what
-compare    pure: agreement of two delivery orders, completeness
-journal    what a process published or delivered, in a file
-processes  starts, watches and ends the processes
-link       a process's end of the line to the demo
-worker     what those processes do
-supervisor clears up when the demo's own process is gone
-audit      reads the stamps log as a third party
-run        the run from begin to end
-screen     what a person sees
+The demo starts a broker, the sequencer, producers and subscribers as separate processes. Each producer and subscriber
+writes a journal. At the end, the demo compares the journals with each other, the stamps and the lineage tables.
+
+flights     loads the real departures and arrivals of 2013
+scenario    defines the producers and the subscribers (arrival and departure boards)
+run         runs the phases in order
+processes   starts, watches and stops the child processes
+link        is a child's connection to the demo
+worker      implements the children's roles
+supervisor  cleans up if the demo's own process dies
+journal     records what a process published or delivered
+audit       reads the stamps topic independently of the subscribers
+proof       builds the lineage tables and runs the audits
+compare     compares two delivery orders and checks completeness
+report      computes the figures and the verdict
+screen      displays progress and results
 """

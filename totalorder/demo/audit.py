@@ -1,4 +1,4 @@
-"""Reads the whole stamps log as a third party: the place of each event in the order, and what that costs in bytes."""
+"""Reads the whole stamps topic independently, to find each event's position in the order and the size of the stamps."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -24,7 +24,7 @@ _SILENCE_LIMIT_S = 20
 
 @dataclass(frozen=True, kw_only=True)
 class Stamps:
-    """Every stamp of a domain, each event once, in ascending `event`; sizes are those of the records as stored."""
+    """All stamps of a domain, one per event, sorted by `event`. Sizes are those of the stored records."""
 
     event: Ints
     g: Ints
@@ -34,7 +34,7 @@ class Stamps:
     bytes: int
 
     def g_of(self, events: Ints) -> Ints:
-        """Positions in the order; 0 for an event that has no stamp."""
+        """Returns the events' global sequence numbers, with 0 for an event that has no stamp."""
         if not len(self.event):
             return np.zeros(len(events), dtype=np.int64)
         at = np.minimum(np.searchsorted(self.event, events), len(self.event) - 1)
@@ -42,9 +42,9 @@ class Stamps:
 
 
 def read_stamps(bootstrap_servers: str, domain: str) -> Stamps:
-    """Reads the stamps topic from its beginning to its present end.
+    """Reads the stamps topic from its start to its current end.
 
-    Raises Error for two different stamps of one event, or when the broker falls silent before the end.
+    Raises Error if an event has two different stamps, or if the broker stops responding before the end.
     """
     number = {source: index for index, source in enumerate(partitions())}
     events, positions = [np.zeros(0, dtype=np.int64)], [np.zeros(0, dtype=np.int64)]
@@ -66,7 +66,7 @@ def read_stamps(bootstrap_servers: str, domain: str) -> Stamps:
 
 
 def read_grants(bootstrap_servers: str, domain: str) -> dict[str, list[tuple[int, frozenset[str]]]]:
-    """Every grant so far, by id: from which position of the order on the subscriber holds which topics."""
+    """Returns every grant so far, by subscriber id, as (position in the order, topics from then on)."""
     found: dict[str, list[tuple[int, frozenset[str]]]] = {}
     for record in _records(bootstrap_servers, DomainTopics(domain=domain).grants):
         answer = decode_answer(record.value) if record.value is not None else None
@@ -103,8 +103,8 @@ def _events(batch: StampedBatch, number: dict[tuple[str, int], int]) -> Ints:
 
 
 def _distinct(event: Ints, g: Ints) -> tuple[Ints, Ints]:
-    """Batches that were written twice once (the sink is at least once); they must say the same."""
+    """Removes duplicate stamps, which the at-least-once sink can write. Duplicates must be identical."""
     pairs = np.unique(np.stack([event, g]), axis=1)
     if len(np.unique(pairs[0])) != pairs.shape[1] or len(np.unique(pairs[1])) != pairs.shape[1]:
-        raise Error("The stamps log holds two different stamps for one event, or one place for two events")
+        raise Error("The stamps log holds two different stamps for one event, or one position for two events")
     return pairs[0], pairs[1]

@@ -1,6 +1,6 @@
-"""Pure: in how many pairs of events do two delivery orders disagree, and is a delivery complete?
+"""Counts the event pairs on which two delivery orders disagree, and checks that a delivery is complete.
 
-Events are numbers (see journal.py), a delivery order is an array of them.
+Events are numbers (see journal.py), and a delivery order is an array of them. This module does no I/O.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,9 +15,9 @@ Ints = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True)
 class Agreement:
-    """Of `events` common events there are `event_pairs` pairs; in `disagreements` of them the two orders differ.
+    """The result of comparing one pair of subscribers, or the sum over `subscriber_pairs` pairs.
 
-    Sums over several pairs of subscribers (`subscriber_pairs`), or one pair alone.
+    The `events` common events form `event_pairs` pairs, and the two orders differ on `disagreements` of those.
     """
 
     subscriber_pairs: int
@@ -39,17 +39,17 @@ NONE = Agreement(subscriber_pairs=0, events=0, event_pairs=0, disagreements=0)
 
 @dataclass(frozen=True, kw_only=True)
 class Account:
-    """What became of the events that a subscriber had to deliver, each once."""
+    """Counts how a subscriber's deliveries differ from delivering each expected event once."""
 
     expected: int
     delivered: int
     missing: int
     repeated: int
-    """Deliveries of what had been delivered before, without a flag that says so."""
+    """Duplicate deliveries that were not flagged as redeliveries."""
     again: int
-    """The same with the flag: the process was killed before it had acknowledged them."""
+    """Duplicate deliveries that were flagged, because the process was killed before it acknowledged them."""
     foreign: int
-    """Delivered without having been expected: never published, or not of its topics."""
+    """Unexpected deliveries: events that were never published, or that belong to other topics."""
 
     @property
     def exact(self) -> bool:
@@ -58,11 +58,11 @@ class Account:
 
 
 def inversions(order: Ints) -> int:
-    """Number of pairs i < j with order[i] > order[j], for distinct numbers, in O(n log n).
+    """Counts the pairs i < j with order[i] > order[j], for distinct numbers, in O(n log n).
 
-    Decides bit by bit from the highest: two numbers part at the highest bit in which they differ, and are inverted if
-    there the first has a one and the second a zero. Elements that are equal in all higher bits stand together, in their
-    original order, so at each bit it is enough to count the ones before each zero within its group.
+    It works bit by bit from the highest. Two numbers are inverted if, at the highest bit in which they differ, the
+    first has a one and the second a zero. Elements that agree in all higher bits are grouped in their original order,
+    so at each bit it suffices to count the ones before each zero within its group.
     """
     count = len(order)
     values = np.empty(count, dtype=np.int64)
@@ -80,7 +80,7 @@ def inversions(order: Ints) -> int:
 
 
 def agreement(first: Ints, second: Ints) -> Agreement:
-    """Compares two delivery orders on their common events; of an event delivered twice the first delivery counts."""
+    """Compares two delivery orders on their common events. Only an event's first delivery counts."""
     first, second = _first_deliveries(first), _first_deliveries(second)
     _, in_first, in_second = np.intersect1d(first, second, assume_unique=True, return_indices=True)
     count = len(in_first)
@@ -93,19 +93,19 @@ def agreement(first: Ints, second: Ints) -> Agreement:
 
 
 def all_agreements(orders: Mapping[str, Ints]) -> dict[tuple[str, str], Agreement]:
-    """Every pair of subscribers compared."""
+    """Compares every pair of subscribers."""
     return {(a, b): agreement(orders[a], orders[b]) for a, b in combinations(orders, 2)}
 
 
 def total(parts: Sequence[Agreement]) -> Agreement:
-    """The sum."""
+    """Returns the sum of the comparisons."""
     return sum(parts, NONE)
 
 
 def account(expected: Ints, delivered: Ints, again: npt.NDArray[np.bool_] | None = None) -> Account:
-    """Holds what was delivered against what had to be (`expected` has no event twice).
+    """Compares the delivered events with the expected ones, which must be distinct.
 
-    `again` marks deliveries that were flagged as possible repetitions.
+    `again` marks deliveries that were flagged as possible duplicates.
     """
     once, first = np.unique(delivered, return_index=True)
     repeated = np.ones(len(delivered), dtype=np.bool_)

@@ -1,4 +1,4 @@
-"""What a process published or delivered, in order, in a file of fixed rows: the demo's own bookkeeping."""
+"""A file of fixed-size rows in which a demo process records what it published or delivered, in order."""
 
 import struct
 from pathlib import Path
@@ -11,8 +11,9 @@ import numpy.typing as npt
 Ints = npt.NDArray[np.int64]
 
 ROW = np.dtype([("event", "<i8"), ("topic", "<i8"), ("g", "<i8"), ("at_ms", "<i8"), ("again", "<i8")])
-"""event: see `event_number`; topic: index of the airport in the run's list; g: position in π, 0 where unknown;
-at_ms: wall clock; again: 1 where the delivery was flagged `redelivered`."""
+"""The row format. event: see `event_number`; topic: the airport's index in the run's list; g: the global sequence
+number, or 0 if unknown; at_ms: wall-clock time; again: 1 if the delivery was flagged `redelivered`.
+"""
 
 _PACK = struct.Struct("<qqqqq")
 assert _PACK.size == ROW.itemsize
@@ -20,12 +21,12 @@ _OFFSET_BITS = 48
 
 
 def event_number(partition: int, offset: int) -> int:
-    """One number for (index of the partition in `world.partitions()`, offset): the identity of a record."""
+    """Identifies a record by one number, made from its offset and its partition's index in `scenario.partitions()`."""
     return partition << _OFFSET_BITS | offset
 
 
 class Journal:
-    """Appends rows; what was added is in the file after `flush` or `close`."""
+    """Appends rows to a file. They are buffered until `flush` or `close`."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab", buffering=1 << 16)
@@ -39,20 +40,20 @@ class Journal:
         self.close()
 
     def close(self) -> None:
-        """Hand over what is left, and close the file."""
+        """Flushes and closes the file."""
         self._file.close()
 
     def add(self, *, event: int, topic: int, g: int, at_ms: int, again: bool = False) -> None:
-        """Append one row."""
+        """Appends one row."""
         self._file.write(_PACK.pack(event, topic, g, at_ms, again))
 
     def flush(self) -> None:
-        """Hand everything to the operating system: it then outlives this process."""
+        """Writes the buffer to the operating system, so that the rows survive if this process is killed."""
         self._file.flush()
 
 
 def read_journal(path: Path) -> npt.NDArray[np.void]:
-    """All whole rows of a file, with the fields of `ROW`; none if there is no file."""
+    """Returns all complete rows of a file, with the fields of `ROW`. A missing file has no rows."""
     if not path.exists():
         return np.zeros(0, dtype=ROW)
     content = path.read_bytes()

@@ -1,4 +1,4 @@
-"""A demo process's end of the line to the demo: orders in, what it has to say out."""
+"""A child process's connection to the demo. It receives commands and sends status updates."""
 
 import contextlib
 import json
@@ -13,7 +13,7 @@ _SAY_EVERY_S = 0.25
 
 
 class Link:
-    """The link to the process that started this one. `spec` is what it was given to do."""
+    """The connection to the parent process. `spec` holds this process's parameters."""
 
     def __init__(self) -> None:
         self._out = os.fdopen(os.dup(1), "wb", buffering=0)
@@ -24,28 +24,28 @@ class Link:
         self.spec = self.await_order()
 
     def say(self, **status: object) -> None:
-        """Tell the demo."""
+        """Sends a status update."""
         self._out.write(json.dumps(status).encode() + b"\n")
 
     def say_sometimes(self, status: Callable[[], dict[str, object]]) -> None:
-        """Tell the demo, unless it was told a moment ago."""
+        """Sends a status update, unless this method sent one a moment ago."""
         now = time.monotonic()
         if now - self._said_at >= _SAY_EVERY_S:
             self._said_at = now
             self.say(**status())
 
     def order(self) -> dict[str, Any]:
-        """The next order, {} if there is none yet."""
+        """Returns the next command, or {} if there is none yet."""
         with contextlib.suppress(queue.Empty):
             return self._orders.get_nowait()
         return {}
 
     def await_order(self) -> dict[str, Any]:
-        """The next order."""
+        """Waits for the next command."""
         return self._orders.get()
 
     def _listen(self) -> None:
-        # Not by sys.stdin: its lock would be held for ever, and the interpreter wants it to end.
+        # Avoid sys.stdin: this thread would hold its lock forever, and the interpreter needs the lock at exit.
         heard = b""
         while chunk := os.read(0, 1 << 16):
             *lines, heard = (heard + chunk).split(b"\n")

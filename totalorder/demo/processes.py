@@ -1,4 +1,4 @@
-"""Starts the demo's processes, listens to them, and ends them: none outlives the demo, whichever way that ends."""
+"""Starts, monitors and stops the demo's processes. None outlives the demo, however the demo ends."""
 
 import contextlib
 import json
@@ -23,7 +23,7 @@ _KILLED_S = 30.0
 
 
 class Process:
-    """A process that the demo started. `status` holds what it last said, by name."""
+    """A process that the demo started. `status` holds the latest value of each field that it reported."""
 
     def __init__(self, name: str, process: subprocess.Popen[bytes], log: Path, heard: threading.Condition) -> None:
         self.name = name
@@ -40,34 +40,34 @@ class Process:
 
     @property
     def code(self) -> int | None:
-        """Its exit code, None while it runs."""
+        """The exit code, or None while the process is running."""
         return self._process.poll()
 
     def tell(self, **message: object) -> None:
-        """Send it a message; one that has ended hears nothing."""
+        """Sends a command. Does nothing if the process has exited."""
         assert self._process.stdin is not None
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.write(json.dumps(message).encode() + b"\n")
             self._process.stdin.flush()
 
     def terminate(self) -> None:
-        """Ask it to end by SIGTERM."""
+        """Sends SIGTERM."""
         self._process.terminate()
 
     def kill(self) -> None:
-        """End it and everything that it started, at once."""
+        """Kills the process and its process group."""
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
 
     def wait(self, timeout_s: float) -> bool:
-        """Whether it ended within the time."""
+        """Waits up to `timeout_s` and returns whether the process has exited."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(timeout_s)
             return True
         return False
 
     def log_text(self) -> str:
-        """Its log."""
+        """Returns the process's log."""
         return self._log.read_text(encoding="utf-8", errors="replace")
 
     def log_tail(self) -> str:
@@ -85,9 +85,10 @@ class Process:
 
 
 class Processes:
-    """The processes of one run, and the folder that they share. A context manager: at its end all are gone.
+    """The processes of one run and their shared directory. Leaving the context kills them all and removes the
+    directory.
 
-    `worker` is the module that plays their roles.
+    `worker` is the module that implements their roles.
     """
 
     def __init__(self, worker: str = "totalorder.demo.worker") -> None:
@@ -118,7 +119,7 @@ class Processes:
         self._supervisor.wait()
 
     def start(self, name: str, role: str, **spec: object) -> Process:
-        """Start a process that plays `role` of the worker's module, with its own session, log file and `spec`."""
+        """Starts the worker module in `role`, with its own session and log file, and sends it `spec`."""
         log = self.folder / f"{name}.log"
         with log.open("ab") as output:
             popen = subprocess.Popen(
@@ -126,7 +127,7 @@ class Processes:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=output,
-                # What a killed process leaves among temporary files goes with the folder.
+                # This way, a killed process's temporary files are removed with the directory.
                 env={**os.environ, "TMPDIR": str(self.folder), "SPARK_LOCAL_DIRS": str(self.folder)},
                 start_new_session=True,
             )
@@ -139,9 +140,9 @@ class Processes:
     def until(
         self, done: Callable[[], bool], *, what: str, timeout_s: float, tick: Callable[[], None] = lambda: None
     ) -> None:
-        """Wait until `done()`, calling `tick` about five times a second.
+        """Waits until `done()` is true, calling `tick` about five times a second.
 
-        Error when the time is over (it names `what`), or when a process has ended that should be running.
+        Raises Error on timeout, naming `what`, or if a process exits unexpectedly.
         """
         deadline = time.monotonic() + timeout_s
         while True:
@@ -153,11 +154,12 @@ class Processes:
             self.check()
             if time.monotonic() > deadline and not done():
                 raise Error(
-                    f"{what} took longer than {timeout_s:g} s", remedy=f"The processes say:\n{self._last_words()}"
+                    f"{what} took longer than {timeout_s:g} s",
+                    remedy=f"Last status of each process:\n{self._last_words()}",
                 )
 
     def check(self) -> None:
-        """Error when a process has ended that was not dismissed."""
+        """Raises Error if a process has exited that was not dismissed."""
         for process in self.running:
             if process.code is not None:
                 raise Error(
@@ -166,7 +168,7 @@ class Processes:
                 )
 
     def dismiss(self, processes: Iterable[Process], *, timeout_s: float) -> None:
-        """Wait for the end of processes that have been told to end. Error for one that does not, or that failed."""
+        """Waits for processes that were asked to stop. Raises Error if one does not exit, or fails."""
         for process in processes:
             if not process.wait(timeout_s):
                 process.kill()
@@ -179,13 +181,13 @@ class Processes:
             self._forget(process)
 
     def crash(self, process: Process) -> None:
-        """End a process by SIGKILL, on purpose."""
+        """Simulates a crash with SIGKILL."""
         process.kill()
         process.wait(_KILLED_S)
         self._forget(process)
 
     def _forget(self, process: Process) -> None:
-        process.kill()  # of what it started something may be left
+        process.kill()  # Some of its children may still be running.
         self.running.remove(process)
         self._note(f"-{process.pid}")
 

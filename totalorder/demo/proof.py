@@ -1,4 +1,4 @@
-"""What an auditor does after a run: the lineage into Delta tables, and the audits on these, in one Spark session."""
+"""Builds the lineage tables after a run and audits them, in one Spark session."""
 
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Audited:
-    """One audit's verdict, as `sinks.audit.Verdict` names it; `rows` are the first that it returned, as text."""
+    """One audit's result. `verdict` is the auditor's `Verdict`, and `rows` are the first returned rows, as text."""
 
     title: str
     verdict: str
@@ -23,7 +23,7 @@ class Audited:
 
 @dataclass(frozen=True, kw_only=True)
 class Proof:
-    """What the tables say; `events` and `deliveries` are the rows that they hold."""
+    """The audit results, with the row counts of the `events` and `deliveries` tables."""
 
     events: int
     deliveries: int
@@ -31,7 +31,7 @@ class Proof:
 
     @classmethod
     def of(cls, said: dict[str, Any]) -> "Proof":
-        """From what the process that runs `prove` said."""
+        """Builds the result from the status of the process that runs `prove`."""
         audits = tuple(Audited(**{**audit, "rows": tuple(audit["rows"])}) for audit in said["audits"])
         return cls(events=said["events"], deliveries=said["deliveries"], audits=audits)
 
@@ -42,7 +42,7 @@ class Proof:
 
 
 def judged(results: "Sequence[Result]", not_judged: "Sequence[str]") -> list[Audited]:
-    """What the audits found. Who cannot be judged is a violation here: all of the demo's subscribers send receipts."""
+    """Converts the audit results. An unchecked subscriber is a violation here, because all of ours send receipts."""
     found = [
         Audited(
             title=result.title,
@@ -58,7 +58,7 @@ def judged(results: "Sequence[Result]", not_judged: "Sequence[str]") -> list[Aud
 
 
 def prove(demo: "Link") -> None:
-    """Starts Spark and makes the tables; told to begin, it says how far it is and what it found; ends when told to."""
+    """Starts Spark and creates the tables. On command, fills and audits them and reports. Exits on the next command."""
     from totalorder.sinks.audit.auditor import SQL_CONF, Auditor, choose
     from totalorder.sinks.runner import SPARK, Lineage
     from totalorder.sinks.session import QUICK, end_session, start_delta_session

@@ -1,4 +1,4 @@
-"""The figures of a run, and whether the promise was kept."""
+"""Computes the figures of a run and decides whether the guarantees held."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -14,12 +14,12 @@ from totalorder.demo.proof import Proof
 Ints = npt.NDArray[np.int64]
 Rows = npt.NDArray[np.void]
 Grants = Sequence[tuple[int, frozenset[str]]]
-"""What one subscriber was granted: (position in the order, topics), by position."""
+"""One subscriber's grants as (position in the order, topics), sorted by position."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Side:
-    """One way of subscribing: ours, or a plain consumer for each board."""
+    """The results for one kind of subscriber: totalorder, or plain Kafka consumers."""
 
     deliveries: int
     missing: int
@@ -56,7 +56,7 @@ class Figures:
 
     @property
     def ok(self) -> bool:
-        """Whether every promise was kept, by what the subscribers wrote down and by the lineage tables."""
+        """Whether every guarantee held, according to both the subscribers' journals and the lineage tables."""
         ours = self.ours
         broken = ours.missing or ours.repeated or ours.foreign or ours.agreement.disagreements or self.unstamped
         return not (broken or self.unproven or self.proof.violated)
@@ -67,14 +67,14 @@ class Figures:
         return self.events - self.proof.events
 
     def as_json(self) -> dict[str, Any]:
-        """For `--json`."""
+        """Returns the output of `--json`."""
         return {"ok": self.ok, **asdict(self)}
 
 
 def expected_events(grants: Grants, published: Rows, g: Ints, airports: Sequence[str]) -> Ints:
-    """The events that a subscriber has to deliver: `g[i]` is the place of `published[i]` in the order.
+    """Returns the events that a subscriber must deliver. `g[i]` is the position of `published[i]` in the order.
 
-    From the position of a grant on it is the grant's topics that count, up to the position of the next one.
+    A grant's topics apply from its position up to the position of the next grant.
     """
     wanted = np.array([[airport in topics for airport in airports] for _, topics in grants], dtype=np.bool_)
     in_force = np.searchsorted([position for position, _ in grants], g) - 1
@@ -86,7 +86,7 @@ def expected_events(grants: Grants, published: Rows, g: Ints, airports: Sequence
 def side(
     rows: Mapping[str, Rows], expected: Mapping[str, Ints], published: Rows
 ) -> tuple[Side, dict[str, Account], dict[tuple[str, str], Agreement]]:
-    """Figures of one side, from what its subscribers wrote down."""
+    """Computes the figures of one side from its subscribers' journals."""
     accounts = {id_: account(expected[id_], each["event"], each["again"] != 0) for id_, each in rows.items()}
     agreements = all_agreements({id_: each["event"] for id_, each in rows.items()})
     p50, p99 = _delays(np.concatenate(list(rows.values())), published)
@@ -113,7 +113,7 @@ def figures(
     stamps: Stamps,
     proof: Proof,
 ) -> Figures:
-    """Compares everything; what it took is filled in by `timed`."""
+    """Computes all figures except the durations, which `timed` adds."""
     our_side, accounts, our_pairs = side(ours, expected, published)
     plain_side, _, plain_pairs = side(plain, expected, published)
     count = len(published)
@@ -139,7 +139,7 @@ def figures(
 
 
 def timed(found: Figures, seconds: Mapping[str, float]) -> Figures:
-    """The same with the duration of each phase."""
+    """Returns the figures with the duration of each phase added."""
     return replace(found, seconds={name: round(taken, 1) for name, taken in seconds.items()})
 
 

@@ -1,4 +1,4 @@
-"""One run from begin to end: broker, sequencer, subscribers, producers, and then the comparison."""
+"""Runs the demo: starts the broker, sequencer, subscribers and producers, and then compares the results."""
 
 import json
 import time
@@ -26,35 +26,35 @@ from totalorder.kafka.kafka_python.clients import admin, kafka_errors
 Rows = npt.NDArray[np.void]
 
 SEQUENCER_READY = "sequencer ready"
-"""What `totalorder sequence` logs when the first batch may come."""
+"""The log event with which `totalorder sequence` signals that it is ready for the first batch."""
 _SEQUENCER_TIMEOUT_S = 300.0
 _GRANT_TIMEOUT_S = 240.0
 _DRAIN_TIMEOUT_S = 240.0
 _STANDSTILL_S = 60.0
 _END_TIMEOUT_S = 60.0
 _PROOF_TIMEOUT_S = 300.0
-# What comes after a subscriber has all that it should have is one too many: it gets this long to come.
+# How long to wait for surplus deliveries after every subscriber has received its expected events.
 _EXTRA_S = 1.0
-# Every producer must have heard the start before it comes.
+# Every producer must receive the start time before that time arrives.
 _HEAD_START_S = 0.5
 _FIRST_EVENTS = 50
 _KILL_AT = 0.3
 _CHANGE_AT = 0.6
-"""Parts of the time of publishing."""
+"""When the incidents happen, as fractions of the publishing time."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How large a run is: so many events, published over so many seconds."""
+    """The size of a run: the number of events, and the seconds over which they are published."""
 
     events: int
     publish_s: float
 
 
 def run_demo(plan: Plan, console: Console) -> Figures:
-    """Run it all, showing progress on `console`; everything that was started is gone when this returns or raises.
+    """Runs the demo, showing progress on `console`. All its processes have exited when this returns or raises.
 
-    Raises totalorder.Error when a process dies or something takes too long. What was delivered is judged in the result.
+    Raises totalorder.Error if a process dies or a phase times out. Delivery errors are reported in the result.
     """
     events = load_events(plan.events)
     with Screen(console, _title(events, plan)) as screen:
@@ -69,7 +69,7 @@ def run_demo(plan: Plan, console: Console) -> Figures:
             run.end()
             run.prove()
             found = run.compare()
-            screen.phase("ending", "no process and no file is left")
+            screen.phase("ending", "removing all processes and temporary files")
     return timed(found, screen.seconds)
 
 
@@ -104,11 +104,11 @@ class _Run:
     # --- starting -----------------------------------------------------------------------------------------------------
 
     def start_sequencer(self) -> None:
-        """Topics, then `totalorder sequence` on Spark, until it says that the first batch may come."""
+        """Creates the topics, starts `totalorder sequence` and waits until it is ready."""
         self._screen.phase("sequencer", "Spark")
         with kafka_errors(self._bootstrap_servers):
             self._admin = admin(self._bootstrap_servers)
-            # Events carry their own time, in 2013; by it Kafka would take them for old and delete them.
+            # The events have timestamps from 2013, so time-based retention would delete them.
             settings = {"retention.ms": "-1"}
             self._admin.create_topics(
                 {name: {"num_partitions": n, "configs": settings} for name, n in KAFKA_TOPICS.items()}
@@ -131,7 +131,7 @@ class _Run:
         )
 
     def start_subscribers(self) -> None:
-        """The boards and their plain twins, until each has its grant, and the producers, until they can begin."""
+        """Starts the boards, their plain counterparts and the producers, and waits until all are ready."""
         self._screen.phase(
             "subscribers", f"{len(BOARDS)} boards, {len(BOARDS)} plain consumers, {len(PRODUCERS)} producers"
         )
@@ -176,9 +176,9 @@ class _Run:
         )
 
     def _due_s(self, event: Event) -> float:
-        """Seconds after the start: the flights' own time, compressed, so nights are quiet and afternoons are not.
+        """Returns when to publish the event, in seconds after the start, or -1 for the warm-up events.
 
-        -1 for the first few, which are published beforehand.
+        The schedule is the flights' real time, compressed, so nights are quiet and afternoons are busy.
         """
         if event.time_ms < self._start_ms:
             return -1
@@ -188,7 +188,7 @@ class _Run:
     # --- running ------------------------------------------------------------------------------------------------------
 
     def warm_up(self) -> None:
-        """The first few events, until they are delivered: Spark's first batch takes seconds, all later ones do not."""
+        """Publishes a few events and waits for their delivery, because Spark's first batch takes seconds."""
         self._screen.phase("first events")
         for producer in self._producers:
             producer.tell(first=True)
@@ -197,7 +197,7 @@ class _Run:
         self._wait_for_counts(wanted)
 
     def publish(self) -> None:
-        """All producers, each at its own pace. On the way one board is killed and another one changes its airports."""
+        """Runs all producers. Meanwhile, one board is killed and another changes its airports."""
         self._screen.phase("publishing")
         start = time.time() + _HEAD_START_S
         for producer in self._producers:
@@ -233,9 +233,9 @@ class _Run:
         self._state[board.id] = "changed"
 
     def drain(self) -> None:
-        """Wait for all stamps, and then for every board to have the number of events that it must have."""
+        """Waits for all stamps, and then until every board has its expected number of events."""
         self._screen.phase("draining")
-        # Its Spark takes a while to start, and to make the tables.
+        # Start the auditor early, because starting Spark and creating the tables takes a while.
         self._auditor = self._processes.start(
             "auditor",
             "prove",
@@ -248,7 +248,7 @@ class _Run:
                 all(self._ours[board.id].status.get("changed") for board in BOARDS if board.later is not None)
                 and all(process.status.get("ready") for process in self._ours.values())
             ),
-            what="The grants of the changed and of the restarted subscriber",
+            what="Waiting for the grants of the changed and the restarted subscriber",
             timeout_s=_GRANT_TIMEOUT_S,
         )
         self._stamps = self._read_stamps()
@@ -261,7 +261,7 @@ class _Run:
         self._screen.note(f"{sum(map(_count, self._ours.values())):,} deliveries")
 
     def _wait_for_counts(self, wanted: dict[str, int]) -> None:
-        """Gives up when nothing moves any more: what is missing then is counted, and shown in the end."""
+        """Waits for the counts, or until delivery stalls. The final report shows any missing events."""
         moved = _Patience(_STANDSTILL_S)
 
         def tick() -> None:
@@ -276,7 +276,7 @@ class _Run:
         )
 
     def _read_stamps(self) -> Stamps:
-        """All stamps, once every event has one; events of airports that nobody shows are stamped too."""
+        """Returns the stamps once every event has one. Events that no board subscribes to are stamped too."""
         patience = _Patience(_STANDSTILL_S)
         while True:
             stamps = read_stamps(self._bootstrap_servers, DOMAIN)
@@ -288,7 +288,7 @@ class _Run:
     # --- ending -------------------------------------------------------------------------------------------------------
 
     def end(self) -> None:
-        """Ends the subscribers as an application does, and the sequencer as an operator does."""
+        """Stops the subscribers gracefully, and the sequencer with SIGTERM."""
         self._screen.phase("stopping", f"{len(BOARDS)} boards, {len(BOARDS)} plain consumers, the sequencer")
         self._processes.until(_after(_EXTRA_S), what="Waiting for repeated events", timeout_s=_END_TIMEOUT_S)
         for process in self._everyone():
@@ -299,20 +299,22 @@ class _Run:
         self._processes.dismiss([self._sequencer], timeout_s=_END_TIMEOUT_S)
 
     def prove(self) -> None:
-        """The lineage into Delta tables, and the audits on these, by a process that knows Kafka's topics alone."""
+        """Builds and audits the lineage tables, in a process that sees only the Kafka topics."""
         self._screen.phase("lineage", "stamps, grants and receipts into Delta tables")
         auditor = self._auditor
         auditor.tell(begin=True)
-        self._processes.until(lambda: "events" in auditor.status, what="The lineage", timeout_s=_PROOF_TIMEOUT_S)
+        self._processes.until(
+            lambda: "events" in auditor.status, what="Writing the lineage", timeout_s=_PROOF_TIMEOUT_S
+        )
         events, deliveries = auditor.status["events"], auditor.status["deliveries"]
         self._screen.note(f"{events:,} events and {deliveries:,} deliveries in Delta tables")
         self._screen.phase("audits", "SQL on the tables alone")
-        self._processes.until(lambda: "audits" in auditor.status, what="The audits", timeout_s=_PROOF_TIMEOUT_S)
+        self._processes.until(lambda: "audits" in auditor.status, what="Running the audits", timeout_s=_PROOF_TIMEOUT_S)
         auditor.tell(stop=True)
         self._processes.dismiss([auditor], timeout_s=_END_TIMEOUT_S)
 
     def compare(self) -> Figures:
-        """Holds what the subscribers wrote down against each other and against what was published."""
+        """Compares the subscribers' journals with each other and with the published events."""
         self._screen.phase("comparing", f"{len(BOARDS) * (len(BOARDS) - 1) // 2} pairs of subscribers")
         return figures(
             ours=self._delivered("board"),
@@ -354,7 +356,7 @@ def _after(seconds: float) -> Callable[[], bool]:
 
 
 class _Patience:
-    """Ends when a number has not changed for a while."""
+    """Detects when a counter has stopped changing."""
 
     def __init__(self, standstill_s: float) -> None:
         self._standstill_s = standstill_s
@@ -362,11 +364,11 @@ class _Patience:
         self._since = time.monotonic()
 
     def saw(self, number: int) -> None:
-        """The number as it is now."""
+        """Records the current value."""
         if number != self._number:
             self._number, self._since = number, time.monotonic()
 
     @property
     def exhausted(self) -> bool:
-        """Whether it has stood still for too long."""
+        """Whether the value has been unchanged for too long."""
         return time.monotonic() - self._since > self._standstill_s

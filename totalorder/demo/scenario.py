@@ -1,4 +1,4 @@
-"""Who publishes, who subscribes to what: three Kafka topics by region, in them a pub/sub topic for each airport."""
+"""The demo's producers and subscribers. Three regional Kafka topics carry one pub/sub topic per airport."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -24,14 +24,14 @@ class Carriers:
 
 @dataclass(frozen=True, kw_only=True)
 class Board:
-    """One subscriber process: the airports that it shows, and those that it changes to in the middle of the run."""
+    """One subscriber process, with the airports that it shows at first and, optionally, later in the run."""
 
     id: str
     name: str
     airports: frozenset[str]
     later: frozenset[str] | None = None
     killed: bool = False
-    """Whether its subscriber is killed by SIGKILL on the way and started again."""
+    """Whether the subscriber is killed with SIGKILL during the run and restarted."""
 
     @property
     def ever(self) -> frozenset[str]:
@@ -89,5 +89,5 @@ def _region(airport: str, zones: dict[str, str]) -> str:
 
 
 def partitions() -> list[tuple[str, int]]:
-    """All event partitions; their indices stand for them in journals."""
+    """Returns all event partitions. Journals identify a partition by its index in this list."""
     return [(topic, partition) for topic, count in KAFKA_TOPICS.items() for partition in range(count)]

@@ -1,4 +1,4 @@
-"""What a person sees: phases, progress and boards while it runs, then the figures."""
+"""Displays the phases, progress and boards during the run, and the figures at the end."""
 
 import json
 import time
@@ -66,17 +66,17 @@ class Screen:
         return {name: seconds for name, seconds, _ in self._done} | {"total": total}
 
     def phase(self, name: str, note: str = "") -> None:
-        """The next phase begins."""
+        """Starts the next phase."""
         self._finish_phase()
         self._phase, self._note, self._progress = name, note, None
         self._phase_began = time.monotonic()
 
     def note(self, note: str, progress: tuple[int, int] | None = None) -> None:
-        """Say something about the present phase; `progress` is (done, of)."""
+        """Sets the note for the current phase. `progress` is (done, total)."""
         self._note, self._progress = note, progress
 
     def boards(self, rows: Callable[[], Iterable[BoardRow]]) -> None:
-        """Show the boards from now on; `rows` is called at every refresh."""
+        """Starts showing the boards. `rows` is called at every refresh."""
         self._rows = rows
 
     def _finish_phase(self) -> None:
@@ -124,7 +124,7 @@ def _board_table(rows: list[BoardRow]) -> Table:
 
 
 def said(value: str) -> str:
-    """An event's JSON as a person would say it."""
+    """Formats an event's JSON as a short line."""
     if not value:
         return ""
     event: Mapping[str, Any] = json.loads(value)
@@ -145,17 +145,17 @@ def figures_table(found: Figures) -> RenderableType:
 
 def _summary(found: Figures) -> Table:
     table = Table.grid(padding=(0, 2))
-    table.add_row("events", f"{found.events:,} of {found.airports} airports, a pub/sub topic each")
+    table.add_row("events", f"{found.events:,} from {found.airports} airports, each a pub/sub topic")
     table.add_row("stamps", f"{found.stamps:,} in {found.batches:,} batches")
     table.add_row(
         "size", f"{found.stamps_bytes_per_event:.1f} bytes and {found.entries_per_event:.1f} clock entries per event"
     )
-    table.add_row("subscribers", f"{found.boards} processes of ours, {found.boards} plain Kafka consumers")
+    table.add_row("subscribers", f"{found.boards} totalorder subscribers, {found.boards} plain Kafka consumers")
     for board in BOARDS:
         if board.killed:
             table.add_row("", f"{board.name}: killed by kill -9, restarted, {found.ours.again:,} events redelivered")
         if board.later:
-            table.add_row("", f"{board.name}: changed its topics in mid-run")
+            table.add_row("", f"{board.name}: changed its topics during the run")
     return table
 
 
@@ -166,7 +166,7 @@ def _lines(found: Figures) -> Iterable[tuple[str, RenderableType, RenderableType
         return name, show(ours), show(plain)
 
     yield both("deliveries", lambda side: f"{side.deliveries:,}")
-    yield both("delay, median / p99", lambda side: f"{side.delay_p50_ms:,.0f} / {side.delay_p99_ms:,.0f} ms")
+    yield both("latency, median / p99", lambda side: f"{side.delay_p50_ms:,.0f} / {side.delay_p99_ms:,.0f} ms")
     yield both("pairs of subscribers compared", lambda side: f"{side.agreement.subscriber_pairs:,}")
     yield both("  of which disagree", lambda side: _count(side.disagreeing_pairs))
     yield both("pairs of events compared", lambda side: f"{side.agreement.event_pairs:,}")
@@ -181,7 +181,7 @@ def _count(number: int) -> Text:
 
 
 def _not_judged(number: int) -> Text:
-    """A plain consumer has no position at which a change of topics takes effect: it is shown, not judged."""
+    """Shows a count without a verdict, because a plain consumer's change of topics has no defined position."""
     return Text(f"{number:,}", style="dim")
 
 
@@ -190,12 +190,12 @@ def _pairs(found: Figures) -> Text:
     pair, (ours, plain) = max(found.disagreements_by_pair.items(), key=lambda item: item[1][1])
     name_of = {board.id: board.name for board in BOARDS}
     names = " and ".join(name_of.get(id_, id_) for id_ in pair.split("+"))
-    text = f"Of the plain consumers, {names} disagreed most: on {plain:,} pairs of events (ours: on {ours:,})."
+    text = f"Of the plain consumers, {names} disagreed most: on {plain:,} pairs of events (totalorder: on {ours:,})."
     return Text(text if plain else "", style="dim")
 
 
 def _audits(found: Figures) -> Table:
-    """What the lineage tables prove; what an audit found stands below it."""
+    """Returns the table of audits, with any violations listed below each one."""
     table = Table(box=box.SIMPLE_HEAD, padding=(0, 1), pad_edge=False)
     table.add_column("audit of the lineage tables, in SQL")
     table.add_column("rows examined", justify="right")
@@ -208,13 +208,13 @@ def _audits(found: Figures) -> Table:
         for row in audit.rows:
             table.add_row(Text(f"  {row}", "red"), "", "")
     if found.unproven:
-        table.add_row(f"published events that the tables lack: {found.unproven:,}", "", Text("violated", "bold red"))
+        table.add_row(f"published events missing from the tables: {found.unproven:,}", "", Text("violated", "bold red"))
     return table
 
 
 def _verdict(found: Figures) -> Text:
     if found.ok:
         return Text(
-            "All subscribers saw their common events in one order; nothing missing, nothing twice.", "bold green"
+            "All subscribers saw their common events in one order, with none missing or duplicated.", "bold green"
         )
-    return Text("The promise was NOT kept: see the figures in red.", "bold red")
+    return Text("The guarantees did NOT hold: see the figures in red.", "bold red")

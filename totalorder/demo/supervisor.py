@@ -1,8 +1,8 @@
-"""A process that clears up after the demo when the demo's own process is gone, however it went.
+"""A helper process that cleans up after the demo's own process exits, however that happens.
 
-`python -I -S supervisor.py FOLDER`. Standard input is a pipe that only the demo holds, with lines `+PID` for a
-process group that runs and `-PID` for one that has ended. At the pipe's end whatever still runs is killed and the
-folder is removed. Standard library only.
+Usage: `python -I -S supervisor.py FOLDER`. Standard input is a pipe that only the demo holds. A line `+PID` registers a
+running process group, and `-PID` removes one. At end of file, the remaining groups are killed and FOLDER is deleted.
+It uses only the standard library.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ _PATIENCE_S = 20.0
 
 def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # it goes when the demo goes
+        signal.signal(number, signal.SIG_IGN)  # This process exits only after the demo does.
     groups: set[int] = set()
     for line in sys.stdin:
         group = int(line[1:])
@@ -27,7 +27,7 @@ def main() -> None:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(group, signal.SIGKILL)
     deadline = time.monotonic() + _PATIENCE_S
-    # A killed process may be in the middle of a write: the folder goes when nobody can put something into it any more.
+    # A killed process may be in the middle of a write, so delete the folder only when all of them have exited.
     while any(map(_alive, groups)) and time.monotonic() < deadline:
         time.sleep(0.05)
     while _held(os.path.join(sys.argv[1], "checkpoint", "lock")) and time.monotonic() < deadline:
@@ -36,7 +36,7 @@ def main() -> None:
 
 
 def _held(lock: str) -> bool:
-    """Whether the sequencer's Java lives: it has a process session of its own, and holds the checkpoint's lock."""
+    """Returns whether the sequencer's JVM still holds the checkpoint lock. It runs in a separate process session."""
     try:
         with open(lock) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -52,7 +52,7 @@ def _alive(group: int) -> bool:
         os.killpg(group, 0)
     except ProcessLookupError:
         return False
-    except PermissionError:  # macOS says so of a group that has only zombies left
+    except PermissionError:  # macOS raises this for a group that has only zombies left.
         return False
     return True
 

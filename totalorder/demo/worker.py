@@ -1,7 +1,7 @@
-"""What the demo's processes do. `python -m totalorder.demo.worker ROLE`, started by processes.py.
+"""The roles of the demo's processes. processes.py starts them with `python -m totalorder.demo.worker ROLE`.
 
-Standard input brings JSON lines: first the spec of the role, then orders; when it ends the demo is gone, and so is this
-process. Standard output carries JSON lines about the state. Anything printed goes to the log.
+Standard input carries JSON lines: first the role's parameters, then commands. End of file means that the demo has
+exited, so this process exits too. Standard output carries JSON status lines. Anything printed goes to the log.
 """
 
 import json
@@ -22,14 +22,14 @@ _POLL_S = 0.2
 _FLUSH_TIMEOUT_S = 60.0
 _GRANT_TIMEOUT_S = 230.0
 _ACK_EVERY = 100
-# For both kinds of subscriber: else each record costs each of them a request of its own, too much for two cores.
+# Both kinds of subscriber use these. Otherwise each would send a fetch per record, which is too much for two cores.
 _FETCH_MIN_BYTES = 16_384
 _FETCH_MAX_WAIT_MS = 100
 _LINGER_MS = 10
 
 
 class _Delivery:
-    """Journal and display of one subscriber, whichever kind it is."""
+    """The journal and progress reports of one subscriber of either kind."""
 
     def __init__(self, demo: Link, journal: Journal) -> None:
         self._demo = demo
@@ -42,7 +42,7 @@ class _Delivery:
     def take(
         self, *, source: tuple[str, int], offset: int, airport: str, value: bytes, g: int = 0, again: bool = False
     ) -> None:
-        """The handler: write it down."""
+        """Records a delivered event."""
         event = event_number(self._partition[source], offset)
         at_ms = time.time_ns() // 1_000_000
         self._journal.add(event=event, topic=self._airport[airport], g=g, at_ms=at_ms, again=again)
@@ -50,7 +50,7 @@ class _Delivery:
         self._last = value
 
     def show(self, *, now: bool = False) -> None:
-        """Tell the demo how far it is."""
+        """Reports progress to the demo."""
         if now:
             self._demo.say(**self._status())
         else:
@@ -61,7 +61,7 @@ class _Delivery:
 
 
 def produce(demo: Link) -> None:
-    """Publishes its carriers' events, each at its moment: an ordinary Kafka producer that knows nothing of order."""
+    """Publishes its carriers' events on schedule. It is an ordinary Kafka producer that knows nothing of totalorder."""
     rows = [json.loads(line) for line in Path(demo.spec["events"]).read_text(encoding="utf-8").splitlines()]
     with _Publisher(demo) as publisher:
         demo.say(ready=True)
@@ -77,7 +77,7 @@ def produce(demo: Link) -> None:
 
 
 class _Publisher:
-    """Sends events and writes down what Kafka acknowledged; SystemExit at the end if it did not acknowledge all."""
+    """Sends events and records those that Kafka acknowledges. Raises SystemExit at the end if any is missing."""
 
     def __init__(self, demo: Link) -> None:
         from totalorder.kafka.kafka_python.clients import producer
@@ -104,7 +104,7 @@ class _Publisher:
             raise SystemExit(f"{lost} of {self._sent} events were not acknowledged: {self._failed[:1]}")
 
     def send(self, kafka_topic: str, airport: int, key: str, time_ms: int, value: str) -> None:
-        """Publish one event, with its own time as the record's."""
+        """Publishes one event, with the event's time as the record timestamp."""
         future = self._client.send(kafka_topic, key=key.encode(), value=value.encode(), timestamp_ms=time_ms)
         self._sent += 1
         future.add_callback(partial(self._acknowledge, airport, time.time_ns() // 1_000_000))
@@ -119,7 +119,7 @@ class _Publisher:
 
 
 def board(demo: Link) -> None:
-    """A subscriber of totalorder: what it has written down it acknowledges, and so gets each event once."""
+    """Runs a totalorder subscriber. It acknowledges events after they are written to its journal."""
     from totalorder import Event, Subscriber
 
     spec = demo.spec
@@ -161,7 +161,7 @@ def board(demo: Link) -> None:
 
 
 def plain(demo: Link) -> None:
-    """A subscriber as one writes it with Kafka alone: a consumer in a poll loop that picks its airports by key."""
+    """Runs a plain Kafka consumer in a poll loop, which selects its airports by key."""
     from kafka import KafkaConsumer, TopicPartition
 
     spec = demo.spec

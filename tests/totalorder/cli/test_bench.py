@@ -1,4 +1,4 @@
-"""`totalorder bench` as a command: how it ends."""
+"""How the `totalorder bench` command exits."""
 
 import errno
 import signal
@@ -15,7 +15,7 @@ from totalorder.bench.outcome import Outcome, Request
 from totalorder.cli.app import main
 
 _START_S = 240.0
-# A benchmark whose clearing up fails, as a call into Java does behind one that was cut short.
+# A benchmark whose cleanup fails, as a call into the JVM does after an interrupted one.
 _SPOILED = """
 import threading
 from totalorder.bench.kernel import command as kernel
@@ -56,7 +56,7 @@ def test_where_results_cannot_go_is_told_before_the_work(
     with pytest.raises(SystemExit) as ended:
         main(["bench", "figures", "--out", str(tmp_path / place)])
     assert ended.value.code == 2
-    assert f"--out: {tmp_path / place} cannot be made" in capsys.readouterr().err
+    assert f"--out: {tmp_path / place} cannot be created" in capsys.readouterr().err
 
 
 def test_figures_are_shown_though_their_files_cannot_be_written(
@@ -74,13 +74,13 @@ def test_figures_are_shown_though_their_files_cannot_be_written(
 
 
 @pytest.mark.broker
-@pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_leaves_neither_processes_nor_folders(
     number: signal.Signals, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    signal.signal(number, signal.SIG_DFL)  # under nohup it would be ignored by what is started, too
+    signal.signal(number, signal.SIG_DFL)  # Under nohup, the child would ignore the signal too.
     command = [sys.executable, "-m", "totalorder.cli", "bench", "job", "--smoke"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as bench:
         try:

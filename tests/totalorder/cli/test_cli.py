@@ -1,4 +1,4 @@
-"""The command line as a user meets it: in a process of its own."""
+"""Runs the command line as a user does, in a separate process."""
 
 import importlib.metadata
 import importlib.util
@@ -112,7 +112,7 @@ def test_wrong_usage_is_a_message_and_exit_code_2(words: list[str], message: str
 
 @pytest.fixture
 def shown(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Callable[..., str]:
-    """`shown("sequence")`: its help on a terminal of 80 columns."""
+    """`shown("sequence")` returns that command's help on an 80-column terminal."""
 
     def help_of(*command: str) -> str:
         monkeypatch.setenv("COLUMNS", "80")
@@ -136,7 +136,8 @@ def test_help_cuts_no_option_at_80_columns(shown: Callable[..., str]) -> None:
 def test_help_of_sequence_names_every_default(shown: Callable[..., str]) -> None:
     text = shown("sequence")
     assert all(
-        word in text for word in ("TOTALORDER_CHECKPOINT_DIR=", "flag beats the environment", "beats\n  the file")
+        word in " ".join(text.split())
+        for word in ("TOTALORDER_CHECKPOINT_DIR=", "Flags override the environment, which overrides the file")
     )
     blocks = re.findall(r"^  (?:-\w, )?--([a-z-]+)(.*?)(?=^  -|\Z)", text.partition("Options:\n")[2], re.S | re.M)
     helps = {name.replace("-", "_"): " ".join(words.split()) for name, words in blocks if name != "help"}
@@ -160,14 +161,14 @@ def test_missing_extra_is_named(tmp_path: Path) -> None:
         [sys.executable, "-c", hidden, *words], capture_output=True, text=True, timeout=120, check=False
     )
     assert done.returncode == 1
-    assert "pip install 'totalorder[spark]'" in done.stderr
+    assert "pip install '.[spark]'" in done.stderr
     assert "Traceback" not in done.stderr
-    assert done.stderr.startswith("starting Spark for domain totalorder"), "said before Spark is even loaded"
+    assert done.stderr.startswith("starting Spark for domain totalorder"), "printed before Spark is loaded"
 
 
 @pytest.mark.parametrize("words", [["topics"], ["subscribe", "a", "--id", "b"]])
 def test_sigint_ends_a_command_that_began_with_it_ignored(words: list[str]) -> None:
-    """As a shell starts what it puts in the background; here the command waits for a broker that says nothing."""
+    """A shell starts background jobs with SIGINT ignored. Here the command is waiting for an unresponsive broker."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         silent.settimeout(60)
         shell = f'trap "" INT; exec "$0" -m totalorder.cli {" ".join(words)} -b 127.0.0.1:{silent.getsockname()[1]}'
@@ -185,7 +186,7 @@ def test_sigint_ends_a_command_that_began_with_it_ignored(words: list[str]) -> N
     "amid", ["typer", "totalorder.cli.admin.topics", "totalorder.kafka.kafka_python.clients", "kafka.errors"]
 )
 def test_sigint_amid_imports_ends_without_a_word(amid: str) -> None:
-    """The first tenths of a second of every command; here the signal comes when a module is looked for."""
+    """Covers the first tenths of a second of every command. The signal arrives during a module lookup."""
     code = (
         "import signal, sys\n"
         "class Look:\n"
@@ -247,7 +248,10 @@ def test_publish_at_a_terminal_says_how_to_end(broker: LocalBroker, new_topic: C
     try:
         os.write(ours, b"first\n\nsecond\n\4")
         said = process.communicate(timeout=60)
-        assert said == (f"Published 2 events to {topic}.\n", f"Each line becomes an event of {topic}; Ctrl-D ends.\n")
+        assert said == (
+            f"Published 2 events to {topic}.\n",
+            f"Each line becomes an event of {topic}. Press Ctrl-D to finish.\n",
+        )
     finally:
         process.kill()
         process.wait()
@@ -378,13 +382,14 @@ def read_all(broker: LocalBroker, topic: str) -> list[Any]:
 def test_every_command_tells_a_misspelt_variable(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Else what it was to set would be passed over in silence: another domain, other brokers."""
+    """Otherwise the command would silently use the default domain or brokers."""
     for variable, meant in (("TOTALORDER_DOMIAN", "DOMAIN"), ("TOTALORDER_IVY_SETTING", "IVY_SETTINGS")):
         monkeypatch.setenv(variable, "shop")
         with pytest.raises(SystemExit) as ended:
             main([name])
         said = (
-            f"totalorder: the environment variable {variable} names no setting. Write TOTALORDER_{meant}, or unset it"
+            f"totalorder: the environment variable {variable} is not a known setting. "
+            f"Write TOTALORDER_{meant}, or unset it"
         )
         assert (ended.value.code, capsys.readouterr().err.strip()) == (2, said)
         monkeypatch.delenv(variable)

@@ -1,4 +1,4 @@
-"""`totalorder inspect` on a Kafka in memory: all stamps partitions as one list, by batch."""
+"""`totalorder inspect` on an in-memory Kafka. It merges all stamps partitions into one list, by batch."""
 
 import json
 import random
@@ -43,7 +43,7 @@ def write(kafka: SimKafka, state: State, batch: Batch) -> State:
 
 @pytest.fixture
 def run(kafka: SimKafka, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs `totalorder inspect`; its exit code, output and errors."""
+    """Runs `totalorder inspect` and returns its exit code, stdout and stderr."""
 
     def call(*words: str) -> tuple[int, str, str]:
         transport = SimTransport(kafka, random.Random(7), lambda _: None, most=2)
@@ -94,7 +94,7 @@ def test_the_oldest_and_the_newest_at_once_are_refused(capsys: pytest.CaptureFix
     with pytest.raises(SystemExit) as done:
         main(["inspect", "--last", "2", "--max", "2"])
     assert done.value.code == 2
-    assert "--max is of the oldest, and --last of the newest" in capsys.readouterr().err
+    assert "--max and --last cannot be combined" in capsys.readouterr().err
 
 
 def test_one_partition_from_an_offset(run: Run) -> None:
@@ -117,7 +117,7 @@ def test_an_offset_needs_its_partition(kafka: SimKafka, capsys: pytest.CaptureFi
     with pytest.raises(SystemExit) as done:
         main(["inspect", "--domain", DOMAIN, "--from", "3"])
     assert done.value.code == 2
-    assert "--from is an offset of one partition" in capsys.readouterr().err
+    assert "--from is an offset in one partition" in capsys.readouterr().err
 
 
 def test_a_person_sees_each_batch_once_within_80_columns(run: Run) -> None:
@@ -126,12 +126,14 @@ def test_a_person_sees_each_batch_once_within_80_columns(run: Run) -> None:
     headings = [line.split()[1] for line in out.splitlines() if line.startswith("batch ")]
     assert headings == [str(batch) for batch in range(1, BATCHES + 1)]
     assert max(map(len, out.splitlines())) <= 80
-    assert "event partitions that went on, and how far: topic-with-a-longer-name-0[0]<1" in " ".join(out.split())
+    assert "event partitions that advanced, with their end offsets: topic-with-a-longer-name-0[0]<1" in " ".join(
+        out.split()
+    )
     assert out.count("complete through g ") == BATCHES
 
 
 def test_a_person_sees_stamps_and_no_digests(run: Run, kafka: SimKafka) -> None:
-    """Partitions without an event share a line; digests are for programs, in full."""
+    """Partitions without an event share one line. Digests appear only in JSON."""
     for number in range(PARTITIONS):
         kafka.trim(Partition(STAMPS, number), BATCHES)
     state = initial_state(EngineConfig(domain=DOMAIN, identity="test", stamps_partitions=PARTITIONS))
@@ -150,7 +152,7 @@ def test_a_person_sees_stamps_and_no_digests(run: Run, kafka: SimKafka) -> None:
 def test_nothing_there_is_said(run: Run, kafka: SimKafka) -> None:
     for number in range(PARTITIONS):
         kafka.trim(Partition(STAMPS, number), BATCHES)
-    assert run() == (0, "There is no complete batch there.\n", "")
+    assert run() == (0, "No complete batch was found.\n", "")
 
 
 def test_a_batch_tells_where_it_went_on_and_of_two_topics_of_a_name_their_ids(run: Run, kafka: SimKafka) -> None:
@@ -163,7 +165,7 @@ def test_a_batch_tells_where_it_went_on_and_of_two_topics_of_a_name_their_ids(ru
     )
     write(kafka, state, Batch.of(3, [Row("shop.control", 0, 0, control=b"?")]))
     _, out, _ = run()
-    told = [line.split(": ")[1] for line in out.splitlines() if "went on" in line]
+    told = [line.split(": ")[1] for line in out.splitlines() if "that advanced" in line]
     assert told == ["a[0]<7 b[2]<5", "a (i)[0]<8 a (j)[0]<1", "(none)"]
     events = [line.split()[2:] for line in out.splitlines() if " a#" in line]
     assert events == [["a[0]@6", "all:"], ["a", "(i)[0]@7"], ["a", "(j)[0]@0"]]
@@ -190,13 +192,13 @@ def test_what_was_retired_and_lost_is_told(run: Run, kafka: SimKafka) -> None:
     code, out, _ = run("--grants")
     assert code == 0
     some, none, many = (" ".join(line.split()) for line in out.splitlines())
-    assert some == "@0 g 1 retired Kafka topic t1 (i), asked by job; lost, never stamped: t1[0]@7, t1[2]@5 to 8"
-    assert none == "@1 g 2 retired Kafka topic t2 (i), asked by job; nothing is lost"
+    assert some == "@0 g 1 retired Kafka topic t1 (i), requested by job; lost, never stamped: t1[0]@7, t1[2]@5 to 8"
+    assert none == "@1 g 2 retired Kafka topic t2 (i), requested by job; nothing is lost"
     assert many.endswith("t3[11]@0, … 2 more partitions")
     skipped = Skipped(**stem, g=9, topic="t", lost={1: (3, 5)})  # type: ignore[arg-type]
     kafka.append(Partition("shop.grants", 0), value=encode_answer(skipped), headers=[])
     told = " ".join(run("--grants")[1].split())
-    assert "skipped Kafka topic t (i), asked by job; lost, never stamped: t[1]@3 to 4" in told
+    assert "skipped Kafka topic t (i), requested by job; lost, never stamped: t[1]@3 to 4" in told
     first, *_ = map(json.loads, run("--grants", "--json")[1].splitlines())
     assert (first["kind"], first["topic_id"], first["lost"]) == ("retired", "i", {"0": [7, 8], "2": [5, 9]})
 

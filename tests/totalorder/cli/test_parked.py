@@ -1,4 +1,4 @@
-"""`totalorder parked` on a Kafka in memory."""
+"""`totalorder parked` on an in-memory Kafka."""
 
 import json
 import random
@@ -27,7 +27,7 @@ def kafka() -> SimKafka:
 
 @pytest.fixture
 def run(kafka: SimKafka, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs `totalorder parked`; its exit code, output and errors."""
+    """Runs `totalorder parked` and returns its exit code, stdout and stderr."""
 
     def call(*words: str) -> tuple[int, str, str]:
         made: list[SimTransport] = []
@@ -40,7 +40,7 @@ def run(kafka: SimKafka, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
         with pytest.raises(SystemExit) as done:
             main(["parked", *words])
         code = int(done.value.code or 0)
-        assert [transport.closed for transport in made] == [True] * (code != 2), "wrong usage asks Kafka nothing"
+        assert [transport.closed for transport in made] == [True] * (code != 2), "wrong usage opens no connection"
         return code, *capsys.readouterr()
 
     return call
@@ -73,7 +73,7 @@ def places(run: Run) -> list[str]:
 def test_list_shows_what_lies_there(kafka: SimKafka, run: Run) -> None:
     park(kafka, 4)
     park(kafka, 7, at=1, value=None, headers=(("h", b"\xff"),))
-    park(kafka, 4, error="ValueError: \x1b[31mstill\nno")  # parked again behind a crash: it stands once
+    park(kafka, 4, error="ValueError: \x1b[31mstill\nno")  # Parked again after a crash, but listed once.
     code, out, err = run("list", PARKING)
     assert (code, err) == (0, "")
     by = "by billing 2023-11-14T22:13:20+00:00, attempt 3: ValueError: "
@@ -146,7 +146,7 @@ def test_what_is_none_of_ours_is_told_and_passed_over(kafka: SimKafka, run: Run)
     assert out.startswith("     0@0  orders#2")
     assert len(out.splitlines()) == 1
     told = err.splitlines()
-    assert [line.partition(",")[0] for line in told] == [f"passed over {PARKING}[0]@{offset}" for offset in (1, 2)]
+    assert [line.partition(",")[0] for line in told] == [f"skipped {PARKING}[0]@{offset}" for offset in (1, 2)]
     assert "\x1b" not in err
     assert run("drop", PARKING, "--all")[1].count("dropped") == 1
 
@@ -163,10 +163,10 @@ def test_a_topic_of_other_records_is_told_in_a_few_lines(
     assert (code, out) == (0, "")
     *few, last, nothing = err.splitlines()
     assert len(few) == told
-    assert all(line.startswith("passed over orders[") for line in few)
+    assert all(line.startswith("skipped orders[") for line in few)
     assert last == (
-        f"orders has {count:,} records that are no parked events, all passed over: is it the topic that run() was "
-        "given as `park`?"
+        f"orders has {count:,} records that are not parked events, all skipped. Is it the topic that was passed "
+        "to run() as `park`?"
     )
     assert nothing == "nothing is parked on orders"
 
@@ -178,16 +178,16 @@ def test_a_topic_of_events_is_known_without_reading_it(kafka: SimKafka, run: Run
     code, out, err = run(*words)
     assert (code, out) == (1, "")
     assert err == (
-        "totalorder: orders has no parked events: it is not compacted (cleanup.policy=delete), and run() parks on no "
-        "such topic. Give the one that run() was given as `park`\n"
+        "totalorder: orders has no parked events: it is not compacted (cleanup.policy=delete), and run() parks only "
+        "on compacted topics. Give the topic that was passed to run() as `park`\n"
     )
 
 
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (("replay", PARKING), 2, "Give one of both: places as `list` names them, or --all"),
-        (("drop", PARKING, "0@0", "--all"), 2, "Give one of both: places as `list` names them, or --all"),
+        (("replay", PARKING), 2, "Give either PARTITION@OFFSET, as shown by `list`, or --all"),
+        (("drop", PARKING, "0@0", "--all"), 2, "Give either PARTITION@OFFSET, as shown by `list`, or --all"),
         (("replay", PARKING, "0@0", "0@9", "nonsense"), 1, "nothing is parked at 0@9, nonsense of billing.parked"),
     ],
 )
@@ -201,10 +201,10 @@ def test_mistakes_are_told(kafka: SimKafka, run: Run, words: tuple[str, ...], co
 
 
 @pytest.mark.parametrize(
-    ("topic", "said"), [("shop.control", "belongs to a domain"), ("gone", "there is no topic gone")]
+    ("topic", "said"), [("shop.control", "is an internal topic of a domain"), ("gone", "there is no topic gone")]
 )
 def test_what_cannot_be_published_stays(kafka: SimKafka, run: Run, topic: str, said: str) -> None:
-    """Who may write to the topic has the operator write nowhere of his choice where much hangs on it."""
+    """A writer to the dead-letter topic must not be able to make the operator write to an internal topic."""
     kafka.create("shop.control", 1)
     park(kafka, 0, kafka_topic=topic)
     code, out, err = run("replay", PARKING, "--all")

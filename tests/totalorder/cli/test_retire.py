@@ -1,4 +1,4 @@
-"""`totalorder topics retire`: what it refuses, and what it says when nobody answers. With a job: test_job_topics.py."""
+"""`totalorder topics retire`: rejected topics and timeouts. test_job_topics.py tests it with a running job."""
 
 import json
 from collections.abc import Callable
@@ -34,7 +34,7 @@ def domain(unique_name: Callable[[str], str]) -> str:
 
 @pytest.fixture
 def begun(domain: str, kafka_admin: KafkaAdminClient) -> str:
-    """A domain whose job does not run."""
+    """A domain whose job is not running."""
     names = {f"{domain}.{kind}": {"num_partitions": 1} for kind in ("control", "grants")}
     kafka_admin.create_topics(names)
     kafka_admin.wait_for_topics(list(names))
@@ -85,7 +85,7 @@ def test_the_answer_is_told(
     ask = KafkaPythonTransport.send
 
     def send(transport: KafkaPythonTransport, *given: Any, **more: Any) -> int:
-        """The answer is there as soon as the request is."""
+        """Sends the request and writes its response immediately."""
         offset = ask(transport, *given, **more)
         producer: Any = Producer({"bootstrap.servers": broker.bootstrap_servers})
         producer.produce(f"{begun}.grants", encode_answer(answer), partition=0)

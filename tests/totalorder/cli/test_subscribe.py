@@ -1,4 +1,4 @@
-"""What `totalorder subscribe` shows of the library's log."""
+"""How `totalorder subscribe` prints the library's log."""
 
 import json
 import logging
@@ -20,7 +20,7 @@ def test_waits_are_said_on_stderr_while_events_are_printed_and_what_ends_it_is_n
 ) -> None:
     level = LOG.level
     with saying(as_json=as_json) as log:
-        LOG.info("granted, which the command says itself")
+        LOG.info("granted, which the command prints itself")
         LOG.warning("before %d", 1)
         log.setLevel(logging.INFO)
         LOG.info("waits")
@@ -37,7 +37,7 @@ def test_waits_are_said_on_stderr_while_events_are_printed_and_what_ends_it_is_n
 def test_what_ends_it_is_json_too_for_a_program(
     kind: type[Error], code: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    error = kind("it went wrong", remedy="Mend it")
+    error = kind("it went wrong", remedy="Fix it")
     with pytest.raises(typer.Exit) as ended, saying(as_json=True):
         raise error
     assert (ended.value.exit_code, json.loads(capsys.readouterr().err)) == (

@@ -1,4 +1,4 @@
-"""Commands that wait: they say for what, on stderr only, warn of what would be waited for in vain, and end as told."""
+"""Commands that wait report the reason on stderr, reject waits that cannot end, and exit as requested."""
 
 import sys
 import threading
@@ -14,13 +14,13 @@ from totalorder import wait_notice
 from totalorder.cli.app import main
 
 Run = Callable[..., tuple[str, str]]
-WAITS = "waiting for the sequencer of domain shop on b:1 … (Ctrl-C ends)\n"
+WAITS = "waiting for the sequencer of domain shop on b:1 … (Ctrl-C to stop)\n"
 GRANTED = "subscribed at g 7\n"
 
 
 @pytest.fixture
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs a command line that does not fail; its output and errors."""
+    """Runs a command line that must succeed, and returns its stdout and stderr."""
 
     def call(*words: str) -> tuple[str, str]:
         with pytest.raises(SystemExit) as done:
@@ -37,9 +37,9 @@ def said() -> str:
 
 
 def subscribing(monkeypatch: pytest.MonkeyPatch, during: Callable[[], object], position_g: int = 7) -> list[bool]:
-    """A subscriber that is granted at g 7 after `during` and has nothing.
+    """Installs a fake subscriber that calls `during`, is granted at g 7 and has no events.
 
-    Returns what `unsubscribe` will have been told of draining.
+    Returns a list that records the `drain` argument of each `unsubscribe` call.
     """
     drained: list[bool] = []
 
@@ -71,7 +71,7 @@ SUBSCRIBE = ("subscribe", "--id", "s", "--domain", "shop", "-b", "b:1")
 
 def test_subscribe_says_what_it_waits_for(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
     monkeypatch.setattr(wait_notice, "LONG_S", 0.01)
-    subscribing(monkeypatch, lambda: wait_until(lambda: said() == WAITS, "the word on the wait"))
+    subscribing(monkeypatch, lambda: wait_until(lambda: said() == WAITS, "the wait notice appears"))
     assert run(*SUBSCRIBE, "orders") == ("", WAITS + GRANTED)
 
 
@@ -97,7 +97,7 @@ def test_only_end_ends_the_subscription(
 
 @pytest.mark.parametrize(
     ("flags", "says"),
-    [((), "subscribed at g 7, going on after g 3\n"), (("--json",), '{"subscribed_at_g": 7, "after_g": 3}\n')],
+    [((), "subscribed at g 7, resuming after g 3\n"), (("--json",), '{"subscribed_at_g": 7, "after_g": 3}\n')],
 )
 def test_subscribe_says_where_it_was_granted(
     monkeypatch: pytest.MonkeyPatch, run: Run, flags: tuple[str, ...], says: str
@@ -111,7 +111,7 @@ PLACE = "shop/0b428b26-2b39-414d-8c3a-ea9f07d8f88a/42"
 
 
 def reading(monkeypatch: pytest.MonkeyPatch, on_poll: Callable[[], object] = lambda: None) -> None:
-    """A reader to which nothing comes; it is finished once `on_poll` gives true."""
+    """Installs a fake reader that has no events. It is finished once `on_poll` returns true."""
 
     class Made:
         stopped, finished, position = False, False, PLACE.replace("42", "7")
@@ -150,7 +150,7 @@ def test_read_says_once_what_end_it_waits_for(
 def test_read_ends_where_nothing_comes_for_as_long_as_is_said(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...], code: int
 ) -> None:
-    """As subscribe does; where there was an end to reach, that is a failure."""
+    """It stops as `subscribe` does, but fails if it had an end position to reach."""
     reading(monkeypatch)
     with pytest.raises(SystemExit) as done:
         main((*READ, "--timeout", "0.01", *flags))

@@ -1,4 +1,4 @@
-"""The demo's comparison against brute force: its zero is worth something only if it counts what is there."""
+"""Checks the demo's comparison against brute force. Its result of zero means something only if it counts correctly."""
 
 from itertools import combinations
 
@@ -29,7 +29,7 @@ def _inverted_pairs(order: list[int]) -> int:
 
 
 def _disagreements(first: list[int], second: list[int]) -> tuple[int, int]:
-    """(common events, pairs of them in different order), from the definition."""
+    """Returns the number of common events and of their pairs in different order, straight from the definition."""
     common = sorted(set(first) & set(second))
     return len(common), sum(
         (first.index(a) < first.index(b)) != (second.index(a) < second.index(b)) for a, b in combinations(common, 2)

@@ -1,4 +1,4 @@
-"""No process of the demo outlives it, and no file: not after an error, and not after kill -9."""
+"""No process or file outlives the demo, even after an error or kill -9."""
 
 import os
 import signal
@@ -13,7 +13,7 @@ from totalorder.demo.processes import Processes
 from totalorder.errors import Error
 
 _PATIENCE_S = 30
-# A stand-in for the demo: it starts a worker that waits for orders, and then waits itself.
+# A stand-in for the demo. It starts a worker that waits for commands, and then waits too.
 _DEMO = """
 import threading
 from totalorder.demo.processes import Processes
@@ -24,7 +24,7 @@ with Processes() as processes:
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 def test_nothing_outlives_the_demo(number: signal.Signals) -> None:
     with subprocess.Popen([sys.executable, "-c", _DEMO], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as demo:
@@ -34,7 +34,7 @@ def test_nothing_outlives_the_demo(number: signal.Signals) -> None:
         demo.send_signal(number)
     wait_until(
         lambda: not is_alive(int(pid)) and not Path(folder.strip()).exists(),
-        "worker and folder gone",
+        "the worker and the folder are removed",
         bound_s=_PATIENCE_S,
     )
 

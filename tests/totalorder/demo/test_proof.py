@@ -1,4 +1,4 @@
-"""What the demo's auditor says: the audits' results, and whoever they could not judge."""
+"""The demo's auditor reports the audit results and any subscribers that it could not check."""
 
 import json
 from dataclasses import asdict
@@ -13,7 +13,7 @@ HOLDS = Result(
 
 
 def said(*results: Result, not_judged: tuple[str, ...] = ()) -> Proof:
-    """The proof as the demo has it, from JSON."""
+    """Returns the proof as the demo receives it, through JSON."""
     audits = [asdict(audit) for audit in judged(results, not_judged)]
     return Proof.of(json.loads(json.dumps({"events": 3, "deliveries": 5, "audits": audits})))
 

@@ -1,4 +1,4 @@
-"""The demo's verdict: each kind of broken promise must show, and what is expected must follow the grants."""
+"""The demo's verdict shows each kind of violated guarantee, and the expected events follow the grants."""
 
 import json
 from collections.abc import Callable
@@ -95,7 +95,7 @@ def test_an_audit_that_found_something_breaks_the_promise_and_shows_what() -> No
     assert not found.ok
     text = shown(found)
     assert "{'g': 3}" in text
-    assert "NOT kept" in text
+    assert "did NOT hold" in text
     assert "just told" not in text
     assert _figures({"a": every, "b": every}, audits=(_HOLDS, _TOLD)).ok
 
@@ -104,7 +104,7 @@ def test_an_event_that_the_tables_lack_breaks_the_promise() -> None:
     every = list(range(_COUNT))
     found = _figures({"a": every, "b": every}, proven=_COUNT - 2)
     assert not found.ok
-    assert "the tables lack: 2" in shown(found)
+    assert "missing from the tables: 2" in shown(found)
 
 
 def test_the_figures_are_readable_by_people_and_programs() -> None:

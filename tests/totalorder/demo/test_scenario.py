@@ -1,4 +1,4 @@
-"""The demo's data and cast: real flights, in order, and boards that overlap."""
+"""The demo's data and scenario: real flights in time order, and boards that overlap."""
 
 from itertools import combinations
 from pathlib import Path
@@ -20,7 +20,7 @@ def flights() -> Flights:
 
 
 def test_the_whole_year_is_there_in_order(flights: Flights) -> None:
-    assert len(flights) == 328_521  # 336,776 less those cancelled
+    assert len(flights) == 328_521  # 336,776 minus the cancelled flights.
     assert np.all(np.diff(flights.departure_ms) >= 0)
     assert set(np.unique(flights.origin)) == {"EWR", "JFK", "LGA"}
     assert len(np.unique(flights.dest)) == 104
@@ -33,9 +33,9 @@ def test_arrivals_are_instants_and_not_local_clocks(flights: Flights) -> None:
     assert lasted_min.min() > 0
     assert lasted_min.max() < 15 * 60
     west = flights.dest[landed] == "LAX"
-    assert 300 < np.median(lasted_min[west]) < 400  # three hours less by the clock there
+    assert 300 < np.median(lasted_min[west]) < 400  # Local clock times would give three hours less.
     island = flights.dest[landed] == "SJU"
-    assert 190 < np.median(lasted_min[island]) < 250  # an airport of which the data knows no time zone
+    assert 190 < np.median(lasted_min[island]) < 250  # The data set has no time zone for this airport.
 
 
 def test_the_first_flight_of_the_year() -> None:

@@ -1,4 +1,4 @@
-"""`totalorder broker`: a local Kafka in the foreground."""
+"""`totalorder broker`: runs a local Kafka broker in the foreground."""
 
 import json
 import signal
@@ -24,18 +24,22 @@ def run(
     port: Annotated[
         int | None,
         typer.Option(
-            "--port", "-p", min=0, max=65535, help="Port for clients. Not given: 9092 if free; 0: any free one."
+            "--port",
+            "-p",
+            min=0,
+            max=65535,
+            help="Port for clients. 0 picks any free port. Default: 9092 if it is free.",
         ),
     ] = None,
     data_dir: Annotated[
         Path | None,
         typer.Option(
-            "--data-dir", help="Keep the data in this folder. Not given: a temporary one, removed at the end."
+            "--data-dir", help="Keep the data in this folder. Default: a temporary folder that is removed on exit."
         ),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Start, say the address, and wait for Ctrl-C, SIGTERM, a closed terminal (SIGHUP) or the broker's own end."""
+    """Starts the broker, prints its address, and waits for Ctrl-C, SIGTERM, SIGHUP or the broker's exit."""
     from totalorder.broker import LocalBroker, is_port_free
 
     if port is None and is_port_free(_USUAL_PORT):
@@ -48,7 +52,7 @@ def run(
                 broker.start()
             _announce(broker.bootstrap_servers, broker.data_dir, broker.log_path, as_json=as_json)
             broker.wait()
-            raise BrokerUnavailable(f"The broker has ended by itself; the end of its log:\n{broker.log_tail()}")
+            raise BrokerUnavailable(f"The broker exited unexpectedly; the end of its log:\n{broker.log_tail()}")
     except KeyboardInterrupt:
         if not as_json:
             print("Stopped.")

@@ -1,4 +1,4 @@
-"""`totalorder control-key`: the key that signs for one subscriber id."""
+"""`totalorder control-key`: derives or creates the signing key of one subscriber id."""
 
 from typing import Annotated
 
@@ -10,7 +10,7 @@ from totalorder.errors import SettingsError
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("control-key", help="Print the key that signs for one subscriber id, and no other.")(run)
+    app.command("control-key", help="Print a signing key that is valid for one subscriber id only.")(run)
 
 
 def run(
@@ -22,17 +22,17 @@ def run(
         typer.Option(
             "--new-pair",
             metavar="FILE",
-            help="Make an Ed25519 key pair instead, without the domain's key: write the secret key to this new file, "
-            "and print the public one, a line for the job's file of keys.",
+            help="Create an Ed25519 key pair instead; this does not need the domain's key. Writes the secret key to "
+            "this new file, and prints the public key as a line for the job's --control-key-file.",
         ),
     ] = None,
 ) -> None:
-    """Derives it from the domain's control key, the first of the file; or makes a pair."""
+    """Derives the key from the domain's control key, which is the first in the file, or creates a key pair."""
     from totalorder.control_keys import read_signatures, write_new_pair
     from totalorder.sequencer.wire.names import DomainTopics, valid_id
 
     if not valid_id(id):
-        raise SettingsError(f"{id!r} cannot be a subscriber's id")
+        raise SettingsError(f"Invalid subscriber id: {id!r}")
     DomainTopics(domain=domain)
     if new_pair is not None:
         print(write_new_pair(new_pair, id).line)
@@ -40,6 +40,6 @@ def run(
         print(signatures.signer(id).key)
     else:
         raise SettingsError(
-            "the option --control-key-file is missing: the domain's control key is in it",
-            remedy="Who does not have that makes keys of their own by --new-pair FILE",
+            "the option --control-key-file is missing",
+            remedy="Give the file with the domain's control key, or create your own key pair with --new-pair FILE",
         )

@@ -1,4 +1,4 @@
-"""`totalorder inspect`: decodes a domain's stamps, or its grants, so that a person can read them."""
+"""`totalorder inspect`: prints a domain's stamps or grants in readable form."""
 
 import json
 import textwrap
@@ -38,13 +38,13 @@ _MOST = 20
 def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
-        "inspect", help="Show the sequencer's timestamps, or its answers to subscribers; --json shows digests too."
+        "inspect", help="Show a domain's stamps, or the sequencer's responses to subscribers. --json includes digests."
     )(run)
 
 
 def run(
     partition: Annotated[
-        int | None, typer.Option("--partition", "-p", min=0, help="Only this stamps partition. Not given: all of them.")
+        int | None, typer.Option("--partition", "-p", min=0, help="Show only this stamps partition. Default: all.")
     ] = None,
     from_offset: Annotated[
         int | None,
@@ -52,35 +52,37 @@ def run(
             "--from",
             min=0,
             metavar="OFFSET",
-            help="Begin here, with --partition or --grants. Not given: at the oldest.",
+            help="Start at this offset. Needs --partition or --grants. Default: the oldest.",
         ),
     ] = None,
     most: Annotated[
         int | None,
-        typer.Option("--max", "-n", min=1, help="Show at most this many batches or answers. Not given: 20."),
+        typer.Option("--max", "-n", min=1, help="Show at most this many batches or responses. Default: 20."),
     ] = None,
     last: Annotated[
         int | None,
         typer.Option(
             "--last",
             min=1,
-            help="Show this many of the newest batches or answers instead; reads what comes before too.",
+            help="Show this many of the newest batches or responses instead. Earlier ones are still read.",
         ),
     ] = None,
-    grants: Annotated[bool, typer.Option("--grants", help="Show the answers on grants instead of stamps.")] = False,
+    grants: Annotated[bool, typer.Option("--grants", help="Show the grants topic instead of stamps.")] = False,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
     as_json: Json = False,
 ) -> None:
-    """Reads from `--from`, or from the oldest, to the present end and changes nothing."""
+    """Reads from `--from`, or from the oldest record, to the current end. Changes nothing."""
     if from_offset is not None and partition is None and not grants:
         raise SettingsError(
-            "--from is an offset of one partition, and stamps have several",
+            "--from is an offset in one partition, but the stamps topic has several",
             remedy="Give --partition with it, or --grants",
         )
     if most is not None and last is not None:
-        raise SettingsError("--max is of the oldest, and --last of the newest", remedy="Leave one of them out")
+        raise SettingsError(
+            "--max and --last cannot be combined", remedy="Use --max for the oldest, or --last for the newest"
+        )
     settings = kafka_settings(kafka)
 
     from rich.console import Console
@@ -108,7 +110,7 @@ def run(
 
 
 def _some(all_: Iterator[T], most: int | None, last: int | None) -> Iterable[T]:
-    """The first or the last of them; of the latter no more are held."""
+    """Returns the first `most` or the last `last` items, without holding more in memory."""
     return islice(all_, most or _MOST) if last is None else deque(all_, maxlen=last)
 
 
@@ -117,11 +119,11 @@ def _partitions(transport: "Transport", topic: str, chosen: int | None) -> list[
 
     count = transport.partitions(topic)
     if not count:
-        raise Error(f"There is no topic {topic}", remedy="Check --domain; `totalorder sequence` makes its topics.")
+        raise Error(f"There is no topic {topic}", remedy="Check --domain. `totalorder sequence` creates the topic.")
     if chosen is None:
         return [Partition(topic, number) for number in range(count)]
     if chosen >= count:
-        raise SettingsError(f"{topic} has no partition {chosen}", remedy=f"Give one of 0 to {count - 1}.")
+        raise SettingsError(f"{topic} has no partition {chosen}", remedy=f"Give a number from 0 to {count - 1}.")
     return [Partition(topic, chosen)]
 
 
@@ -129,7 +131,7 @@ def _partitions(transport: "Transport", topic: str, chosen: int | None) -> list[
 
 
 def _batches(records: Iterator["Record"], domain: str, partition: int) -> Iterator[tuple["StampedBatch", "Record"]]:
-    """Each complete batch of a stamps partition, with the last of its records."""
+    """Yields each complete batch of a stamps partition with its last record."""
     from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
     assembler = StampsAssembler(domain=domain, partition=partition)
@@ -142,8 +144,8 @@ def _batches(records: Iterator["Record"], domain: str, partition: int) -> Iterat
 def _by_batch(
     read: Sequence[Iterator[tuple["StampedBatch", "Record"]]],
 ) -> Iterator[list[tuple["StampedBatch", "Record"]]]:
-    """Of each batch what every partition has of it; a batch that was written again stands there again."""
-    # Each partition is in this order by itself, and may begin later than another, by retention.
+    """Groups all partitions' parts of each batch. A batch that was rewritten appears again."""
+    # Each partition is already in this order, but retention may make one start later than another.
     merged = merge(*read, key=lambda found: (found[0].batch, found[0].incarnation, found[0].partition))
     for _, found in groupby(merged, key=lambda found: found[0].batch):
         yield list(found)
@@ -162,7 +164,7 @@ def _show_batches(
             for _, written in groupby(found, key=lambda found: found[0].incarnation):
                 _show_batch(console, list(written))
     if not shown and not as_json:
-        console.print("There is no complete batch there.")
+        console.print("No complete batch was found.")
 
 
 def _batch_json(batch: "StampedBatch", record: "Record") -> dict[str, object]:
@@ -200,7 +202,7 @@ _Stamp = tuple[int, str, int, "Source", int, int, bool, dict[str, int]]
 
 
 def _stamps(batch: "StampedBatch") -> list[_Stamp]:
-    """g, topic, n, source, offset, crc32, keyframe, entries of each row, in the order of π."""
+    """Returns (g, topic, n, source, offset, crc32, keyframe, entries) for each row, in the total order."""
     rows = batch.rows
     return sorted(
         (
@@ -218,16 +220,16 @@ def _stamps(batch: "StampedBatch") -> list[_Stamp]:
 
 
 def _show_batch(console: "Console", found: Sequence[tuple["StampedBatch", "Record"]]) -> None:
-    """What is true of the batch in every partition, then each partition's events."""
+    """Prints the fields that all partitions of the batch share, then each partition's events."""
     from datetime import UTC, datetime
 
     batch, _ = found[0]
     when = datetime.fromtimestamp(batch.time_ms / 1000, UTC).isoformat(timespec="milliseconds")
     console.print(f"[bold]batch {batch.batch}[/]  {when}  incarnation {batch.incarnation}")
-    console.print(f"  complete through g {batch.g}, answers through g {batch.control_g}")
+    console.print(f"  complete through g {batch.g}, responses through g {batch.control_g}")
     named = _names(batch.sources)
     ends = [f"{named[source]}<{end}" for source, end in sorted(batch.next_offsets.items())]
-    _show_words(console, "event partitions that went on, and how far:", ends or ["(none)"])
+    _show_words(console, "event partitions that advanced, with their end offsets:", ends or ["(none)"])
     for each, record in found:
         if len(each.rows):
             _show_stamps(console, each, record)
@@ -237,7 +239,7 @@ def _show_batch(console: "Console", found: Sequence[tuple["StampedBatch", "Recor
 
 
 def _names(sources: Iterable["Source"]) -> dict["Source", str]:
-    """What each event partition is called: with Kafka's id of the topic only where two topics have one name."""
+    """Returns a label for each event partition. It includes the topic id only if two topics have the same name."""
     listed = list(sources)
     topics = Counter(name for name, _ in {source.kafka_topic for source in listed})
     return {
@@ -247,7 +249,7 @@ def _names(sources: Iterable["Source"]) -> dict["Source", str]:
 
 
 def _show_words(console: "Console", head: str, words: Sequence[str]) -> None:
-    """On as many lines as they need."""
+    """Prints the words, wrapped to the console's width."""
     from rich.markup import escape
 
     lines = textwrap.wrap(
@@ -305,7 +307,7 @@ def _show_answers(console: "Console", answers: Iterable[tuple["Answer", "Record"
         else:
             console.print(escape(f"@{record.offset:<6} g {answer.g:<8} {printable(_told(answer).encode())}"))
     if not shown and not as_json:
-        console.print("There is no answer there.")
+        console.print("No response was found.")
 
 
 def _told(answer: "Answer") -> str:
@@ -324,7 +326,7 @@ def _told(answer: "Answer") -> str:
     if isinstance(answer, Renewed):
         return f"renewed     {who}"
     if isinstance(answer, Rejection):
-        return f"rejected    {who} (present): {answer.reason}"
+        return f"rejected    {who} (current): {answer.reason}"
     return f"repeated    {who}, answered at g {answer.answered_g}"
 
 
@@ -335,4 +337,4 @@ def _of_topic(answer: "Retired | Skipped") -> str:
     ]
     more = f", … {len(lost) - _ENTRIES_SHOWN} more partitions" if len(lost) > _ENTRIES_SHOWN else ""
     told = f"lost, never stamped: {', '.join(lost[:_ENTRIES_SHOWN])}{more}" if lost else "nothing is lost"
-    return f"Kafka topic {answer.topic} ({answer.topic_id}), asked by {answer.id}; {told}"
+    return f"Kafka topic {answer.topic} ({answer.topic_id}), requested by {answer.id}; {told}"

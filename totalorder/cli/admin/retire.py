@@ -1,4 +1,4 @@
-"""`totalorder topics retire`: takes a Kafka topic out of a domain."""
+"""`totalorder topics retire`: removes a Kafka topic from a domain."""
 
 import json
 import secrets
@@ -31,12 +31,12 @@ _POLL_S = 0.2
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command, to those of `topics`."""
-    app.command("retire", help="Take a topic out of a domain, for ever; its sequencer must run.")(run)
+    """Add the command to the `topics` group."""
+    app.command("retire", help="Permanently remove a topic from a domain. The sequencer must be running.")(run)
 
 
 def run(
-    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The Kafka topic, which is not deleted.")],
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The Kafka topic. It is not deleted from Kafka.")],
     wait_s: Annotated[float, typer.Option("--wait-s", min=0, help="Wait this long for the sequencer.")] = 30.0,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
@@ -44,7 +44,7 @@ def run(
     control_key_file: ControlKeyFile = None,
     as_json: Json = False,
 ) -> None:
-    """Writes a request to control, and waits for its answer on grants."""
+    """Writes a request to the control topic and waits for the response on the grants topic."""
     settings = kafka_settings(kafka)
 
     from totalorder.control_keys import read_signatures
@@ -54,7 +54,7 @@ def run(
 
     names = DomainTopics(domain=domain)
     if topic in names.own():
-        raise SettingsError(f"{topic} is a topic of the domain's own", remedy="Name an event topic.")
+        raise SettingsError(f"{topic} is an internal topic of the domain", remedy="Name an event topic.")
     signatures = read_signatures(control_key_file, domain)
     signer = signatures.signer(RETIRE) if signatures else None
     topic_id = _id_of(topic, bootstrap_servers, settings)
@@ -76,7 +76,7 @@ def _id_of(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> str:
     if found["error_code"]:
         raise Error(
             f"There is no topic {topic!r} on {bootstrap_servers}",
-            remedy=f"{did_you_mean(topic, there)}Check its name. One that was deleted is retired by the job itself.",
+            remedy=f"{did_you_mean(topic, there)}Check its name. The job retires deleted topics automatically.",
         )
     return str(found["topic_id"])
 
@@ -90,7 +90,7 @@ def _asked(
     grants, control = Partition(names.grants, 0), Partition(names.control, 0)
     if not transport.partitions(names.control):
         raise Error(
-            f"There is no topic {names.control}", remedy="Check --domain; `totalorder sequence` makes its topics."
+            f"There is no topic {names.control}", remedy="Check --domain. `totalorder sequence` creates the topic."
         )
     transport.read(grants, transport.end_offsets([grants])[grants])
     request = Retire(id="totalorder-topics", nonce=secrets.token_hex(8), topic=topic, topic_id=topic_id, seen={})
@@ -103,8 +103,8 @@ def _asked(
                 return answer
     raise Error(
         f"No answer from the sequencer of domain {names.domain!r} within {wait_s:g} s",
-        remedy="The request stays on control and is judged when `totalorder sequence` runs. Where the domain has a "
-        "control key, one without --control-key-file is refused.",
+        remedy="The request stays on the control topic and is processed when `totalorder sequence` runs. If the domain "
+        "has a control key, a request without --control-key-file is rejected.",
     )
 
 
@@ -116,5 +116,5 @@ def _show(answer: "Retired | Rejection", *, as_json: bool) -> None:
     if as_json:
         print(json.dumps({"topic": answer.topic, "topic_id": answer.topic_id, "g": answer.g}))
     else:
-        print(f"Retired {answer.topic} (id {answer.topic_id}): nothing of it is stamped behind g {answer.g}.")
-        print("Take it out of the sequencer's settings before its next start, or leave it: it is not read again.")
+        print(f"Retired {answer.topic} (id {answer.topic_id}): none of its events is stamped after g {answer.g}.")
+        print("You can remove it from the sequencer's settings. Even if it stays there, it will not be read again.")

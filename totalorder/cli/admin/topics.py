@@ -1,4 +1,4 @@
-"""`totalorder topics`: what is there, and making more of it."""
+"""`totalorder topics`: lists and creates Kafka topics."""
 
 import json
 from dataclasses import asdict, dataclass
@@ -13,13 +13,15 @@ from totalorder.errors import Error, SettingsError
 if TYPE_CHECKING:
     from kafka import KafkaAdminClient
 
-_EARLIEST, _LATEST = -2, -1  # Kafka's timestamps for the two ends of a log
+_EARLIEST, _LATEST = -2, -1  # Kafka's special timestamps for the start and end of a log.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Topic:
-    """A Kafka topic: offsets by partition; `end_offsets` are where its readable records end: an open transaction's, and
-    all behind it, are not readable yet."""
+    """A Kafka topic with its offsets by partition.
+
+    `end_offsets` are the last stable offsets: records in or after an open transaction are not readable yet.
+    """
 
     name: str
     partitions: int
@@ -29,11 +31,11 @@ class Topic:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command, and those below it."""
+    """Add the command and its subcommands."""
     group = typer.Typer(rich_markup_mode=None)
     group.callback(invoke_without_command=True)(run)
     retire.register(group)
-    app.add_typer(group, name="topics", help="List the broker's topics, create some, or take one out of a domain.")
+    app.add_typer(group, name="topics", help="List or create Kafka topics, or retire one from a domain.")
 
 
 def run(
@@ -47,7 +49,7 @@ def run(
     kafka: Kafka = None,
     as_json: Json = False,
 ) -> None:
-    """Create what is asked for, then list."""
+    """Creates the requested topics, then lists all topics."""
     if context.invoked_subcommand is not None:
         return
     wanted = dict(_name_and_partitions(text) for text in create or ())
@@ -78,7 +80,7 @@ def _name_and_partitions(text: str) -> tuple[str, int]:
 def _create(admin: "KafkaAdminClient", wanted: dict[str, int]) -> None:
     present = sorted(wanted.keys() & set(admin.list_topics()))
     if present:
-        raise Error(f"The topic {', '.join(present)} is there already", remedy="Leave it out of --create.")
+        raise Error(f"Topic already exists: {', '.join(present)}", remedy="Remove it from --create.")
     admin.create_topics({name: {"num_partitions": partitions} for name, partitions in wanted.items()})
     admin.wait_for_topics(list(wanted))
 

@@ -1,4 +1,4 @@
-"""`totalorder audit`: asks the lineage tables whether the order held."""
+"""`totalorder audit`: checks the ordering guarantees against the lineage tables."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -39,10 +39,10 @@ _SHOWN = {
 _GAP = 2
 _MOST_NAMES = 20
 
-_HELP = """Prove from the lineage tables alone that the order held.
+_HELP = """Check the ordering guarantees using only the lineage tables.
 
-Each audit is a file of SQL that returns what is wrong; one with nothing to judge is "empty". The exit code is 0 when
-none is violated, 1 when one is, 2 when the question cannot be asked.
+Each audit is an SQL query that returns violations. An audit with no rows to check is reported as "empty". The exit code
+is 0 if no audit is violated, 1 if any is, and 2 if the audits cannot be run as requested.
 """
 
 
@@ -54,31 +54,31 @@ def register(app: typer.Typer) -> None:
 def run(
     tables: Tables,
     only: Annotated[
-        list[str] | None, typer.Option("--only", metavar="NAME", help="Only this audit. Repeatable.")
+        list[str] | None, typer.Option("--only", metavar="NAME", help="Run only this built-in audit. Repeatable.")
     ] = None,
     sql: Annotated[
         list[Path] | None,
         typer.Option(
-            "--sql", metavar="FILE", help="Only this audit of your own: SQL whose rows are violations. Repeatable."
+            "--sql", metavar="FILE", help="Run your own audit instead: a query whose rows are violations. Repeatable."
         ),
     ] = None,
     param: Parameters = None,
     most_rows: Annotated[
-        int, typer.Option("--rows", min=0, metavar="N", help="Show at most this many rows of an audit.")
+        int, typer.Option("--rows", min=0, metavar="N", help="Show at most this many rows per audit.")
     ] = 10,
     html: Annotated[
-        Path | None, typer.Option("--html", metavar="FILE", help="Write a report for a browser, too.")
+        Path | None, typer.Option("--html", metavar="FILE", help="Also write an HTML report to this file.")
     ] = None,
     spark: Spark = None,
     as_json: Json = False,
 ) -> None:
-    """Runs the audits that are asked for; those with parameters only by name."""
-    # What can be refused without Spark is: it takes seconds to start.
+    """Runs the selected audits. Audits with parameters run only when they are named."""
+    # Validate as much as possible before starting Spark, which takes seconds.
     values = parameters(param)
     _check_report(html)
     if only and sql:
         raise SettingsError(
-            "--only names audits that come with totalorder, and --sql one of your own", remedy="Give one"
+            "--only and --sql cannot be combined", remedy="Use --only for built-in audits, or --sql for your own"
         )
     from totalorder.sinks.audit.auditor import KNOWN, NOT_JUDGED, check_values, choose, read_audit, violated
 
@@ -98,7 +98,7 @@ def run(
         if html is not None:
             from totalorder.sinks.audit.report import write_report
 
-            with said_if_long("The report is being made …"):
+            with said_if_long("Writing the report …"):
                 write_report(html, auditor, results, tables=tables)
             if not as_json:
                 print(f"The report is {html}.")
@@ -113,15 +113,15 @@ def _check_report(html: Path | None) -> None:
 
 
 def parameters(given: list[str] | None) -> dict[str, str]:
-    """The values of `--param NAME=VALUE` as a table."""
+    """Parses the values of `--param NAME=VALUE`."""
     return pairs("--param", given, form="NAME=VALUE")
 
 
 @contextmanager
 def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> Iterator["Auditor"]:
-    """The tables that the SQL names (None: all), in a Spark session of their own.
+    """Opens the tables that `sql` names, or all if it is None, in a new Spark session.
 
-    The session is silent: what goes wrong is told in one message.
+    Spark's logging is turned off, so that a failure is reported in a single message.
     """
     import logging
 
@@ -136,7 +136,7 @@ def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> 
         started = session.start_delta_session("totalorder audit", SQL_CONF | _JAVA | dict(spark))
     try:
         started.sparkContext.setLogLevel("OFF")
-        with said_if_long("The tables are being opened …"):
+        with said_if_long("Opening the tables …"):
             auditor = Auditor(started, tables, sql=sql)
         yield auditor
     finally:
@@ -144,14 +144,14 @@ def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> 
 
 
 class _Lines:
-    """Results as JSON, one a line."""
+    """Prints results as JSON, one per line."""
 
     def asking(self, _title: str) -> AbstractContextManager[object]:
-        """Says nothing."""
+        """Shows no progress."""
         return nullcontext()
 
     def show(self, result: "Result") -> None:
-        """One audit's line."""
+        """Prints one audit's line."""
         self._print(
             audit=result.audit.name,
             title=result.title,
@@ -163,7 +163,7 @@ class _Lines:
         )
 
     def end(self, known: tuple[int, int], not_judged: tuple[str, ...]) -> None:
-        """The last line: of what all results hold."""
+        """Prints the last line, which states how much the results cover."""
         self._print(judged_through_g=known[0], newest_g=known[1], not_judged=not_judged)
 
     def _print(self, **values: Any) -> None:
@@ -171,7 +171,7 @@ class _Lines:
 
 
 class _Board:
-    """Results as a table that grows by a row as soon as one is there; then what was found."""
+    """Prints a table row as each result arrives, and then the violations."""
 
     def __init__(self, titles: list[str]) -> None:
         from rich.console import Console
@@ -185,13 +185,13 @@ class _Board:
         self._line(*(f"[bold]{head}[/]" for head in heads))
 
     def asking(self, title: str) -> AbstractContextManager[object]:
-        """Says on a terminal, while the block lasts, what is asked."""
+        """Shows the running audit's title on a terminal during the block."""
         from rich.markup import escape
 
         return self._console.status(escape(title))
 
     def show(self, result: "Result") -> None:
-        """One audit's row."""
+        """Prints one audit's row."""
         from rich.markup import escape
 
         self._results.append(result)
@@ -199,20 +199,20 @@ class _Board:
         self._line(escape(result.title), _SHOWN[result.verdict], f"{result.rows_examined:,}", seconds)
 
     def end(self, known: tuple[int, int], not_judged: tuple[str, ...]) -> None:
-        """What is below the table: who is not judged, the rows that were found, how far the order is judged."""
+        """Prints the unchecked subscribers, the returned rows, and how far the order was checked."""
         from rich.markup import escape
 
         if not_judged:
             self._console.print(f"\nnot judged: {escape(few(not_judged, _MOST_NAMES))}: granted, no receipts")
         if any(result.verdict == "empty" for result in self._results):
-            self._console.print("\nempty: the tables hold nothing that this audit judges")
+            self._console.print("\nempty: the tables have no rows for this audit to check")
         for result in self._results:
             if result.rows:
                 self._console.print(f"\n[bold]{escape(result.audit.name)}[/]: {escape(result.title)}")
                 show_rows(self._console, result.columns, result.rows, more=result.more)
         through_g, newest_g = known
-        behind = f"; positions up to {newest_g:,} are not known in full yet" if newest_g > through_g else ""
-        self._console.print(f"\nThe order is judged through g {through_g:,}{behind}.")
+        behind = f"; positions up to {newest_g:,} are not complete yet" if newest_g > through_g else ""
+        self._console.print(f"\nThe order was checked through g {through_g:,}{behind}.")
 
     def _line(self, *cells: str) -> None:
         from rich.table import Table
@@ -225,7 +225,7 @@ class _Board:
 
 
 def show_rows(console: "Console", columns: tuple[str, ...], rows: Any, *, more: bool = False) -> None:
-    """Rows as a table, in whole words; where the console is too narrow for it, a line for each value."""
+    """Prints rows as a table, or as one line per value if the table would not fit the console."""
     from rich.cells import cell_len
 
     cells = [[_text(value) for value in row] for row in rows]

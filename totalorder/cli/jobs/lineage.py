@@ -1,4 +1,4 @@
-"""`totalorder lineage`: the lineage job in the foreground, and the compaction of its tables."""
+"""`totalorder lineage`: runs the lineage job in the foreground, or compacts its tables."""
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated
@@ -22,10 +22,10 @@ from totalorder.cli.jobs.options import (
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-_HELP = """Write what happened in a domain into Delta tables until Ctrl-C; any stop is safe.
+_HELP = """Record a domain's history in Delta tables until Ctrl-C. It is safe to stop or kill it at any time.
 
-Each setting can also stand in the file of --config (tables = "…") or in an environment variable, TOTALORDER_ and its
-name (TOTALORDER_TABLES=…). A flag beats the environment, and that beats the file.
+Each setting can also be given in the --config file (tables = "…") or as an environment variable with the prefix
+TOTALORDER_ (TOTALORDER_TABLES=…). Flags override the environment, which overrides the file.
 """
 
 
@@ -48,21 +48,22 @@ def run(
         str | None, typer.Option("--tables", help="Root of the tables: a directory, or a URI.  [required]")
     ] = None,
     payload: Annotated[
-        bool | None, typer.Option("--payload/--no-payload", help="Keep the events' values too.  [default: no]")
+        bool | None, typer.Option("--payload/--no-payload", help="Also store the events' values.  [default: no]")
     ] = None,
     until_caught_up: Annotated[
-        bool, typer.Option("--until-caught-up", help="End when all is written that is in Kafka now.")
+        bool, typer.Option("--until-caught-up", help="Exit after writing everything that is in Kafka now.")
     ] = False,
     compact: Annotated[
-        bool, typer.Option("--compact", help="Put small files together, delete old ones, and end.")
+        bool, typer.Option("--compact", help="Merge small files, delete obsolete ones, and exit.")
     ] = False,
     retention_days: Annotated[
         float | None,
-        typer.Option("--retention-days", help="Files younger than that survive --compact."),
+        typer.Option("--retention-days", help="--compact keeps files that are younger than this."),
     ] = None,
-    interval_s: Annotated[float | None, typer.Option("--interval-s", help="Interval of micro-batches.")] = None,
+    interval_s: Annotated[float | None, typer.Option("--interval-s", help="Interval between micro-batches.")] = None,
     batch_records: Annotated[
-        int | None, typer.Option("--batch-records", help="About how many Kafka records a micro-batch has at most.")
+        int | None,
+        typer.Option("--batch-records", help="Approximate maximum number of Kafka records in a micro-batch."),
     ] = None,
     broker_timeout_s: BrokerTimeout = None,
     standstill_timeout_s: StandstillTimeout = None,
@@ -71,7 +72,7 @@ def run(
     kafka: JobKafka = None,
     spark: JobSpark = None,
 ) -> None:
-    """Put the flags over file and environment, and run."""
+    """Loads the settings, with flags taking precedence, and runs the job."""
     given = given_flags(locals(), without=("config", "until_caught_up", "compact"))
     from totalorder.sinks.settings import load_lineage_settings
 

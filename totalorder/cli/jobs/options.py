@@ -1,6 +1,6 @@
-"""What the commands of the Spark jobs share: their common options, and help that takes defaults from the settings.
+"""Options that the Spark job commands share, and help text that takes its defaults from the settings classes.
 
-Like the other commands' modules it imports nothing heavy before a command runs.
+Like the command modules, it imports nothing heavy until a command runs.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -15,47 +15,56 @@ from totalorder.cli.options import kafka_settings, spark_settings
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-ConfigFile = Annotated[Path | None, typer.Option("--config", "-c", help="Settings as a TOML file.  [default: none]")]
-JobDomain = Annotated[str | None, typer.Option("--domain", "-d", help="The universe of order.")]
+ConfigFile = Annotated[Path | None, typer.Option("--config", "-c", help="TOML file with settings.  [default: none]")]
+JobDomain = Annotated[
+    str | None, typer.Option("--domain", "-d", help="The domain: a set of topics that share one order.")
+]
 JobServers = Annotated[
-    str | None, typer.Option("--bootstrap-servers", "-b", metavar="HOST:PORT,…", help="Kafka brokers to begin with.")
+    str | None, typer.Option("--bootstrap-servers", "-b", metavar="HOST:PORT,…", help="Kafka bootstrap servers.")
 ]
 EventTopics = Annotated[
-    str | None, typer.Option("--topics", metavar="NAME,…", help="Event topics.  [required, or a pattern]")
+    str | None, typer.Option("--topics", metavar="NAME,…", help="The Kafka topics to order.  [required, or a pattern]")
 ]
 TopicPattern = Annotated[
     str | None,
-    typer.Option("--topic-pattern", help="What the whole name of an event topic matches.  [required, or topics]"),
+    typer.Option(
+        "--topic-pattern", help="Regular expression for the whole name of an event topic.  [required, or topics]"
+    ),
 ]
 TopicBy = Annotated[
-    str | None, typer.Option("--topic-by", help='What names the pub/sub topic: "topic", "key" or "header:NAME".')
+    str | None, typer.Option("--topic-by", help='Source of the pub/sub topic: "topic", "key" or "header:NAME".')
 ]
 MinSubscriptions = Annotated[
-    int | None, typer.Option("--min-subscriptions", "-m", help="Subscriptions that make a group: 1 or 2.")
+    int | None,
+    typer.Option(
+        "--min-subscriptions", "-m", help="Subscriptions that must contain two topics for them to be ordered: 1 or 2."
+    ),
 ]
 StampsPartitions = Annotated[
-    int | None, typer.Option("--stamps-partitions", help="Partitions of the stamps; only `reshard` changes it.")
+    int | None,
+    typer.Option("--stamps-partitions", help="Number of stamps partitions. Only `reshard` can change it later."),
 ]
 KeyframeEvery = Annotated[
-    int | None, typer.Option("--keyframe-every", help="Each such event of a topic carries all its entries.")
+    int | None, typer.Option("--keyframe-every", help="Events of a topic between stamps that carry all clock entries.")
 ]
 BrokerTimeout = Annotated[
-    float | None, typer.Option("--broker-timeout-s", help="A broker that is silent for so long counts as absent.")
+    float | None,
+    typer.Option("--broker-timeout-s", help="A broker that does not respond for this long counts as unreachable."),
 ]
 StandstillTimeout = Annotated[
     float | None,
-    typer.Option("--standstill-timeout-s", help="How long a job is borne that stands still; it is told before."),
+    typer.Option("--standstill-timeout-s", help="Exit if the job is stalled for this long. It logs warnings first."),
 ]
 JobControlKeyFile = Annotated[
     str | None,
     typer.Option(
         "--control-key-file",
         metavar="FILE",
-        help="Control keys, and public keys of ids, one a line: requests must be signed.  [default: none]",
+        help="File with control keys and public keys, one per line. Makes signatures mandatory.  [default: none]",
     ),
 ]
-Master = Annotated[str | None, typer.Option("--master", help="Spark master, where spark-submit gives none.")]
-LogFormat = Annotated[str | None, typer.Option("--log-format", help='"console" or "json".')]
+Master = Annotated[str | None, typer.Option("--master", help="Spark master URL, unless spark-submit provides one.")]
+LogFormat = Annotated[str | None, typer.Option("--log-format", help='Log format: "console" or "json".')]
 JobKafka = Annotated[
     list[str] | None,
     typer.Option("--kafka", metavar="KEY=VALUE", help="A Kafka client setting. Repeatable.  [default: none]"),
@@ -67,11 +76,11 @@ JobSpark = Annotated[
 
 
 def command_of(models: Callable[[], Iterable[type["BaseModel"]]]) -> type[TyperCommand]:
-    """A command whose help names the defaults of these settings, which are loaded for nothing else."""
+    """Returns a command class whose help shows the defaults of these settings. The models are loaded only for help."""
 
     class Command(TyperCommand):
         def format_help(self, ctx: Any, formatter: Any) -> None:
-            """The command's help, with the defaults."""
+            """Formats the help with the defaults added."""
             fields = {name: field for model in models() for name, field in model.model_fields.items()}
             for option in self.params:
                 field = fields.get(option.name or "")
@@ -83,12 +92,12 @@ def command_of(models: Callable[[], Iterable[type["BaseModel"]]]) -> type[TyperC
 
 
 def _is_shown(default: object) -> bool:
-    """Those of switches stand in their help in words."""
+    """Returns whether to append this default. The help of a boolean flag states its default in words."""
     return isinstance(default, str | int | float) and not isinstance(default, bool)
 
 
 def given_flags(values: Mapping[str, Any], *, without: Iterable[str]) -> dict[str, Any]:
-    """The settings among a command's arguments that were given, tables read. Raises SettingsError."""
+    """Returns the settings that were given as flags, with KEY=VALUE options parsed. Raises SettingsError."""
     given = {key: value for key, value in values.items() if key not in without and value is not None}
     for table, read in (("kafka", kafka_settings), ("spark", spark_settings)):
         if table in given:

@@ -1,4 +1,4 @@
-"""`totalorder recover` and `totalorder reshard`: the sequencer's checkpoint made anew from Kafka."""
+"""`totalorder recover` and `totalorder reshard`: rebuild the sequencer's checkpoint from Kafka."""
 
 import json
 import sys
@@ -35,22 +35,22 @@ if TYPE_CHECKING:
     from totalorder.config import Settings
     from totalorder.streaming.recover import Report
 
-_HELP = """Make the checkpoint of a domain anew from Kafka alone, where it is lost, damaged or old.
+_HELP = """Rebuild a lost, corrupt or outdated checkpoint from Kafka alone.
 
-Stop the sequencer first, and give the settings that it had (a file, flags, or the environment, as for `sequence`), with
-an empty directory as checkpoint_dir. Then start it with that one: subscribers go on as if nothing had been.
+Stop the sequencer first. Give its usual settings (by file, flags or environment, as for `sequence`), with an empty
+directory as checkpoint_dir. Then start the sequencer with the new checkpoint. Subscribers continue without a gap.
 
-Try --check first. Without it the domain is claimed at once: the old checkpoint, and each copy of it, is of no more use.
+Run with --check first. Without it, the domain is claimed at once, which invalidates the old checkpoint and all copies.
 
-Leave out flags that are not listed here, as --spark and --trigger-ms; a file may keep those settings.
+Omit flags that are not listed here, such as --spark and --trigger-ms. A settings file may still contain them.
 """
-_RESHARD = """Give a domain another number of shards, or more stamps partitions, in a new checkpoint.
+_RESHARD = """Change a domain's number of shards, or add stamps partitions, in a new checkpoint.
 
-Stop the sequencer first, and give the settings that it had, with an empty checkpoint_dir, and --shards and
---stamps-partitions as they are to be; the one that stays may come from the file. Then start it with all of these:
-subscribers, Readers and the lineage job go on by themselves.
+Stop the sequencer first. Give its usual settings with an empty checkpoint_dir, and the new values of --shards and
+--stamps-partitions. An unchanged value may come from the file. Then start the sequencer with the new settings.
+Subscribers, Readers and the lineage job adapt automatically.
 
-Stamps partitions are split: give a multiple of those that there are. That cannot be undone.
+Stamps partitions are split, so the new number must be a multiple of the current one. A split cannot be undone.
 """
 
 
@@ -76,11 +76,11 @@ def run(
     topic_by: TopicBy = None,
     checkpoint_dir: Annotated[
         str | None,
-        typer.Option("--checkpoint-dir", help="Where the new checkpoint goes: an empty directory, or URI.  [required]"),
+        typer.Option("--checkpoint-dir", help="An empty directory or URI for the new checkpoint.  [required]"),
     ] = None,
     min_subscriptions: MinSubscriptions = None,
     shards: Annotated[
-        int | None, typer.Option("--shards", help="Parallel groups of the engine: how many there are to be.")
+        int | None, typer.Option("--shards", help="Number of parallel shards in the new checkpoint.")
     ] = None,
     stamps_partitions: StampsPartitions = None,
     keyframe_every: KeyframeEvery = None,
@@ -92,15 +92,15 @@ def run(
         typer.Option(
             "--former-key-file",
             metavar="FILE",
-            help="All lines that were taken out of --control-key-file since the last snapshot: they count for the "
-            "past alone. No file or variable has this setting.",
+            help="File with the keys removed from --control-key-file since the last snapshot. They verify only "
+            "requests that the job has already answered. This option exists only as a flag.",
         ),
     ] = None,
     kafka: JobKafka = None,
-    check: Annotated[bool, typer.Option("--check", help="Change nothing: say what would be done.")] = False,
+    check: Annotated[bool, typer.Option("--check", help="Dry run: report what would be done.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Put the flags over file and environment, and run."""
+    """Loads the settings, with flags taking precedence, and rebuilds the checkpoint."""
     given: dict[str, Any] = given_flags(locals(), without=("context", "config", "former_key_file", "check", "as_json"))
     from totalorder.config import load_settings
 
@@ -109,8 +109,8 @@ def run(
     settings = load_settings(config, given, command=command)
     if reshards and not settings.model_fields_set >= {"shards", "stamps_partitions"}:
         raise SettingsError(
-            "reshard takes no default for shards or stamps partitions",
-            remedy="Give --shards and --stamps-partitions as they are to be, also the one that stays",
+            "reshard needs explicit values for both shards and stamps partitions",
+            remedy="Give --shards and --stamps-partitions, even if one of them does not change",
         )
     from totalorder.streaming.recover import recover, reshard
 
@@ -132,26 +132,27 @@ def _show(report: "Report", *, check: bool) -> None:
     )
     if report.missing_answers or report.missing_stamps:
         print(
-            f"the last batch {'lacks' if check else 'lacked'} {report.missing_answers} answers and the stamps of "
+            f"the last batch {'lacks' if check else 'lacked'} {report.missing_answers} responses and the stamps of "
             f"{report.missing_stamps} partitions, which {'would be written' if check else 'are written now'}"
         )
 
 
 def _recovered(report: "Report", settings: "Settings", *, check: bool) -> str:
     if check:
-        return f"It can be recovered, as incarnation {report.incarnation}. Nothing was changed."
+        return f"The domain can be recovered, as incarnation {report.incarnation}. Nothing was changed."
     return (
-        f"Recovered into {settings.checkpoint_dir}, as incarnation {report.incarnation}: start the sequencer with that."
+        f"Recovered into {settings.checkpoint_dir}, as incarnation {report.incarnation}. "
+        "Start the sequencer with this checkpoint."
     )
 
 
 def _resharded(report: "Report", settings: "Settings", *, check: bool) -> str:
     had, has = report.stamps_partitions, settings.stamps_partitions
-    split = f"{'would be' if check else 'are'} split into {has}, for good" if has > had else "stay"
+    split = f"{'would be' if check else 'are'} split into {has}, permanently" if has > had else "stay"
     needs = f"needs --shards {settings.shards} --stamps-partitions {has} --checkpoint-dir {settings.checkpoint_dir}"
     end = (
-        "Nothing was changed: stop it, and run this without --check"
+        "Nothing was changed: stop the sequencer, and run this without --check"
         if check
-        else "Its old checkpoint is of no more use"
+        else "Its old checkpoint is no longer valid"
     )
-    return f"Its {had} stamps partitions {split}. From then on the sequencer {needs}. {end}."
+    return f"The domain's {had} stamps partitions {split}. From then on the sequencer {needs}. {end}."

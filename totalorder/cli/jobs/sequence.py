@@ -1,4 +1,4 @@
-"""`totalorder sequence`: the sequencer job in the foreground."""
+"""`totalorder sequence`: runs the sequencer job in the foreground."""
 
 import sys
 from collections.abc import Iterable
@@ -32,10 +32,10 @@ from totalorder.interrupts import interrupts_kept
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-_HELP = """Run the sequencer job until Ctrl-C; any stop is safe.
+_HELP = """Run the sequencer job until Ctrl-C. It is safe to stop or kill it at any time.
 
-Each setting can also stand in the file of --config (checkpoint_dir = "…") or in an environment variable, TOTALORDER_
-and its name (TOTALORDER_CHECKPOINT_DIR=…). A flag beats the environment, and that beats the file.
+Each setting can also be given in the --config file (checkpoint_dir = "…") or as an environment variable with the prefix
+TOTALORDER_ (TOTALORDER_CHECKPOINT_DIR=…). Flags override the environment, which overrides the file.
 """
 
 
@@ -60,50 +60,58 @@ def run(
     topic_order: Annotated[
         str | None,
         typer.Option(
-            "--topic-order", metavar="NAME,…", help="Event topics; the earlier comes first in a tie.  [default: none]"
+            "--topic-order",
+            metavar="NAME,…",
+            help="Event topics in tie-break order: earlier topics come first.  [default: none]",
         ),
     ] = None,
     checkpoint_dir: Annotated[
         str | None,
-        typer.Option("--checkpoint-dir", help="Where the job's state lives: a directory, or a URI.  [required]"),
+        typer.Option("--checkpoint-dir", help="Directory or URI where the job stores its state.  [required]"),
     ] = None,
     min_subscriptions: MinSubscriptions = None,
-    shards: Annotated[int | None, typer.Option("--shards", help="Parallel groups of the engine.")] = None,
+    shards: Annotated[int | None, typer.Option("--shards", help="Number of shards that stamp in parallel.")] = None,
     stamps_partitions: StampsPartitions = None,
     keyframe_every: KeyframeEvery = None,
     trigger_ms: Annotated[
-        int | None, typer.Option("--trigger-ms", help="Interval of batches; 0: as soon as there is something.")
+        int | None,
+        typer.Option("--trigger-ms", help="Interval between batches. 0 starts one as soon as there is input."),
     ] = None,
     starting_offsets: Annotated[
-        str | None, typer.Option("--starting-offsets", help='Where a new domain begins: "earliest" or "latest".')
+        str | None,
+        typer.Option("--starting-offsets", help='Where a new domain starts reading: "earliest" or "latest".'),
     ] = None,
     unroutable: Annotated[
-        str | None, typer.Option("--unroutable", help='Events that name no pub/sub topic: "skip" or "fail".')
+        str | None, typer.Option("--unroutable", help='For an event without a valid pub/sub topic: "skip" or "fail".')
     ] = None,
     on_topic_deleted: Annotated[
-        str | None, typer.Option("--on-topic-deleted", help='Of a deleted event topic: "retire" it, or "stop".')
+        str | None, typer.Option("--on-topic-deleted", help='When an event topic is deleted: "retire" it or "stop".')
     ] = None,
     on_data_loss: Annotated[
         str | None,
-        typer.Option("--on-data-loss", help='Of events gone before they were stamped: "fail", or "record" the loss.'),
+        typer.Option(
+            "--on-data-loss", help='When events expire before they are stamped: "fail", or "record" the loss.'
+        ),
     ] = None,
     max_events_per_batch: Annotated[
-        int | None, typer.Option("--max-events-per-batch", help="A batch takes about this many events at most.")
+        int | None, typer.Option("--max-events-per-batch", help="Approximate maximum number of events in a batch.")
     ] = None,
     reading_tasks: Annotated[
-        int | None, typer.Option("--reading-tasks", help="Tasks that read a large batch; more than 1 costs a shuffle.")
+        int | None,
+        typer.Option("--reading-tasks", help="Number of tasks that read a large batch. More than 1 adds a shuffle."),
     ] = None,
     look_ms: Annotated[
-        float | None, typer.Option("--look-ms", help="How often, at most, to look at the ends of all partitions.")
+        float | None, typer.Option("--look-ms", help="Minimum interval between samples of all partitions' end offsets.")
     ] = None,
     look_warn_ms: Annotated[
-        float | None, typer.Option("--look-warn-ms", help="Warn of looks that are further apart.")
+        float | None, typer.Option("--look-warn-ms", help="Warn if offset samples are further apart than this.")
     ] = None,
     look_patience_ms: Annotated[
-        float | None, typer.Option("--look-patience-ms", help="How long looks wait for a broker that is silent.")
+        float | None,
+        typer.Option("--look-patience-ms", help="How long offset sampling waits for an unresponsive broker."),
     ] = None,
     topic_poll_s: Annotated[
-        float | None, typer.Option("--topic-poll-s", help="How often to look for new and recreated topics.")
+        float | None, typer.Option("--topic-poll-s", help="How often to check for new and recreated topics.")
     ] = None,
     broker_timeout_s: BrokerTimeout = None,
     standstill_timeout_s: StandstillTimeout = None,
@@ -111,7 +119,7 @@ def run(
         bool | None,
         typer.Option(
             "--fast-checkpoint-fs/--plain-checkpoint-fs",
-            help="Checkpoints without a forked process for each file.  "
+            help="Write checkpoints without forking a process for each file.  "
             "[default: fast with a local master and a local directory]",
         ),
     ] = None,
@@ -120,34 +128,37 @@ def run(
     verbose: Annotated[
         bool | None,
         typer.Option(
-            "--verbose/--no-verbose", help="A log line for each batch.  [default: a summary every few seconds]"
+            "--verbose/--no-verbose", help="Log a line for each batch.  [default: a summary every few seconds]"
         ),
     ] = None,
     replication_factor: Annotated[
-        int | None, typer.Option("--replication-factor", help="Of the domain's own topics; -1: the broker's default.")
+        int | None,
+        typer.Option(
+            "--replication-factor", help="Replication factor of the internal topics. -1 uses the broker's default."
+        ),
     ] = None,
     control_key_file: JobControlKeyFile = None,
     kafka: JobKafka = None,
     spark: JobSpark = None,
 ) -> None:
-    """Put the flags over file and environment, and run."""
+    """Loads the settings, with flags taking precedence, and runs the job."""
     given = given_flags(locals(), without=("config",))
     if "replication_factor" in given:
         given["topic_settings"] = {"replication_factor": given.pop("replication_factor")}
     try:
         _run(config, given)
-    except KeyboardInterrupt:  # while Python still loads what it needs to be told of signals
+    except KeyboardInterrupt:  # This happens before the job has installed its signal handlers.
         print("totalorder: stopped before the sequencer was ready.", file=sys.stderr, flush=True)
         raise
 
 
 def _run(config: Path | None, given: dict[str, Any]) -> None:
-    # Amid an import an exception may come in a callback of Python's own, which prints it and forgets it.
+    # Defer Ctrl-C during imports. It could be raised inside one of Python's callbacks, which would print and drop it.
     with interrupts_kept() as obey:
         from totalorder.config import load_settings
 
         settings = load_settings(config, given)
-        if settings.log_format == "console":  # Spark says nothing for all the seconds that it takes
+        if settings.log_format == "console":  # Spark prints nothing during the seconds that it takes to start.
             print(f"starting Spark for domain {settings.domain} on {settings.bootstrap_servers} …", file=sys.stderr)
         from totalorder.streaming.service import run_until_signal
     obey()

@@ -1,4 +1,4 @@
-"""`totalorder sql`: a query of one's own on the lineage tables."""
+"""`totalorder sql`: runs an SQL query on the lineage tables."""
 
 import json
 from typing import Annotated
@@ -34,7 +34,7 @@ def run(
     check_values({"the query": parameters_of(query)}, values)
     with opened(tables, spark_settings(spark), [query]) as auditor:
         auditor.check({"the query": query}, values)
-        with said_if_long("The question is being answered …"):
+        with said_if_long("Running the query …"):
             columns, rows = auditor.query(query, values, most_rows=most_rows + 1)
     if as_json:
         for row in rows[:most_rows]:
