@@ -65,7 +65,7 @@ def test_fetched_file_with_other_content_never_gets_into_the_cache(
         (into / GOOD.file_name).write_bytes(b"other bytes!!")
 
     monkeypatch.setattr(jars, "run_ivy", fetch_something_else)
-    with pytest.raises(EnvironmentProblem, match="Checksum mismatch: .* differs from the lock"):
+    with pytest.raises(EnvironmentProblem, match=r"Checksum mismatch: .* differs from the lock"):
         jars.jar_paths("fastfs")
     assert not (folder / GOOD.file_name).exists()
 

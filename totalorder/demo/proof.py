@@ -53,7 +53,7 @@ def judged(results: "Sequence[Result]", not_judged: "Sequence[str]") -> list[Aud
         )
         for result in results
     ]
-    mute = [f"not judged: {name}: granted, no receipts" for name in not_judged]
+    mute = [f"not checked (no receipts): {name}" for name in not_judged]
     return found + [Audited(title=title, verdict="violated", rows_examined=0, seconds=0.0, rows=()) for title in mute]
 
 

@@ -26,4 +26,4 @@ def test_results_arrive_as_they_were() -> None:
 
 def test_a_subscriber_without_receipts_breaks_the_proof_and_is_named() -> None:
     (mute,) = said(HOLDS, not_judged=("board-jfk",)).violated
-    assert mute.title == "not judged: board-jfk: granted, no receipts"
+    assert mute.title == "not checked (no receipts): board-jfk"

@@ -203,7 +203,7 @@ class _Board:
         from rich.markup import escape
 
         if not_judged:
-            self._console.print(f"\nnot judged: {escape(few(not_judged, _MOST_NAMES))}: granted, no receipts")
+            self._console.print(f"\nnot checked (no receipts): {escape(few(not_judged, _MOST_NAMES))}")
         if any(result.verdict == "empty" for result in self._results):
             self._console.print("\nempty: the tables have no rows for this audit to check")
         for result in self._results:
