@@ -29,7 +29,7 @@ ENV_PREFIX = "TOTALORDER_"
 DAY_MS = 86_400_000
 _OTHER_VARIABLES = ("cache", "ivy_settings")
 """Options that exist only as environment variables."""
-_SLIP = 0.8
+_TYPO_SIMILARITY = 0.8
 """The similarity at which a name counts as a typo. It allows two swapped letters in the shortest, five-letter name."""
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
@@ -420,7 +420,7 @@ def refuse_misspelt_environment(model: type[BaseSettings]) -> None:
         if not name.upper().startswith(ENV_PREFIX):
             continue
         key = name[len(ENV_PREFIX) :].lower().split("__")[0]
-        close = get_close_matches(key, known, 1, _SLIP)
+        close = get_close_matches(key, known, 1, _TYPO_SIMILARITY)
         if close and key not in known:
             raise SettingsError(
                 f"the environment variable {name} is not a known setting",

@@ -23,7 +23,7 @@ Places = Annotated[
     list[str] | None, typer.Argument(metavar="PARTITION@OFFSET", help="The parked events, as shown by `list`.")
 ]
 Everything = Annotated[bool, typer.Option("--all", help="Select all parked events.")]
-_MOST_PASSED_OVER = 10
+_MAX_SKIPS_SHOWN = 10
 """The most foreign records to report individually."""
 _Found = dict[str, tuple["Partition", "ParkedEvent"]]
 """Maps PARTITION@OFFSET to the partition and the event that is parked there."""
@@ -75,7 +75,7 @@ def list_(
     for where, (_, parked) in found.items():
         print(_json_line(where, parked) if as_json else _text_line(where, parked))
     if not found:
-        _tell_nothing(topic)
+        _report_empty(topic)
 
 
 def replay(
@@ -170,7 +170,7 @@ def _chosen(
     """Returns the parked events at `places`, or all of them if there are no places."""
     found = _parked(transport, topic)
     if not places and not found:
-        _tell_nothing(topic)
+        _report_empty(topic)
     absent = [where for where in places or () if where not in found]
     if absent:
         raise Error(
@@ -185,7 +185,7 @@ def _parked(transport: "Transport", topic: str) -> _Found:
     from totalorder.kafka.scan import records_of
     from totalorder.kafka.transport import Partition
 
-    _check_lasts(transport, topic)
+    _require_compacted(transport, topic)
     found: _Found = {}
     passed_over = 0
     for at in (Partition(topic, number) for number in range(transport.partitions(topic))):
@@ -194,7 +194,7 @@ def _parked(transport: "Transport", topic: str) -> _Found:
             parked = _read(record)
             if isinstance(parked, WireError):
                 passed_over += 1
-                if passed_over <= _MOST_PASSED_OVER:
+                if passed_over <= _MAX_SKIPS_SHOWN:
                     place = f"{record.topic}[{record.partition}]@{record.offset}"
                     print(f"skipped {place}, {_shown(parked.what)}", file=sys.stderr)
                 continue
@@ -202,12 +202,12 @@ def _parked(transport: "Transport", topic: str) -> _Found:
             if parked is not None:
                 newest[record.key] = where = f"{at.number}@{record.offset}"
                 found[where] = (at, parked)
-    if passed_over > _MOST_PASSED_OVER or (passed_over and not found):
-        _tell_foreign(topic, passed_over)
+    if passed_over > _MAX_SKIPS_SHOWN or (passed_over and not found):
+        _report_foreign(topic, passed_over)
     return found
 
 
-def _check_lasts(transport: "Transport", topic: str) -> None:
+def _require_compacted(transport: "Transport", topic: str) -> None:
     """Rejects a topic that is not compacted. It holds ordinary events, so reading all of it would be wasted work."""
     cleanup = transport.cleanup(topic)
     if cleanup is not None and "compact" not in cleanup:
@@ -218,11 +218,11 @@ def _check_lasts(transport: "Transport", topic: str) -> None:
         )
 
 
-def _tell_nothing(topic: str) -> None:
+def _report_empty(topic: str) -> None:
     print(f"nothing is parked on {topic}", file=sys.stderr)
 
 
-def _tell_foreign(topic: str, count: int) -> None:
+def _report_foreign(topic: str, count: int) -> None:
     print(
         f"{topic} has {count:,} records that are not parked events, all skipped. Is it the topic that was passed to "
         "run() as `park`?",

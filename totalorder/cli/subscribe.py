@@ -141,13 +141,13 @@ def run(
         log.setLevel(logging.INFO)
         with subscriber:
             signal.signal(signal.SIGTERM, lambda *_: subscriber.stop())
-            _say_granted(subscriber, as_json=as_json)
+            _print_start(subscriber, as_json=as_json)
             _print_all(subscriber, most, timeout_s, as_json=as_json)
             if end:
                 subscriber.unsubscribe(drain=False)
 
 
-class _Said(logging.Handler):
+class _StderrHandler(logging.Handler):
     """Prints the library's log to stderr. Errors are omitted, because they are printed on exit."""
 
     def __init__(self, *, as_json: bool) -> None:
@@ -167,7 +167,7 @@ def saying(*, as_json: bool) -> Iterator[logging.Logger]:
 
     With `as_json`, an error that ends the block is printed as a JSON line too.
     """
-    log, said = logging.getLogger("totalorder.subscriber"), _Said(as_json=as_json)
+    log, said = logging.getLogger("totalorder.subscriber"), _StderrHandler(as_json=as_json)
     level = log.level
     log.addHandler(said)
     try:
@@ -182,7 +182,7 @@ def saying(*, as_json: bool) -> Iterator[logging.Logger]:
         log.setLevel(level)
 
 
-def _say_granted(subscriber: "Subscriber", *, as_json: bool) -> None:
+def _print_start(subscriber: "Subscriber", *, as_json: bool) -> None:
     """Prints where the subscription starts, since it gets no earlier events. Uses stderr, as stdout is for events."""
     granted, after = subscriber.granted_g, subscriber.metrics().g
     if as_json:

@@ -92,7 +92,7 @@ class KafkaTransport(ABC):
     ) -> None:
         self._servers, self._prompt = bootstrap_servers, prompt
         self._outage = OutageTimer(bootstrap_servers, outage_timeout_s)
-        self._unwritten = OutageTimer(bootstrap_servers, outage_timeout_s, TAKES)
+        self._write_outage = OutageTimer(bootstrap_servers, outage_timeout_s, TAKES)
         """Times write failures separately: a reachable broker rejects writes if the topic has too few replicas."""
         self._readers = (first, others)
         self._by_id = TopicIdGuard(others, time.monotonic)
@@ -146,27 +146,27 @@ class KafkaTransport(ABC):
 
     def partitions(self, topic: str, *, once: bool = False) -> int:
         """See Transport."""
-        ask = self._once if once else self._bearing
+        ask = self._once if once else self._with_retries
         described = ask(lambda: self._described([topic]))
         return described[topic].partitions if topic in described else 0
 
     def topic_id(self, topic: str) -> str:
         """See Transport."""
-        described = self._bearing(lambda: self._described([topic]))
+        described = self._with_retries(lambda: self._described([topic]))
         return described[topic].topic_id if topic in described else ""
 
     def cleanup(self, topic: str) -> frozenset[str] | None:
         """See Transport."""
-        policy = self._bearing(lambda: self._policy(topic))
+        policy = self._with_retries(lambda: self._policy(topic))
         return None if policy is None else frozenset(policy.split(","))
 
     def beginning_offsets(self, partitions: Collection[Partition]) -> dict[Partition, int]:
         """See Transport."""
-        return self._bearing(lambda: self._offsets(partitions, begin=True))
+        return self._with_retries(lambda: self._offsets(partitions, begin=True))
 
     def end_offsets(self, partitions: Collection[Partition], *, once: bool = False) -> dict[Partition, int]:
         """See Transport."""
-        ask = self._once if once else self._bearing
+        ask = self._once if once else self._with_retries
         return ask(lambda: self._offsets(partitions, begin=False))
 
     def _offsets(self, partitions: Collection[Partition], *, begin: bool) -> dict[Partition, int]:
@@ -174,7 +174,7 @@ class KafkaTransport(ABC):
         found = self._ends(wanted, begin=begin) if wanted else {}
         return {wanted[at]: offset for at, offset in found.items()}
 
-    def _bearing(self, ask: Callable[[], T]) -> T:
+    def _with_retries(self, ask: Callable[[], T]) -> T:
         """Sends a request, and retries until the outage timeout while the broker is unreachable."""
         while True:
             with suppress(BrokerUnavailable):
@@ -188,12 +188,12 @@ class KafkaTransport(ABC):
         try:
             answer = ask()
         except KafkaError as error:
-            self._bear(error, asked)
+            self._record_failure(error, asked)
             raise kafka_clients.explained(self._servers, error) from error
         self._outage.heard()
         return answer
 
-    def _bear(self, error: KafkaError, asked: float) -> None:
+    def _record_failure(self, error: KafkaError, asked: float) -> None:
         """Records a failed request. Raises if the error is not transient or the outage has lasted too long."""
         if not is_outage(error):
             raise kafka_clients.explained(self._servers, error) from error
@@ -246,7 +246,7 @@ class KafkaTransport(ABC):
     def poll(self, timeout_s: float) -> list[Record]:
         """See Transport."""
         deadline = time.monotonic() + timeout_s
-        self._raise_if_unwritten()
+        self._check_write_outage()
         found = self._poll(timeout_s)
         while not found and (left_s := deadline - time.monotonic()) > 0:
             found = self._poll(left_s)
@@ -256,10 +256,10 @@ class KafkaTransport(ABC):
             self._probe()  # The failures so far may all have been writes.
         return found
 
-    def _raise_if_unwritten(self) -> None:
+    def _check_write_outage(self) -> None:
         """Raises BrokerUnavailable if writes have failed for too long. A complete outage is reported in preference."""
         try:
-            self._unwritten.raise_if_over()
+            self._write_outage.raise_if_over()
         except BrokerUnavailable:
             self._probe()
             raise
@@ -267,7 +267,7 @@ class KafkaTransport(ABC):
     @property
     def silent_s(self) -> float:
         """See Transport."""
-        return max(self._outage.lasts_s, self._unwritten.lasts_s)
+        return max(self._outage.lasts_s, self._write_outage.lasts_s)
 
     def vanished(self) -> list[Partition]:
         """See Transport."""
@@ -331,7 +331,7 @@ class KafkaTransport(ABC):
 
     def _lost(self, wanted: Mapping[NamedPartition, int]) -> EventsLost | None:
         """Explains why Kafka lacks these offsets. If the cause is retention, the error covers all partitions."""
-        self._bearing(self._check_topics)
+        self._with_retries(self._check_topics)
         if not wanted:
             return None
         positions = {at: next_ for reader in self._readers for at, next_ in reader.positions_to_ask().items()}
@@ -359,7 +359,7 @@ class KafkaTransport(ABC):
     ) -> int:
         """See Transport."""
         asked = time.monotonic()
-        left_s = min(self._outage.left_s, self._unwritten.left_s)
+        left_s = min(self._outage.left_s, self._write_outage.left_s)
         deadline = asked + (max(ANSWER_S, left_s) if timeout_s is None else timeout_s)
         try:
             offset = self._sent(partition, key, value, list(headers), self._waits(partition, asked, deadline))
@@ -367,15 +367,15 @@ class KafkaTransport(ABC):
             if timeout_s is None:
                 self._refuse_deleted(partition.topic, error)
             try:
-                self._bear(error, asked)
+                self._record_failure(error, asked)
             except BrokerUnavailable:
                 with suppress(BrokerUnavailable):
-                    self._unwritten.missed(asked, f"{partition.topic}[{partition.number}]")
+                    self._write_outage.missed(asked, f"{partition.topic}[{partition.number}]")
                 raise
-            self._unwritten.missed(asked, f"{partition.topic}[{partition.number}]")
+            self._write_outage.missed(asked, f"{partition.topic}[{partition.number}]")
             raise kafka_clients.explained(self._servers, error) from error
         self._outage.heard()
-        self._unwritten.heard()
+        self._write_outage.heard()
         return offset
 
     def _waits(self, partition: Partition, asked: float, deadline: float) -> Iterator[float]:
@@ -383,7 +383,7 @@ class KafkaTransport(ABC):
         tell_at = asked + ANSWER_S
         while (now := time.monotonic()) < deadline:
             if now >= tell_at:
-                self._unwritten.missed(asked, f"{partition.topic}[{partition.number}]")
+                self._write_outage.missed(asked, f"{partition.topic}[{partition.number}]")
                 tell_at = now + ANSWER_S
             yield min(deadline, tell_at) - now
 

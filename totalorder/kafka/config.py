@@ -54,7 +54,7 @@ _OTHER_NAMES = {
     "compression.codec": "compression_type",
 }
 # Non-Java names of login and TLS settings. The Java client would ignore them and connect without them.
-_JAVAS_NAME = {
+_JAVA_NAMES = {
     "sasl.mechanisms": "sasl.mechanism",
     **dict.fromkeys(
         ("sasl.username", "sasl.plain.username", "sasl.password", "sasl.plain.password"), "sasl.jaas.config"
@@ -126,9 +126,11 @@ def check_settings(kafka: Mapping[str, str]) -> None:
     if "SASL" in protocol:
         _refuse_incomplete_login(arguments)
     else:
-        _refuse_idle(settings, _LOGIN, f"kafka.security.protocol={protocol} does not use SASL")
+        _refuse_ineffective(settings, _LOGIN, f"kafka.security.protocol={protocol} does not use SASL")
     if "SSL" not in protocol:
-        _refuse_idle(settings, _FILES, f"kafka.security.protocol={protocol} does not use TLS (SSL and SASL_SSL do)")
+        _refuse_ineffective(
+            settings, _FILES, f"kafka.security.protocol={protocol} does not use TLS (SSL and SASL_SSL do)"
+        )
 
 
 def check_for_java(kafka: Mapping[str, str]) -> None:
@@ -137,9 +139,9 @@ def check_for_java(kafka: Mapping[str, str]) -> None:
     These are login and certificate settings under another client's name, and invalid values.
     """
     for name, value in plain_names(kafka).items():
-        if name in _JAVAS_NAME:
+        if name in _JAVA_NAMES:
             raise SettingsError(
-                f"Spark's Kafka client does not support kafka.{name}", remedy=f"Use kafka.{_JAVAS_NAME[name]} instead."
+                f"Spark's Kafka client does not support kafka.{name}", remedy=f"Use kafka.{_JAVA_NAMES[name]} instead."
             )
         if (argument := _names().get(name)) in _VALUES:
             _one_of(name, value, argument)
@@ -198,7 +200,7 @@ def _refuse_incomplete_login(arguments: Mapping[str, Any]) -> None:
         )
 
 
-def _refuse_idle(settings: Mapping[str, str], arguments: set[str], reason: str) -> None:
+def _refuse_ineffective(settings: Mapping[str, str], arguments: set[str], reason: str) -> None:
     """Rejects security settings that would have no effect, because the user relies on them."""
     for name in settings:
         if arguments & _arguments(name, settings).keys():

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from totalorder.errors import BrokerUnavailable
 
 _LOG = logging.getLogger("totalorder.subscriber")
-_ASK_AFTER_S = 5.0
+_PROBE_AFTER_S = 5.0
 
 
 class OutageWording(NamedTuple):
@@ -30,41 +30,41 @@ class OutageTimer:
     """
 
     def __init__(self, servers: str, bearable_s: float, words: OutageWording = ANSWERS) -> None:
-        self._servers, self._bearable_s, self._words = servers, bearable_s, words
-        self._ask_after_s = min(_ASK_AFTER_S, bearable_s / 4)
-        self._unasked_s = 2 * self._ask_after_s
+        self._servers, self._timeout_s, self._words = servers, bearable_s, words
+        self._probe_after_s = min(_PROBE_AFTER_S, bearable_s / 4)
+        self._max_gap_s = 2 * self._probe_after_s
         self._since: float | None = None
         self._reason: Exception | str | None = None
-        self._told_at = time.monotonic()
+        self._last_request_at = time.monotonic()
         """When a request last succeeded or failed."""
 
     @property
     def wants_question(self) -> bool:
         """Whether it is time to probe the broker."""
-        return time.monotonic() - self._told_at > self._ask_after_s
+        return time.monotonic() - self._last_request_at > self._probe_after_s
 
     @property
     def lasts_s(self) -> float:
         """The known duration of the current outage, or 0 if there is none."""
-        known_to = min(time.monotonic(), self._told_at + self._unasked_s)
+        known_to = min(time.monotonic(), self._last_request_at + self._max_gap_s)
         return 0.0 if self._since is None else known_to - self._since
 
     @property
     def left_s(self) -> float:
         """The time left until the outage timeout. Negative once it has passed."""
-        return self._bearable_s - self.lasts_s
+        return self._timeout_s - self.lasts_s
 
     def heard(self) -> None:
         """Records a response from the broker."""
-        lasted_s, self._told_at = self.lasts_s, time.monotonic()
+        lasted_s, self._last_request_at = self.lasts_s, time.monotonic()
         if self._since is not None:
             _LOG.warning("the Kafka broker at %s %s again, after %.0f s", self._servers, self._words.does, lasted_s)
             self._since = None
 
     def missed(self, asked_at: float, reason: Exception | str | None) -> None:
         """Records that the request sent at `asked_at` failed. Raises BrokerUnavailable after the outage timeout."""
-        unknown_s = max(0.0, asked_at - self._told_at - self._unasked_s)
-        self._told_at, self._reason = time.monotonic(), reason
+        unknown_s = max(0.0, asked_at - self._last_request_at - self._max_gap_s)
+        self._last_request_at, self._reason = time.monotonic(), reason
         if self._since is not None:
             self._since += unknown_s
         else:

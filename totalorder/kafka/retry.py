@@ -14,8 +14,8 @@ T = TypeVar("T")
 
 OUTAGE_S = 60.0
 """How long the job tolerates a broker outage. Subscribers use the same default, so both survive a broker restart."""
-_ASK_AGAIN_S = 0.5
-_SAY_AGAIN_S = 10.0
+_RETRY_S = 0.5
+_LOG_INTERVAL_S = 10.0
 
 
 class RetryDeadline:
@@ -62,13 +62,13 @@ class BrokerMonitor:
 
     def __init__(self, log: Any) -> None:
         self._log = log
-        self._patience = RetryDeadline(OUTAGE_S)
-        self._since_s = self._said_s = 0.0
+        self._deadline = RetryDeadline(OUTAGE_S)
+        self._since_s = self._logged_s = 0.0
 
     @property
     def is_away(self) -> bool:
         """Whether the last request failed."""
-        return self._patience.tried
+        return self._deadline.tried
 
     def answers(self, ask: Callable[[], object]) -> bool:
         """Calls `ask` and returns whether the broker responded. Raises BrokerUnavailable after OUTAGE_S of failures."""
@@ -77,24 +77,24 @@ class BrokerMonitor:
         try:
             ask()
         except BrokerUnavailable as error:
-            self._bear(error, time.monotonic())
+            self._record_failure(error, time.monotonic())
             return False
         if self.is_away:
             self._log.info("the broker answers again", away_s=round(time.monotonic() - self._since_s, 1))
-            self._patience.end()
+            self._deadline.end()
         return True
 
-    def _bear(self, error: BrokerUnavailable, now_s: float) -> None:
+    def _record_failure(self, error: BrokerUnavailable, now_s: float) -> None:
         begins = not self.is_away
-        if not self._patience.bears(now_s):
+        if not self._deadline.bears(now_s):
             raise error
-        if begins or now_s - self._said_s > _SAY_AGAIN_S:
-            self._said_s = now_s
+        if begins or now_s - self._logged_s > _LOG_INTERVAL_S:
+            self._logged_s = now_s
             self._log.warning(
                 "the broker does not answer",
                 reason=error.what,
                 away_s=round(now_s - self._since_s, 1),
-                gives_up_in_s=round(self._patience.left_s),
+                gives_up_in_s=round(self._deadline.left_s),
             )
 
 
@@ -109,7 +109,7 @@ def retry_until(ask: Callable[[], T], bound_s: float, stopping: threading.Event)
             return ask()
         except BrokerUnavailable as error:
             left_s = deadline_s - time.monotonic()
-            if left_s <= 0 or stopping.wait(min(_ASK_AGAIN_S, left_s)):
+            if left_s <= 0 or stopping.wait(min(_RETRY_S, left_s)):
                 raise
             if not said:
                 structlog.get_logger().warning(

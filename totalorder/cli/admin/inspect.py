@@ -305,12 +305,14 @@ def _show_answers(console: "Console", answers: Iterable[tuple["Answer", "Record"
         if as_json:
             print(json.dumps({"kafka_offset": record.offset} | json.loads(encode_answer(answer)), ensure_ascii=False))
         else:
-            console.print(escape(f"@{record.offset:<6} g {answer.g:<8} {printable(_told(answer).encode())}"))
+            console.print(
+                escape(f"@{record.offset:<6} g {answer.g:<8} {printable(_describe_response(answer).encode())}")
+            )
     if not shown and not as_json:
         console.print("No response was found.")
 
 
-def _told(answer: "Answer") -> str:
+def _describe_response(answer: "Answer") -> str:
     from totalorder.sequencer.wire.control import Ended, Grant, Rejection, Renewed, Retired, Skipped
 
     if isinstance(answer, Retired | Skipped):

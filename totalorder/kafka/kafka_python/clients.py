@@ -182,11 +182,11 @@ def explained(bootstrap_servers: str, error: Exception) -> Error:
     if is_outage(error):
         return unavailable(bootstrap_servers, error)
     if isinstance(error, BrokerResponseError):
-        return Error(f"The Kafka broker at {bootstrap_servers} refused: {_said_by_broker(error)}")
+        return Error(f"The Kafka broker at {bootstrap_servers} refused: {_broker_message(error)}")
     return Error(f"The Kafka client for {bootstrap_servers} failed: {type(error).__name__}: {error}")
 
 
-def _said_by_broker(error: BrokerResponseError) -> str:
+def _broker_message(error: BrokerResponseError) -> str:
     """Extracts the broker's message from a kafka-python exception, which may quote a whole request and response."""
     text = str(error.args[0]) if error.args else ""
     words = re.search(r"error_message=(['\"])(.+?)\1[,)]", text)

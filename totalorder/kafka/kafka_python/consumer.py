@@ -52,7 +52,7 @@ class KafkaPythonConsumer:
         """Whether no records have arrived recently."""
         self._active = 0
         """The number of assigned partitions."""
-        self._under_way = 0
+        self._in_flight = 0
         """The number of fetches in flight, if the last poll was empty."""
         self._value_bytes = most_bytes
         """The size of the largest value in the last non-empty poll. Until then, values are assumed to be large."""
@@ -60,7 +60,7 @@ class KafkaPythonConsumer:
         """For each partition being read, the offset after the last returned record."""
         self._kept: dict[NamedPartition, list[Record]] = {}
         """Records that are fetched but not yet returned. Partitions are served in this order."""
-        self._tell_from: dict[NamedPartition, int] = {}
+        self._pending_seeks: dict[NamedPartition, int] = {}
         """Seeks that have not yet been applied to the consumer."""
         self._paused: set[NamedPartition] = set()
         """Partitions that are temporarily unassigned. The consumer's own pause() is unusable: kafka-python 3.0.12 holds
@@ -68,11 +68,11 @@ class KafkaPythonConsumer:
         self._changed = False
         self.ids: dict[str, str] = {}
         """Kafka's id of each topic read so far. A topic that is recreated under the same name gets a new id."""
-        self._suit_fetches()
+        self._tune_fetches()
 
     def read(self, at: NamedPartition, offset: int) -> None:
         self._kept.pop(at, None)
-        self._tell_from[at] = self.next[at] = offset
+        self._pending_seeks[at] = self.next[at] = offset
         self._paused.discard(at)
         self._changed = True
 
@@ -80,13 +80,13 @@ class KafkaPythonConsumer:
         self._paused.discard(at)
         if at in self.next:
             del self.next[at]
-            for known in (self._kept, self._tell_from):
+            for known in (self._kept, self._pending_seeks):
                 known.pop(at, None)
             self._changed = True
 
     def pause(self, at: NamedPartition) -> None:
         if at not in self._paused:
-            self._tell_from[at] = self._kept[at][-1].offset + 1 if at in self._kept else self.next[at]
+            self._pending_seeks[at] = self._kept[at][-1].offset + 1 if at in self._kept else self.next[at]
             self._paused.add(at)
             self._changed = True
 
@@ -101,17 +101,17 @@ class KafkaPythonConsumer:
     def renew(self) -> None:
         """Replaces the consumer and discards everything that the old one fetched."""
         former, self.consumer = self.consumer, self._another_consumer()
-        self._suit_fetches()
-        self._tell_from = dict(self.next)
+        self._tune_fetches()
+        self._pending_seeks = dict(self.next)
         self._kept.clear()
         self._changed = True
         former.close(autocommit=False, timeout_ms=0)
 
     def poll(self, timeout_s: float) -> Mapping[NamedPartition, list[Record]]:
-        self._tell()
+        self._apply_assignment()
         if timeout_s == 0 and (not self.next or self._is_awaited()):
             return {}
-        self._under_way = 0
+        self._in_flight = 0
         polled = self.consumer.poll(timeout_ms=max(0, round(timeout_s * 1000)), max_records=self._most_polled())
         found = {NamedPartition(*at): records for at, records in polled.items()}
         for at, records in found.items():
@@ -119,7 +119,7 @@ class KafkaPythonConsumer:
             if at.topic not in self.ids and (found_id := self.consumer._cluster.topic_id(at.topic)) is not None:
                 self.ids[at.topic] = str(found_id)
         if not found:
-            self._under_way = len(self.consumer._fetcher._nodes_with_pending_fetch_requests)
+            self._in_flight = len(self.consumer._fetcher._nodes_with_pending_fetch_requests)
         else:
             values = filter(None, map(_VALUE, chain.from_iterable(found.values())))
             self._value_bytes = max(map(len, values), default=1)
@@ -131,7 +131,7 @@ class KafkaPythonConsumer:
         Another poll would then do nothing, yet cost two round trips to kafka-python's thread (3.0.12).
         """
         fetcher = self.consumer._fetcher
-        return 0 < self._under_way == len(fetcher._nodes_with_pending_fetch_requests) and not fetcher._completed_fetches
+        return 0 < self._in_flight == len(fetcher._nodes_with_pending_fetch_requests) and not fetcher._completed_fetches
 
     def _most_polled(self) -> int:
         fits = self._most_bytes // self._value_bytes
@@ -164,27 +164,27 @@ class KafkaPythonConsumer:
         """Returns the next offset to read, past any trailing gap. Sends no request."""
         if at in self._kept:
             return self.next[at]
-        told = self._tell_from.get(at)
+        told = self._pending_seeks.get(at)
         return told if told is not None else int(self.consumer.position(TopicPartition(*at), timeout_ms=0))
 
     def positions_to_ask(self) -> dict[NamedPartition, int]:
         """Returns the next fetch offset of each partition that has no buffered records."""
         return {at: self.position(at) for at in self.next if at not in self._kept}
 
-    def _tell(self) -> None:
+    def _apply_assignment(self) -> None:
         """Applies all changes since the last poll at once, because each `assign` iterates over all partitions."""
         if not self._changed:
             return
         active = [at for at in self.next if at not in self._paused]
         self.consumer.assign([TopicPartition(*at) for at in active])
         for at in active:
-            offset = self._tell_from.pop(at, None)
+            offset = self._pending_seeks.pop(at, None)
             if offset is not None:
                 self.consumer.seek(TopicPartition(*at), offset)
-        self._active, self._under_way = len(active), 0
+        self._active, self._in_flight = len(active), 0
         self._changed = False
 
-    def _suit_fetches(self) -> None:
+    def _tune_fetches(self) -> None:
         """Installs a hook that sets the wait of each fetch. kafka-python 3.0.12 reads its settings for every fetch.
 
         A fetch omits partitions whose records have just arrived, and they wait until it completes, as do newly assigned

@@ -84,7 +84,7 @@ class KafkaPythonTransport(KafkaTransport):
         # requested again until that fetch completes.
         prompt_at_once = {"fetch.max.wait.ms": str(round(PROMPT_S * 1000))} | settings
         leisurely = {"fetch.min.bytes": str(MANY_BYTES), "fetch.max.wait.ms": str(round(SLICE_S * 1000))} | settings
-        self._came_at, self._others_asked = time.monotonic(), -math.inf
+        self._received_at, self._others_asked = time.monotonic(), -math.inf
         """When records last arrived, and when the non-prompt topics were last polled."""
         with ExitStack() as made:
 
@@ -161,7 +161,7 @@ class KafkaPythonTransport(KafkaTransport):
     def _poll(self, timeout_s: float) -> list[Record]:
         """See KafkaTransport."""
         self._identify(self._by_id.due)
-        found = self._came(timeout_s)
+        found = self._fetched(timeout_s)
         records = list(chain.from_iterable(found))
         for taken in found:
             taken.clear()  # kafka-python holds the list in a reference cycle of frames and exceptions.
@@ -170,7 +170,7 @@ class KafkaPythonTransport(KafkaTransport):
     def _id_of(self, topic: str) -> str:
         return self._by_id.id_of(topic)
 
-    def _came(self, timeout_s: float) -> list[list[Record]]:
+    def _fetched(self, timeout_s: float) -> list[list[Record]]:
         """Returns the fetched records, prompt topics first. If there are none, waits briefly for prompt topics.
 
         Events usually wait for their stamps, so they are decoded after stamps unless they have not been polled lately.
@@ -187,15 +187,17 @@ class KafkaPythonTransport(KafkaTransport):
             raise
         if not found:
             waited = self._first if self._first.next else self._others
-            found = self._take(waited, min(timeout_s, _LIVELY_SLICE_S if is_lively(self._came_at) else _IDLE_SLICE_S))
+            found = self._take(
+                waited, min(timeout_s, _LIVELY_SLICE_S if is_lively(self._received_at) else _IDLE_SLICE_S)
+            )
         if found:
-            self._came_at = now
+            self._received_at = now
         return found
 
     def _take(self, reader: KafkaPythonConsumer, timeout_s: float) -> list[list[Record]]:
         if kept := reader.take():
             return kept
-        reader.is_idle = not is_lively(self._came_at)
+        reader.is_idle = not is_lively(self._received_at)
         try:
             for at, records in self._identified(reader, reader.poll(timeout_s)).items():
                 assert isinstance(records[0], Record), "`read_by_columns` must make kafka-python return Records"

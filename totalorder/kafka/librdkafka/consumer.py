@@ -126,7 +126,7 @@ class LibrdkafkaConsumer:
         self._full: dict[NamedPartition, _Flow] = {}
         """The partitions with buffered records, in the order in which they are served."""
         self._failed: set[NamedPartition] = set()
-        self._told: set[NamedPartition] = set()
+        self._assigned: set[NamedPartition] = set()
         """The partitions that are assigned in librdkafka."""
         self._known: set[str] = set()
         """The topics whose leaders librdkafka has been made to look up."""
@@ -192,8 +192,8 @@ class LibrdkafkaConsumer:
 
     def receive(self, timeout_s: float) -> int:
         """Buffers messages from librdkafka's queue, waiting up to `timeout_s` for the first. Returns their number."""
-        self._tell()
-        if not self._told and timeout_s == 0:
+        self._apply_assignment()
+        if not self._assigned and timeout_s == 0:
             return 0
         first = self._consumer.poll(timeout_s)
         if first is None:
@@ -228,7 +228,7 @@ class LibrdkafkaConsumer:
             return
         at, offset = NamedPartition(topic, number), messages[0].offset()
         if error is None:
-            if fresh := _behind(messages, flow.fetched):
+            if fresh := _at_or_after(messages, flow.fetched):
                 self._keep(at, flow, fresh)
                 came[at] = flow
         elif error.code() != END_OF_PARTITION:
@@ -345,20 +345,20 @@ class LibrdkafkaConsumer:
     def _stop(self, at: NamedPartition, flow: _Flow) -> None:
         flow.is_asked = False
         self._to_start.discard(at)
-        if at in self._told:
+        if at in self._assigned:
             self._to_stop.add(at)
 
-    def _tell(self) -> None:
+    def _apply_assignment(self) -> None:
         """Applies all assignment changes. A restarted partition is unassigned first, to discard its old messages."""
         if self._to_stop:
             self._consumer.incremental_unassign([TopicPartition(*at) for at in self._to_stop])
-            self._told -= self._to_stop
+            self._assigned -= self._to_stop
             self._to_stop = set()
         if self._to_start:
             self._find_leaders(self._to_start)
             started = [TopicPartition(*at, self._flows[at].fetched) for at in self._to_start]
             self._consumer.incremental_assign(started)
-            self._told |= self._to_start
+            self._assigned |= self._to_start
             self._to_start = set()
 
     def _find_leaders(self, places: Iterable[NamedPartition]) -> None:
@@ -394,7 +394,7 @@ def _runs(messages: Sequence[Any]) -> Iterator[Sequence[Any]]:
         begin = end
 
 
-def _behind(messages: Sequence[Any], offset: int) -> Sequence[Any]:
+def _at_or_after(messages: Sequence[Any], offset: int) -> Sequence[Any]:
     """Returns the messages at or after `offset`, dropping any whose offset does not increase."""
     offsets = list(map(_OF.offset, messages))
     if offsets[0] >= offset and all(map(lt, offsets, islice(offsets, 1, None))):

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from confluent_kafka import KafkaError as Told
+from confluent_kafka import KafkaError as ConfluentError
 from kafka.errors import (
     CorruptRecordError,
     KafkaConnectionError,
@@ -16,32 +16,32 @@ from kafka.errors import (
     for_code,
 )
 
-END_OF_PARTITION, OFFSET_MISSING = int(Told._PARTITION_EOF), int(Told._AUTO_OFFSET_RESET)
+END_OF_PARTITION, OFFSET_MISSING = int(ConfluentError._PARTITION_EOF), int(ConfluentError._AUTO_OFFSET_RESET)
 _LEAST_OF_BROKERS = -1
 """The lowest broker error code. Lower codes are librdkafka's own."""
 _OWN: dict[int, type[KafkaError]] = {
-    Told._ALL_BROKERS_DOWN: KafkaConnectionError,
-    Told._RESOLVE: KafkaConnectionError,
-    Told._SSL: KafkaConnectionError,
-    Told._TRANSPORT: KafkaConnectionError,
-    Told._UNKNOWN_BROKER: KafkaConnectionError,
-    Told._AUTHENTICATION: SaslAuthenticationFailedError,
-    Told._IN_PROGRESS: KafkaTimeoutError,
-    Told._MSG_TIMED_OUT: KafkaTimeoutError,
-    Told._NOENT: LeaderNotAvailableError,
-    Told._PREV_IN_PROGRESS: KafkaTimeoutError,
-    Told._QUEUE_FULL: KafkaTimeoutError,
-    Told._RETRY: KafkaTimeoutError,
-    Told._TIMED_OUT: KafkaTimeoutError,
-    Told._TIMED_OUT_QUEUE: KafkaTimeoutError,
-    Told._WAIT_CACHE: KafkaTimeoutError,
-    Told._UNKNOWN_PARTITION: UnknownTopicOrPartitionError,
-    Told._UNKNOWN_TOPIC: UnknownTopicOrPartitionError,
-    Told._AUTO_OFFSET_RESET: OffsetOutOfRangeError,
-    Told._LOG_TRUNCATION: OffsetOutOfRangeError,
-    Told._BAD_COMPRESSION: UnsupportedCodecError,
-    Told._BAD_MSG: CorruptRecordError,
-    Told._NOT_IMPLEMENTED: UnsupportedCodecError,
+    ConfluentError._ALL_BROKERS_DOWN: KafkaConnectionError,
+    ConfluentError._RESOLVE: KafkaConnectionError,
+    ConfluentError._SSL: KafkaConnectionError,
+    ConfluentError._TRANSPORT: KafkaConnectionError,
+    ConfluentError._UNKNOWN_BROKER: KafkaConnectionError,
+    ConfluentError._AUTHENTICATION: SaslAuthenticationFailedError,
+    ConfluentError._IN_PROGRESS: KafkaTimeoutError,
+    ConfluentError._MSG_TIMED_OUT: KafkaTimeoutError,
+    ConfluentError._NOENT: LeaderNotAvailableError,
+    ConfluentError._PREV_IN_PROGRESS: KafkaTimeoutError,
+    ConfluentError._QUEUE_FULL: KafkaTimeoutError,
+    ConfluentError._RETRY: KafkaTimeoutError,
+    ConfluentError._TIMED_OUT: KafkaTimeoutError,
+    ConfluentError._TIMED_OUT_QUEUE: KafkaTimeoutError,
+    ConfluentError._WAIT_CACHE: KafkaTimeoutError,
+    ConfluentError._UNKNOWN_PARTITION: UnknownTopicOrPartitionError,
+    ConfluentError._UNKNOWN_TOPIC: UnknownTopicOrPartitionError,
+    ConfluentError._AUTO_OFFSET_RESET: OffsetOutOfRangeError,
+    ConfluentError._LOG_TRUNCATION: OffsetOutOfRangeError,
+    ConfluentError._BAD_COMPRESSION: UnsupportedCodecError,
+    ConfluentError._BAD_MSG: CorruptRecordError,
+    ConfluentError._NOT_IMPLEMENTED: UnsupportedCodecError,
 }
 
 
@@ -62,5 +62,7 @@ class ClientErrors:
 
     def note(self, error: Any) -> None:
         """Records a client-level error. Most of these are transient."""
-        if error.code() != Told._ALL_BROKERS_DOWN or self.failure is None:  # That code only summarizes earlier errors.
+        if (
+            error.code() != ConfluentError._ALL_BROKERS_DOWN or self.failure is None
+        ):  # That code only summarizes earlier errors.
             self.failure = str(error.str())

@@ -27,14 +27,14 @@ _CONSUMER = 1
 _NO_CONSUMER_CLOSE = 0x8
 _REASON_BYTES = 512
 _CONF_OK = 0
-_SAID = ctypes.CFUNCTYPE(None, c_void_p, c_int, c_char_p, c_void_p)
+_ERROR_CALLBACK = ctypes.CFUNCTYPE(None, c_void_p, c_int, c_char_p, c_void_p)
 _SIGNATURES: Mapping[str, tuple[Any, ...]] = {
     # name: return type, argument types
     "version": (c_int,),
     "conf_new": (c_void_p,),
     "conf_destroy": (None, c_void_p),
     "conf_set": (c_int, c_void_p, c_char_p, c_char_p, c_char_p, c_size_t),
-    "conf_set_error_cb": (None, c_void_p, _SAID),
+    "conf_set_error_cb": (None, c_void_p, _ERROR_CALLBACK),
     "new": (c_void_p, c_int, c_void_p, c_char_p, c_size_t),
     "destroy_flags": (None, c_void_p, c_int),
     "poll": (c_int, c_void_p, c_int),
@@ -155,7 +155,7 @@ class Client:
         """`said` is the error callback, called with a code and a text. Raises SettingsError."""
         self._library = library()
         # Keep a reference, because the library stores only the function's address.
-        self._said = _SAID(lambda _client, code, text, _opaque: said(code, text.decode(errors="replace")))
+        self._on_error = _ERROR_CALLBACK(lambda _client, code, text, _opaque: said(code, text.decode(errors="replace")))
         self._client = self._made(settings)
         self._queue = self._library.queue_new(self._client)
         self._topics: dict[str, int] = {}
@@ -163,7 +163,7 @@ class Client:
     def _made(self, settings: Mapping[str, str]) -> int:
         reason = ctypes.create_string_buffer(_REASON_BYTES)
         conf = self._library.conf_new()
-        self._library.conf_set_error_cb(conf, self._said)
+        self._library.conf_set_error_cb(conf, self._on_error)
         made = None
         if all(
             self._library.conf_set(conf, name.encode(), value.encode(), reason, len(reason)) == _CONF_OK

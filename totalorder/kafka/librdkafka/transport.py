@@ -80,12 +80,12 @@ _PRESSED_S, _PRESSED_SLICE_S = 0.1, 0.002
 """The shorter interval at which to check for events during a backlog or a topic id request, and how long it applies."""
 _PAUSE_PER_PARTITION_S = 50e-6
 """The pause before the next topic id request, per partition in the response. Parsing one takes about 5 µs."""
-_ASK_AGAIN_S = 0.2
+_RETRY_S = 0.2
 _STALE_S = 2 * ANSWER_S
 """An older failed request is no evidence of a current outage, because the application has not polled since."""
 
 
-class _Question(NamedTuple):
+class _IdRequest(NamedTuple):
     """A topic id request in flight."""
 
     asked: float
@@ -113,7 +113,7 @@ class LibrdkafkaTransport(KafkaTransport):
     ) -> None:
         # kafka-python explains a failed login or certificate, which librdkafka reports as an unreachable broker.
         kafka_clients.admin(bootstrap_servers, kafka, connect_timeout_s=connect_timeout_s).close()
-        self._heard, self._most = ClientErrors(), min(max_poll_records, _MOST)
+        self._client_errors, self._most = ClientErrors(), min(max_poll_records, _MOST)
         given = consumer_settings(bootstrap_servers, kafka or {})
         connection = _DEFAULTS | given | _DECIDED
         reading = connection | DECIDED | {"queued.min.messages": str(_AHEAD * self._most)}
@@ -122,10 +122,10 @@ class LibrdkafkaTransport(KafkaTransport):
         retried_ms = min(30_000, max(10, round(outage_timeout_s * 500)))
         writing = connection | _PRODUCER | {"socket.timeout.ms": str(retried_ms), "request.timeout.ms": str(retried_ms)}
         try:
-            self._producer: Any = Producer(writing | {"error_cb": self._heard.note})
-            self._admin: Any = AdminClient({**connection, "error_cb": self._heard.note})  # type: ignore[dict-item]
+            self._producer: Any = Producer(writing | {"error_cb": self._client_errors.note})
+            self._admin: Any = AdminClient({**connection, "error_cb": self._client_errors.note})  # type: ignore[dict-item]
             consumers = [
-                Consumer(reading | fetching | {"error_cb": self._heard.note})
+                Consumer(reading | fetching | {"error_cb": self._client_errors.note})
                 for fetching in (prompt_at_once, leisurely)
             ]
         except KafkaException as error:
@@ -136,18 +136,18 @@ class LibrdkafkaTransport(KafkaTransport):
         self._first = LibrdkafkaConsumer(consumers[0], self._most, lambda _topic: "", at_once_bytes=PROMPT_BYTES)
         self._others = LibrdkafkaConsumer(consumers[1], self._most, lambda topic: self._by_id.id_of(topic))
         super().__init__(bootstrap_servers, outage_timeout_s, prompt=prompt, first=self._first, others=self._others)
-        self._question: _Question | None = None
-        self._much_came = False
-        self._ask_at = self._came_at = self._try_again_at = 0.0
+        self._id_request: _IdRequest | None = None
+        self._has_backlog = False
+        self._ask_at = self._received_at = self._try_again_at = 0.0
         self._closed = False
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def _described(self, topics: Collection[str]) -> dict[str, TopicDescription]:
         """See KafkaTransport."""
-        return _present(self._asked_for(topics))
+        return _present(self._request_topics(topics))
 
-    def _asked_for(self, topics: Collection[str]) -> Mapping[str, "Future[Any]"]:
+    def _request_topics(self, topics: Collection[str]) -> Mapping[str, "Future[Any]"]:
         if not topics:
             return {}
         asked: Mapping[str, Future[Any]] = self._admin.describe_topics(
@@ -199,7 +199,7 @@ class LibrdkafkaTransport(KafkaTransport):
     def _failure(self) -> Exception | str | None:
         """See KafkaTransport."""
         self._admin.poll(0)
-        return self._heard.failure
+        return self._client_errors.failure
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -212,22 +212,22 @@ class LibrdkafkaTransport(KafkaTransport):
                 waited, other = other, waited
             came = waited.receive(min(wait_s, self._slice_s())), other.replenish()
             if any(came):
-                self._came_at, self._much_came = time.monotonic(), max(came) > self._most // 2
-            self._hear()
+                self._received_at, self._has_backlog = time.monotonic(), max(came) > self._most // 2
+            self._handle_id_response()
             self._ask()
             if found := [*self._first.take(self._most), *self._others.take(self._most)]:
                 return found
         return []
 
     def _slice_s(self) -> float:
-        if self._question is not None or (self._much_came and time.monotonic() - self._came_at < _PRESSED_S):
+        if self._id_request is not None or (self._has_backlog and time.monotonic() - self._received_at < _PRESSED_S):
             return _PRESSED_SLICE_S
-        return _LIVELY_SLICE_S if is_lively(self._came_at) else SLICE_S
+        return _LIVELY_SLICE_S if is_lively(self._received_at) else SLICE_S
 
     def _raise_failed(self) -> None:
         """Handles failed partitions that have no buffered records left.
 
-        Raises permanent errors, and retries as many of the other partitions as it can within _ASK_AGAIN_S.
+        Raises permanent errors, and retries as many of the other partitions as it can within _RETRY_S.
         """
         begun_s, is_known = time.monotonic(), False
         if begun_s < self._try_again_at:
@@ -239,16 +239,16 @@ class LibrdkafkaTransport(KafkaTransport):
                     if is_known and found.at in reader.next:
                         self._check_failed(found)
                 reader.again(found.at)
-                if time.monotonic() - begun_s > _ASK_AGAIN_S:
+                if time.monotonic() - begun_s > _RETRY_S:
                     return
-                self._try_again_at = begun_s + _ASK_AGAIN_S
+                self._try_again_at = begun_s + _RETRY_S
 
     def _check_failed(self, failed: FailedPartition) -> None:
         error: KafkaError = failed.error
         if isinstance(error, _ABSENT):
-            self._bearing(self._check_topics)
+            self._with_retries(self._check_topics)
             return
-        if self._bearing(lambda: self._is_there(failed)):
+        if self._with_retries(lambda: self._is_there(failed)):
             return
         if isinstance(error, OffsetOutOfRangeError):
             error = OffsetOutOfRangeError({failed.at: failed.offset})
@@ -277,7 +277,7 @@ class LibrdkafkaTransport(KafkaTransport):
     def _ask(self) -> None:
         """Requests the ids of topics that have new records or are waiting to be read, and periodically of all."""
         now = time.monotonic()
-        if self._question is not None or now < self._ask_at:
+        if self._id_request is not None or now < self._ask_at:
             return
         came, due = self._first.doubtful | self._others.doubtful, self._by_id.due
         if not came and not due:
@@ -288,34 +288,34 @@ class LibrdkafkaTransport(KafkaTransport):
             self._identify_at = now + IDENTIFY_S
             by_id |= self._by_id.names
         doubts = (self._first.doubts(), self._others.doubts())
-        self._question = _Question(now, by_id, named, doubts, self._asked_for(by_id | named))
+        self._id_request = _IdRequest(now, by_id, named, doubts, self._request_topics(by_id | named))
 
-    def _hear(self) -> None:
+    def _handle_id_response(self) -> None:
         """Handles the response if it has arrived."""
-        question = self._question
+        question = self._id_request
         if question is None or not all(answer.done() for answer in question.answers.values()):
             return
-        self._question, now = None, time.monotonic()
+        self._id_request, now = None, time.monotonic()
         try:
             described = self._compare(question)
         except KafkaError as error:
             self._doubt(question)
             if now - question.asked < _STALE_S:
-                self._bear(error, question.asked)
+                self._record_failure(error, question.asked)
         except Error:
             self._doubt(question)
             raise
         else:
             self._ask_at = now + _PAUSE_PER_PARTITION_S * sum(topic.partitions for topic in described.values())
-            self._heard.failure = None
+            self._client_errors.failure = None
             self._outage.heard()
 
-    def _doubt(self, question: _Question) -> None:
-        self._ask_at = time.monotonic() + _ASK_AGAIN_S
+    def _doubt(self, question: _IdRequest) -> None:
+        self._ask_at = time.monotonic() + _RETRY_S
         for reader, doubts in zip((self._first, self._others), question.doubts, strict=True):
             reader.doubt(doubts)
 
-    def _compare(self, question: _Question) -> dict[str, TopicDescription]:
+    def _compare(self, question: _IdRequest) -> dict[str, TopicDescription]:
         """Confirms the records fetched before the request, and returns the topics that exist."""
         described = _present(question.answers)
         present = {name: topic.topic_id for name, topic in described.items()}

@@ -30,7 +30,7 @@ T = TypeVar("T")
 Asked = Sequence[tuple[str, int]]
 """Distinct (topic, partition) pairs."""
 
-_PAUSE_S, _ASK_AGAIN_S = 0.05, 0.1
+_PAUSE_S, _RETRY_S = 0.05, 0.1
 _GONE_S = 1.0
 """How long a broker may take to learn of a new topic."""
 
@@ -39,7 +39,7 @@ class TopicGone(Error):
     """The topic or partition does not exist in Kafka."""
 
 
-class _NotNow(Exception):
+class _TransientError(Exception):
     """A transient failure: the request should be retried."""
 
 
@@ -106,7 +106,7 @@ class MetadataClient:
             if time.monotonic() > until_s:
                 break
             if left:
-                time.sleep(_ASK_AGAIN_S)
+                time.sleep(_RETRY_S)
         return set(left)
 
     def ends(self, asked: Asked) -> Ints:
@@ -134,15 +134,15 @@ class MetadataClient:
         while True:
             try:
                 return ask(max(0.001, until_s - time.monotonic()))
-            except (_NotNow, BrokerUnavailable, ResponseError) as error:
+            except (_TransientError, BrokerUnavailable, ResponseError) as error:
                 self._leaders, self._turn = None, self._turn + 1
                 if time.monotonic() + pause_s > until_s:
-                    raise self._gives_up(error) from error
+                    raise self._timeout_error(error) from error
             time.sleep(pause_s)
             pause_s = min(1.0, 2 * pause_s)
 
-    def _gives_up(self, error: Exception) -> Exception:
-        if isinstance(error, _NotNow):
+    def _timeout_error(self, error: Exception) -> Exception:
+        if isinstance(error, _TransientError):
             return BrokerUnavailable(
                 f"The Kafka brokers at {self._connector.bootstrap_servers} could not answer within "
                 f"{self._timeout_s:g} s ({error})",
@@ -179,7 +179,7 @@ class MetadataClient:
     def _checked(self, answer: bytes) -> Cluster:
         cluster = self._read_cluster(answer)
         if not cluster.brokers:
-            raise _NotNow("the metadata lists no brokers")
+            raise _TransientError("the metadata lists no brokers")
         for name, code in cluster.errors.items():
             if not issubclass(for_code(code), RetriableError):
                 raise refused(name, for_code(code))
@@ -199,12 +199,12 @@ class MetadataClient:
         for address in candidates[:-1]:
             try:
                 return address, self._ask({address: request}, left_s / len(candidates))[address]
-            except (_NotNow, BrokerUnavailable, ResponseError):
+            except (_TransientError, BrokerUnavailable, ResponseError):
                 continue
         last = candidates[-1]
         return last, self._ask({last: request}, left_s / len(candidates))[last]
 
-    def _borne(self, error: SettingsError) -> Error:
+    def _as_transient(self, error: SettingsError) -> Error:
         """Treats a refused login as transient once a broker has responded: a starting broker refuses valid logins."""
         if not self._brokers:
             raise error
@@ -225,7 +225,7 @@ class MetadataClient:
 
     def _answered(self, outcome: bytes | Error | None, address: Address) -> bytes:
         if outcome is None:
-            raise _NotNow(f"no response from {address.host}:{address.port}")
+            raise _TransientError(f"no response from {address.host}:{address.port}")
         if isinstance(outcome, Error):
             raise outcome
         return outcome
@@ -239,7 +239,7 @@ class MetadataClient:
             try:
                 wire = self._wires[address] = self._connector.open(address, timeout_s)
             except SettingsError as error:
-                raise self._borne(error) from error
+                raise self._as_transient(error) from error
         return wire
 
     # --- offsets ------------------------------------------------------------------------------------------------------
@@ -269,17 +269,17 @@ class MetadataClient:
         for place, (name, partition) in enumerate(asked):
             topic = cluster.topics.get(name)
             if name in cluster.errors:
-                raise _NotNow(f"topic {name}: {for_code(cluster.errors[name]).__name__}")
+                raise _TransientError(f"topic {name}: {for_code(cluster.errors[name]).__name__}")
             if topic is None or partition >= len(topic.leaders):
                 if time.monotonic() - begun_s > min(_GONE_S, self._timeout_s / 2):
                     raise TopicGone(
                         f"Kafka has no partition {partition} of topic {name}",
                         remedy="Check whether the topic was deleted or recreated.",
                     )
-                raise _NotNow(f"no partition {partition} of topic {name}")
+                raise _TransientError(f"no partition {partition} of topic {name}")
             address = cluster.brokers.get(topic.leaders[partition])
             if address is None:
-                raise _NotNow(f"partition {partition} of topic {name} has no leader")
+                raise _TransientError(f"partition {partition} of topic {name} has no leader")
             led.setdefault(address, []).append(place)
         return led
 
@@ -287,13 +287,13 @@ class MetadataClient:
         kind = for_code(code)
         if code != UNKNOWN_TOPIC and not issubclass(kind, RetriableError):
             raise refused(topic, kind)
-        raise _NotNow(f"topic {topic}: {kind.__name__}")
+        raise _TransientError(f"topic {topic}: {kind.__name__}")
 
 
 def _whole(cluster: Cluster) -> Cluster:
     """Returns the metadata if no topic has an error, and otherwise triggers a retry."""
     for name, code in cluster.errors.items():
-        raise _NotNow(f"topic {name}: {for_code(code).__name__}")
+        raise _TransientError(f"topic {name}: {for_code(code).__name__}")
     return cluster
 
 

@@ -21,14 +21,19 @@ class Asked:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 0.0
         self.transport = KafkaPythonTransport.__new__(KafkaPythonTransport)
-        settings: dict[str, Any] = {"_first": "stamps", "_others": "events", "_others_asked": -1.0, "_came_at": -1.0}
+        settings: dict[str, Any] = {
+            "_first": "stamps",
+            "_others": "events",
+            "_others_asked": -1.0,
+            "_received_at": -1.0,
+        }
         vars(self.transport).update(settings, _take=lambda reader, _timeout_s: [[reader]])
         monkeypatch.setattr("totalorder.kafka.kafka_python.transport.time.monotonic", lambda: self.now)
 
     def after(self, seconds: float) -> list[Any]:
         """Advances the clock and returns the result of a poll."""
         self.now += seconds
-        return [record for records in self.transport._came(0.0) for record in records]
+        return [record for records in self.transport._fetched(0.0) for record in records]
 
 
 def test_events_wait_for_stamps_but_not_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,9 +52,9 @@ def test_events_are_looked_for_more_often_while_something_comes(monkeypatch: pyt
 
     vars(transport)["_first"] = type("KafkaPythonConsumer", (), {"next": True})()
     vars(transport)["_take"] = note
-    vars(transport)["_came_at"] = 10.0
+    vars(transport)["_received_at"] = 10.0
     for asked.now in (10.5, 11.5):
-        transport._came(5.0)
+        transport._fetched(5.0)
     assert waits_s == [0, 0, 0.02, 0, 0, 0.5]
 
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from confluent_kafka import Consumer as RealConsumer, KafkaError as Told, KafkaException, Message, Producer
+from confluent_kafka import Consumer as RealConsumer, KafkaError as ConfluentError, KafkaException, Message, Producer
 from hypothesis import example, given, settings, strategies as st
 from kafka.errors import CorruptRecordError, OffsetOutOfRangeError, TopicAuthorizationFailedError
 from waiting import BOUND_S, wait_until
@@ -26,7 +26,7 @@ MAKE: Any = Message
 
 def message(at: NamedPartition, offset: int, *, code: int = 0, value: bytes | None = b"v", **more: Any) -> Message:
     """Builds a real confluent-kafka message."""
-    error = Told(code) if code else None
+    error = ConfluentError(code) if code else None
     given: dict[str, Any] = {"headers": None, "leader_epoch": 7} | more
     made: Message = MAKE(*at, offset, value=value, error=error, timestamp=(1, 5), **given)
     return made
@@ -63,7 +63,7 @@ class Consumer:
         assert timeout < 1, "librdkafka looks leaders up itself after a second"
         self.led.append({at.topic for at in partitions})
         if self.silent:
-            raise KafkaException(Told(Told._TIMED_OUT))
+            raise KafkaException(ConfluentError(ConfluentError._TIMED_OUT))
 
     def incremental_assign(self, partitions: list[Any]) -> None:
         for at in partitions:
@@ -306,7 +306,7 @@ def test_a_gap_at_the_end_is_known_by_the_partitions_end() -> None:
     reader = reader_of(consumer)
     for at in (NAMED, A):
         reader.read(at, 3)
-    consumer.queue = [message(at, 5, code=Told._PARTITION_EOF) for at in (NAMED, A)]
+    consumer.queue = [message(at, 5, code=ConfluentError._PARTITION_EOF) for at in (NAMED, A)]
     reader.receive(0)
     assert (reader.position(NAMED), reader.position(A)) == (5, 3)
     reader.confirm(reader.doubts())
@@ -320,8 +320,8 @@ def test_what_is_amiss_is_told_behind_what_came_before_it() -> None:
     reader.read(A, 0)
     consumer.queue = [
         message(NAMED, 0),
-        message(NAMED, 1, code=Told._AUTO_OFFSET_RESET),
-        message(NamedPartition("a", -1), 0, code=Told.TOPIC_AUTHORIZATION_FAILED),
+        message(NAMED, 1, code=ConfluentError._AUTO_OFFSET_RESET),
+        message(NamedPartition("a", -1), 0, code=ConfluentError.TOPIC_AUTHORIZATION_FAILED),
     ]
     reader.receive(0)
     found = reader.failed()
@@ -349,10 +349,10 @@ def test_an_offset_from_which_reading_went_on_is_not_missed_once_more() -> None:
     reader.receive(0)
     reader.read(NAMED, 5)
     reader.receive(0)
-    consumer.queue = [message(NAMED, 0, code=Told._AUTO_OFFSET_RESET)]
+    consumer.queue = [message(NAMED, 0, code=ConfluentError._AUTO_OFFSET_RESET)]
     reader.receive(0)
     assert reader.failed() is None
-    consumer.queue = [message(NAMED, 8, code=Told._AUTO_OFFSET_RESET)]
+    consumer.queue = [message(NAMED, 8, code=ConfluentError._AUTO_OFFSET_RESET)]
     reader.receive(0)
     found = reader.failed()
     assert found is not None
@@ -362,8 +362,8 @@ def test_an_offset_from_which_reading_went_on_is_not_missed_once_more() -> None:
     assert offsets(reader.take(10), NAMED) == [5, 6, 7, 8]
     assert reader.failed() is None, "the missing offset has arrived"
     for amiss in (
-        message(NAMED, 0, code=Told.TOPIC_AUTHORIZATION_FAILED),
-        message(NAMED, 8, code=Told._LOG_TRUNCATION),
+        message(NAMED, 0, code=ConfluentError.TOPIC_AUTHORIZATION_FAILED),
+        message(NAMED, 8, code=ConfluentError._LOG_TRUNCATION),
     ):
         reader.receive(0)
         consumer.queue = [amiss]
@@ -404,7 +404,7 @@ class OneByOne:
         elif self.is_over:
             return
         elif error is not None:
-            if error.code() == Told._PARTITION_EOF:
+            if error.code() == ConfluentError._PARTITION_EOF:
                 self.fetched = max(self.fetched, offset)
             else:
                 self.failure = "TopicAuthorizationFailedError"
@@ -437,14 +437,16 @@ RISING = st.builds(
 AMISS = st.builds(
     lambda at, offset, code: message(at, offset, code=code),
     *(st.sampled_from([A, B, NAMED, NamedPartition("unread", 0)]), st.integers(0, 12)),
-    st.sampled_from([Told._PARTITION_EOF, Told.TOPIC_AUTHORIZATION_FAILED]),
-) | st.just(message(NamedPartition("b", -1), 0, code=Told.TOPIC_AUTHORIZATION_FAILED))
+    st.sampled_from([ConfluentError._PARTITION_EOF, ConfluentError.TOPIC_AUTHORIZATION_FAILED]),
+) | st.just(message(NamedPartition("b", -1), 0, code=ConfluentError.TOPIC_AUTHORIZATION_FAILED))
 UNREADABLE = st.builds(lambda at, offset: broken(at, offset), st.sampled_from([A, NAMED]), st.integers(4, 12))
 CAME = st.lists(RISING | st.lists(SOUND | SOUND | AMISS | UNREADABLE, max_size=5), max_size=6)
 
 
 @settings(max_examples=300)
-@example([[[message(NAMED, 5, code=Told._PARTITION_EOF), message(NAMED, 9, code=Told._PARTITION_EOF)]]])
+@example(
+    [[[message(NAMED, 5, code=ConfluentError._PARTITION_EOF), message(NAMED, 9, code=ConfluentError._PARTITION_EOF)]]]
+)
 @given(st.lists(CAME, max_size=3))
 def test_columns_have_what_the_messages_have_one_by_one(calls: list[list[list[Message]]]) -> None:
     consumer = Consumer(ahead=0)
@@ -453,7 +455,7 @@ def test_columns_have_what_the_messages_have_one_by_one(calls: list[list[list[Me
     for at in twins:
         reader.read(at, 3)
     for call in calls:
-        reader._tell()
+        reader._apply_assignment()
         consumer.queue = [one for part in call for one in part]
         for one in consumer.queue:
             for at, twin in twins.items():
