@@ -129,7 +129,8 @@ def test_what_is_damaged_is_told_and_not_passed_over(read: Callable[[bytes], lis
 _READING = """
 import resource, sys
 from totalorder.errors import EventsLost
-from totalorder.subscriber import kafka_python, librdkafka
+from totalorder.kafka.kafka_python import transport as kafka_python
+from totalorder.kafka.librdkafka import transport as librdkafka
 from totalorder.kafka.transport import Partition
 
 servers, topic = sys.argv[1:]
