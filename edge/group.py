@@ -234,6 +234,7 @@ class EdgeGroup:
         node, handed = self._opened(), self._node.handed
 
         def bounds(member: Member) -> tuple[Vector | None, Vector]:
+            member.delay_trimming()
             sources, until = member.log.sources, member.seen_vector(handed)
             if after is None:
                 return {source: state.floor for source, state in sources.items()}, until

@@ -131,8 +131,8 @@ class Node:
                     self._leave()
                 except Exception as error:
                     self.error = self._explain(error)
-                    if self.started.done():
-                        LOG.debug("The member stopped", exc_info=True)
+                    if self.started.done():  # The application may make no call that would raise the error.
+                        LOG.error("The member has stopped. %s", self.error.what)
                 status = self.monitor.status()
                 status["problems"] += [str(self.error)] if self.error else []
                 directory.write_status(self.settings.directory, status)

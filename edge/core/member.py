@@ -40,6 +40,7 @@ _PROBE_ROUNDS = 10
 _TRIM_ROUNDS = 25
 _LAZY_COMMIT_ROUNDS = 5
 _MIN_RETENTION_ROUNDS = 250
+_TRIM_DELAY_ROUNDS = 400
 _PUBLISH_BYTES = 16_000
 _BALL_BYTES = 96_000
 _READ_BYTES = 1_000_000
@@ -91,6 +92,7 @@ class Member:
         self._committed_round = self._delivery_round = self.state.round
         self._committed_deliveries = self.state.deliveries
         self._dirty = False
+        self._trim_delayed_until = 0
         self._join_low, self._join_until = 0, self.state.round + JOIN_ROUNDS
         self.counts: Counter[str] = Counter()
         self.used_bytes = store.used_bytes()
@@ -172,6 +174,7 @@ class Member:
                 if message.uplink and not self.state.uplink and not self.settings.forget_uplink:
                     self.state.uplink = self._dirty = True
             case Query():
+                self.delay_trimming()
                 self._repair.on_query(sender, message)
             case Holdings():
                 self._on_holdings(sender, message)
@@ -329,6 +332,10 @@ class Member:
             state.acked = last
         state.delivered = last
 
+    def delay_trimming(self) -> None:
+        """Keep events a little longer, so that steady trimming does not overtake a reader of the oldest."""
+        self._trim_delayed_until = self.state.round + _TRIM_DELAY_ROUNDS
+
     def _trim(self) -> None:
         # A member that has never reached its group cannot know whether the group has an uplink.
         keep = self.state.uplink or (not self.state.addresses and bool(self.membership.other_seeds()))
@@ -337,7 +344,7 @@ class Member:
         if self.used_bytes > 0.9 * self.settings.journal_bytes:  # Retention gives way, an eighth at a time.
             oldest = min((arrived for _, _, arrived in self.log.trimmable(keep)), default=now)
             cutoff = max(cutoff, min(oldest + (now - oldest) // 8, now - _MIN_RETENTION_ROUNDS))
-        self.log.trim(cutoff - self._repair.extra_retention, keep)
+        self.log.trim(cutoff - (_TRIM_DELAY_ROUNDS if now < self._trim_delayed_until else 0), keep)
         self.used_bytes = self._store.used_bytes()
 
     # The application's side

@@ -31,7 +31,6 @@ _RESPONSE_DATAGRAMS = 24
 _ROUTINE_DATAGRAMS = 2
 _HOLDINGS_ROWS = 30
 _MAX_SEARCH_ROUNDS = 250
-_KEEP_ROUNDS = 400
 _START: PlaceKey = (0, 0, 0)
 
 
@@ -69,7 +68,6 @@ class Repair:
         self._searches: dict[int, _Search] = {}
         self._busy_until = 0
         self._turn = 0
-        self._keep_until = 0
 
     def catch_up(self) -> None:
         """Hold delivery back until a peer has said what this member lacks."""
@@ -178,16 +176,7 @@ class Repair:
             self._busy_until = 0
 
     def on_query(self, sender: Peer, query: Query) -> None:
-        self._keep_until = self._state.round + _KEEP_ROUNDS
         self._send_holdings(sender, query.sources, kept=True)
-
-    @property
-    def extra_retention(self) -> int:
-        """The rounds by which to delay trimming while a peer searches.
-
-        Without the delay, steady trimming would delete the oldest entries again before the peer could fetch them.
-        """
-        return _KEEP_ROUNDS if self._state.round < self._keep_until else 0
 
     def _send_holdings(self, to: Peer, sources: list[int], *, kept: bool) -> None:
         rows = [

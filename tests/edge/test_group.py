@@ -152,6 +152,20 @@ async def test_closing_waits_for_a_peer_to_have_the_events_or_warns(member, capl
             assert values(await take(a, 1)) == [b"unsent"]
 
 
+@in_loop
+async def test_steady_trimming_does_not_overtake_a_replay_from_the_oldest_event(member):
+    async with member("a", retention_s=1, deliver=False) as a:
+        places = await asyncio.gather(*(a.publish("t", b"") for _ in range(600)))
+        await status_until(a, lambda status: status["delivered"] == 600)
+        replayed = []
+        async for event in a.replay():
+            if not replayed:
+                start = a._node.member.state.round
+                await until(lambda start=start: a._node.member.state.round > start + 100)
+            replayed.append(event.place)
+        assert replayed == places[600 - len(replayed) :]
+
+
 class ListUplink:
     def __init__(self):
         self.written, self.broken = [], False
@@ -319,6 +333,7 @@ async def test_a_deleted_journal_stops_the_member_which_then_joins_as_a_newcomer
                 await take(a, 1)
                 (tmp_path / "b" / "journal.db").unlink()
                 await anext(b)
+        assert "The member has stopped. Journal was deleted" in caplog.text
         async with member("b", a, listen=address) as b:
             assert "New journal at a known address" in caplog.text
             assert (await b.publish("t", b"second")).source != first.source
