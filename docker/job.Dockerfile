@@ -7,8 +7,8 @@ RUN apt-get update \
 
 WORKDIR /opt/totalorder
 COPY constraints.txt pyproject.toml README.md ./
-# The packages first: they change less often than the code, and make up most of the image. delta-spark by itself, with what it
-# needs beside pyspark, which is newer than it allows (docs/adr/0026).
+# Install the dependencies first: they change less often than the code and make up most of the image. delta-spark is
+# installed with --no-deps, plus its other dependencies, because our pyspark is newer than it allows (docs/adr/0026).
 RUN pip install --no-cache-dir -c constraints.txt setuptools \
     && python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
 print('\n'.join(w for w in p['dependencies'] + p['optional-dependencies']['spark'] if 'delta-spark' not in w))" > requirements.txt \
@@ -27,7 +27,7 @@ COPY bench ./bench
 COPY conf ./conf
 RUN pip install --no-cache-dir --no-build-isolation --no-deps .
 
-# The jars are fetched when the image is made, and checked against the lock; the job needs no network for them.
+# Download the jars at build time and verify them against the lock file, so that the job does not have to fetch them.
 ENV TOTALORDER_CACHE=/opt/totalorder/cache
 RUN python -m totalorder.jars spark fastfs
 
@@ -38,6 +38,6 @@ USER totalorder
 WORKDIR /home/totalorder
 VOLUME /checkpoints
 
-# tini hands SIGTERM to the job, which ends its batch and stops.
+# tini forwards SIGTERM to the job, which finishes its batch and stops.
 ENTRYPOINT ["tini", "--", "totalorder"]
 CMD ["sequence"]

@@ -1,7 +1,11 @@
-"""The Spark job: Kafka topics in, timestamps and grants out.
+"""The sequencer job: a Spark Structured Streaming query that reads Kafka topics and writes stamps and grants.
 
-The way of the data: source → rows by shard → state: sequencer.step → Kafka sink. `runner.Sequencer` runs it; what the
-job decides before it starts is in `preflight`, and nothing here decides anything about the order.
+A custom data source (`source`) divides the topics into batches. The query (`query`) sends each batch to every shard,
+runs the pure `sequencer.step` on the shard's state and writes the result to Kafka. This package only moves data and
+stores state: the order itself is decided in `totalorder.sequencer`.
+
+`runner.Sequencer` runs the job, with the start-up checks and background tasks in `driver` and the Spark support in
+`spark`. `checkpoint` defines what the job stores, and `recover` rebuilds a lost checkpoint from Kafka.
 """
 
 from totalorder.streaming.spark.environment import check_pyspark

@@ -1,5 +1,7 @@
-"""Spark's Python daemon with the engine's imports done beforehand: workers are forked from it, so the first batch and
-every replaced worker begin at once."""
+"""Spark's Python daemon, with the engine already imported.
+
+Workers are forked from the daemon, so neither the first batch nor a replacement worker has to wait for imports.
+"""
 
 import gc
 import socket
@@ -15,9 +17,10 @@ _worker = daemon.worker
 
 
 def worker(sock: socket.socket, authenticated: bool) -> int:
-    """Spark's worker for one task; its exit code. One that Java dismisses ends without a traceback.
+    """Runs Spark's worker for one task and returns its exit code.
 
-    Over TCP its last words vanish unseen when Java has closed the connection; a Unix domain socket refuses them.
+    A worker that the JVM disconnects exits without a traceback. Over TCP its final write is silently dropped, but on a
+    Unix domain socket that write raises BrokenPipeError.
     """
     try:
         return int(_worker(sock, authenticated))
@@ -26,13 +29,13 @@ def worker(sock: socket.socket, authenticated: bool) -> int:
 
 
 if __name__ == "__main__":
-    log_through_java()  # Java reads from standard output where the daemon listens
+    log_through_java()  # The JVM reads the daemon's address from standard output.
     kernel.warm()
     pool.is_fast()
     stateful_frames.install()
     state_calls.install()
     daemon.worker = worker
-    # A worker collects garbage after every task: not of all that has been imported, which takes some 50 ms.
+    # A worker collects garbage after every task. Freezing the imported objects saves about 50 ms each time.
     gc.collect()
     gc.freeze()
     daemon.manager()

@@ -1,8 +1,9 @@
-"""The job for spark-submit: `spark-submit streaming/job.py --config conf/local.toml`.
+"""Entry point for spark-submit: `spark-submit streaming/job.py --config conf/local.toml`.
 
-It takes the flags of `totalorder sequence`. spark-submit hands signals to Java, not to Python: any stop is safe, since
-the batch runs again, but the clean one is that of `totalorder sequence`. With a local master it listens on this machine
-alone, unless `spark.driver.host`, `spark.driver.bindAddress` or SPARK_LOCAL_IP say otherwise.
+It accepts the flags of `totalorder sequence`. spark-submit sends signals to the JVM and not to Python, so only
+`totalorder sequence` shuts down gracefully. An abrupt stop is still safe, because the interrupted batch runs again.
+With a local master, the job listens only on loopback unless `spark.driver.host`, `spark.driver.bindAddress` or
+SPARK_LOCAL_IP is set.
 """
 
 import sys

@@ -1,10 +1,14 @@
-"""Makes the checkpoint of a domain anew from Kafka, where the domain's own is lost, damaged or old (docs/adr/0016).
+"""Rebuilds a domain's checkpoint from Kafka when it is lost, damaged or out of date (docs/adr/0016).
 
-In this order, so that it can be killed at any moment and run again: the next incarnation is claimed on control, which
-ends a job that still runs; what that one had begun comes to rest; the past is read, from the newest snapshot on that
-agrees with stamps; what its last batch lacks on grants and stamps is written, under the old incarnation and with equal
-digests (completing.py); the states are written, and last the domain's record, without which the directory is no
-checkpoint (recovered.py).
+The steps are ordered so that recovery can be killed at any point and run again:
+
+1. Claim the next incarnation on the control topic. This stops any job that is still running.
+2. Wait until that job's last writes have arrived.
+3. Replay the domain's history, starting from the newest snapshot that agrees with the stamps topic.
+4. Write the missing responses and stamps of the last batch, with the old incarnation and the same digests
+   (`recovery.last_batch`).
+5. Write the shard states and then the domain record (`recovery.checkpoint_writer`). The directory does not count as a
+   checkpoint until that record exists.
 """
 
 import contextlib
@@ -40,20 +44,31 @@ from totalorder.streaming.spark.worker_errors import explained
 from totalorder.text import few
 
 SETTLE_S = 5.0
-"""How long nothing may have been written before what is there counts as all."""
+"""How long the domain's topics must receive no writes before recovery treats them as complete."""
 _SAY_EVERY_S = 5.0
 _LOCK_S = 5.0
 _MOST_NAMED = 10
 _MOST_SNAPSHOTS = 4
-"""So many are tried, newest first; there are two at most, unless somebody else writes there, or the sequencer may not
-delete there."""
+"""How many snapshots recovery tries, newest first. There are normally at most two. There can be more if another client
+writes to the state topic or the sequencer has no permission to delete from it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Report:
-    """What was recovered, or would be. `g` is the last position of π, `missing` how many answers and stamps partitions
-    the last batch lacked; `cut` is the last one that is over. `snapshot` is the batch of the snapshot with which it
-    began, 0 for none. `incarnation` is the new one, `stamps_partitions` those that Kafka had before.
+    """The result of a recovery, or the result it would have in a dry run.
+
+    Attributes:
+        domain: The name of the domain.
+        incarnation: The incarnation of the new checkpoint.
+        batch: The number of the last recovered batch.
+        g: The last global sequence number that was assigned.
+        cut: The number of the last completed cut.
+        topics: The number of topics in the recovered state.
+        subscriptions: The number of subscriptions that have not lapsed.
+        missing_answers: The number of responses that the last batch had not written to the grants topic.
+        missing_stamps: The number of stamps partitions that the last batch had not written completely.
+        snapshot: The batch number of the snapshot that recovery started from, or 0 if it used none.
+        stamps_partitions: The number of stamps partitions before the recovery.
     """
 
     domain: str
@@ -78,20 +93,37 @@ def recover(
     say: Callable[[str], None] = lambda _: None,
     settle_s: float = SETTLE_S,
 ) -> Report:
-    """Makes `settings.checkpoint_dir` the domain's checkpoint; with `check` it writes nothing anywhere, and tells.
+    """Rebuilds the domain's checkpoint in `settings.checkpoint_dir` from the records in Kafka.
 
-    With `splits` the domain gets `settings.stamps_partitions`, a multiple of what it has, or else SettingsError.
-    `former_key_file` has keys that were taken out of `settings.control_key_file`: they count for the past alone.
-    `say` is given a line now and then. StateError, WireError or Contradiction where the past is not whole;
-    PreflightFailed where the directory holds something, or topics are not as they must be; BrokerUnavailable.
+    Args:
+        settings: The sequencer's settings. `checkpoint_dir` must not already contain a checkpoint.
+        check: If true, do a dry run: return the report, but write nothing to Kafka or the checkpoint.
+        splits: If true, increase the number of stamps partitions to `settings.stamps_partitions`, which must be a
+            multiple of the current number.
+        former_key_file: A file with the keys that were removed from `settings.control_key_file`. They verify only
+            requests that the job has already answered.
+        say: Called with a line of text to report progress.
+        settle_s: How many seconds the domain's topics must receive no writes before recovery reads them.
+
+    Returns:
+        A summary of the recovered state.
+
+    Raises:
+        SettingsError: The keys or the number of stamps partitions are invalid.
+        PreflightFailed: The directory already contains a checkpoint, or the domain's topics are missing or
+            misconfigured.
+        StateError: The history in Kafka is incomplete or does not match the settings.
+        WireError: A record in one of the domain's topics is malformed.
+        Contradiction: Records in the domain's topics contradict each other.
+        BrokerUnavailable: Kafka did not respond in time.
     """
     keys = _keys(settings, former_key_file)
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(_store(settings, check=check))
         if store.read(RECORD) is not None or store.names(f"{QUERY}/offsets"):
-            away = "where that is damaged or old, move it away first"
-            remedy = "leave it as it is, and give an empty directory for the new one" if splits else away
-            raise PreflightFailed(f"{settings.checkpoint_dir} holds a checkpoint: {remedy}", remedy="")
+            away = "If it is damaged or out of date, move it elsewhere first"
+            remedy = "Leave it in place and specify an empty directory for the new one" if splits else away
+            raise PreflightFailed(f"Directory already has a checkpoint: {settings.checkpoint_dir}. {remedy}", remedy="")
         topics = stack.enter_context(contextlib.closing(TopicAdmin(settings)))
         found = topics.facts(settings.own_topics.own())
         present = _before_split(settings, found) if splits else settings
@@ -107,9 +139,26 @@ def reshard(
     say: Callable[[str], None] = lambda _: None,
     settle_s: float = SETTLE_S,
 ) -> Report:
-    """As `recover` with `splits`. A claim ends the use of the domain's checkpoint, so all is tried without first."""
+    """Builds a new checkpoint with a different number of shards or stamps partitions.
+
+    This is `recover` with `splits=True`. Claiming the domain makes the existing checkpoint unusable, so a dry run comes
+    first, and nothing is written unless it succeeds.
+
+    Args:
+        settings: The sequencer's settings, with the new `shards`, `stamps_partitions` and `checkpoint_dir`.
+        check: If true, stop after the dry run.
+        former_key_file: See `recover`.
+        say: Called with a line of text to report progress.
+        settle_s: See `recover`.
+
+    Returns:
+        A summary of the recovered state.
+
+    Raises:
+        Error: Any of the errors that `recover` raises.
+    """
     split = partial(recover, settings, splits=True, former_key_file=former_key_file)
-    report = split(check=True, say=lambda text: say(f"trial: {text}"))
+    report = split(check=True, say=lambda text: say(f"dry run: {text}"))
     return report if check else split(say=say, settle_s=settle_s)
 
 
@@ -119,37 +168,37 @@ def _keys(settings: Settings, former_key_file: str | None) -> Keys | None:
         return Keys.of(present) if present else None
     if present is None:
         raise SettingsError(
-            "former keys are given, and no present ones",
-            remedy="Give --control-key-file as the sequencer last ran with it; leave both out if it had none",
+            "Former keys were given without current keys",
+            remedy="Pass the --control-key-file that the sequencer last ran with. If it had none, omit both options",
         )
     former = read_keys(former_key_file, "former_key_file")
     try:
         return Keys.of(present, former)
     except SettingsError as error:
-        what = f"former_key_file {former_key_file}, counted on behind the present keys: {error.what}"
+        what = f"Invalid former_key_file {former_key_file} (its keys are numbered after the current ones): {error.what}"
         raise SettingsError(what, remedy=error.remedy) from None
 
 
 def _before_split(settings: Settings, own: Mapping[str, TopicFacts]) -> Settings:
-    """The settings with the stamps partitions that Kafka has."""
+    """Returns the settings with `stamps_partitions` set to the number that Kafka currently has."""
     stamps = own.get(settings.own_topics.stamps)
     if stamps is None:
         raise PreflightFailed(
-            f"there is no domain {settings.domain} on {settings.bootstrap_servers}", remedy="Check --domain"
+            f"Domain not found: {settings.domain} on {settings.bootstrap_servers}", remedy="Check --domain"
         )
     count = len(stamps.latest)
     if settings.stamps_partitions % count:
         raise SettingsError(
-            f"domain {settings.domain} has {count} stamps partitions, which cannot be split into "
-            f"{settings.stamps_partitions}",
-            remedy=f"Give a multiple of {count}: each is split alike, and Kafka takes none away",
+            f"Invalid stamps_partitions: domain {settings.domain} has {count} stamps partitions, which cannot be split "
+            f"into {settings.stamps_partitions}",
+            remedy=f"Use a multiple of {count}. Every partition is split equally, and Kafka cannot remove partitions",
         )
     return settings.model_copy(update={"stamps_partitions": count})
 
 
 @contextlib.contextmanager
 def _store(settings: Settings, *, check: bool) -> Iterator[FileStore]:
-    """The checkpoint's directory, locked where it is a local one."""
+    """Opens the checkpoint directory, and locks it if it is local and this is not a dry run."""
     if settings.checkpoint_is_local:
         directory = Path(settings.checkpoint_dir)
         with contextlib.nullcontext() if check else CheckpointLock(directory, _LOCK_S):
@@ -166,7 +215,10 @@ def _store(settings: Settings, *, check: bool) -> Iterator[FileStore]:
 
 
 class _Recovery:
-    """One run of it. `settings` have the stamps partitions that Kafka has, `wanted` those of the new checkpoint."""
+    """One recovery run.
+
+    `settings` has the number of stamps partitions that Kafka has now, and `wanted` the number for the new checkpoint.
+    """
 
     def __init__(
         self,
@@ -188,7 +240,7 @@ class _Recovery:
         record = self._record(max([FIRST_INCARNATION, *known]) + 1)
         if not check:
             record = replace(record, claim=claims.hold(settings, record).offset)
-            self._say(f"incarnation {record.incarnation} of domain {settings.domain} is claimed")
+            self._say(f"claimed incarnation {record.incarnation} of domain {settings.domain}")
         ranges = log_reader.written_ranges(settings) if check else log_reader.settle(settings, settle_s, self._say)
         newest = log_reader.newest_cuts(settings, ranges)
         marks = log_reader.marks(settings, _MOST_SNAPSHOTS) if settings.own_topics.state in self._own else []
@@ -207,7 +259,7 @@ class _Recovery:
             self._require_quiet(ranges)
             write(settings, last)
         if self._wanted.stamps_partitions > settings.stamps_partitions:
-            # Behind what the last batch lacked: a later recovery completes a batch in all partitions that there are.
+            # Add partitions only after completing the last batch: a later recovery would complete it in all of them.
             self._topics.grow(settings.own_topics.stamps, self._wanted.stamps_partitions, check=check)
         if not check:
             checkpoint_writer.write(self._store, self._wanted, made, last, record, begin)
@@ -225,14 +277,16 @@ class _Recovery:
             orders=((),),
         )
 
-    # --- the past -----------------------------------------------------------------------------------------------------
+    # --- replaying the history ----------------------------------------------------------------------------------------
 
     def _past(
         self, stack: contextlib.ExitStack, ranges: Ranges, marks: Sequence[SnapshotMark], identity: str
     ) -> tuple[Recovery, StampsLog, Snapshot | None]:
-        """The domain as of the last batch that all stamps partitions have, what they have besides, and the snapshot
-        with which it began: the newest one from which all follows that is on stamps. Where none does, the first batch
-        is the beginning, if it is still there.
+        """Replays the history up to the last batch that every stamps partition has.
+
+        Returns the recovered state, the remaining stamps records and the snapshot used. That is the newest snapshot
+        that is consistent with the stamps topic. If there is none, the replay starts from the first batch, provided
+        that Kafka still has it.
         """
         refused: Error | None = None
         control = partial(self._control, stack, log_reader.verdicts(self._settings, ranges))
@@ -242,7 +296,7 @@ class _Recovery:
             except BrokerUnavailable:
                 raise
             except Error as error:
-                self._say(f"the snapshot of batch {mark.batch:,} is left out: {error.what}")
+                self._say(f"skipping the snapshot of batch {mark.batch:,}: {error.what}")
                 refused = refused or error
         try:
             return self._from_the_first(control, ranges, identity)
@@ -256,7 +310,7 @@ class _Recovery:
     ) -> tuple[Recovery, StampsLog, Snapshot]:
         settings, names = self._settings, self._settings.own_topics
         snapshot = log_reader.snapshot(settings, mark)
-        self._say(f"begins with the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
+        self._say(f"starting from the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
         (goes_on,) = (offset for source, offset in mark.ends.items() if source.topic == names.control)
         made = Recovery.behind(snapshot, self._config(""), control(goes_on), self._keys)
         log = StampsLog(settings.domain, settings.stamps_partitions, behind=snapshot)
@@ -280,23 +334,23 @@ class _Recovery:
         return ControlLog(requests, verdicts)
 
     def _stamps_in(self, ranges: Ranges) -> dict[int, tuple[int, int]]:
-        """Where each stamps partition begins and ends. What goes after that was looked at is missed by the reader."""
+        """Returns the start and end offset of each stamps partition. The reader detects records that expire later."""
         return {at.partition: bounds for at, bounds in ranges.items() if at.topic == self._settings.own_topics.stamps}
 
     def _absorb(self, made: Recovery, log: StampsLog, ranges: Ranges) -> None:
-        """Goes on to the last batch that all stamps partitions have; `log` has what there is besides."""
+        """Applies every batch that all stamps partitions have. The remaining records stay in `log`."""
         said_s = time.monotonic()
         for batch in log_reader.batches(self._settings, ranges, log):
             made.absorb(batch)
             if time.monotonic() > said_s + _SAY_EVERY_S:
                 said_s = time.monotonic()
-                self._say(f"batch {made.batch:,}, position {batch[0].g:,} of the order")
+                self._say(f"replayed batch {made.batch:,}, global sequence number {batch[0].g:,}")
 
     def _config(self, identity: str) -> EngineConfig:
         return EngineConfig(identity=identity, **{name: getattr(self._wanted, name) for name in FIXED})
 
     def _starts(self, first: Cut) -> dict[Source, int]:
-        """Where event partitions begin that do not begin at 0."""
+        """Returns the start offsets of the event partitions that do not start at 0."""
         control = self._settings.own_topics.control
         begins = zip(first.sources, first.begins.tolist(), strict=True)
         return {source: begin for source, begin in begins if begin and source.topic != control}
@@ -304,7 +358,7 @@ class _Recovery:
     def _newest(
         self, found: tuple[Cut, ...], ranges: Ranges, made: Recovery, snapshot: Snapshot | None
     ) -> tuple[Cut, ...]:
-        """The contents of the newest cut: those `found`, or what goes on from the snapshot's, or that one itself."""
+        """Returns the versions of the newest cut: those `found`, those after the snapshot's cut, or that cut itself."""
         if snapshot is None:
             self._require_cuts(found)
             return found
@@ -313,26 +367,28 @@ class _Recovery:
         if made.last or found[-1].cut != own.cut:
             return found
         if not any(_ends(own) == _ends(cut) for cut in found):
-            raise StateError(f"cut {own.cut} ends otherwise on Kafka than its snapshot says", remedy=AGAIN)
+            raise StateError(f"Cannot recover: cut {own.cut} ends differently in Kafka and the snapshot", remedy=AGAIN)
         return (own,)
 
     def _require_cuts(self, found: tuple[Cut, ...]) -> None:
         if not found:
             raise StateError(
-                f"{self._settings.own_topics.cuts} has no cuts: nothing of domain {self._settings.domain} was ever "
-                "stamped, or they are gone",
-                remedy="Where nothing was stamped, delete all topics of the domain, and begin it anew",
+                f"Cannot recover: {self._settings.own_topics.cuts} has no cuts. Either domain {self._settings.domain} "
+                "never stamped anything, or its cuts were deleted",
+                remedy="If nothing was stamped, delete all of the domain's topics and start the domain again",
             )
 
     def _require_same_topics(self, topic_by: str | None) -> None:
         if topic_by not in (None, self._settings.topic_by):
             raise StateError(
-                f"the domain has topic_by = {topic_by!r}", remedy=f"Set it so; given is {self._settings.topic_by!r}"
+                f"Setting does not match the domain: it uses topic_by = {topic_by!r}",
+                remedy=f"Use that value instead of {self._settings.topic_by!r}",
             )
 
     def _require_selected(self, cut: Cut, made: Recovery) -> None:
-        """The job refuses settings that leave out a topic of its checkpoint that Kafka has. So does this, before there
-        is a checkpoint.
+        """Raises StateError if the settings omit a topic that the domain reads and that still exists.
+
+        The job would refuse to start with such settings, so recovery rejects them before it writes a checkpoint.
         """
         cold, settings = made.state.cold, self._settings
         retired = {cold.kafka_topics[rank] for rank in cold.retired}
@@ -341,18 +397,18 @@ class _Recovery:
         present = self._topics.ids(topic.name for topic in absent) if absent else {}
         if names := [topic.name for topic in absent if present.get(topic.name) == topic.topic_id]:
             raise StateError(
-                f"domain {settings.domain} reads {few(names, _MOST_NAMED)}, which the settings leave out",
-                remedy="Give topics (--topics) or topic_pattern (--topic-pattern) as the sequencer had it; one that is "
-                "to leave the domain, `totalorder topics retire` takes out while the job runs",
+                f"Topics missing from the settings: domain {settings.domain} also reads {few(names, _MOST_NAMED)}",
+                remedy="Use the topics (--topics) or topic_pattern (--topic-pattern) that the sequencer ran with. To "
+                "remove a topic from the domain, run `totalorder topics retire` while the job is running",
             )
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- finishing ----------------------------------------------------------------------------------------------------
 
     def _require_quiet(self, ranges: Ranges) -> None:
         if log_reader.ends_of(log_reader.written_ranges(self._settings)) != log_reader.ends_of(ranges):
             raise StateError(
-                f"something was written to {self._settings.own_topics.stamps}, grants or cuts while they were read",
-                remedy="A sequencer of the domain still runs: stop it, and run this again",
+                f"Domain is still active: {self._settings.own_topics.stamps}, grants or cuts changed during recovery",
+                remedy="A sequencer is still running for this domain. Stop it and run this command again",
             )
 
     def _report(self, made: Recovery, last: LastBatch, record: DomainRecord, snapshot: Snapshot | None) -> Report:

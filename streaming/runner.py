@@ -1,4 +1,4 @@
-"""Runs the job: lock, preflight, session, query, and the watch over topics while it runs."""
+"""Runs the job: locks the checkpoint, runs the preflight checks, starts Spark and the query, and monitors topics."""
 
 import contextlib
 import math
@@ -52,23 +52,32 @@ from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
 from totalorder.streaming.spark.worker_errors import error_from, explained, is_passing, say_trace, text_of, words_of
 
 READY = "sequencer ready"
-"""Event of the log line that says that the first batch may come."""
+"""The log event that announces that the job can process its first batch."""
 _MOST_NAMES = 20
 _ALIVE_POLL_S = 0.1
 _READY_POLL_S = 0.02
 _BATCH_GRACE_S = 20.0
 _READY_TIMEOUT_S = 120.0
 _REVIVALS_S = 300.0
-"""How long a query that failed by what may pass is started again and again, without a batch between."""
+"""How long the job keeps restarting a query that fails with transient errors and completes no batch."""
 _REVIVAL_PAUSE_S = 1.0
 _AWAY_POLL_S = 2.0
 _FORMER_DRIVER_S = 60.0
-"""How long the Java of a driver that was killed may take to be gone."""
+"""How long to wait for the JVM of a killed driver to exit."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Processed:
-    """What this run has done so far; `g` is the last position of π."""
+    """Totals for this run of the job.
+
+    Attributes:
+        batches: Completed batches.
+        events: Events that were stamped.
+        controls: Control records that were processed.
+        unroutable: Events that were skipped because their pub/sub topic could not be determined.
+        unsigned: Control records that were rejected because they had no valid signature.
+        g: The last global sequence number that was assigned.
+    """
 
     batches: int = 0
     events: int = 0
@@ -79,11 +88,20 @@ class Processed:
 
 
 class Sequencer:
-    """One run of the job. `start`, then `wait` or `stop`; also a context manager.
+    """One run of the sequencer job.
 
-    With `spark` given, that session is used and left running; it must have been started with `session.static_conf`.
-    `on_abandoned` is called when the job has failed and a thread of this process will not return from a call to Spark:
-    a process that has nothing else to do should end then.
+    Call `start`, then `wait` or `stop`, or use the object as a context manager.
+
+    Args:
+        settings: The job's settings.
+        spark: An existing session to use, which is left running afterwards. It must have been created with
+            `totalorder.streaming.spark.session.static_conf`. By default, the job starts and stops its own session.
+        on_abandoned: Called with the error if the job has failed and one of its threads is stuck in a call to Spark. A
+            process that only runs the job should exit at that point.
+
+    Attributes:
+        settings: The job's settings.
+        processed: Totals for this run.
     """
 
     def __init__(
@@ -129,9 +147,14 @@ class Sequencer:
         self.stop()
 
     def start(self) -> None:
-        """Starts, and returns when the first batch may come. Raises PreflightFailed, BrokerUnavailable, StateError.
+        """Starts the job and returns when it is ready for the first batch.
 
-        Where Spark takes minutes for that it returns before; `sequencer ready` is logged when it is so.
+        If Spark needs more than two minutes, this returns earlier, and the job logs `sequencer ready` once it is ready.
+
+        Raises:
+            PreflightFailed: The topics, the checkpoint or the settings do not allow the job to run.
+            BrokerUnavailable: Kafka did not respond in time.
+            StateError: The checkpoint is damaged or in use by another job.
         """
         self._watchdog.start()
         try:
@@ -140,7 +163,7 @@ class Sequencer:
             while not self._is_running():
                 self._begin_query()
         except BaseException as error:
-            # Before Java is gone, which has to be asked for the reason.
+            # Translate the error before stopping the JVM, which has to supply the cause.
             told = self._told(error) if isinstance(error, Exception) else error
             self._release()
             self._done.set()
@@ -152,37 +175,50 @@ class Sequencer:
         self._watcher.start()
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Waits until the job has ended; False when it has not within `timeout_s`. Raises what made it fail."""
+        """Waits for the job to end.
+
+        Args:
+            timeout_s: The maximum number of seconds to wait, or None to wait indefinitely.
+
+        Returns:
+            True if the job has ended, or False if it is still running after `timeout_s`.
+
+        Raises:
+            Error: The error that made the job fail.
+        """
         ended = self._done.wait(timeout_s)
         if ended and self._failure is not None:
             raise self._failure
         return ended
 
     def stop(self) -> None:
-        """Stops after the current batch; one that takes too long is broken off, and runs again at the next start."""
+        """Stops the job after the current batch.
+
+        A batch that takes more than 20 s to finish is aborted and runs again at the next start.
+        """
         self._stopping.set()
         if self._watcher is not None:
             self._done.wait()
 
     @property
     def broker_is_away(self) -> bool:
-        """Whether the broker did not answer when it was asked last; it is borne for a while."""
+        """Whether the last request to Kafka went unanswered. The job retries for a limited time."""
         return self._broker.is_away
 
     @property
     def stands_still_s(self) -> float:
-        """For how many seconds nothing has moved, once that was told; 0 while all is well. See `standstill`."""
+        """The duration of the current stall in seconds once it has been logged, otherwise 0."""
         return self._standstill.lasts_s
 
     def request_stop(self) -> None:
-        """Asks for a stop without waiting for it; for signal handlers."""
+        """Requests a stop and returns immediately. Signal handlers can call this."""
         self._stopping.set()
 
     # --- start --------------------------------------------------------------------------------------------------------
 
     def _prepare(self) -> None:
         settings = self.settings
-        # What these refuse is told before Spark starts.
+        # Validate the client settings and keys first, so that errors appear before Spark starts.
         consumer_settings(settings.bootstrap_servers, settings.kafka)
         self._signatures = read_signatures(settings.control_key_file, settings.domain)
         self._snapshots = Snapshots(settings, self._log, keys=self._signatures.prints if self._signatures else ())
@@ -192,7 +228,9 @@ class Sequencer:
             self._lock = CheckpointLock(Path(settings.checkpoint_dir), _FORMER_DRIVER_S)
         else:
             self._log.warning(
-                "no lock", checkpoint=settings.checkpoint_dir, reason="run one sequencer on a URI, no more"
+                "no lock",
+                checkpoint=settings.checkpoint_dir,
+                reason="a remote checkpoint cannot be locked, so make sure that only one sequencer uses it",
             )
             self._session()
         self._topics = TopicAdmin(settings)
@@ -209,7 +247,7 @@ class Sequencer:
 
     @property
     def _disks(self) -> tuple[str, ...]:
-        """Where this machine's part of the job writes."""
+        """The local directories that the job writes to."""
         settings = self.settings
         temporary = settings.spark.get("spark.local.dir", tempfile.gettempdir()).split(",")
         return (settings.checkpoint_dir, *temporary) if settings.checkpoint_is_local else tuple(temporary)
@@ -217,12 +255,12 @@ class Sequencer:
     def _session(self) -> SparkSession:
         if self._spark is None:
             fd = self._lock.fd if self._lock else None
-            with self._within("the start of Spark"):
+            with self._within("Spark start-up"):
                 self._spark = start_session(self.settings, inherited_fd=fd, stopping=self._stopping)
         return self._spark
 
     def _preflight(self, topics: TopicAdmin) -> tuple[DomainRecord, Mapping[int, Tail]]:
-        """Vets, creates the domain's topics and writes its record; returns it, and the ends of stamps."""
+        """Runs the checks, creates the domain's topics and writes its record. Returns it and the stamps tails."""
         settings = self.settings
         checkpoint = read_checkpoint(self._store, settings.checkpoint_dir)
         record, facts = checkpoint.record, self._vetted_facts(topics, checkpoint)
@@ -242,7 +280,7 @@ class Sequencer:
         return record, facts.written.tails
 
     def _vetted_facts(self, topics: TopicAdmin, checkpoint: CheckpointFacts) -> Facts:
-        """What there is now; PreflightFailed where the job may not run on it."""
+        """Collects the current facts. Raises PreflightFailed if they do not allow the job to run."""
         settings, record = self.settings, checkpoint.record
         names = settings.own_topics.own() | set(settings.topics) | topics.selected_ids().keys()
         found = topics.facts(names | (record.topic_ids.keys() if record else set()))
@@ -261,7 +299,7 @@ class Sequencer:
         return facts
 
     def _require_same_verdicts(self, record: DomainRecord, facts: Facts) -> None:
-        """StateError where the keys would answer a batch that runs again otherwise than grants have it."""
+        """Raises StateError if the current keys would change a response that a replayed batch has already written."""
         settings = self.settings
         reached, control = facts.checkpoint.next_offsets, preflight.control_of(settings, record)
         if facts.written.answers_are_past(reached, control):
@@ -270,15 +308,16 @@ class Sequencer:
                 verdicts.require_same(requests, self._signatures)
 
     def _successor(self, checkpoint: CheckpointFacts) -> FirstClaim | None:
-        """The claim of a checkpoint that took the domain over, as far as batches have not read control."""
+        """Returns the claim of a checkpoint that took over the domain, if the unread control records contain one."""
         if checkpoint.record is None:
             return None
         reached = checkpoint.next_offsets.get(preflight.control_of(self.settings, checkpoint.record), 0)
         return claims.successor(self.settings, checkpoint.record, reached)
 
     def _with_own_topics(self, topics: TopicAdmin, facts: Facts) -> Facts:
-        """The facts once the domain's own topics are there; another sequencer may have made some in the same moment,
-        otherwise than these settings say.
+        """Creates the domain's missing topics and returns the updated facts.
+
+        The checks run again because another sequencer may have just created the topics with different settings.
         """
         missing = preflight.missing_own(self.settings, facts)
         if not missing:
@@ -289,7 +328,7 @@ class Sequencer:
 
     def _begin_domain(self, facts: Facts) -> DomainRecord:
         settings = self.settings
-        # The job never reads these, so another topic of that name is as good; a missing one is made at each start.
+        # The job never reads receipts or state, so their ids do not matter. Each start recreates them if missing.
         known = settings.own_topics.own() - {settings.own_topics.receipts, settings.own_topics.state}
         ids = {name: topic.topic_id for name, topic in facts.topics.items() if name in known}
         record = DomainRecord.begin(settings, topics=preflight.first_topics(settings, facts), own_ids=ids)
@@ -303,9 +342,9 @@ class Sequencer:
         return claimed
 
     def _claimed(self, record: DomainRecord, facts: Facts) -> DomainRecord:
-        """The record with the claim by which its checkpoint holds the domain; PreflightFailed where another does.
+        """Claims the domain and returns the record with the claim. Raises PreflightFailed if it has another owner.
 
-        The record is written first: a claim without one would keep the domain for nobody.
+        The record is written first, because a claim without a record would reserve the domain for no checkpoint.
         """
         if record.claim is not None:
             return record
@@ -316,9 +355,9 @@ class Sequencer:
         return record
 
     def _without_gone(self, record: DomainRecord, topics: TopicAdmin, present: Mapping[str, str]) -> DomainRecord:
-        """The record where topics that Kafka has no longer are gone, written if it changed; `present` has ids by name.
+        """Marks deleted topics in the record and saves it if it changed. `present` maps topic names to ids.
 
-        StateError where the settings do not let them go.
+        Raises StateError if a topic was deleted and `on_topic_deleted` is "stop".
         """
         missed = {topic.name: topic for topic in preflight.gone(record, present)}
         names = topics.gone({name: topic.topic_id for name, topic in missed.items()}) if missed else set()
@@ -335,8 +374,10 @@ class Sequencer:
     def _without_lost(
         self, record: DomainRecord, found: Mapping[str, TopicFacts], checkpoint: CheckpointFacts, written: OutputTail
     ) -> DomainRecord:
-        """The record with what retention has removed before it was stamped, written if it changed. A batch that is
-        planned, and takes some of that, is planned anew, or StateError.
+        """Adds offsets that expired before they were stamped to the record, and saves it if it changed.
+
+        A planned batch that includes such offsets is discarded so that Spark plans it again. Raises StateError if part
+        of that batch has already been written.
         """
         if self.settings.on_data_loss == "fail":
             return record
@@ -353,7 +394,7 @@ class Sequencer:
         return record
 
     def _admit(self, record: DomainRecord, new: dict[str, str]) -> DomainRecord:
-        """The record with these topics, and with the present list of those that decide ties; written if it changed."""
+        """Adds the new topics and the current `topic_order` to the record, and saves it if it changed."""
         admitted = record.admitting(new).ordering(self.settings.topic_order)
         if admitted != record:
             self._store.write(RECORD, admitted.encode())
@@ -362,14 +403,14 @@ class Sequencer:
         return admitted
 
     def _say_unfit(self, topics: Mapping[str, tuple[str, list[str]]]) -> None:
-        """Names each topic that may not be admitted once, with its problems; `topics` has its id by name."""
+        """Logs each rejected topic once. `topics` maps a topic's name to its id and its problems."""
         for name, (topic_id, problems) in topics.items():
             if topic_id not in self._refused:
                 self._refused.add(topic_id)
                 self._log.error("topic refused", topic=name, problems=problems)
 
     def _begin_query(self) -> None:
-        """Starts the query and waits until it is ready; after a request to stop it does neither."""
+        """Starts the query and waits until it is ready, unless a stop was requested."""
         self._query, self._ready = None, False
         self._remove_handover()
         try:
@@ -386,7 +427,7 @@ class Sequencer:
         self._handover = SourceMailbox.make()
         self._handover.tell(self._record)
         self._handover.give_seeds(read_seeds(self._store, self._record, self.settings.checkpoint_dir))
-        with self._within("the start of the query"):
+        with self._within("query start-up"):
             self._query = start_query(
                 spark,
                 self.settings,
@@ -404,30 +445,30 @@ class Sequencer:
         return str(Path(directory).absolute() / QUERY) if self.settings.checkpoint_is_local else f"{directory}/{QUERY}"
 
     def _await_ready(self, query: StreamingQuery) -> None:
-        """Returns when it is ready, has ended or has to, or takes long."""
+        """Waits until the query is ready or has ended, a stop is requested, or the timeout expires."""
         deadline = time.monotonic() + _READY_TIMEOUT_S
         while not self._look_if_ready(query) and query.isActive and not self._stopping.wait(_READY_POLL_S):
             self._watchdog.require_movement()
             if time.monotonic() > deadline:
-                self._log.warning("the first batch takes long", waited_s=_READY_TIMEOUT_S)
+                self._log.warning("the first batch is slow", waited_s=_READY_TIMEOUT_S)
                 return
 
     def _look_if_ready(self, query: StreamingQuery) -> bool:
-        """Whether the first trigger has come to its end and a Python worker has answered.
+        """Returns whether the first trigger has finished and a Python worker has responded.
 
-        Of a new domain the first trigger is an empty batch, which also warms Spark up.
+        In a new domain the first trigger runs an empty batch, which also warms up Spark.
         """
         if not self._ready and query.isActive and self._is_first_trigger_over(query):
-            with self._within("the start of the query"):
+            with self._within("query start-up"):
                 await_worker(self._session(), query)
             self._ready = True
             topics = _few(self._record.event_topics)
-            word = "the first batch takes Spark some seconds more, and a busy machine a minute"
+            word = "the first batch takes a few more seconds, or up to a minute on a busy machine"
             self._log.info(READY, topics=topics, checkpoint=self.settings.checkpoint_dir, then=word)
         return self._ready
 
     def _is_first_trigger_over(self, query: StreamingQuery) -> bool:
-        """Whether it came to its end, with or without a batch."""
+        """Returns whether the first trigger has finished, with or without a batch."""
         assert self._handover is not None
         return query.lastProgress is not None or self._handover.is_first_trigger_over
 
@@ -452,7 +493,7 @@ class Sequencer:
             try:
                 self._release()
             finally:
-                self._failure = self._failure or self._watchdog.verdict  # one that stood still at its end
+                self._failure = self._failure or self._watchdog.verdict  # The shutdown itself may have stalled.
                 self._done.set()
 
     def _see_to_snapshots(self) -> None:
@@ -463,9 +504,9 @@ class Sequencer:
         return self._handover is not None and self._handover.take_topics_changed()
 
     def _is_running(self) -> bool:
-        """False when the query is to be started: it ended by something that this may heal. Raises what else ended it.
+        """Returns False if the query has ended and a restart may help. Raises the query's error if it would not.
 
-        While no broker answers it cannot be told: then too it is True, and asked again.
+        The cause cannot be determined while Kafka is unreachable, so this returns True and the caller tries again.
         """
         query = self._query
         if self._stopping.is_set():
@@ -476,19 +517,19 @@ class Sequencer:
             self._look_if_ready(query)
             return True
         failure = query.exception()
-        text = words_of(failure) if failure is not None else "it ended without a reason"
-        # Changed topics may be the cause. A batch that runs again without one must not differ from what is stamped.
+        text = words_of(failure) if failure is not None else "the query ended without an error"
+        # A topic change may be the cause. A batch replayed without that topic must match the stamps already written.
         before = self._record
         if not self._broker.answers(self._take_stock):
             return True
         if self._record != before:
-            self._log.warning("starting the query again", reason="a topic is gone, or events are")
+            self._log.warning("starting the query again", reason="a topic was deleted or events were lost")
         else:
             self._revive_or_raise(error_from(text, self._disks), text)
         return False
 
     def _revive_or_raise(self, error: Error, text: str) -> None:
-        """Returns, after a pause, when the query may be started again; `text` is what Spark said."""
+        """Pauses and returns if the query may be restarted, otherwise raises `error`. `text` is Spark's message."""
         self._watchdog.require_movement()
         if is_passing(text) and self._revivals.bears(time.monotonic()):
             left_s = round(self._revivals.left_s)
@@ -499,7 +540,7 @@ class Sequencer:
         raise error
 
     def _take_stock(self) -> None:
-        """Before the query starts again: which topics are gone, and events, and what stamps hold by now."""
+        """Checks for deleted topics and lost events, and rereads the stamps tails, before the query restarts."""
         assert self._topics is not None
         self._take_leave()
         written = read_written(self.settings, preflight.written_partitions(self.settings))
@@ -510,9 +551,7 @@ class Sequencer:
             self._hand_over(self._without_lost(self._record, found, checkpoint, written))
 
     def _look(self) -> None:
-        """Looks at the topics: of those that are gone leave is taken, one that became compacted is told, a new one is
-        vetted and admitted.
-        """
+        """Records deleted topics, logs newly compacted ones, and validates and admits new ones."""
         assert self._topics is not None
         self._take_leave()
         self._warn_of_compaction(self._topics)
@@ -527,7 +566,7 @@ class Sequencer:
             self._hand_over(self._admit(self._record, admitted))
 
     def _take_leave(self) -> None:
-        """Notes which event topics are gone; StateError for one of the domain's own."""
+        """Records deleted event topics. Raises StateError if one of the domain's own topics was deleted."""
         assert self._topics is not None
         present = self._topics.ids(self._record.topic_ids)
         for name, topic_id in self._record.own_ids.items():
@@ -536,14 +575,14 @@ class Sequencer:
         self._hand_over(self._without_gone(self._record, self._topics, present))
 
     def _hand_over(self, record: DomainRecord) -> None:
-        """The record holds from now on, and is written already."""
+        """Switches to a record that has already been saved, and passes it to the source."""
         if record != self._record:
             self._record = record
             if self._handover is not None:
                 self._handover.tell(record)
 
     def _note_retired(self, retired: Sequence[Mapping[str, Any]]) -> None:
-        """Topics of which nothing more is stamped."""
+        """Logs the topics that a batch retired, and marks them in the record."""
         if not retired:
             return
         for topic in retired:
@@ -553,7 +592,7 @@ class Sequencer:
                 topic=topic["topic"],
                 id=topic["topic_id"],
                 g=topic["g"],
-                lost=topic["lost"] or "none that was seen",
+                lost=topic["lost"] or "none detected",
             )
         record = self._record.retiring({KafkaTopic(topic["topic"], topic["topic_id"]) for topic in retired})
         if record != self._record:
@@ -561,12 +600,12 @@ class Sequencer:
             self._hand_over(record)
 
     def _note_skipped(self, skipped: Sequence[Mapping[str, Any]]) -> None:
-        """Losses that have their place now."""
+        """Logs the losses that a batch recorded in the total order."""
         for loss in skipped:
             self._log.error("loss recorded", topic=loss["topic"], id=loss["topic_id"], g=loss["g"], lost=loss["lost"])
 
     def _warn_of_compaction(self, topics: TopicAdmin) -> None:
-        """Names once each topic that is read and has become compacted: what it removes unread is never stamped."""
+        """Logs once for each event topic that became compacted. Records compacted away unread are never stamped."""
         policies = topics.policies(self._record.event_topics)
         compacted = {name for name, policy in policies.items() if "compact" in policy}
         for name in sorted(compacted - self._compacted):
@@ -576,7 +615,7 @@ class Sequencer:
         self._compacted = compacted
 
     def _vetted(self, topics: TopicAdmin, new: dict[str, str]) -> dict[str, str]:
-        """Those of the new topics that may be admitted; the others are named once, and the job runs on without them."""
+        """Returns the new topics that can be admitted. The job logs each of the others once and ignores it."""
         found = topics.facts(new) if new else {}
         problems = {name: (facts.topic_id, list(preflight.vet_new(name, facts))) for name, facts in found.items()}
         self._say_unfit({name: (topic_id, texts) for name, (topic_id, texts) in problems.items() if texts})
@@ -587,14 +626,14 @@ class Sequencer:
             self._failure = error
 
     def _told(self, error: Exception) -> Error:
-        """In totalorder's terms; a standstill that ended the job is the cause of what fails with it."""
+        """Converts an exception to a totalorder error. If the watchdog ended the job, the stall is the real cause."""
         return self._watchdog.verdict or explained(error, "the sequencer", self._disks)
 
-    # --- for its watch ------------------------------------------------------------------------------------------------
+    # --- interface for the watchdog -----------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _within(self, step: str) -> Iterator[None]:
-        """Within, a call to Spark takes its time."""
+        """Marks a blocking call to Spark, so that the watchdog can name it if it stalls."""
         self._step = step
         try:
             yield
@@ -602,30 +641,30 @@ class Sequencer:
             self._step = None
 
     def ask(self) -> Status:
-        """See `watchdog.Watched`."""
+        """See `watchdog.MonitoredJob`."""
         return ask(self._query)
 
     def step(self, status: Status) -> str | None:
-        """See `watchdog.Watched`."""
+        """See `watchdog.MonitoredJob`."""
         if self._step is not None or status.where is None:
             return self._step
-        batch = "the first batch since the start" if self._newest is None else f"the batch behind batch {self._newest}"
+        batch = "the first batch since the start" if self._newest is None else f"the batch after batch {self._newest}"
         return None if self.broker_is_away else f"{batch}, {status.where}"
 
     def may_end(self, status: Status) -> bool:
-        """See `watchdog.Watched`: tasks of a cluster run elsewhere."""
+        """See `watchdog.MonitoredJob`. On a cluster, tasks run on other machines, where their activity is not visible."""
         assert self._spark is not None or not status.stages
         master = self._spark.sparkContext.master if self._spark is not None else None
         return not status.stages or is_local(master or self.settings.master)
 
     def abandon(self, error: Error) -> None:
-        """See `watchdog.Watched`. The lock stays: what does not answer may wake up, and go on."""
+        """See `watchdog.MonitoredJob`. The lock is kept, because the unresponsive JVM could resume and write."""
         self._failure = error
         self._done.set()
         self._on_abandoned(error)
 
     def _report(self) -> None:
-        """Logs and counts the batches that have come to their end."""
+        """Logs and counts the batches that have finished."""
         if self._progress is None:
             return
         for batch in self._progress.read():
@@ -642,7 +681,7 @@ class Sequencer:
     def _count(self, figures: dict[str, Any]) -> None:
         before = self.processed
         if figures["g_last"] < before.g:
-            raise StateError("a batch went backwards", remedy="Stop and look at the checkpoint")
+            raise StateError("Global sequence number went backwards", remedy="Stop the job and inspect the checkpoint")
         self.processed = Processed(
             batches=before.batches + 1,
             events=before.events + figures["events"],
@@ -655,7 +694,7 @@ class Sequencer:
     # --- end ----------------------------------------------------------------------------------------------------------
 
     def _stop_query(self) -> None:
-        """Lets the current batch end, and breaks it off if it takes too long: it would run again."""
+        """Waits for the current batch, then stops the query. A slow batch is aborted and runs again later."""
         query = self._query
         if query is None:
             return
@@ -673,7 +712,7 @@ class Sequencer:
             self._handover = None
 
     def _release(self) -> None:
-        with self._within("its end"):
+        with self._within("the shutdown"):
             self._end()
         self._watchdog.stop()
 
@@ -687,11 +726,11 @@ class Sequencer:
             self._unlock,
         ):
             self._attempt(step)
-        with contextlib.suppress(OSError):  # the pipe for the log may be gone with spark-submit's Java
+        with contextlib.suppress(OSError):  # Under spark-submit, the log pipe closes when the JVM exits.
             self._log.info("sequencer stopped", batches=self.processed.batches, g=self.processed.g)
 
     def _attempt(self, step: Callable[[], None]) -> None:
-        """One that fails is logged: it hides neither what ended the job nor the steps behind it."""
+        """Runs a shutdown step and logs any failure, so that it neither hides the job's error nor skips later steps."""
         try:
             step()
         except Exception as error:
@@ -713,6 +752,6 @@ class Sequencer:
 
 
 def _few(names: Collection[str]) -> list[str]:
-    """The first of them, for a log line: a pattern may have ten thousand."""
+    """Returns the first few names for a log line. A pattern can match ten thousand topics."""
     more = len(names) - _MOST_NAMES
     return [*sorted(names)[:_MOST_NAMES], *([f"and {more:,} more"] if more > 0 else [])]

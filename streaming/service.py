@@ -8,7 +8,7 @@ _WAIT_S = 0.5
 
 
 def run_until_signal(settings: Settings) -> None:
-    """Runs the job until SIGTERM or SIGINT, which end it in good order, or until it fails (raises totalorder.Error)."""
+    """Runs the job until SIGTERM or SIGINT stops it gracefully. Raises totalorder.Error if the job fails."""
     configure_logging(settings.log_format)
     sequencer = Sequencer(settings, on_abandoned=end_process)
     listen(sequencer.request_stop)

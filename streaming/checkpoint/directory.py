@@ -1,4 +1,4 @@
-"""What lies in `checkpoint_dir`: `domain.json`, the lock, and Spark's own checkpoint in `query/`."""
+"""Reads and locks `checkpoint_dir`, which holds `domain.json`, the lock file and Spark's checkpoint in `query/`."""
 
 import base64
 import contextlib
@@ -22,9 +22,9 @@ from totalorder.streaming.checkpoint.offset_log import BatchEnd
 RECORD = "domain.json"
 QUERY = "query"
 SEED = "seed"
-"""The states that a recovered checkpoint begins with, in base64: a file of this name and the number for each shard."""
+"""The prefix of the files with a recovered checkpoint's initial states: `seed-<shard>`, encoded in base64."""
 LOCK = "lock"
-_REMEDY = "Restore the checkpoint from a copy, or make it anew by `totalorder recover`"
+_REMEDY = "Restore the checkpoint from a backup, or rebuild it with `totalorder recover`"
 _LOCK_POLL_S = 0.1
 _OPERATOR = f"{QUERY}/state/0/_metadata/v2"
 _SCHEMA_PATH = re.compile(r'"[^"]*(/state/0/_stateSchema/[^"]*)"')
@@ -32,9 +32,15 @@ _SCHEMA_PATH = re.compile(r'"[^"]*(/state/0/_stateSchema/[^"]*)"')
 
 @dataclass(frozen=True, kw_only=True)
 class CheckpointFacts:
-    """What the checkpoint says: `record` is None for a new one, `planned` the newest batch in Spark's write-ahead log,
-    `committed` the newest that was finished (-1: none), `next_offsets` where the batch after that one begins.
-    `planned_offsets` is where the planned batch ends, and `planned_ms` its time, which its stamps have too.
+    """A summary of a checkpoint.
+
+    Attributes:
+        record: The domain record, or None for a new checkpoint.
+        planned: The newest batch in Spark's write-ahead log, or -1 if there is none.
+        committed: The newest finished batch, or -1 if there is none.
+        next_offsets: The offsets at which the batch after `committed` starts.
+        planned_offsets: The offsets at which the batch `planned` ends.
+        planned_ms: The time of the batch `planned`, which its stamps also carry.
     """
 
     record: DomainRecord | None
@@ -46,7 +52,7 @@ class CheckpointFacts:
 
 
 def read_checkpoint(store: FileStore, where: str) -> CheckpointFacts:
-    """Reads the record and the newest entries of Spark's logs; StateError when one is damaged."""
+    """Reads the domain record and the newest entries of Spark's logs. Raises StateError if any is damaged."""
     text = _text(store, RECORD, where)
     record = DomainRecord.decode(text, f"{where}/{RECORD}") if text is not None else None
     planned, committed = newest_planned(store), _newest(store, "commits")
@@ -64,9 +70,9 @@ def read_checkpoint(store: FileStore, where: str) -> CheckpointFacts:
 
 
 def settle(store: FileStore, query: str) -> None:
-    """Lets Spark find the state's schema in a checkpoint that was moved or copied: it wrote down where that lay then.
+    """Updates the absolute path of the state schema, which Spark stores, so that a moved or copied checkpoint works.
 
-    `query` is Spark's own checkpoint as Spark is told of it now, a path or a URI.
+    `query` is the current location of Spark's checkpoint, as a path or a URI.
     """
     root = json.dumps(query if "://" in query else f"file:{query}")[1:-1]
     for number in filter(str.isdecimal, store.names(_OPERATOR)):
@@ -74,14 +80,15 @@ def settle(store: FileStore, query: str) -> None:
         text = store.read(name) or ""
         settled = _SCHEMA_PATH.sub(lambda found: f'"{root}{found[1]}"', text)
         if settled != text:
-            store.remove(f"{_OPERATOR}/.{number}.crc")  # Hadoop's check sum is of what was there
+            store.remove(f"{_OPERATOR}/.{number}.crc")  # Hadoop's checksum covers the old content.
             store.write(name, settled)
 
 
 def read_seeds(store: FileStore, record: DomainRecord, where: str) -> tuple[bytes, ...]:
-    """The states that the checkpoint's first batch is given, by shard; none where it has had them, or began the domain.
+    """Returns each shard's initial state for the first batch of a recovered checkpoint.
 
-    StateError when one is missing or damaged.
+    The result is empty if that batch is committed or the checkpoint was not recovered. Raises StateError if a state is
+    missing or damaged.
     """
     if record.recovered is None or _newest(store, "commits") >= 0:
         return ()
@@ -94,17 +101,18 @@ def _seed(store: FileStore, shard: int, digest: str, where: str) -> bytes:
         if text is not None and seed_digest(data := base64.b64decode(text, validate=True)) == digest:
             return data
     raise StateError(
-        f"{where}/{SEED}-{shard} is {'missing' if text is None else 'damaged'}", remedy="Run `totalorder recover` again"
+        f"Initial state file is {'missing' if text is None else 'damaged'}: {where}/{SEED}-{shard}",
+        remedy="Run `totalorder recover` again",
     )
 
 
 def write_seed(store: FileStore, shard: int, data: bytes) -> None:
-    """Writes what `read_seeds` reads."""
+    """Writes a shard's initial state for `read_seeds`."""
     store.write(f"{SEED}-{shard}", base64.b64encode(data).decode())
 
 
 def seed_digest(data: bytes) -> str:
-    """What the record says of a seed."""
+    """Returns the digest of an initial state, as stored in the domain record."""
     return hashlib.blake2b(data, digest_size=16).hexdigest()
 
 
@@ -112,7 +120,7 @@ def _text(store: FileStore, name: str, where: str) -> str | None:
     try:
         return store.read(name)
     except (UnicodeDecodeError, OSError) as error:
-        raise StateError(f"{where}/{name} cannot be read: {error}", remedy=_REMEDY) from error
+        raise StateError(f"Cannot read checkpoint file {where}/{name}: {error}", remedy=_REMEDY) from error
 
 
 def _newest(store: FileStore, log: str) -> int:
@@ -120,7 +128,7 @@ def _newest(store: FileStore, log: str) -> int:
 
 
 def _check_commit(store: FileStore, batch: int, where: str) -> None:
-    """StateError where what Spark wrote of the newest finished batch is not whole. There may be none."""
+    """Raises StateError if Spark's commit file for the batch is damaged. Batch -1 has no file."""
     if batch < 0:
         return
     name = f"{QUERY}/commits/{batch}"
@@ -129,14 +137,14 @@ def _check_commit(store: FileStore, batch: int, where: str) -> None:
         _version, text, *_ = (_text(store, name, where) or "").splitlines()
         content = json.loads(text)
     if not isinstance(content, dict):
-        raise StateError(f"{where}/{name} is damaged, and batch {batch} was finished", remedy=_REMEDY)
+        raise StateError(f"Checkpoint file is damaged: {where}/{name} (commit of batch {batch})", remedy=_REMEDY)
 
 
 def _planned(store: FileStore, record: DomainRecord | None, batch: int, where: str) -> tuple[int, dict[Source, int]]:
-    """Time of a batch and the offsets at its end, from Spark's write-ahead log; for batch -1 none, or where a recovered
-    checkpoint begins.
+    """Returns a batch's time and end offsets from Spark's write-ahead log.
 
-    Without the domain's record the log's numbers name no topics: such a checkpoint is refused for what it is.
+    For batch -1, the offsets are the start offsets of a recovered checkpoint, or empty. They are also empty without a
+    domain record, which is needed to resolve topic numbers. The preflight checks report the missing record.
     """
     if batch < 0 or record is None:
         begin = record.beginning if record else None
@@ -146,12 +154,12 @@ def _planned(store: FileStore, record: DomainRecord | None, batch: int, where: s
 
 
 def newest_planned(store: FileStore) -> int:
-    """The newest batch in Spark's write-ahead log, -1 for none."""
+    """Returns the newest batch in Spark's write-ahead log, or -1 if there is none."""
     return _newest(store, "offsets")
 
 
 def planned_end(store: FileStore, record: DomainRecord, batch: int, where: str) -> BatchEnd:
-    """Where a batch ends, from Spark's write-ahead log. StateError where that has it no longer, or is damaged."""
+    """Reads a batch's end from Spark's write-ahead log. Raises StateError if the entry is missing or damaged."""
     with _readable(store, batch, where) as (_, end):
         offsets_at(record, end)
         return end
@@ -159,7 +167,7 @@ def planned_end(store: FileStore, record: DomainRecord, batch: int, where: str) 
 
 @contextlib.contextmanager
 def _readable(store: FileStore, batch: int, where: str) -> Iterator[tuple[str, BatchEnd]]:
-    """Spark's metadata of a batch, and its end; in the block too, what cannot be read is a StateError."""
+    """Yields Spark's metadata for a batch and the batch's end. Decoding errors, also in the body, become StateError."""
     name = f"{QUERY}/offsets/{batch}"
     text = _text(store, name, where)
     try:
@@ -167,12 +175,15 @@ def _readable(store: FileStore, batch: int, where: str) -> Iterator[tuple[str, B
         yield metadata, BatchEnd.decode(json.loads(source), f"{where}/{name}")
     except (KeyError, TypeError, ValueError, AttributeError, IndexError):
         state = "missing" if text is None else "damaged"
-        raise StateError(f"{where}/{name} is {state}, and batch {batch} was planned", remedy=_REMEDY) from None
+        raise StateError(
+            f"Checkpoint file is {state}: {where}/{name} (offsets of batch {batch})", remedy=_REMEDY
+        ) from None
 
 
 def offsets_at(record: DomainRecord, end: BatchEnd) -> dict[Source, int]:
-    """The next offset of every event partition, and of control, at the end of a batch. IndexError for a topic that the
-    record does not have.
+    """Returns the next offset of every event partition and of the control topic at the end of a batch.
+
+    Raises IndexError for a topic number that is not in the record.
     """
     topics = record.numbered()
     return {
@@ -183,14 +194,15 @@ def offsets_at(record: DomainRecord, end: BatchEnd) -> dict[Source, int]:
 
 
 class CheckpointLock:
-    """An exclusive lock of the operating system on a local checkpoint, held for the life of the job.
+    """An exclusive operating system lock on a local checkpoint, held while the job runs.
 
-    It hangs on the open file, so a Java that inherits `fd` goes on holding it when Python is killed first: no second
-    job begins while the first one's Java may still write. The file names the holder and stays; only the lock counts.
+    The lock belongs to the open file, so a JVM that inherits `fd` keeps it even if Python is killed first. A second job
+    therefore cannot start while the first job's JVM can still write. The file contains the holder's process id and is
+    never deleted. Its existence alone does not mean that the checkpoint is locked.
     """
 
     def __init__(self, directory: Path, wait_s: float) -> None:
-        """Takes the lock; StateError when a living job has it. A holder that was killed gets `wait_s` to be gone."""
+        """Takes the lock, or raises StateError if a running job holds it. Waits up to `wait_s` for a killed job."""
         directory.mkdir(parents=True, exist_ok=True)
         self.fd = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
         try:
@@ -207,8 +219,8 @@ class CheckpointLock:
             holder = os.pread(self.fd, 20, 0).decode(errors="replace").strip()
             if _alive(holder) or monotonic() > deadline:
                 raise StateError(
-                    f"the checkpoint {directory} is in use by another sequencer (process {holder or 'unknown'})",
-                    remedy="Stop that one first; two drivers on one checkpoint would contradict each other",
+                    f"Checkpoint is in use by another sequencer: {directory} (process {holder or 'unknown'})",
+                    remedy="Stop that sequencer first. Two drivers on one checkpoint would write conflicting stamps",
                 )
             sleep(_LOCK_POLL_S)
 
@@ -220,7 +232,7 @@ class CheckpointLock:
         return True
 
     def release(self) -> None:
-        """Gives the lock up (a Java that inherited it keeps it until it ends)."""
+        """Releases the lock. A JVM that inherited it keeps it until it exits."""
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1

@@ -1,4 +1,4 @@
-"""What a domain is, as written beside its checkpoint when it began: fixed settings, and every topic that it reads."""
+"""The domain record, `domain.json`: a domain's fixed settings and every topic it reads, stored with its checkpoint."""
 
 import json
 import secrets
@@ -15,24 +15,29 @@ from totalorder.streaming.checkpoint.offset_log import BatchEnd
 VERSION = 5
 FIRST_INCARNATION = 1
 CONTROL = 0
-"""The number of the control topic; event topics count from 1."""
+"""The number of the control topic. Event topics are numbered from 1."""
 _FIELDS = {"version", "identity", "incarnation", "fixed", "own_ids", "topics", "orders", "claim", "recovered", "lost"}
 FIXED = ("domain", "stamps_partitions", "shards", "min_subscriptions", "topic_by", "keyframe_every")
-"""Settings that the checkpoint fixes."""
+"""The settings that cannot change for the life of a checkpoint."""
 TopicState = Literal["read", "gone", "retired"]
 GO_ON_WITHOUT = (
-    'begin a new domain, or set on_data_loss = "record", which goes on and gives the loss a place in the order'
+    'either start a new domain or set on_data_loss = "record" to continue and record the loss in the total order'
 )
-"""What to do about events that are gone before they were stamped."""
+"""The remedy for events that were deleted before they were stamped."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class EventTopic:
-    """A Kafka topic whose events the domain orders: its name, Kafka's id of it, and the offset at which each partition
-    begins that does not begin at 0. Only as long as its state is "read" it is read, also for batches that were planned
-    before. One that is "gone" Kafka has no longer, and control has yet to be told; of one that is "retired" it knows.
-    `lost` has, by partition, the last offsets (first, behind the last) that Kafka had no longer when they were to be
-    stamped. No batch reads them, or what lies before.
+    """A Kafka topic whose events the domain orders.
+
+    Attributes:
+        name: The topic's name.
+        topic_id: Kafka's id for the topic.
+        starts: The start offset of each partition that does not start at 0.
+        state: Only a topic in state "read" is read, even by batches that were planned earlier. "gone" means that the
+            topic was deleted from Kafka and the control topic does not record that yet. "retired" means that it does.
+        lost: For each partition, the latest offset range (end exclusive) that expired before it was stamped. No batch
+            reads these offsets or earlier ones.
     """
 
     name: str
@@ -53,9 +58,12 @@ class EventTopic:
 
 @dataclass(frozen=True, kw_only=True)
 class RecoveryPoint:
-    """Where a checkpoint begins that was recovered: behind the domain's batch `batch`, and where `begin` says.
+    """The starting point of a recovered checkpoint.
 
-    `seeds` are the digests of the states that lie beside the record, by shard.
+    Attributes:
+        batch: The domain's last batch before the recovery.
+        begin: The offsets at which the next batch starts.
+        seeds: The digest of each shard's initial state file.
     """
 
     batch: int
@@ -63,12 +71,12 @@ class RecoveryPoint:
     seeds: tuple[str, ...]
 
     def encode(self) -> dict[str, Any]:
-        """As JSON has it."""
+        """Returns the JSON representation."""
         return {"batch": self.batch, "begin": self.begin.encode(), "seeds": self.seeds}
 
     @classmethod
     def decode(cls, content: Mapping[str, Any], where: str) -> Self:
-        """Reads `encode`; StateError or ValueError when it is damaged."""
+        """Parses the output of `encode`. Raises StateError or ValueError if it is damaged."""
         return cls(
             batch=int(content["batch"]),
             begin=BatchEnd.decode(content["begin"], where),
@@ -78,11 +86,18 @@ class RecoveryPoint:
 
 @dataclass(frozen=True, kw_only=True)
 class DomainRecord:
-    """`identity` is the checkpoint's random name; `own_ids` holds Kafka's UUID of each of the domain's own topics;
-    `topics` are the event topics in the order in which they were admitted, of which none is ever taken out: Spark's log
-    names them by their numbers, 1, 2, 3 …. `orders` are the lists of topics that have decided ties, the present one
-    last. `claim` is the offset on control of the claim that gave the domain to this checkpoint; None as long as that is
-    not known. `recovered` is there where the checkpoint did not begin the domain, but took it over.
+    """The contents of `domain.json`.
+
+    Attributes:
+        identity: The checkpoint's random identifier.
+        incarnation: The checkpoint's incarnation, which each recovery increases.
+        fixed: The values of the settings in `FIXED`.
+        own_ids: Kafka's id for each of the domain's own topics.
+        topics: The event topics in order of admission. Entries are never removed, because Spark's log refers to them by
+            position, starting at 1.
+        orders: Every `topic_order` list that has been used to break ties, with the current one last.
+        claim: The offset of this checkpoint's claim on the control topic, or None until it is known.
+        recovered: The starting point, if the checkpoint took over an existing domain.
     """
 
     identity: str
@@ -96,7 +111,7 @@ class DomainRecord:
 
     @classmethod
     def begin(cls, settings: Settings, *, topics: Iterable[EventTopic], own_ids: Mapping[str, str]) -> Self:
-        """The record of a domain that begins now."""
+        """Creates the record of a new domain."""
         return cls(
             identity=secrets.token_hex(16),
             incarnation=FIRST_INCARNATION,
@@ -107,12 +122,12 @@ class DomainRecord:
         )
 
     def admitting(self, topic_ids: Mapping[str, str]) -> Self:
-        """The same with more event topics, by name; those are read from offset 0."""
+        """Returns a copy with more event topics, which are read from offset 0. `topic_ids` maps names to ids."""
         more = (EventTopic(name=name, topic_id=topic_id) for name, topic_id in sorted(topic_ids.items()))
         return replace(self, topics=(*self.topics, *more))
 
     def leaving(self, topic_ids: Collection[str], state: TopicState) -> Self:
-        """The same where the topics with these ids are in this state; one that is retired stays so."""
+        """Returns a copy with the given topics in this state. A retired topic stays retired."""
         topics = (
             replace(topic, state=state) if topic.topic_id in topic_ids and topic.state != "retired" else topic
             for topic in self.topics
@@ -120,16 +135,16 @@ class DomainRecord:
         return replace(self, topics=tuple(topics))
 
     def retiring(self, retired: Collection[KafkaTopic]) -> Self:
-        """The same where these are retired. A request may say any name beside an id, and a step goes by both."""
+        """Returns a copy with these topics retired. As in the engine, both the name and the id must match."""
         ids = {topic.topic_id for topic in self.topics if KafkaTopic(topic.name, topic.topic_id) in retired}
         return self.leaving(ids, "retired")
 
     def losing(self, lost: Mapping[Source, tuple[int, int]]) -> Self:
-        """The same where these offsets of event partitions are lost too; what goes on from a former loss adds to it."""
+        """Returns a copy with these offsets marked as lost. A range that continues the previous loss extends it."""
         return replace(self, topics=tuple(topic.losing(lost) for topic in self.topics))
 
     def ordering(self, topic_order: tuple[str, ...]) -> Self:
-        """The same where from now on this list of topics decides ties."""
+        """Returns a copy that uses this list of topics to break ties from now on."""
         return self if self.orders[-1] == topic_order else replace(self, orders=(*self.orders, topic_order))
 
     def engine_config(self) -> EngineConfig:
@@ -138,12 +153,12 @@ class DomainRecord:
 
     @property
     def topic_ids(self) -> dict[str, str]:
-        """Kafka's id of every topic that the domain has and reads, its own and the events', by name."""
+        """Kafka's ids of the domain's own topics and its active event topics, by name."""
         return {**self.own_ids, **{topic.name: topic.topic_id for topic in self.read_topics}}
 
     @property
     def read_topics(self) -> tuple[EventTopic, ...]:
-        """The event topics that are read: one of each name."""
+        """The active event topics. Their names are unique."""
         return tuple(topic for topic in self.topics if topic.state == "read")
 
     @property
@@ -153,12 +168,12 @@ class DomainRecord:
 
     @property
     def ids_left(self) -> frozenset[str]:
-        """Of those of them that are not read any more."""
+        """Kafka's ids of the event topics that are no longer read."""
         return self.known_ids - {topic.topic_id for topic in self.read_topics}
 
     @property
     def event_topics(self) -> frozenset[str]:
-        """Their names."""
+        """The names of the active event topics."""
         return frozenset(topic.name for topic in self.read_topics)
 
     @property
@@ -172,7 +187,7 @@ class DomainRecord:
 
     @property
     def lost(self) -> dict[Source, tuple[int, int]]:
-        """What is lost of the event partitions that are read."""
+        """The lost offset range of each partition of the active event topics."""
         return {
             Source(topic.name, topic.topic_id, part): bounds
             for topic in self.read_topics
@@ -180,17 +195,17 @@ class DomainRecord:
         }
 
     def numbered(self) -> tuple[EventTopic, ...]:
-        """All topics that are read, by number: control first."""
+        """Returns all topics indexed by their number, with the control topic first."""
         control = str(self.fixed["domain"]) + ".control"
         return EventTopic(name=control, topic_id=self.own_ids.get(control, "")), *self.topics
 
     @property
     def beginning(self) -> BatchEnd | None:
-        """Where the checkpoint's first batch begins, if not where the domain does."""
+        """The start of the first batch of a recovered checkpoint, otherwise None."""
         return self.recovered.begin if self.recovered else None
 
     def encode(self) -> str:
-        """JSON."""
+        """Returns the record as JSON text."""
         content: dict[str, Any] = {
             "version": VERSION,
             "identity": self.identity,
@@ -216,7 +231,7 @@ class DomainRecord:
 
     @classmethod
     def decode(cls, text: str, where: str) -> Self:
-        """Reads `encode`; StateError when it is damaged or of another version."""
+        """Parses the output of `encode`. Raises StateError if it is damaged or has an unsupported version."""
         try:
             content = json.loads(text)
             version = content["version"]
@@ -233,35 +248,35 @@ class DomainRecord:
                     claim=None if content.get("claim") is None else int(content["claim"]),
                     recovered=RecoveryPoint.decode(content["recovered"], where) if "recovered" in content else None,
                 )
-                record.engine_config()  # refuses what no domain is fixed to
+                record.engine_config()  # Validates the fixed settings.
                 return record
         except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
             raise StateError(
-                f"{where} is damaged ({type(error).__name__}: {error})",
-                remedy="Restore the checkpoint from a copy, or make it anew by `totalorder recover`",
+                f"Checkpoint file is damaged: {where} ({type(error).__name__}: {error})",
+                remedy="Restore the checkpoint from a backup, or rebuild it with `totalorder recover`",
             ) from None
         raise StateError(
-            f"{where} has version {version!r}; this program reads version {VERSION}",
-            remedy="Run the release that wrote it, or one whose CHANGELOG says that it converts this version",
+            f"Unsupported checkpoint version: {where} has version {version!r}; this release reads version {VERSION}",
+            remedy="Run the release that wrote it, or one that converts this version according to its CHANGELOG",
         )
 
 
 def changed(name: str, *, is_there: bool, is_own: bool = False) -> StateError:
-    """What ends the job: a topic that it needs was deleted; `is_there`: another one has its name now."""
-    done = "deleted and created again" if is_there else "deleted"
-    own = "The domain cannot do without it: begin a new one with a new checkpoint"
+    """Returns the error for a required topic that was deleted. `is_there` means that it was also recreated."""
+    done = "deleted and recreated" if is_there else "deleted"
+    own = "The domain cannot run without this topic. Start a new domain with a new checkpoint"
     return StateError(
-        f"topic {name} was {done} while the job ran",
-        remedy=own if is_own else 'on_topic_deleted = "retire" goes on without what it held',
+        f"Topic was {done} while the job was running: {name}",
+        remedy=own if is_own else 'Set on_topic_deleted = "retire" to continue without its events',
     )
 
 
 def _topics(listed: Iterable[Any], lost: Iterable[tuple[int, int, int, int]]) -> tuple[EventTopic, ...]:
-    """The event topics; of each that has lost something it says (number, partition, first offset, the one behind)."""
+    """Decodes the event topics. Each entry of `lost` is (topic number, partition, first offset, end offset)."""
     topics = [_topic(*topic) for topic in listed]
     for number, part, begin, end in lost:
         if not 0 < number <= len(topics) or not 0 <= begin < end:
-            raise ValueError(f"topic number {number} has lost {begin} to {end}")
+            raise ValueError(f"invalid lost range {begin} to {end} for topic number {number}")
         topic = topics[number - 1]
         topics[number - 1] = replace(topic, lost={**topic.lost, int(part): (int(begin), int(end))})
     return tuple(topics)
@@ -269,7 +284,7 @@ def _topics(listed: Iterable[Any], lost: Iterable[tuple[int, int, int, int]]) ->
 
 def _topic(name: str, topic_id: str, starts: Iterable[tuple[int, int]], state: TopicState) -> EventTopic:
     if state not in get_args(TopicState):
-        raise ValueError(f"topic {name} is {state!r}")
+        raise ValueError(f"invalid state {state!r} for topic {name}")
     return EventTopic(
         name=str(name),
         topic_id=str(topic_id),

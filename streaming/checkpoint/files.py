@@ -1,4 +1,4 @@
-"""Small files beside the checkpoint, on a local disk or wherever Spark's Hadoop file systems reach."""
+"""Stores small files with the checkpoint, on a local disk or on any Hadoop file system that Spark supports."""
 
 import contextlib
 import os
@@ -15,20 +15,20 @@ class FileStore(Protocol):
     """A directory of small text files; names may contain '/'."""
 
     def read(self, name: str) -> str | None:
-        """The file's text, None where there is none."""
+        """Returns the file's text, or None if it does not exist."""
 
     def write(self, name: str, text: str) -> None:
-        """Replaces the file at once: a reader sees the old text or the new, also after a crash."""
+        """Replaces the file atomically. A reader sees either the old or the new text, even after a crash."""
 
     def remove(self, name: str) -> None:
-        """Removes the file, where it is there."""
+        """Removes the file if it exists."""
 
     def names(self, folder: str) -> list[str]:
-        """Names of the files in a folder; none where the folder does not exist."""
+        """Returns the names of the files in a folder, or an empty list if the folder does not exist."""
 
 
 class LocalStore:
-    """A directory of this machine."""
+    """A `FileStore` in a local directory."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -49,7 +49,7 @@ class LocalStore:
                 file.flush()
                 os.fsync(file.fileno())
             aside.replace(path)
-        except OSError:  # on a full disk, half a file would take the room that is left
+        except OSError:  # On a full disk, the partial file would use up the remaining space.
             aside.unlink(missing_ok=True)
             raise
         folder = os.open(path.parent, os.O_RDONLY)
@@ -68,7 +68,7 @@ class LocalStore:
 
 
 class HadoopStore:
-    """A directory behind a URI, through the file systems that the Spark session knows."""
+    """A `FileStore` at a URI, accessed through the Spark session's Hadoop file systems."""
 
     def __init__(self, spark: SparkSession, root: str) -> None:
         gateway: Any = spark.sparkContext._gateway
@@ -82,8 +82,8 @@ class HadoopStore:
             self._context = hadoop.FileContext.getFileContext(location.toUri(), configuration)
         except Py4JJavaError as error:
             raise SettingsError(
-                f"checkpoint_dir {self._root} is nothing that Spark reaches: {error.java_exception.getMessage()}",
-                remedy="Name a directory, or a URI of a file system of which Spark has the jars (--spark spark.jars=…)",
+                f"Spark cannot access checkpoint_dir {self._root}: {error.java_exception.getMessage()}",
+                remedy="Use a local directory, or add the jars for this file system with --spark spark.jars=…",
             ) from None
         self._overwrite = gateway.new_array(hadoop.Options.Rename, 1)
         self._overwrite[0] = hadoop.Options.Rename.OVERWRITE
@@ -100,7 +100,7 @@ class HadoopStore:
             stream.close()
 
     def write(self, name: str, text: str) -> None:
-        """Replaces the file by a rename that overwrites: one step on HDFS; an object store copies and deletes."""
+        """Replaces the file with a rename, which is atomic on HDFS. An object store copies and then deletes."""
         target = self._path(f"{self._root}/{name}")
         aside = self._path(target.getParent(), f"_{target.getName()}.tmp")
         stream = self._files.create(aside, True)

@@ -1,6 +1,6 @@
-"""What the driver and the source's own process tell each other: small files in a folder of the query's own.
+"""Passes messages between the driver and the data source as small files in a temporary directory.
 
-The source lives in a process that Spark starts on the driver's machine, and has nothing of the driver's but options.
+Spark runs the source in a separate process on the driver's machine and passes it nothing but options.
 """
 
 import json
@@ -18,8 +18,10 @@ _SEED = "seed"
 
 
 class SourceMailbox:
-    """A folder on the driver's machine. The driver writes the domain's record, whenever topics are admitted; the source
-    says when the query's first trigger is over, how its looks go, and when it finds that a topic is gone.
+    """A directory on the driver's machine that the driver and the source share.
+
+    The driver writes the domain record whenever it changes. The source reports the end of the first trigger, its offset
+    sampling statistics and any topic deletion that it detects.
     """
 
     def __init__(self, folder: str) -> None:
@@ -27,57 +29,57 @@ class SourceMailbox:
 
     @classmethod
     def make(cls) -> "SourceMailbox":
-        """A new folder, for a query that is about to start."""
+        """Creates a new directory for a query that is about to start."""
         return cls(tempfile.mkdtemp(prefix="totalorder-query-"))
 
     def remove(self) -> None:
-        """Takes the folder away; the query has ended."""
+        """Removes the directory after the query has ended."""
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def tell(self, record: DomainRecord) -> None:
-        """Hands the record over; it is in the checkpoint already."""
+        """Passes the record to the source. It must already be saved in the checkpoint."""
         self._write(_RECORD, record.encode())
 
     def _write(self, name: str, text: str) -> None:
-        """Replaces a file: whoever reads it has the one or the other."""
+        """Replaces a file atomically."""
         aside = self.folder / f"{name}.tmp"
         aside.write_text(text, encoding="utf-8")
         aside.replace(self.folder / name)
 
     def version(self) -> tuple[int, int]:
-        """Another one whenever a record was handed over."""
+        """Returns a value that changes whenever the driver writes the record."""
         found = os.stat(self.folder / _RECORD)
         return found.st_ino, found.st_mtime_ns
 
     def record(self) -> DomainRecord:
-        """The record that was handed over last. StateError when it is damaged."""
+        """Returns the latest record from the driver. Raises StateError if it is damaged."""
         return DomainRecord.decode((self.folder / _RECORD).read_text(encoding="utf-8"), str(self.folder / _RECORD))
 
     def give_seeds(self, seeds: Sequence[bytes]) -> None:
-        """Hands over the states that a recovered checkpoint's first batch brings to its shards."""
+        """Passes on the initial states that the first batch of a recovered checkpoint carries to the shards."""
         for shard, data in enumerate(seeds):
             (self.folder / f"{_SEED}-{shard}").write_bytes(data)
 
     def seeds(self) -> list[bytes]:
-        """Those that were handed over, in order of shards."""
+        """Returns the initial states in shard order."""
         found = sorted(self.folder.glob(f"{_SEED}-*"), key=lambda path: int(path.name.partition("-")[2]))
         return [path.read_bytes() for path in found]
 
     def say_first_trigger_over(self) -> None:
-        """Said by the source, once."""
+        """Reports the end of the first trigger. The source calls this once."""
         (self.folder / _LOOKED).touch()
 
     @property
     def is_first_trigger_over(self) -> bool:
-        """Whether the source has been asked for a second time, which is behind the first trigger."""
+        """Whether Spark has polled the source a second time, which means that the first trigger has finished."""
         return (self.folder / _LOOKED).exists()
 
     def say_topics_changed(self) -> None:
-        """Said by the source: the driver need not wait until it looks at topics the next time."""
+        """Makes the driver check the topics now instead of at its next poll. The source calls this."""
         (self.folder / _CHANGED).touch()
 
     def take_topics_changed(self) -> bool:
-        """Whether it was said since this was asked last."""
+        """Returns whether the source has reported a topic change since the last call."""
         try:
             (self.folder / _CHANGED).unlink()
         except FileNotFoundError:
@@ -85,11 +87,11 @@ class SourceMailbox:
         return True
 
     def say_looks(self, figures: Mapping[str, Any]) -> None:
-        """Said by the source with each batch that it plans: the figures of its looks."""
+        """Publishes the offset sampling statistics. The source calls this for each batch that it plans."""
         self._write(_FIGURES, json.dumps(figures))
 
     def looks(self) -> dict[str, Any]:
-        """The figures that were said last; empty before."""
+        """Returns the latest offset sampling statistics, or an empty dict if there are none yet."""
         try:
             found: dict[str, Any] = json.loads((self.folder / _FIGURES).read_text(encoding="utf-8"))
         except FileNotFoundError:

@@ -1,4 +1,7 @@
-"""What Spark's write-ahead log holds of each batch: where it ends in every partition, and the looks that cut it."""
+"""A batch's entry in Spark's write-ahead log: its end offsets, and the offset samples that divide it into slices.
+
+The stored format calls an offset sample a "look". A "place" is a partition's index in the list of all partitions.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -15,7 +18,7 @@ Ints = npt.NDArray[np.int64]
 
 
 class SliceEnd(NamedTuple):
-    """The part of a range before `end`, from the slice end before it on, belongs to slice number `slice`."""
+    """The end of a slice in one partition. The slice runs from the previous slice's end up to `end`, exclusive."""
 
     slice: int
     end: int
@@ -23,24 +26,24 @@ class SliceEnd(NamedTuple):
 
 VERSION = 1
 MAX_PLACES = 100_000
-"""Partitions of a domain."""
+"""The maximum number of partitions in a domain."""
 MAX_LOOKS = 2_000
-"""Looks within one batch."""
+"""The maximum number of offset samples in one batch."""
 MAX_ADVANCES = 20_000
-"""Of all looks of one batch together, besides one for each partition."""
+"""The maximum number of advances in all samples of one batch, in addition to one per partition."""
 MAX_NUMBER = 2**31 - 1
 MAX_OFFSET = 2**53
-"""So that no sum of what was checked overflows; a partition with a million records a second has 285 years to it."""
+"""Keeps sums of validated values from overflowing. At a million records per second, it lasts 285 years."""
 _FIELDS = frozenset({"version", "cut", "order", "ends", "looks"})
-_REMEDY = "Restore the checkpoint from a copy, or make it anew by `totalorder recover`"
+_REMEDY = "Restore the checkpoint from a backup, or rebuild it with `totalorder recover`"
 _SLICE_END: Callable[[tuple[int, int]], SliceEnd] = partial(tuple.__new__, SliceEnd)
-"""`SliceEnd._make` in half of its time, which is most of what `slices_of` takes."""
+"""Equivalent to `SliceEnd._make` but twice as fast. These calls dominate the cost of `slices_of`."""
 
 
 class Advance(NamedTuple):
-    """In a look the partition was further by so many offsets than in the look before.
+    """The number of offsets by which a partition advanced between two consecutive samples.
 
-    `place` counts partitions flat, in order of (topic number, partition), as `BatchEnd.places` does.
+    `place` is the partition's index in `BatchEnd.places`, which is sorted by (topic number, partition).
     """
 
     place: int
@@ -49,9 +52,10 @@ class Advance(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class SampleColumns:
-    """Looks, oldest first, as columns: look k has `sizes[k]` advances; `places` and `counts` have those of all in turn.
+    """Offset samples in columnar form, oldest first.
 
-    Iterating gives the advances of each look. Places ascend within a look.
+    Sample k has `sizes[k]` advances. `places` and `counts` hold the advances of all samples in sequence, with places
+    ascending within a sample. Iterating yields the advances of each sample.
     """
 
     sizes: tuple[int, ...] = ()
@@ -60,7 +64,7 @@ class SampleColumns:
 
     @classmethod
     def of(cls, looks: Iterable[Iterable[tuple[int, int]]]) -> Self:
-        """From the (place, count) pairs of each look."""
+        """Builds the columns from the (place, count) pairs of each sample."""
         rows = [list(look) for look in looks]
         pairs = list(chain.from_iterable(rows))
         return cls(
@@ -84,21 +88,23 @@ class SampleColumns:
 
     @cached_property
     def look_of(self) -> Ints:
-        """The number of each advance's look."""
+        """The index of the sample that each advance belongs to."""
         return np.repeat(np.arange(len(self.sizes)), self.columns[0])
 
 
 @dataclass(frozen=True, kw_only=True)
 class BatchEnd:
-    """The end of a batch, and so the beginning of the next.
+    """The end of a batch, which is also the start of the next one.
 
-    `cut` counts batches from 1 (0 is where the domain begins). `order` is the number of the list of topics that decides
-    ties, among those that the domain's record has; -1 for none. `ends` holds the next offset of each partition, by the
-    topic's number in the domain's record, in ascending order. `looks` are the looks within the batch, oldest first,
-    each as what had advanced since the look before (the first: since the batch's begin). What the last one lacks to the
-    ends is the last slice. So slice k holds what look k has and look k - 1 has not.
+    The constructor raises StateError if the values are inconsistent.
 
-    StateError when made of what cannot be.
+    Attributes:
+        cut: The batch's number, counted from 1. Cut 0 is the start of the domain.
+        order: The index of the tie-breaking topic list in `DomainRecord.orders`, or -1 for none.
+        ends: The next offset of each partition, by topic number in ascending order.
+        looks: The offset samples within the batch, oldest first. Each holds the advances since the previous sample or
+            the start of the batch. Slice k contains the records that sample k has and sample k - 1 does not. The last
+            slice contains the records between the last sample and `ends`.
     """
 
     cut: int
@@ -109,7 +115,7 @@ class BatchEnd:
     def __post_init__(self) -> None:
         problem = _problem_of_ends(self) or _problem_of_looks(self)
         if problem:
-            raise StateError(f"no batch can end like this: {problem}", remedy=_REMEDY)
+            raise StateError(f"Invalid batch offsets: {problem}", remedy=_REMEDY)
 
     @cached_property
     def flat(self) -> Ints:
@@ -118,7 +124,7 @@ class BatchEnd:
 
     @cached_property
     def shape(self) -> dict[int, int]:
-        """How many partitions each topic has, by its number, ascending."""
+        """The partition count of each topic, by topic number in ascending order."""
         return {number: len(ends) for number, ends in self.ends.items()}
 
     @property
@@ -127,7 +133,7 @@ class BatchEnd:
         return places_of(self.shape)
 
     def encode(self) -> dict[str, Any]:
-        """For Spark's log, as JSON has it: each look is a list place, count, place, count …"""
+        """Returns the JSON representation for Spark's log. Each sample is a flat list of place, count pairs."""
         flat = np.column_stack(self.looks.columns[1:]).ravel().tolist()
         bounds = accumulate(self.looks.sizes, initial=0)
         return {
@@ -140,22 +146,25 @@ class BatchEnd:
 
     @classmethod
     def decode(cls, content: Mapping[str, Any], where: str) -> Self:
-        """Reads `encode`; StateError, which names `where`, when it is damaged or of another version."""
+        """Parses the output of `encode`. Raises StateError, naming `where`, if it is damaged or of another version."""
         if not isinstance(content, Mapping) or "version" not in content:
-            raise StateError(f"{where} is damaged (no version)", remedy=_REMEDY)
+            raise StateError(f"Checkpoint file is damaged: {where} (no version)", remedy=_REMEDY)
         if type(content["version"]) is not int or content["version"] != VERSION:
             raise StateError(
-                f"{where} has version {content['version']!r:.40}; this program reads version {VERSION}",
-                remedy="Run the release that wrote it, or one whose CHANGELOG says that it converts this version",
+                f"Unsupported checkpoint version: {where} has version {content['version']!r:.40}; this release reads "
+                f"version {VERSION}",
+                remedy="Run the release that wrote it, or one that converts this version according to its CHANGELOG",
             )
         try:
             return cls(**_checked(content))
         except (StateError, ValueError) as error:
-            raise StateError(f"{where} is damaged ({getattr(error, 'what', error)})", remedy=_REMEDY) from None
+            raise StateError(
+                f"Checkpoint file is damaged: {where} ({getattr(error, 'what', error)})", remedy=_REMEDY
+            ) from None
 
 
 class Span(NamedTuple):
-    """What a batch has of one partition: offsets `begin` to before `end`, of the topic with this number."""
+    """A batch's offset range (`end` exclusive) in one partition of the topic with this number."""
 
     number: int
     partition: int
@@ -165,12 +174,12 @@ class Span(NamedTuple):
 
 
 def places_of(shape: Mapping[int, int]) -> list[tuple[int, int]]:
-    """(topic number, partition) of each place, from the count of partitions by number."""
+    """Returns the (topic number, partition) of each place, given each topic's partition count."""
     return [(number, partition) for number in sorted(shape) for partition in range(shape[number])]
 
 
 def laid_out(ends: Mapping[int, tuple[int, ...]], shape: Mapping[int, int], default: Ints) -> Ints:
-    """`ends` as an array by the places of `shape`, which has all of them; what `ends` has not is as in `default`."""
+    """Flattens `ends` to the places of `shape`, which must include them all. Other places keep their `default`."""
     result = default.copy()
     first = 0
     for number, partitions in shape.items():
@@ -181,10 +190,10 @@ def laid_out(ends: Mapping[int, tuple[int, ...]], shape: Mapping[int, int], defa
 
 
 def slices_of(begin: BatchEnd, end: BatchEnd, starts: Mapping[tuple[int, int], int]) -> list[Span]:
-    """What the batch from `begin` to `end` has, by place; partitions with nothing are left out.
+    """Returns the non-empty offset ranges of the batch from `begin` to `end`, in order of place.
 
-    A topic or partition that `begin` has not begins at what `starts` says of (topic number, partition), else at 0; a
-    topic that `end` has not was retired. StateError when `end` is not that of the batch behind `begin`.
+    A partition that is not in `begin` starts at `starts[topic number, partition]`, or at 0. A topic that is not in
+    `end` was retired. Raises StateError if `end` does not directly follow `begin`.
     """
     begins = _begins(begin, end, starts)
     rows, bounds = _slice_ends(begins, end)
@@ -199,9 +208,9 @@ def slices_of(begin: BatchEnd, end: BatchEnd, starts: Mapping[tuple[int, int], i
 
 
 def _begins(begin: BatchEnd, end: BatchEnd, starts: Mapping[tuple[int, int], int]) -> Ints:
-    """Where the batch begins, by the places of `end`."""
+    """Returns the batch's start offset for each place of `end`."""
     if end.cut != begin.cut + 1:
-        raise _contradiction(begin, end, "one does not follow the other")
+        raise _contradiction(begin, end, "they are not consecutive")
     if begin.shape == end.shape:
         return begin.flat
     for number, partitions in begin.shape.items():
@@ -211,7 +220,7 @@ def _begins(begin: BatchEnd, end: BatchEnd, starts: Mapping[tuple[int, int], int
 
 
 def _slice_ends(begins: Ints, end: BatchEnd) -> tuple[list[tuple[int, int]], list[int]]:
-    """(slice, its end) of all partitions, by place and slice, and where each place's begin in that list."""
+    """Returns all (slice, end offset) pairs, sorted by place and slice, and the index of each place's first pair."""
     _, places, counts = end.looks.columns
     looked = begins.copy()
     np.add.at(looked, places, counts)
@@ -232,14 +241,14 @@ def _too_short(end: BatchEnd, looked: Ints) -> StateError:
     place = int(np.argmax(looked > end.flat))
     number, partition = end.places[place]
     return StateError(
-        f"cut {end.cut} ends partition {partition} of topic number {number} at {end.flat[place]}, before its begin "
-        f"with its looks ({looked[place]})",
+        f"Invalid batch offsets: cut {end.cut} ends partition {partition} of topic number {number} at "
+        f"{end.flat[place]}, but its start offset and samples reach {looked[place]}",
         remedy=_REMEDY,
     )
 
 
 def _contradiction(begin: BatchEnd, end: BatchEnd, problem: str) -> StateError:
-    return StateError(f"cuts {begin.cut} and {end.cut} are no begin and end of one batch: {problem}", remedy=_REMEDY)
+    return StateError(f"Invalid batch between cuts {begin.cut} and {end.cut}: {problem}", remedy=_REMEDY)
 
 
 def _ints(values: tuple[int, ...]) -> Ints:
@@ -249,21 +258,21 @@ def _ints(values: tuple[int, ...]) -> Ints:
 
 
 def _checked(content: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments of BatchEnd, of the right types; ValueError when they are not."""
+    """Returns the arguments for BatchEnd. Raises ValueError if a field is missing, unknown or of the wrong type."""
     if content.keys() != _FIELDS:
-        raise ValueError(f"its fields are {sorted(map(str, content))!r:.200}")
+        raise ValueError(f"unexpected set of fields: {sorted(map(str, content))!r:.200}")
     ends, looks = content["ends"], content["looks"]
     if not isinstance(ends, Mapping) or not isinstance(looks, list | tuple):
-        raise ValueError("its ends are no mapping or its looks no list")
+        raise ValueError("'ends' must be a mapping and 'looks' must be a list")
     rows = [*ends.values(), *looks]
     if not all(isinstance(row, list | tuple) for row in rows):
-        raise ValueError("an entry of its ends or looks is no list")
+        raise ValueError("every entry of 'ends' and 'looks' must be a list")
     if any(len(look) % 2 for look in looks):
-        raise ValueError("a look has a place without a count")
+        raise ValueError("a sample has a partition index without a count")
     numbers = {_number(text): tuple(row) for text, row in ends.items()}
     pairs = tuple(chain.from_iterable(looks))
     if not {type(content["cut"]), type(content["order"]), *map(type, chain(*numbers.values(), pairs))} <= {int}:
-        raise ValueError("what must be an integer is none")
+        raise ValueError("a value is not an integer")
     return {
         "cut": content["cut"],
         "order": content["order"],
@@ -275,20 +284,20 @@ def _checked(content: Mapping[str, Any]) -> dict[str, Any]:
 def _number(text: Any) -> int:
     if isinstance(text, str) and len(text) <= 10 and text.isascii() and text.isdigit() and str(int(text)) == text:
         return int(text)
-    raise ValueError(f"{text!r:.40} is no topic's number")
+    raise ValueError(f"invalid topic number {text!r:.40}")
 
 
 def _problem_of_ends(end: BatchEnd) -> str:
-    """What is wrong with all but the looks; nothing when all is well."""
+    """Describes the first problem outside the samples, or returns an empty string."""
     if not 0 <= end.cut <= MAX_OFFSET or not -1 <= end.order <= MAX_NUMBER:
-        return f"cut {end.cut} with order {end.order}"
+        return f"cut {end.cut} or order {end.order} is out of range"
     numbers = list(end.ends)
     if numbers != sorted(numbers) or (numbers and not 0 <= numbers[0] <= numbers[-1] <= MAX_NUMBER):
-        return "its topics' numbers do not ascend, or are out of range"
+        return "the topic numbers are not ascending or are out of range"
     if not all(end.ends.values()):
         return "a topic has no partition"
     if sum(map(len, end.ends.values())) > MAX_PLACES:
-        return f"it has more than {MAX_PLACES:,} partitions"
+        return f"there are more than {MAX_PLACES:,} partitions"
     offsets = [bound for ends in end.ends.values() for bound in (min(ends), max(ends))]
     if offsets and not 0 <= min(offsets) <= max(offsets) <= MAX_OFFSET:
         return "an offset is out of range"
@@ -296,24 +305,24 @@ def _problem_of_ends(end: BatchEnd) -> str:
 
 
 def _problem_of_looks(end: BatchEnd) -> str:
-    """What is wrong with the looks, when all else is well."""
+    """Describes the first problem in the samples, or returns an empty string. The other fields must be valid."""
     looks = end.looks
     if not looks.sizes:
-        return "there are advances without a look" if looks.places or looks.counts else ""
+        return "there are advances without a sample" if looks.places or looks.counts else ""
     if len(looks) > MAX_LOOKS or len(looks.places) > MAX_ADVANCES + len(end.flat):
-        return f"{len(looks):,} looks with {len(looks.places):,} advances are too many"
+        return f"{len(looks):,} samples with {len(looks.places):,} advances are too many"
     try:
         sizes, places, counts = looks.columns
     except OverflowError:
-        return "the place or count of an advance is out of range"
+        return "the partition index or count of an advance is out of range"
     if sizes.min() < 1 or not sizes.sum() == len(places) == len(counts):
-        return "a look is empty, or its columns differ in length"
+        return "a sample is empty, or the columns differ in length"
     if places.min() < 0 or places.max() >= len(end.flat):
-        return "an advance is of no partition"
+        return "an advance refers to an unknown partition"
     if counts.min() < 1 or counts.max() > MAX_OFFSET:
         return "the count of an advance is out of range"
     if np.any((np.diff(looks.look_of) == 0) & (np.diff(places) <= 0)):
-        return "the places of a look do not ascend"
+        return "the partition indexes of a sample are not ascending"
     if np.any(np.bincount(places, weights=counts, minlength=len(end.flat)) > end.flat):
-        return "the looks have more than the ends"
+        return "the samples exceed the end offsets"
     return ""

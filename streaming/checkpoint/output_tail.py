@@ -1,4 +1,4 @@
-"""What the domain's stamps and grants hold already: a checkpoint that does not account for it is behind."""
+"""Reads the end of the stamps and grants topics, to detect a checkpoint that is older than the job's output."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -12,18 +12,18 @@ from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import decode_part
 
 _LOOK_BACK = 4
-"""Records at a partition's end that are looked at: the last one may repeat an older batch, since the sink writes at
-least once."""
+"""How many records to read from the end of each partition. The sink writes at least once, so the last record can be a
+duplicate from an older batch."""
 _OLD = (
-    "State was lost, the checkpoint is an old copy, control_key_file has other keys than when that batch ran, or "
-    "another sequencer writes to this domain: restore the newest checkpoint or the keys, or make the checkpoint anew "
-    "by `totalorder recover`"
+    "Possible causes: state was lost, the checkpoint is an old copy, the keys in control_key_file changed after that "
+    "batch ran, or another sequencer writes to this domain. Restore the newest checkpoint or the keys, or rebuild the "
+    "checkpoint with `totalorder recover`"
 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Tail:
-    """The newest batch of one stamps partition, as far as it was written; every part of it says this."""
+    """The newest batch in a stamps partition. It may be incomplete, since each of its records carries these fields."""
 
     batch: int
     time_ms: int
@@ -32,8 +32,12 @@ class Tail:
 
 @dataclass(frozen=True, kw_only=True)
 class OutputTail:
-    """`tails` by stamps partition; `next_offsets` of what the newest batches on stamps advance; `answered` is the
-    newest answer to a control record: its batch, and the record's offset. A domain without any of it has the defaults.
+    """The job's most recent output. The defaults describe a domain that has written nothing.
+
+    Attributes:
+        tails: The newest batch in each stamps partition.
+        next_offsets: The next offset of each event partition that the newest stamped batches advanced.
+        answered: The batch number and the control offset of the newest response to a control record.
     """
 
     tails: Mapping[int, Tail] = field(default_factory=dict)
@@ -41,40 +45,40 @@ class OutputTail:
     answered: tuple[int, int] = (0, -1)
 
     def without(self, topic_ids: Collection[str]) -> Self:
-        """The same without the offsets of topics with these ids."""
+        """Returns a copy without the offsets of these topics."""
         kept = {source: offset for source, offset in self.next_offsets.items() if source.topic_id not in topic_ids}
         return replace(self, next_offsets=kept)
 
     @property
     def stamped(self) -> Tail | None:
-        """The newest batch on stamps, in whatever partition."""
+        """The newest batch in any stamps partition."""
         return max(self.tails.values(), key=lambda tail: tail.batch, default=None)
 
     @property
     def newest(self) -> int:
-        """The newest batch of which anything is there; 0 for none. Answers are written before stamps."""
+        """The newest batch that wrote anything, or 0. A batch writes its responses before its stamps."""
         return max(self.stamped.batch if self.stamped else 0, self.answered[0])
 
     def is_past(self, offsets: Mapping[Source, int], starts: Mapping[Source, int], control: Source) -> bool:
-        """Whether a record from these offsets on is stamped or answered; a source without one begins at `starts`."""
+        """Returns whether a record at or after `offsets` was stamped or answered. `starts` supplies missing offsets."""
         return self.answers_are_past(offsets, control) or self.stamps_are_past(offsets, starts, control)
 
     def stamps_are_past(self, offsets: Mapping[Source, int], starts: Mapping[Source, int], control: Source) -> bool:
-        """The same of the newest batch on stamps alone; the control records of that one are told by its answers."""
+        """Like `is_past`, but only for the newest stamped batch. Its responses show which control records it read."""
         if any(end > offsets.get(at, starts.get(at, 0)) for at, end in self.next_offsets.items()):
             return True
         answered_in_it = self.stamped is not None and self.answered[0] == self.stamped.batch
         return answered_in_it and self.answers_are_past(offsets, control)
 
     def answers_are_past(self, offsets: Mapping[Source, int], control: Source) -> bool:
-        """Whether a control record from these offsets on is answered."""
+        """Returns whether a control record at or after `offsets` was answered."""
         return self.answered[1] >= offsets.get(control, 0)
 
 
 def read_written(settings: Settings, partitions: Mapping[str, int]) -> OutputTail:
-    """Reads the ends of stamps and of grants; `partitions` counts those of the topics that exist.
+    """Reads the end of the stamps and grants topics. `partitions` has the partition count of each existing topic.
 
-    WireError for a record there that the sequencer cannot have written; BrokerUnavailable.
+    Raises WireError for a record that the sequencer cannot have written, or BrokerUnavailable.
     """
     topics = settings.own_topics
     counts = {topic: partitions.get(topic, 0) for topic in (topics.stamps, topics.grants)}
@@ -92,8 +96,9 @@ def _part(domain: str, record: Any) -> StampedBatch:
     part = decode_part(record.value)
     if (part.domain, part.partition) != (domain, record.partition):
         raise WireError(
-            f"{record.topic}[{record.partition}] has a stamp of {part.domain}[{part.partition}] at {record.offset}",
-            remedy="Look for another writer and restrict it",
+            f"Stamp in the wrong partition: {record.topic}[{record.partition}] has a stamp for "
+            f"{part.domain}[{part.partition}] at offset {record.offset}",
+            remedy="Find the other client that writes to this topic, and revoke its access",
         )
     return part
 
@@ -118,16 +123,19 @@ def _written(parts: Sequence[StampedBatch], answers: Iterable[bytes]) -> OutputT
 
 
 def require_reached(tails: Mapping[int, Tail], batch: int, where: str) -> None:
-    """StateError where a state at the end of `batch` cannot go on to the newest batch on stamps."""
+    """Raises StateError if the newest stamped batch is more than one batch ahead of the state after `batch`."""
     newest = max((tail.batch for tail in tails.values()), default=0)
     if batch + 1 < newest:
-        raise StateError(f"{where} stands at batch {batch}, and stamps have batch {newest}", remedy=_OLD)
+        raise StateError(
+            f"Checkpoint is out of date: {where} is at batch {batch}, but the stamps topic has batch {newest}",
+            remedy=_OLD,
+        )
 
 
 def require_agreement(tails: Mapping[int, Tail], batch: int, digests: Mapping[int, str], time_ms: int | None) -> None:
-    """StateError where stamps have a batch with other content than the one at hand.
+    """Raises StateError if the stamps topic has this batch with different content.
 
-    `digests` are those of the partitions that the caller has; the batch's time, where it is known, counts for all.
+    `digests` covers only the caller's partitions. The batch time, if given, is compared in all partitions.
     """
     for partition, tail in tails.items():
         if tail.batch != batch:
@@ -135,7 +143,7 @@ def require_agreement(tails: Mapping[int, Tail], batch: int, digests: Mapping[in
         digest = digests.get(partition, tail.digest)
         if digest != tail.digest or time_ms not in (None, tail.time_ms):
             raise StateError(
-                f"batch {batch} of stamps partition {partition} has the digest {tail.digest[:12]} and the time "
-                f"{tail.time_ms}, and by this checkpoint it has {digest[:12]} and {time_ms}",
+                f"Checkpoint does not match the stamps: batch {batch} of stamps partition {partition} has digest "
+                f"{tail.digest[:12]} and time {tail.time_ms}, but the checkpoint gives {digest[:12]} and {time_ms}",
                 remedy=_OLD,
             )

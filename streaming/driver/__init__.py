@@ -1,4 +1,4 @@
-"""What the job's driver does before and beside the Spark query.
+"""The driver's tasks before and alongside the Spark query.
 
 `preflight` decides whether the job may start, from facts that `topic_admin` and `log_reader` collect. `claims` makes
 sure that one job owns the domain. While the job runs, `snapshots` saves its state to Kafka and `batch_log` logs

@@ -1,4 +1,4 @@
-"""What the log says of finished batches: a summary every few seconds, or a line for each."""
+"""Logs finished batches: a summary every few seconds, or one line per batch."""
 
 import time
 from collections.abc import Callable
@@ -8,12 +8,13 @@ from typing import Any
 from totalorder.streaming.query.progress import BatchProgress
 
 PERIOD_S = 5.0
-"""How far apart summaries are at least; one after a longer silence comes at once."""
+"""The minimum time between summaries. The first batch after a longer idle period is logged immediately."""
 
 
 class BatchLog:
-    """Gathers batches, and says what has come. `now_s` is the time in seconds, `stood_s` how long the job stood still
-    since that was asked last.
+    """Collects finished batches and logs them.
+
+    `now_s` returns the time in seconds. `stood_s` returns the length of the longest stall since it was last called.
     """
 
     def __init__(
@@ -33,16 +34,16 @@ class BatchLog:
         self._told_of_unsigned = False
 
     def add(self, batch: BatchProgress) -> None:
-        """Takes note of a finished batch."""
+        """Records a finished batch."""
         self._gathered.append(batch)
 
     def say_if_due(self) -> None:
-        """Says what has been gathered when enough time has gone by."""
+        """Logs the collected batches if a summary is due."""
         if self._verbose or self._said_s is None or self._now_s() - self._said_s >= PERIOD_S:
             self.say()
 
     def say(self) -> None:
-        """Says what has been gathered."""
+        """Logs the collected batches."""
         batches, self._gathered = self._gathered, []
         if not batches:
             return
@@ -64,23 +65,26 @@ class BatchLog:
             self._log.warning("events without a topic left out", count=count, at=named)
 
     def _warn_of_late(self, batches: list[BatchProgress]) -> None:
-        """Somebody still writes to a topic that was retired; it is read a moment longer."""
+        """Warns that a producer still writes to a retired topic, which the source reads briefly after retirement."""
         if count := sum(batch.figures["late"] for batch in batches):
             self._log.warning("events of retired topics left out", count=count)
 
     def _warn_of_unsigned(self, batches: list[BatchProgress]) -> None:
-        """Once: whoever writes such records may write any number of them. The figures count on."""
+        """Warns only once, because a client can write any number of unsigned records. They are all still counted."""
         if not self._told_of_unsigned and sum(batch.figures["unsigned"] for batch in batches):
             self._told_of_unsigned = True
             self._log.warning(
-                "control records refused that no key of control_key_file has signed",
-                remedy="Give subscribers their control_key, or find out who writes to control",
+                "unsigned control records rejected",
+                remedy="Give each subscriber a control_key from control_key_file, or find out which client writes to "
+                "the control topic",
             )
 
 
 def _of_looks(batches: list[BatchProgress]) -> dict[str, int]:
-    """`look_ms` is the longest look of a minute. `silent`, where there are any, counts partitions that looks went on
-    without: for those the promise of looks does not hold.
+    """Returns the log fields for offset sampling.
+
+    `look_ms` is the duration of the slowest sample in the last minute. `silent` is present if samples had to leave out
+    unresponsive partitions, and counts them. The real-time order guarantee does not hold for those partitions.
     """
     most = {name: max(float(batch.looks.get(name, 0)) for batch in batches) for name in ("longest_ms", "silent")}
     silent = {"silent": round(most["silent"])} if most["silent"] else {}
@@ -103,7 +107,7 @@ def _one(batch: BatchProgress) -> dict[str, Any]:
 
 
 def _several(batches: list[BatchProgress]) -> dict[str, Any]:
-    """`trigger_ms` is the median, `longest_ms` the longest."""
+    """Returns the fields of a summary. `trigger_ms` is the median batch duration and `longest_ms` the maximum."""
     triggers_ms = [batch.durations_ms.get("triggerExecution", 0) for batch in batches]
     return {
         "newest": batches[-1].figures["batch"],

@@ -1,4 +1,4 @@
-"""Which checkpoint a domain belongs to: the first claim on control says it (docs/adr/0013)."""
+"""Decides which checkpoint owns a domain: the first claim on the control topic wins (docs/adr/0013)."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -14,43 +14,44 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 
 @dataclass(frozen=True, kw_only=True)
 class FirstClaim:
-    """The claim that holds: its owner's identity, and its offset on control."""
+    """The winning claim: its owner's identity and its offset on the control topic."""
 
     owner: str
     offset: int
 
 
 def first_claim(settings: Settings, incarnation: int) -> FirstClaim | None:
-    """The claim of this incarnation that holds; None where nobody has claimed it yet. BrokerUnavailable."""
+    """Returns the winning claim for this incarnation, or None if there is none. Can raise BrokerUnavailable."""
     with reading.reader(settings) as consumer:
         return _known(consumer, settings).get(incarnation)
 
 
 def known(settings: Settings) -> dict[int, FirstClaim]:
-    """The claim that holds, by incarnation, of all that were claimed yet. BrokerUnavailable."""
+    """Returns the winning claim of every incarnation so far. Can raise BrokerUnavailable."""
     with reading.reader(settings) as consumer:
         return _known(consumer, settings)
 
 
 def hold(settings: Settings, record: DomainRecord) -> FirstClaim:
-    """Claims the domain for a checkpoint whose record is written already; PreflightFailed where another was first.
+    """Claims the domain for a checkpoint whose record is already saved. Raises PreflightFailed if another was first.
 
-    What counts is the log up to the claim's own place, which is the same for everybody who reads it.
+    Only the records up to the new claim's offset count, so every reader reaches the same result.
     """
     claim = _claim_of(record)
     offset = repeat(settings, record)
     with reading.reader(settings) as consumer:
         first = _known(consumer, settings, offset + 1).get(claim.incarnation)
     if first is None:
-        raise PreflightFailed(f"the claim of incarnation {claim.incarnation} does not follow one that holds")
+        raise PreflightFailed(f"Cannot claim incarnation {claim.incarnation}: the previous one has no valid claim")
     if first.owner != record.identity:
         raise PreflightFailed(is_anothers(settings, first))
     return first
 
 
 def repeat(settings: Settings, record: DomainRecord) -> int:
-    """Writes the checkpoint's claim, and returns its offset. Of one that holds the domain already, it asks its workers
-    for a snapshot.
+    """Writes the checkpoint's claim and returns its offset.
+
+    If the checkpoint already owns the domain, the repeated claim makes its workers write a snapshot.
     """
     return writer.write(settings, settings.own_topics.control, encode_claim(_claim_of(record)))
 
@@ -60,8 +61,10 @@ def _claim_of(record: DomainRecord) -> Claim:
 
 
 def successor(settings: Settings, record: DomainRecord, behind: int) -> FirstClaim | None:
-    """The claim, from offset `behind` of control on, by which a recovered checkpoint has taken the domain over; None
-    where there is none. The job stops when it meets such a claim, so batches that are over had none.
+    """Returns the claim with which a recovered checkpoint took over the domain, or None.
+
+    The search starts at the given offset of the control topic. The job stops when it reads such a claim, so completed
+    batches cannot contain one.
     """
     own = -1 if record.claim is None else record.claim
     with reading.reader(settings) as consumer:
@@ -72,18 +75,19 @@ def successor(settings: Settings, record: DomainRecord, behind: int) -> FirstCla
 
 
 def is_anothers(settings: Settings, first: FirstClaim) -> str:
-    """Why a checkpoint may not sequence a domain that was claimed by another one."""
+    """Returns the error text for a domain that another checkpoint has claimed."""
     return (
-        f"domain {settings.domain} belongs to another checkpoint than {settings.checkpoint_dir}: to the one whose "
-        f"domain.json has the identity {first.owner}, by the claim at offset {first.offset} of "
-        f"{settings.own_topics.control}; give that checkpoint, or another domain (where that one is lost, `totalorder "
-        "recover` makes it anew; where nothing was stamped yet, delete all topics of the domain)"
+        f"Domain belongs to another checkpoint: {settings.domain} was claimed at offset {first.offset} of "
+        f"{settings.own_topics.control} by the checkpoint with identity {first.owner} in its domain.json, not by "
+        f"{settings.checkpoint_dir}. Use that checkpoint or another domain. If the checkpoint is lost, rebuild it with "
+        "`totalorder recover`. If nothing was stamped yet, delete all of the domain's topics"
     )
 
 
 def _known(consumer: KafkaConsumer, settings: Settings, before: int | None = None) -> dict[int, FirstClaim]:
-    """Those on control below offset `before`. A claim of an incarnation counts behind one of the incarnation before:
-    else a foreign one could take what nobody has come to yet.
+    """Returns the winning claims below offset `before`.
+
+    A claim counts only after a claim for the previous incarnation. Otherwise a stray claim could reserve a future one.
     """
     found: dict[int, FirstClaim] = {}
     for offset, claim in _claims(consumer, settings, 0, before):
@@ -95,7 +99,7 @@ def _known(consumer: KafkaConsumer, settings: Settings, before: int | None = Non
 def _claims(
     consumer: KafkaConsumer, settings: Settings, behind: int, before: int | None
 ) -> Iterator[tuple[int, Claim]]:
-    """Those on control from offset `behind` on, below `before`, and the offset of each."""
+    """Yields the offset and claim of each claim record in the given offset range of the control topic."""
     ((control, (begin, end)),) = reading.held(consumer, {settings.own_topics.control: 1}).items()
     ranges = {control: (max(begin, behind), end if before is None else before)}
     for record in reading.records(consumer, ranges, settings.broker_timeout_s):

@@ -1,4 +1,4 @@
-"""What Kafka has of a domain's past, read to recover its state: snapshots, stamps, control, grants and cuts."""
+"""Reads a domain's history from its state, stamps, control, grants and cuts topics, for start-up and recovery."""
 
 import contextlib
 import time
@@ -22,26 +22,27 @@ from totalorder.sequencer.wire.stamps import StampedBatch
 
 _POLL_MS = 200
 _AHEAD, _AHEAD_BYTES = 256, 64_000_000
-"""Batches of one partition that wait for another, and what they take; one that is so far ahead is not read on."""
+"""A stamps partition is paused when this many of its batches, or bytes, are waiting for another partition."""
 _NEWEST_CUTS = 512
-"""Records at the end of cuts among which there is a key cut, even where many came twice."""
+"""This many records at the end of the cuts topic include a key cut, even if many of them are duplicates."""
 
 
 def written_ranges(settings: Settings) -> Ranges:
-    """What stamps, grants and cuts hold now."""
+    """Returns the current offset ranges of the stamps, grants and cuts topics."""
     topics = settings.own_topics
     with reading.reader(settings) as consumer:
         return reading.held(consumer, {topics.stamps: settings.stamps_partitions, topics.grants: 1, topics.cuts: 1})
 
 
 def ends_of(ranges: Ranges) -> dict[TopicPartition, int]:
-    """Up to where they go. Where they begin retention decides, at any time."""
+    """Returns only the end offsets. Retention can move the start offsets at any time."""
     return {at: end for at, (_, end) in ranges.items()}
 
 
 def marks(settings: Settings, most: int) -> list[SnapshotMark]:
-    """The snapshots that were whole, newest first, so many at most. Records that are no marks say nothing: there may be
-    older ones that are. BrokerUnavailable.
+    """Returns the marks of up to `most` complete snapshots, newest first. Can raise BrokerUnavailable.
+
+    Malformed records are ignored, because an older mark may still be valid.
     """
     found: deque[SnapshotMark] = deque(maxlen=most)
     with reading.reader(settings) as consumer:
@@ -54,7 +55,7 @@ def marks(settings: Settings, most: int) -> list[SnapshotMark]:
 
 
 def snapshot(settings: Settings, mark: SnapshotMark) -> Snapshot:
-    """The snapshot of a mark. StateError or WireError where it is not whole, or not what a sequencer writes."""
+    """Reads the snapshot of a mark. Raises StateError or WireError if it is incomplete or malformed."""
     assembler = SnapshotAssembler(mark=mark)
     with reading.reader(settings) as consumer:
         ranges = reading.held(consumer, {settings.own_topics.state: 1})
@@ -65,7 +66,7 @@ def snapshot(settings: Settings, mark: SnapshotMark) -> Snapshot:
 
 
 def behind(ranges: Ranges, mark: SnapshotMark, stamps: str) -> Ranges:
-    """The ranges, of stamps only what can lie behind a snapshot."""
+    """Narrows the stamps ranges to the offsets that can contain batches after the snapshot."""
     begins = dict(enumerate(mark.stamps_begins))
     return {
         at: (max(begin, begins.get(at.partition, 0)) if at.topic == stamps else begin, end)
@@ -74,9 +75,9 @@ def behind(ranges: Ranges, mark: SnapshotMark, stamps: str) -> Ranges:
 
 
 def batches(settings: Settings, ranges: Ranges, log: StampsLog) -> Iterator[tuple[StampedBatch, ...]]:
-    """Every batch that all stamps partitions have, in order; `log` then has the rest.
+    """Yields, in order, every batch that all stamps partitions have. The remaining records stay in `log`.
 
-    WireError, Contradiction, StateError for what is not a whole past; BrokerUnavailable.
+    Raises WireError, Contradiction or StateError if the history is damaged or incomplete, or BrokerUnavailable.
     """
     mine = {at: bounds for at, bounds in ranges.items() if at.topic == settings.own_topics.stamps}
     waiting = {at: end for at, (begin, end) in mine.items() if begin < end}
@@ -91,8 +92,8 @@ def batches(settings: Settings, ranges: Ranges, log: StampsLog) -> Iterator[tupl
                 heard_s = time.monotonic()
             elif time.monotonic() > heard_s + settings.broker_timeout_s:
                 raise BrokerUnavailable(
-                    f"the broker sent nothing of {settings.own_topics.stamps} for {settings.broker_timeout_s:g} s",
-                    remedy="Look at the broker; starting again is safe",
+                    f"Fetch timed out: no records from {settings.own_topics.stamps} in {settings.broker_timeout_s:g} s",
+                    remedy="Check the broker. It is safe to try again",
                 )
             for at, records in found.items():
                 for record in records:
@@ -104,7 +105,7 @@ def batches(settings: Settings, ranges: Ranges, log: StampsLog) -> Iterator[tupl
 
 
 def _pause(consumer: KafkaConsumer, waiting: Mapping[TopicPartition, int], log: StampsLog) -> bool:
-    """Lets partitions that are far ahead wait for the others; False where none is left to be read."""
+    """Pauses partitions that are far ahead of the others. Returns False if no partition is left to read."""
     ahead = {at for at in waiting if any(map(gt, log.waiting(at.partition), (_AHEAD, _AHEAD_BYTES)))}
     consumer.pause(*ahead)
     consumer.resume(*(waiting.keys() - ahead))
@@ -112,15 +113,16 @@ def _pause(consumer: KafkaConsumer, waiting: Mapping[TopicPartition, int], log: 
 
 
 def requests(settings: Settings, wanted: int) -> Generator[tuple[int, bytes], None, None]:
-    """Offset and value of every record on control from offset `wanted` on, as batches have them. StateError where the
-    first are gone.
+    """Yields the offset and value of each control record from offset `wanted`, truncated as a batch would.
+
+    Raises StateError if that offset has been deleted.
     """
     with reading.reader(settings) as consumer:
         ((control, (begin, end)),) = reading.held(consumer, {settings.own_topics.control: 1}).items()
         if begin > wanted:
             raise StateError(
-                f"{control.topic} begins at offset {begin}, and {wanted} is needed: who subscribed to what is lost",
-                remedy="Begin a new domain, and let control keep everything",
+                f"Subscription history lost: {control.topic} starts at offset {begin}, but offset {wanted} is needed",
+                remedy="Start a new domain, and keep unlimited retention on its control topic",
             )
         for record in reading.records(consumer, {control: (wanted, end)}, settings.broker_timeout_s):
             yield record.offset, (record.value or b"")[: MAX_CONTROL_BYTES + 1]
@@ -128,8 +130,13 @@ def requests(settings: Settings, wanted: int) -> Generator[tuple[int, bytes], No
 
 @dataclass(frozen=True, kw_only=True)
 class BatchResponses:
-    """What grants have of a batch and of those behind it: `answers`, and by key the g of the newest. `topic_by` is what
-    grants say that names topics, None where there is none; `time_ms` Kafka's time of the last record.
+    """The responses on the grants topic from a given batch onwards.
+
+    Attributes:
+        answers: The responses.
+        newest_g: The global sequence number of the newest response for each record key.
+        topic_by: The `topic_by` setting that the grants record, or None if there is no grant.
+        time_ms: The Kafka timestamp of the last response.
     """
 
     answers: tuple[Answer, ...]
@@ -138,17 +145,17 @@ class BatchResponses:
     time_ms: int
 
     def has(self, answer: Answer) -> bool:
-        """Whether it is there, or one that stands in its place by now."""
+        """Returns whether the topic has this response or a newer one with the same key."""
         return self.newest_g.get(answer_key(answer), 0) >= answer.g
 
 
 def verdicts(settings: Settings, ranges: Ranges) -> Verdicts:
-    """What grants say of the requests. WireError for what is no answer; BrokerUnavailable."""
+    """Reads which requests the job accepted and rejected. Can raise WireError or BrokerUnavailable."""
     return Verdicts.of(answer for answer, _ in _answers(settings, ranges))
 
 
 def _answers(settings: Settings, ranges: Ranges) -> Iterator[tuple[Answer, int]]:
-    """All that grants have, each with Kafka's time of it."""
+    """Yields every response on the grants topic with its Kafka timestamp."""
     grants = {at: bounds for at, bounds in ranges.items() if at.topic == settings.own_topics.grants}
     with reading.reader(settings) as consumer:
         for record in reading.records(consumer, grants, settings.broker_timeout_s):
@@ -156,7 +163,7 @@ def _answers(settings: Settings, ranges: Ranges) -> Iterator[tuple[Answer, int]]
 
 
 def answers_since(settings: Settings, ranges: Ranges, batch: int) -> BatchResponses:
-    """The answers of this batch and of those behind it. WireError for what is no answer; BrokerUnavailable."""
+    """Reads the responses of this batch and later ones. Can raise WireError or BrokerUnavailable."""
     found: list[Answer] = []
     newest_g: dict[bytes, int] = {}
     topic_by, time_ms = None, 0
@@ -170,20 +177,22 @@ def answers_since(settings: Settings, ranges: Ranges, batch: int) -> BatchRespon
 
 
 def first_cut(settings: Settings, ranges: Ranges) -> Cut:
-    """The domain's first cut. StateError where it is gone."""
+    """Returns the domain's first cut. Raises StateError if it has expired."""
     at, (begin, end) = _cuts(settings, ranges)
     found = _newest(settings, at, begin, min(end, begin + 1))
     if not found or found[0].cut != 1:
         raise StateError(
-            f"{at.topic} does not begin with cut 1 any more: where the domain begins cannot be known",
-            remedy="Without a snapshot it is needed: begin a new domain, and keep stamps and cuts longer",
+            f"Cannot recover: {at.topic} no longer starts with cut 1, so the domain's start offsets are unknown",
+            remedy="Recovery needs that cut or a snapshot. Start a new domain with longer stamps and cuts retention",
         )
     return found[0]
 
 
 def newest_cuts(settings: Settings, ranges: Ranges, *, behind: Cut | None = None) -> tuple[Cut, ...]:
-    """The contents that the newest cut has come with, the one that counts last; none where there are no cuts, or no key
-    cut among them. That is not needed `behind` a cut that is known, which is the newest where there is no other.
+    """Returns every version of the newest cut, with the effective one last.
+
+    The result is empty if the topic has no key cut. If the caller passes a known cut, no key cut is needed, and the
+    known cut is returned when nothing follows it.
     """
     at, (begin, end) = _cuts(settings, ranges)
     if behind is not None:
@@ -205,7 +214,10 @@ def _newest(settings: Settings, at: TopicPartition, begin: int, end: int, behind
 
 
 def settle(settings: Settings, settle_s: float, say: Callable[[str], None]) -> Ranges:
-    """What is written once nothing has been added for `settle_s`; StateError where that takes ten times as long."""
+    """Waits until nothing is written for `settle_s` seconds, then returns the offset ranges.
+
+    Raises StateError if the writes continue for ten times that long.
+    """
     found, since_s = written_ranges(settings), time.monotonic()
     until_s = since_s + 10 * settle_s
     say(f"waiting until nothing is written for {settle_s:g} s")
@@ -217,7 +229,7 @@ def settle(settings: Settings, settle_s: float, say: Callable[[str], None]) -> R
         found, since_s = now, time.monotonic()
         if since_s > until_s:
             raise StateError(
-                f"somebody still writes to {settings.own_topics.stamps}, grants or cuts",
-                remedy="Stop the sequencer of the domain, and run this again",
+                f"Domain is still active: {settings.own_topics.stamps}, grants or cuts keep receiving writes",
+                remedy="Stop the domain's sequencer and run this command again",
             )
     return found

@@ -1,7 +1,8 @@
-"""May this job run? A decision over facts: every problem at once, or what has to be made and recorded first.
+"""Pure checks that decide whether the job may start, and what it must create and record first.
 
-Each rule guards the promise: a compacted, trimmed or recreated topic would change counts in silence, and a lost
-checkpoint would start clocks at 1 over existing stamps.
+All problems are reported together. Each check protects the ordering guarantee. For example, a compacted, trimmed or
+recreated topic would silently change the event counts, and a lost checkpoint would restart the sequence numbers at 1
+even though stamps already exist.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -17,7 +18,7 @@ from totalorder.streaming.checkpoint.output_tail import OutputTail
 from totalorder.streaming.driver.claims import FirstClaim, is_anothers
 from totalorder.text import did_you_mean
 
-_RECOVER = "make the checkpoint anew from Kafka, by `totalorder recover` into an empty directory"
+_RECOVER = "rebuild the checkpoint from Kafka by running `totalorder recover` with an empty directory"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,10 +38,15 @@ class TopicFacts:
 
 @dataclass(frozen=True, kw_only=True)
 class Facts:
-    """Everything that the decision needs. `topics`: the topics that the settings select, that the record names, and the
-    domain's own, as far as they exist. `written`: what stamps and grants hold. `claim`: the first one on control; not
-    looked for where the checkpoint is known to hold the domain. `successor`: the claim of one that took it over.
-    `there`: the names of all topics, where one that the settings name is not among them.
+    """The input of the preflight checks.
+
+    Attributes:
+        topics: The existing topics that the settings select, that the domain record lists, or that the domain owns.
+        checkpoint: The contents of the checkpoint.
+        written: The end of the stamps and grants topics.
+        claim: The first claim on the control topic. It is not read if the checkpoint is known to own the domain.
+        successor: The claim of a checkpoint that took over the domain.
+        there: The names of all topics, for suggestions. It is filled only if a configured topic is missing.
     """
 
     topics: Mapping[str, TopicFacts]
@@ -61,17 +67,17 @@ class NewTopic:
 
 
 def own_topics(settings: Settings) -> tuple[NewTopic, ...]:
-    """The domain's own topics as they are made."""
+    """Returns the partition counts and configurations of the domain's own topics."""
     names, given = settings.own_topics, settings.topic_settings
     common = {"min.insync.replicas": str(given.min_insync_replicas)} if given.min_insync_replicas else {}
     retention = given.stamps_retention_ms
-    # An answer must not be compacted away before the stamps of its batch have expired.
+    # A response must not be compacted away before the stamps of its batch have expired.
     lag = str(retention) if retention >= 0 else str(2**63 - 1)
     return (
         NewTopic(
             name=names.control,
             partitions=1,
-            # The broker's clock orders requests: a subscriber's own may be years off.
+            # Requests are ordered by the broker's clock, because a subscriber's clock can be years off.
             configs={
                 **common,
                 "cleanup.policy": "delete",
@@ -84,7 +90,7 @@ def own_topics(settings: Settings) -> tuple[NewTopic, ...]:
         NewTopic(
             name=names.state,
             partitions=1,
-            # The job itself removes what is of no use any more; segments are small, since whole ones are freed.
+            # The job deletes old snapshots itself. Segments are small because Kafka frees only whole segments.
             configs={
                 **common,
                 "cleanup.policy": "delete",
@@ -94,7 +100,7 @@ def own_topics(settings: Settings) -> tuple[NewTopic, ...]:
                 "max.message.bytes": str(OWN_MAX_BYTES),
             },
         ),
-        # Receipts and cuts are judged with stamps: they are kept as long, and stamped by the same clock.
+        # Audits compare receipts and cuts with stamps, so all three have the same retention and timestamp type.
         *(
             NewTopic(
                 name=name,
@@ -141,7 +147,7 @@ def own_topics(settings: Settings) -> tuple[NewTopic, ...]:
 
 
 def written_partitions(settings: Settings) -> dict[str, int]:
-    """The partitions of the topics that the job writes batches to."""
+    """Returns the partition count of each topic that the job writes batches to."""
     return {settings.own_topics.stamps: settings.stamps_partitions, settings.own_topics.grants: 1}
 
 
@@ -157,18 +163,18 @@ def refuse(problems: list[str]) -> None:
     """Raises PreflightFailed when there are problems."""
     if problems:
         count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
-        raise PreflightFailed(f"the sequencer cannot run, {count}:\n" + "\n".join(f"  - {text}" for text in problems))
+        raise PreflightFailed(f"The sequencer cannot run, {count}:\n" + "\n".join(f"  - {text}" for text in problems))
 
 
 def check_own(settings: Settings, topics: Mapping[str, TopicFacts]) -> None:
-    """PreflightFailed with every problem of the domain's own topics: all must be there but that of snapshots."""
+    """Raises PreflightFailed if the domain's own topics are misconfigured or missing. The state topic is optional."""
     needed = [own.name for own in own_topics(settings) if own.name != settings.own_topics.state]
-    missing = [f"topic {name} does not exist" for name in needed if name not in topics]
+    missing = [f"Topic does not exist: {name}" for name in needed if name not in topics]
     refuse([*missing, *_own_topics(settings, topics)])
 
 
 def missing_own(settings: Settings, facts: Facts) -> tuple[NewTopic, ...]:
-    """Own topics that the first start creates."""
+    """Returns the domain's own topics that have to be created."""
     return tuple(topic for topic in own_topics(settings) if topic.name not in facts.topics)
 
 
@@ -178,7 +184,7 @@ def selected(settings: Settings, facts: Facts) -> tuple[str, ...]:
 
 
 def fit(settings: Settings, facts: Facts) -> tuple[tuple[str, ...], dict[str, list[str]]]:
-    """The selected topics that are new to the domain: those that may be admitted, and why others may not."""
+    """Returns the newly selected topics that can be admitted, and the problems of those that cannot."""
     record = facts.checkpoint.record
     known = record.known_ids if record is not None else frozenset()
     rules = vet if record is None else vet_new
@@ -193,12 +199,12 @@ def fit(settings: Settings, facts: Facts) -> tuple[tuple[str, ...], dict[str, li
 
 
 def gone(record: DomainRecord, present: Mapping[str, str]) -> tuple[EventTopic, ...]:
-    """The event topics that are read and that Kafka has no longer, or under another id; `present` has ids by name."""
+    """Returns the active event topics that were deleted or recreated. `present` maps topic names to ids."""
     return tuple(topic for topic in record.read_topics if present.get(topic.name) != topic.topic_id)
 
 
 def first_topics(settings: Settings, facts: Facts) -> tuple[EventTopic, ...]:
-    """The topics of a domain that begins now, and where each begins: `starting_offsets` made concrete."""
+    """Returns the topics of a new domain, with `starting_offsets` resolved to an offset for each partition."""
     names, _ = fit(settings, facts)
     return tuple(_first(name, facts.topics[name], settings.starting_offsets) for name in names)
 
@@ -210,23 +216,23 @@ def _first(name: str, topic: TopicFacts, starting_offsets: str) -> EventTopic:
 
 
 def vet(name: str, topic: TopicFacts) -> Iterator[str]:
-    """Problems of a topic that is read: its settings would lose records."""
+    """Yields a problem if an event topic's configuration would lose records."""
     policy = topic.configs.get("cleanup.policy", "delete")
     if "compact" in policy:
         yield (
-            f"topic {name} has cleanup.policy={policy}: compaction removes records that were counted; "
-            "set it to delete, or leave the topic out"
+            f"Event topic is compacted: {name} has cleanup.policy={policy}, which removes records that the job has "
+            "counted. Set the policy to delete, or leave the topic out"
         )
 
 
 def vet_new(name: str, topic: TopicFacts) -> Iterator[str]:
-    """Problems of a topic that is to be admitted to a domain that has begun: it is read from offset 0."""
+    """Yields the problems of a topic that is added to an existing domain. Such a topic is read from offset 0."""
     yield from vet(name, topic)
     for partition, offset in sorted(topic.earliest.items()):
         if offset > 0:
             yield (
-                f"topic {name} is new to the domain, and its partition {partition} begins at offset {offset}: what "
-                "came before was removed unseen; leave the topic out, or begin a new domain"
+                f"New topic has already lost records: {name}[{partition}] starts at offset {offset}, but a topic added "
+                "to an existing domain must start at 0. Leave the topic out, or start a new domain"
             )
 
 
@@ -236,14 +242,14 @@ def _event_topics(settings: Settings, facts: Facts) -> Iterator[str]:
     for name in settings.topics:
         if name not in facts.topics and name not in recorded:
             meant = did_you_mean(name, facts.there)
-            yield f"topic {name} does not exist. {meant}Create it, or take it out of topics"
+            yield f"Topic does not exist: {name}. {meant}Create it, or remove it from the topics setting"
     if record is not None:
         for topic in sorted(record.read_topics, key=lambda topic: topic.name):
             if (found := facts.topics.get(topic.name)) is not None and found.topic_id == topic.topic_id:
                 yield from vet(topic.name, found)
         return
     names, unfit = fit(settings, facts)
-    if not names:  # of several, unfit ones are left out
+    if not names:  # If any topic is usable, the job starts without the others.
         yield from (problem for problems in unfit.values() for problem in problems)
 
 
@@ -252,13 +258,13 @@ def _own_topics(settings: Settings, topics: Mapping[str, TopicFacts]) -> Iterato
         found = topics.get(wanted.name)
         if found is None:
             continue
-        # A split of stamps leaves those as they are in which a subscriber's id says where to look.
+        # Resharding does not split positions or receipts, where the subscriber id determines the partition.
         stays = wanted.name in (settings.own_topics.positions, settings.own_topics.receipts)
         if wanted.partitions % len(found.latest) if stays else len(found.latest) != wanted.partitions:
-            yield f"topic {wanted.name} has {len(found.latest)} partitions and must have {wanted.partitions}"
+            yield f"Wrong partition count: {wanted.name} has {len(found.latest)} and must have {wanted.partitions}"
         policy, right = found.configs.get("cleanup.policy", "delete"), wanted.configs["cleanup.policy"]
         if policy != right:
-            yield f"topic {wanted.name} has cleanup.policy={policy} and must have {right}"
+            yield f"Wrong cleanup policy: {wanted.name} has cleanup.policy={policy} and must have {right}"
     for name in (settings.own_topics.control, settings.own_topics.state):
         if (topic := topics.get(name)) is not None:
             yield from _keeps_for_ever(name, topic)
@@ -268,23 +274,22 @@ def _keeps_for_ever(name: str, topic: TopicFacts) -> Iterator[str]:
     for key in ("retention.ms", "retention.bytes"):
         value = topic.configs.get(key, "-1")
         if value != "-1":
-            yield f"topic {name} has {key}={value} and must keep everything: set it to -1"
+            yield f"Retention must be unlimited: {name} has {key}={value}. Set it to -1"
 
 
 def _first_start(settings: Settings, facts: Facts) -> Iterator[str]:
     if facts.checkpoint.planned >= 0:
         yield (
-            f"{settings.checkpoint_dir} holds a Spark checkpoint and no domain.json: it is no checkpoint of a "
-            "sequencer, or a damaged one; restore it from a copy, or name an empty directory, into which `totalorder "
-            "recover` can make it anew from Kafka"
+            f"Checkpoint has no domain.json: {settings.checkpoint_dir} contains a Spark checkpoint that is damaged or "
+            f"belongs to another application. Restore it from a backup, or {_RECOVER}"
         )
     own = {name: facts.topics.get(name) for name in (settings.own_topics.stamps, settings.own_topics.grants)}
     begun = [name for name, topic in own.items() if topic is not None and topic.has_records]
     for name in begun:
         yield (
-            f"topic {name} has records and the checkpoint {settings.checkpoint_dir} is new: clocks would start "
-            "at 1 over existing stamps; give the domain's own checkpoint, or another domain; where it is lost, "
-            "`totalorder recover` makes it anew from Kafka"
+            f"New checkpoint for an existing domain: {name} has records, but {settings.checkpoint_dir} is new, so "
+            "sequence numbers would restart at 1. Use the domain's own checkpoint or another domain. If the checkpoint "
+            "is lost, rebuild it with `totalorder recover`"
         )
     if facts.claim is not None and not begun:
         yield is_anothers(settings, facts.claim)
@@ -295,18 +300,18 @@ def _later_start(settings: Settings, facts: Facts, record: DomainRecord) -> Iter
         old, new = record.fixed[name], getattr(settings, name)
         if old != new:
             may_change = name in ("shards", "stamps_partitions")
-            other = "change it by `totalorder reshard`" if may_change else "begin a new domain with a new checkpoint"
-            yield f"{name} is {new!r} and the checkpoint was made with {old!r}; set it back, or {other}"
+            other = "change it with `totalorder reshard`" if may_change else "start a new domain with a new checkpoint"
+            yield f"Fixed setting changed: {name} is {new!r}, but the checkpoint has {old!r}. Set it back, or {other}"
     if record.fixed["domain"] != settings.domain:
-        return  # the other topics are another domain's: comparing them would only confuse
+        return  # The topics belong to another domain, so further checks would report misleading problems.
     if facts.claim is not None and facts.claim.owner != record.identity:
         yield is_anothers(settings, facts.claim)
-        return  # what the other checkpoint did is no fault of this one's
+        return  # The other checkpoint wrote the stamps, so comparing them with this one is pointless.
     if facts.successor is not None:
         yield (
-            f"domain {settings.domain} was taken over by the checkpoint with the identity {facts.successor.owner}, by "
-            f"the claim at offset {facts.successor.offset} of {settings.own_topics.control}; run the job on that one; "
-            f"where that is lost too, {_RECOVER}"
+            f"Domain was taken over: the checkpoint with identity {facts.successor.owner} claimed {settings.domain} at "
+            f"offset {facts.successor.offset} of {settings.own_topics.control}. Run the job with that checkpoint. If "
+            f"it is lost too, {_RECOVER}"
         )
         return
     yield from _recorded_topics(settings, facts, record)
@@ -320,23 +325,23 @@ def _recorded_topics(settings: Settings, facts: Facts, record: DomainRecord) -> 
         found = facts.topics.get(name)
         if name not in own and settings.on_topic_deleted == "retire" and (found is None or found.topic_id != topic_id):
             continue
-        remedy = "begin a new domain" if name in own else 'or set on_topic_deleted = "retire", which goes on without it'
+        remedy = "start a new domain" if name in own else 'set on_topic_deleted = "retire" to continue without it'
         if found is None:
-            yield f"topic {name} of the checkpoint does not exist any more; restore it, {remedy}"
+            yield f"Topic was deleted: the checkpoint needs {name}. Restore it, or {remedy}"
         elif found.topic_id != topic_id:
             yield (
-                f"topic {name} was deleted and created again (id {found.topic_id}, recorded {topic_id}): offsets mean "
-                f"other records now; {remedy}"
+                f"Topic was deleted and recreated: {name} has id {found.topic_id}, but the checkpoint has {topic_id}. "
+                f"The saved offsets now refer to other records, so {remedy}"
             )
         elif name not in own and not settings.selects(name):
             yield (
-                f"topic {name} was taken out of the settings: put it back, and take it out of the domain first, by "
-                f"`totalorder topics retire {name}` while the job runs"
+                f"Topic was removed from the settings: the domain still reads {name}. Add it back, and run "
+                f"`totalorder topics retire {name}` while the job is running before you remove it"
             )
 
 
 def _offsets(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
-    """Records that are still to be read must be there, and those that were read must have been."""
+    """Checks that Kafka still has every unread offset, and that no partition ends before the offsets already read."""
     read = record.event_topics | {settings.own_topics.control}
     for name in sorted(read & facts.topics.keys()):
         topic = facts.topics[name]
@@ -347,31 +352,32 @@ def _offsets(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator
             needed = _needed(record, facts.checkpoint.next_offsets, source)
             if earliest > needed and (name == settings.own_topics.control or settings.on_data_loss == "fail"):
                 yield (
-                    f"topic {name}, partition {partition}: offsets {needed} to {earliest - 1} were removed before they "
-                    f"were stamped; raise the retention, and {_remedy(settings, name)}"
+                    f"Records were removed before they were stamped: {name}[{partition}], offsets {needed} to "
+                    f"{earliest - 1}. Increase the retention, and {_remedy(settings, name)}"
                 )
             if topic.latest[partition] < needed:
                 yield (
-                    f"topic {name}, partition {partition} ends at offset {topic.latest[partition]}, and {needed} were "
-                    "already read: it was cut short; restore it, or begin a new domain"
+                    f"Partition was truncated: {name}[{partition}] ends at offset {topic.latest[partition]}, but the "
+                    f"job has already read up to {needed}. Restore the topic, or start a new domain"
                 )
 
 
 def _needed(record: DomainRecord, next_offsets: Mapping[Source, int], source: Source) -> int:
-    """The first offset that is to be stamped yet, and is not lost."""
+    """Returns the first offset that is neither stamped nor recorded as lost."""
     _, told = record.lost.get(source, (0, 0))
     return max(next_offsets.get(source, record.starts.get(source, 0)), told)
 
 
 def _remedy(settings: Settings, name: str) -> str:
-    return "begin a new domain" if name == settings.own_topics.control else GO_ON_WITHOUT
+    return "start a new domain" if name == settings.own_topics.control else GO_ON_WITHOUT
 
 
 def losses(
     record: DomainRecord, topics: Mapping[str, TopicFacts], next_offsets: Mapping[Source, int]
 ) -> dict[Source, tuple[int, int]]:
-    """What Kafka has no longer of event partitions, and the record does not call lost yet: from where on, to before
-    which offset. `next_offsets` is where the next batch begins, or the one that is planned and not over.
+    """Returns the offset ranges (end exclusive) that expired unread and are not yet recorded as lost.
+
+    `next_offsets` is the start of the first uncommitted batch, whether or not that batch is already planned.
     """
     found = {}
     for topic in record.read_topics:
@@ -391,10 +397,10 @@ def must_plan_anew(
     checkpoint: CheckpointFacts,
     written: OutputTail,
 ) -> bool:
-    """Whether the batch that is planned and not over takes some of what is lost: what it takes behind that would come
-    before the loss is told.
+    """Returns whether the planned, uncommitted batch includes lost offsets and must be planned again.
 
-    StateError where something of that batch is written already: what it was cannot come out again.
+    Otherwise the events after the gap would be ordered before the loss is reported. Raises StateError if part of the
+    batch has already been written, because the batch can then no longer be reproduced.
     """
     taken = [at for at, (begin, _) in lost.items() if checkpoint.planned_offsets.get(at, 0) > begin]
     if checkpoint.planned <= checkpoint.committed or not taken:
@@ -404,49 +410,49 @@ def must_plan_anew(
         return True
     (begin, end), at = lost[taken[0]], taken[0]
     raise StateError(
-        f"{at.topic}[{at.partition}]: offsets {begin} to {end - 1} were removed from Kafka while a batch that has some "
-        "of them was half written",
-        remedy=f"Where stamps have all of that batch, {_RECOVER}; else the domain is over: begin a new one",
+        f"Records of a partly written batch were removed: {at.topic}[{at.partition}], offsets {begin} to {end - 1}",
+        remedy=f"If the stamps topic has the whole batch, {_RECOVER}. Otherwise, start a new domain",
     )
 
 
 def control_of(settings: Settings, record: DomainRecord) -> Source:
-    """The source that control is."""
+    """Returns the control topic's only partition as a `Source`."""
     name = settings.own_topics.control
     return Source(name, record.own_ids.get(name, ""), 0)
 
 
 def _behind(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
-    """What is on stamps and grants must come from batches that the checkpoint has planned.
+    """Checks that everything on the stamps and grants topics comes from a batch that this checkpoint planned.
 
-    Else Spark would plan anew a batch that subscribers have, so this must be seen before it plans anything.
+    Otherwise Spark would plan a different batch in place of one that subscribers already have. The check must therefore
+    run before Spark plans anything.
     """
     newest, planned, control = facts.written.newest, facts.checkpoint.planned, control_of(settings, record)
     begun = record.recovered.batch if record.recovered else 0
     written = facts.written.without(record.ids_left)
     if newest > begun and planned < 0:
         yield (
-            f"Spark's part of the checkpoint {settings.checkpoint_dir} is missing, and the domain has batch {newest}; "
-            f"restore it from a copy, or {_RECOVER}"
+            f"Spark's checkpoint files are missing: {settings.checkpoint_dir} has none, but the domain has reached "
+            f"batch {newest}. Restore them from a backup, or {_RECOVER}"
         )
     elif newest > begun + planned + 1 or written.is_past(facts.checkpoint.planned_offsets, record.starts, control):
         yield (
-            f"the domain has batch {newest} on {settings.own_topics.stamps} or {settings.own_topics.grants}, and the "
-            f"checkpoint {settings.checkpoint_dir} ends before it: it is an old copy, or has lost its newest part; "
-            f"restore the newest, or {_RECOVER}"
+            f"Checkpoint is out of date: {settings.own_topics.stamps} or {settings.own_topics.grants} has batch "
+            f"{newest}, but {settings.checkpoint_dir} ends before it. It is an old copy or has lost its newest files. "
+            f"Restore the newest copy, or {_RECOVER}"
         )
     else:
         yield from _planned_otherwise(settings, facts, record)
 
 
 def _planned_otherwise(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
-    """A batch on stamps that is not committed runs again: it must be the one that is planned, by its time."""
+    """Checks that a stamped but uncommitted batch, which will run again, has the same time as the planned batch."""
     stamped, checkpoint, control = facts.written.stamped, facts.checkpoint, control_of(settings, record)
     runs_again = facts.written.without(record.ids_left).stamps_are_past(checkpoint.next_offsets, record.starts, control)
     if stamped is not None and runs_again and stamped.time_ms != checkpoint.planned_ms:
         yield (
-            f"batch {stamped.batch} is on {settings.own_topics.stamps} with the time {stamped.time_ms}, and the "
-            f"checkpoint {settings.checkpoint_dir} would run it again with {checkpoint.planned_ms}: it comes from an "
-            "old copy, or another sequencer writes to this domain; restore the newest, or "
-            f"{_RECOVER}"
+            f"Checkpoint does not match the stamps: batch {stamped.batch} has time {stamped.time_ms} on "
+            f"{settings.own_topics.stamps}, but {settings.checkpoint_dir} would replay it with time "
+            f"{checkpoint.planned_ms}. The checkpoint is an old copy, or another sequencer writes to this domain. "
+            f"Restore the newest copy, or {_RECOVER}"
         )

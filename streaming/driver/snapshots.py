@@ -1,9 +1,9 @@
-"""The driver's part of snapshots: it asks for one now and then, marks it when it is whole, and takes out older ones.
+"""The driver's role in snapshots: it requests them periodically, marks them complete and deletes older ones.
 
-It asks by the checkpoint's own claim, written to control once more. Every shard tells its state behind the batch that
-has that record, in the same output as the batch's stamps. When Spark has committed the batch, all of it is on Kafka;
-then the mark says so, with what only the driver knows, and what stands on `<domain>.state` before the snapshot is of no
-use any more. Killed in between, it leaves the older snapshot.
+The driver requests a snapshot by writing the checkpoint's claim to the control topic again. In the batch that reads
+the claim, every shard writes its resulting state along with its stamps. Once Spark has committed that batch, the whole
+snapshot is in Kafka. The driver then writes a mark, which adds the information that only the driver has, and deletes
+the earlier records of `<domain>.state`. If the job is killed before that, the previous snapshot remains usable.
 """
 
 import time
@@ -23,15 +23,15 @@ from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.query.progress import BatchProgress
 
 FIRST_S, EVERY_S = 60.0, 600.0
-"""From the start to the first snapshot, and from one to the next, where there was a batch."""
+"""Seconds until the first snapshot, and between later ones. No snapshot is taken if there was no new batch."""
 _PROBE = (("kind", b"probe"), ("version", b"1"))
 _AGAIN_S = 2.0
-"""From a broker that did not answer to the next try."""
+"""Seconds to wait before retrying when Kafka is unreachable."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Asked:
-    """Where the request stands on control, and where state and stamps ended before it."""
+    """A pending request: its offset on the control topic, and the end offsets of state and stamps just before it."""
 
     at: int
     state_end: int
@@ -39,9 +39,10 @@ class _Asked:
 
 
 class Snapshots:
-    """Those of one run of the job. `note` takes each finished batch; when something `is_due`, `see_to_it` does it.
+    """Schedules the snapshots of one run of the job.
 
-    `keys` are the prints of its control keys (signing.py). What goes wrong with a snapshot is said, and ends no job.
+    Pass each finished batch to `note`, and call `see_to_it` whenever `is_due` is true. `keys` are the fingerprints of
+    the job's control keys. A failed snapshot is logged and does not stop the job.
     """
 
     def __init__(
@@ -54,18 +55,18 @@ class Snapshots:
         self._newest = self._marked = 0
 
     def note(self, batch: BatchProgress) -> None:
-        """Takes note of a finished batch."""
+        """Records a finished batch."""
         self._newest, asked_at = batch.figures["batch"], batch.figures["asked_at"]
         if self._asked is not None and asked_at is not None and asked_at >= self._asked.at:
             self._told, self._next_s = batch, self._now_s()
 
     @property
     def is_due(self) -> bool:
-        """Whether there is something to be done."""
+        """Whether it is time to request a snapshot or to mark one complete."""
         return self._now_s() >= self._next_s and (self._told is not None or self._newest > self._marked)
 
     def see_to_it(self, record: DomainRecord, store: FileStore, topics: TopicAdmin) -> None:
-        """Does what is due. BrokerUnavailable, and then it is due again in a moment."""
+        """Requests or marks a snapshot. If this raises BrokerUnavailable, the step becomes due again shortly."""
         self._next_s = self._now_s() + _AGAIN_S
         try:
             self._see_to_it(record, store, topics)
@@ -77,7 +78,7 @@ class Snapshots:
                 "no snapshot",
                 topic=self._settings.own_topics.state,
                 reason=error.what,
-                remedy="Allow the sequencer to read and write there, else a lost checkpoint may be lost for good",
+                remedy="Allow the sequencer to read and write this topic, or a lost checkpoint may be unrecoverable",
             )
         self._next_s = self._now_s() + EVERY_S
 
@@ -89,7 +90,7 @@ class Snapshots:
             self._asked = self._ask(record)
 
     def _ask(self, record: DomainRecord) -> _Asked:
-        """Once it asks, the workers must be able to write there: so it tries first."""
+        """Requests a snapshot. It first tests write access to the state topic, which the workers will need."""
         writer.write(self._settings, self._settings.own_topics.state, b"", _PROBE)
         state_end, stamps_ends = self._ends()
         return _Asked(at=claims.repeat(self._settings, record), state_end=state_end, stamps_ends=stamps_ends)
@@ -99,7 +100,7 @@ class Snapshots:
     ) -> None:
         try:
             mark = self._mark_of(told, asked, record, store)
-        except StateError as error:  # Spark has removed that part of its log: the driver was late
+        except StateError as error:  # The driver was late, and Spark has already deleted the batch from its log.
             self._log.warning("snapshot left out", batch=told.figures["batch"], reason=error.what)
             return
         topic, wire = self._settings.own_topics.state, encode_mark(mark)
@@ -114,14 +115,14 @@ class Snapshots:
                 "older snapshots stay",
                 topic=topic,
                 reason=error.what,
-                remedy="Allow the sequencer to delete records there, else that topic grows",
+                remedy="Allow the sequencer to delete records from this topic, or it will keep growing",
             )
 
     def _mark_of(self, told: BatchProgress, asked: _Asked, record: DomainRecord, store: FileStore) -> SnapshotMark:
         settings = self._settings
         end = planned_end(store, record, told.planned, settings.checkpoint_dir)
         _, stamps_ends = self._ends()
-        # What a batch writes, it writes when it is planned: so these are the batch's own ends only if it is the newest.
+        # A batch is planned before it writes, so these end offsets are this batch's only if no later one is planned.
         is_last = newest_planned(store) == told.planned
         return SnapshotMark(
             domain=settings.domain,
@@ -138,7 +139,7 @@ class Snapshots:
         )
 
     def _ends(self) -> tuple[int, tuple[int, ...]]:
-        """Where state ends, and each stamps partition."""
+        """Returns the end offset of the state topic and of each stamps partition."""
         names, partitions = self._settings.own_topics, self._settings.stamps_partitions
         with ranges.reader(self._settings) as consumer:
             held = ranges.held(consumer, {names.state: 1, names.stamps: partitions})

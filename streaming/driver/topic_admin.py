@@ -1,4 +1,4 @@
-"""What the preflight wants to know of the broker, and the making of topics; the thin part that talks to Kafka."""
+"""A thin Kafka admin adapter: describes topics for the preflight checks and creates the domain's own topics."""
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping
@@ -24,10 +24,10 @@ _OWN_KINDS = {"control", "stamps", "grants", "positions", "receipts", "cuts", "s
 
 
 class TopicAdmin:
-    """One connection for administration; errors of the broker come out as totalorder's."""
+    """An admin connection that converts Kafka errors to totalorder errors."""
 
     def __init__(self, settings: Settings) -> None:
-        """Connects; BrokerUnavailable when no broker answers within `broker_timeout_s`."""
+        """Connects to Kafka. Raises BrokerUnavailable if no broker responds within `broker_timeout_s`."""
         self._settings = settings
         self._timeout_ms = int(settings.broker_timeout_s * 1000)
         with when_long(lambda: _say_absent(settings)):
@@ -39,11 +39,11 @@ class TopicAdmin:
             )
 
     def close(self) -> None:
-        """Ends the connection."""
+        """Closes the connection."""
         self._admin.close()
 
     def names(self) -> list[str]:
-        """Of all topics that exist."""
+        """Returns the names of all topics."""
         return list(self._call(self._admin.list_topics))
 
     def selected_ids(self) -> dict[str, str]:
@@ -57,7 +57,7 @@ class TopicAdmin:
         return _ids(self._described(names))
 
     def gone(self, topic_ids: Mapping[str, str]) -> set[str]:
-        """Names of the topics, given with Kafka's ids, that no broker knows under these, asked for a moment."""
+        """Returns the names of the topics whose given ids no broker knows, after retrying briefly."""
         settings = self._settings
         asking = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
         with contextlib.closing(asking):
@@ -69,19 +69,19 @@ class TopicAdmin:
         return {name: configs[_POLICY] for name, configs in found.items() if configs}
 
     def facts(self, names: Iterable[str]) -> dict[str, TopicFacts]:
-        """Facts of those topics that exist. BrokerUnavailable where they come and go all the time."""
+        """Describes those of the topics that exist. Raises BrokerUnavailable if they change during every attempt."""
         for _ in range(_ATTEMPTS):
             described = self._described(names)
             facts = self._facts_of(described)
             if facts is not None and _ids(self._described(names)) == _ids(described):
                 return facts
         raise BrokerUnavailable(
-            "topics are deleted and created all the time while they are looked at",
-            remedy="Wait until that is over; starting again is safe",
+            "Cannot describe the topics: they keep being deleted and created",
+            remedy="Wait until the topics stop changing. It is safe to try again",
         )
 
     def _facts_of(self, described: Mapping[str, Mapping[str, Any]]) -> dict[str, TopicFacts] | None:
-        """None when one is gone already."""
+        """Returns None if one of the topics was deleted in the meantime."""
         configs = self._configs(list(described))
         partitions = {
             name: sorted(part["partition_index"] for part in topic["partitions"]) for name, topic in described.items()
@@ -97,7 +97,7 @@ class TopicAdmin:
         }
 
     def create(self, topics: Iterable[NewTopic]) -> None:
-        """Creates topics and waits until the broker knows them; one that another sequencer has just made will do."""
+        """Creates topics and waits until the broker knows them. A topic that already exists is not an error."""
         wanted = {
             topic.name: {
                 "num_partitions": topic.partitions,
@@ -110,11 +110,11 @@ class TopicAdmin:
             self._call(self._create, wanted)
 
     def grow(self, name: str, partitions: int, *, check: bool) -> None:
-        """Gives a topic so many partitions in all; with `check` the broker says only whether it would."""
+        """Increases a topic's partition count to `partitions`. With `check`, the broker only validates the request."""
         self._call(lambda: self._admin.create_partitions({name: partitions}, validate_only=check))
 
     def trim(self, name: str, before: int) -> None:
-        """Removes the records of a topic of one partition that stand before an offset."""
+        """Deletes the records before an offset from a single-partition topic."""
         self._call(self._admin.delete_records, {TopicPartition(name, 0): before})
 
     def _create(self, wanted: Mapping[str, Any]) -> None:
@@ -133,7 +133,7 @@ class TopicAdmin:
         return found
 
     def _configs(self, names: list[str], keys: list[str] | None = None) -> dict[str, dict[str, str]]:
-        """Settings of topics that exist, all of them or those with these keys."""
+        """Returns the configuration of each topic, limited to `keys` if given."""
         if not names:
             return {}
         resources = [ConfigResource(ConfigResourceType.TOPIC, name, keys) for name in names]
@@ -151,9 +151,9 @@ class TopicAdmin:
         }
 
     def _listed(self, wanted: Mapping[TopicPartition, Any]) -> Any:
-        """None when a partition is not there."""
+        """Lists offsets, or returns None if a partition does not exist."""
         try:
-            # Committed ends, as all that is compared with them: behind an open transaction nothing is read.
+            # The job never reads past an open transaction, so these offsets must be the last stable ones too.
             return self._admin.list_partition_offsets(wanted, "read_committed")
         except UnknownTopicOrPartitionError:
             return None
@@ -168,16 +168,16 @@ def _ids(described: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def _say_absent(settings: Settings) -> None:
-    """One that is starting is still waited for."""
+    """Logs that the job is waiting for a broker, which may still be starting."""
     structlog.get_logger().warning(
         "no broker yet", bootstrap_servers=settings.bootstrap_servers, waiting_up_to_s=settings.broker_timeout_s
     )
 
 
 def owned_by_domains(names: Iterable[str]) -> set[str]:
-    """Names that look like the own topics of a domain, this one or another: `X.stamps` beside `X.control`, say.
+    """Returns the names that appear to be some domain's own topics, such as `X.stamps` when `X.control` also exists.
 
-    A wide pattern would otherwise take another domain's stamps for events.
+    Without this, a broad pattern would treat another domain's stamps as events.
     """
     families: dict[str, set[str]] = {}
     for name in names:

@@ -1,4 +1,4 @@
-"""The query: source, projection, shards, engine, sink."""
+"""Builds the query: read the source, copy its rows to every shard, run the engine and write to Kafka."""
 
 from collections.abc import Iterable, Mapping
 
@@ -38,13 +38,13 @@ def start_query(
     signatures: Signatures | None,
     checkpoint: str,
 ) -> StreamingQuery:
-    """Starts the query over control and the event topics that the record names, and is told of later."""
+    """Starts the query on the control topic and the record's event topics. Later topics arrive through the mailbox."""
     session.apply(spark, session.query_conf(settings))
     warm(spark)
     source = SourceSettings.of(settings, str(handover.folder))
     rows = datasource.read(spark, source)
     stamped_records = sequence(rows, settings, record, source=source, tails=tails, signatures=signatures)
-    return (  # the sink takes the columns that it knows, and leaves the figures
+    return (  # The Kafka sink ignores the statistics column.
         stamped_records.observe(OBSERVED, F.max(FIGURES).alias(FIGURES))
         .writeStream.format("kafka")
         .options(**sink_options(settings))
@@ -64,7 +64,7 @@ def sequence(
     tails: Mapping[int, Tail],
     signatures: Signatures | None,
 ) -> DataFrame:
-    """The source's rows in, `processor.OUTPUT` out."""
+    """Transforms the source's rows into rows with the schema `processor.OUTPUT`."""
     keys = shard_keys(settings.shards)
     plan = ShardPlan(
         config=record.engine_config(),
@@ -77,29 +77,29 @@ def sequence(
         is_recovered=record.recovered is not None,
         claim=record.claim,
     )
-    if settings.shards == settings.reading_tasks == 1:  # one partition needs no shuffle: reading and stamping, one task
+    if settings.shards == settings.reading_tasks == 1:  # One task can both read and stamp, which avoids a shuffle.
         rows = rows.coalesce(1)
     keyed = to_shards(rows.withColumn(TIME_MS, batch_time_ms()), keys)
     return keyed.groupBy(SHARD_KEY).transformWithStateInPandas(ShardProcessor(plan), OUTPUT, "update", "none")
 
 
 def batch_time_ms() -> Column:
-    """The batch's own time: from the write-ahead log, and the same when the batch runs again.
+    """Returns the batch time. It comes from the write-ahead log, so a replayed batch gets the same value.
 
-    Spark writes it into each batch's code as a constant, which would then be compiled for each batch. The function
-    around it is interpreted, so that the code stays the same.
+    Spark would inline the time as a constant and recompile the generated code for every batch. Wrapping it in a
+    higher-order function, which Spark interprets, keeps the generated code the same.
     """
     return F.unix_millis(F.get(F.transform(F.array(F.current_timestamp()), lambda time: time), F.lit(0)))
 
 
 def to_shards(rows: DataFrame, keys: Iterable[int]) -> DataFrame:
-    """Every row once for each shard, since every shard keeps all counters."""
+    """Copies every row to each shard, because every shard keeps all the counters."""
     first, *others = (F.lit(key) for key in keys)
     return rows.withColumn(SHARD_KEY, F.explode(F.array(first, *others)) if others else first)
 
 
 def sink_options(settings: Settings) -> dict[str, str]:
-    """Options of the Kafka sink; its producer must lose nothing and keep the order within a partition."""
+    """Returns the Kafka sink's options. Its producer must not lose records or reorder them within a partition."""
     options = {f"kafka.{key}": value for key, value in settings.kafka.items()}
     options.setdefault("kafka.compression.type", "zstd")
     options.setdefault("kafka.linger.ms", "0")

@@ -1,4 +1,4 @@
-"""The stateful group of one shard: frames in, `sequencer.step`, records for Kafka out."""
+"""The stateful processor of a shard: it decodes input rows, calls `sequencer.step` and emits Kafka records."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -45,14 +45,14 @@ from totalorder.streaming.source.settings import SourceSettings
 from totalorder.streaming.spark.worker_errors import STOPPED, WorkerFailure
 
 MAX_NAMED_UNROUTABLE = 20
-"""Coordinates of one batch's unroutable events that are logged; all of them are counted."""
+"""How many unroutable events of a batch are logged by topic, partition and offset. All of them are counted."""
 FIGURES = "figures"
-"""Column beside the record: the figures of the batch as JSON in one row of shard 0, empty in all others."""
+"""An extra output column with the batch statistics as JSON. It is set in one row of shard 0 and empty elsewhere."""
 
 _STATE = StructType([StructField("bytes", BinaryType())])
 _DIGEST_BYTES = 16
 remembered: dict[tuple[str, int], tuple[bytes, Cold]] = {}
-"""Digest and cold part that this worker has read last, by the checkpoint's identity and the shard."""
+"""This worker's cache of the last cold state it read, with its digest, by checkpoint identity and shard."""
 _HEADER = StructType([StructField("key", StringType()), StructField("value", BinaryType())])
 OUTPUT = StructType(
     [
@@ -68,12 +68,19 @@ OUTPUT = StructType(
 
 @dataclass(frozen=True, kw_only=True)
 class ShardPlan:
-    """What the workers are told once.
+    """The configuration that the workers receive when the query starts.
 
-    `config` is the engine's with shard 0; `shard_of` maps group keys to shards; `starts` are the offsets recorded when
-    the domain began. `source` says how to reach Kafka for what a row tells to read. `tails` is what stamps held at
-    start: a batch that is there and runs again must come out equal. `is_recovered`: the checkpoint's first batch brings
-    the shards' states, and none begins without. `claim` is where on control the checkpoint has claimed the domain.
+    Attributes:
+        config: The engine configuration for shard 0.
+        shard_of: The shard of each grouping key.
+        starts: The start offsets that were recorded when the domain was created.
+        source: The Kafka settings for reading the offset ranges that a row refers to.
+        tails: The newest batch of each stamps partition at start-up. A replayed batch must match it.
+        fail_unroutable: Whether an event without a pub/sub topic fails the job.
+        signatures: The keys that verify control records, if signing is enabled.
+        is_recovered: Whether the checkpoint was recovered. Its first batch then supplies the initial states, and no
+            shard may start with an empty state.
+        claim: The offset of the checkpoint's claim on the control topic.
     """
 
     config: EngineConfig
@@ -105,7 +112,7 @@ class ShardProcessor(StatefulProcessor):
         rows: Iterator[Any],
         timerValues: Any,  # noqa: ARG002, N803
     ) -> Iterator[pd.DataFrame]:
-        """One micro-batch of one shard; the chunks come in any order and any number of frames."""
+        """Processes one micro-batch for one shard. Chunks can arrive in any order and in any number of data frames."""
         try:
             yield self._step(int(key[0]), rows)
         except Error as error:
@@ -131,32 +138,33 @@ class ShardProcessor(StatefulProcessor):
         state = self._load(config, parts)
         plan = self._plan
         after, effects = step(state, batch, plan.starts, signatures=plan.signatures, claimed_at=plan.claim)
-        if after is state and effects.asked_at is None:  # the batch held claims alone, and is none
+        if after is state and effects.asked_at is None:  # The input held only claims, which do not count as a batch.
             return _nothing()
         if after is not state:
             self._take(state, after, effects, batch.time_ms, parts)
         records = to_records(effects, self._topics, after if effects.asked_at is not None else None)
         figures = _figures(state, after, effects) if shard == 0 else ""
-        records[FIGURES] = [figures] + [""] * (len(records) - 1)  # every shard has at least one record a batch
+        records[FIGURES] = [figures] + [""] * (len(records) - 1)  # Every shard emits at least one record per batch.
         return records
 
     def _take(self, state: State, after: State, effects: Effects, time_ms: int, parts: "StateParts") -> None:
-        """The state behind a batch is kept; StateError or Error where the batch may not be."""
+        """Saves the state after a batch. Raises if the batch contradicts the stamps or has forbidden events."""
         require_agreement(self._plan.tails, after.hot.batch, after.hot.digests, time_ms)
         if effects.unroutable and self._plan.fail_unroutable:
             raise Error(
-                f"{len(effects.unroutable)} events name no pub/sub topic "
+                f"Unroutable events: {len(effects.unroutable)} have no pub/sub topic "
                 f"(topic_by = {self._plan.config.topic_by!r}): {_coordinates(effects)}",
-                remedy='Set unroutable = "skip" to leave such events out, or correct their producer',
+                remedy='Set unroutable = "skip" to skip such events, or fix their producer',
             )
         self._save(after, parts, cold_changed=effects.cold_changed or state.hot.batch == 0)
 
     def _plant(self, seeds: Sequence[InitialState], config: EngineConfig, parts: "StateParts") -> None:
-        """Begins with what was recovered."""
+        """Saves the initial state of a recovered checkpoint."""
         if len(seeds) != 1 or parts.hot() is not None:
             raise StateError(
-                f"shard {config.shard} was given {len(seeds)} states to begin with, or has one",
-                remedy="Run `totalorder recover` again, into an empty directory",
+                f"Cannot load the recovered state: shard {config.shard} needs exactly one initial state and no "
+                f"existing state, and it received {len(seeds)}",
+                remedy="Run `totalorder recover` again with an empty directory",
             )
         state = with_counts(State(hot=decode_hot(seeds[0].hot), cold=decode_cold(seeds[0].cold)))
         state.require(config)
@@ -174,9 +182,9 @@ class ShardProcessor(StatefulProcessor):
         return state
 
     def _saved(self, config: EngineConfig, parts: "StateParts") -> State | None:
-        """The state as it was last written, None where there is none; StateError when a part is missing.
+        """Returns the saved state, or None if there is none. Raises StateError if one of its two parts is missing.
 
-        Hot names the cold part that it belongs to: a worker that remembers that one does not ask Java for it.
+        The hot part includes the digest of its cold part, so a worker with that part cached need not fetch it.
         """
         hot = parts.hot()
         if hot is None and parts.cold() is None:
@@ -206,33 +214,35 @@ class ShardProcessor(StatefulProcessor):
 
 
 class StateParts:
-    """The two parts of a shard's state: hot is written every batch, cold when names or subscriptions change.
+    """Stores the two parts of a shard's state.
 
-    Java sets a state variable up anew for every batch, which costs more than all that is done with it, and a map costs
-    twice what a value does (ADR 6). So there is one, a value: of the shard's grouping key it is the hot part, and of
-    the key's complement, a negative number that no shard has, the cold one.
+    The hot part is written in every batch, and the cold part only when names or subscriptions change.
+
+    The JVM sets up each state variable again for every batch, which costs more than using it, and a map variable costs
+    twice as much as a value (ADR 6). Both parts therefore share one value variable. The hot part is stored under the
+    shard's grouping key, and the cold part under the key's bitwise complement, a negative number that no shard uses.
     """
 
     def __init__(self, value: ValueState, client: Any, key: int) -> None:
         self._value, self._client, self._key = value, client, key
         self.cold_digest = b""
-        """Of the cold part that hot belongs to; empty before the first."""
+        """The digest of the cold part that the hot part belongs to. It is empty until one is loaded or saved."""
 
     def hot(self) -> bytes | None:
-        """As it was saved last, None before."""
+        """Returns the saved hot part, or None if there is none."""
         return self._read()
 
     def cold(self) -> bytes | None:
-        """As it was saved last, None before."""
+        """Returns the saved cold part, or None if there is none."""
         with self._cold_key():
             return self._read()
 
     def save_hot(self, data: bytes) -> None:
-        """Lasts from the batch's end on."""
+        """Saves the hot part. It becomes durable when the batch ends."""
         self._value.update((data,))
 
     def save_cold(self, data: bytes) -> None:
-        """Lasts from the batch's end on."""
+        """Saves the cold part. It becomes durable when the batch ends."""
         with self._cold_key():
             self._value.update((data,))
 
@@ -255,8 +265,8 @@ def _digest_of(cold: bytes) -> bytes:
 
 def _missing(name: str) -> StateError:
     return StateError(
-        f"the {name} state is missing, or of another batch than the other part",
-        remedy="Restore the checkpoint from a copy, or make it anew by `totalorder recover`",
+        f"Shard state is incomplete: the {name} state is missing, or its parts are from different batches",
+        remedy="Restore the checkpoint from a backup, or rebuild it with `totalorder recover`",
     )
 
 
@@ -267,7 +277,7 @@ def _nothing() -> pd.DataFrame:
 def received(
     rows: Sequence[tuple[bytes, int]], config: EngineConfig, control_topic: str, source: SourceSettings
 ) -> Batch | None:
-    """The engine's batch from rows and the batch's time beside each; None where they hold no record."""
+    """Builds the engine's batch from (row, batch time) pairs. Returns None if the rows contain no records."""
     chunks = [chunk for value, _ in rows for chunk in chunks_of(value, source)]
     if not chunks:
         return None
@@ -275,7 +285,7 @@ def received(
 
 
 def to_records(effects: Effects, topics: DomainTopics, told: State | None = None) -> pd.DataFrame:
-    """Kafka records of a step as they are sent: answers, then stamps, then the state that is told, if any."""
+    """Returns a step's Kafka records in the order they are sent: responses, stamps, then the snapshot, if any."""
     records: list[_Record] = [
         (topics.grants, 0, answer_key(answer), encode_answer(answer), []) for answer in effects.answers
     ]
@@ -293,7 +303,7 @@ def _record(topic: str, partition: int, record: WireRecord) -> _Record:
 
 
 def _figures(state: State, after: State, effects: Effects) -> str:
-    """What the driver is told of a batch; of one that is none, and tells the state alone, `is_batch` is false."""
+    """Returns the batch statistics for the driver as JSON. `is_batch` is false if the step only wrote a snapshot."""
     g = {"g_first": state.hot.g + 1, "g_last": after.hot.g}
     skipped = [loss for loss in _of_topics(effects, Skipped) if loss["lost"]]
     told = {"unroutable_at": _coordinates(effects), "retired": _of_topics(effects, Retired), "skipped": skipped}

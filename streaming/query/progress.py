@@ -1,7 +1,7 @@
-"""The figures of the batches that a query has finished.
+"""Reads the statistics of a query's finished batches.
 
-Read from the query and not by a StreamingQueryListener: pyspark looks class names up in every jar for each event of a
-listener, which took more of Java's time than all batches together.
+This module polls the query instead of using a StreamingQueryListener. For each listener event, pyspark searches every
+jar for class names, which uses more JVM time than the batches themselves.
 """
 
 import json
@@ -17,13 +17,18 @@ from totalorder.streaming.query.processor import FIGURES
 OBSERVED = "figures"
 """Name of the observation in the query's plan."""
 Trigger = tuple[int, str]
-"""Batch and time: one that found nothing has the number of the batch that comes next."""
+"""A trigger's batch id and timestamp. A trigger that finds no data reports the id of the next batch."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class BatchProgress:
-    """One finished batch that had rows: its number to Spark, the figures under `processor.FIGURES`, Spark's durations,
-    and what the source said last of its looks.
+    """A finished batch that had rows.
+
+    Attributes:
+        planned: Spark's batch id.
+        figures: The statistics from the column `processor.FIGURES`.
+        durations_ms: Spark's timings for the batch.
+        looks: The source's latest offset sampling statistics.
     """
 
     planned: int
@@ -33,18 +38,17 @@ class BatchProgress:
 
 
 class ProgressReader:
-    """Reads one query's progress, each batch once.
+    """Reads a query's progress and returns each batch once.
 
-    A trigger that found nothing reports the number of the batch that comes next, so numbers alone do not tell whether a
-    batch was seen: the trigger's time belongs to it.
+    A trigger that finds no data reports the id of the next batch, so triggers are identified by both id and timestamp.
     """
 
     def __init__(self, query: StreamingQuery, looks: Callable[[], dict[str, Any]]) -> None:
-        """`looks` gives the figures of the source's looks."""
+        """`looks` returns the source's offset sampling statistics."""
         self._query, self._looks = query, looks
         self._seen: Trigger | None = None
         self._next = -1
-        """The batch after the last one that was seen, where that one had rows."""
+        """The next expected batch id, or -1 if the last trigger had no rows."""
 
     def read(self) -> Iterator[BatchProgress]:
         """The batches finished since the last call, oldest first."""
@@ -59,9 +63,9 @@ class ProgressReader:
 
 
 def behind(query: StreamingQuery, seen: Trigger | None) -> list[StreamingQueryProgress]:
-    """What Spark keeps of the query behind one of its triggers, oldest first; all of it where that one is not there.
+    """Returns the progress entries after the trigger `seen`, oldest first, or all entries if Spark no longer has it.
 
-    Only that is brought over from Java, where pyspark's own `recentProgress` brings all that is kept.
+    Unlike pyspark's `recentProgress`, this transfers only the needed entries from the JVM.
     """
     kept = query._jsq.recentProgress()
     found: list[StreamingQueryProgress] = []

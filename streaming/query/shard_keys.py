@@ -1,14 +1,14 @@
-"""The group keys of the shards: integers that Spark's hash partitioner sends to a shuffle partition of their own each.
+"""Chooses the shards' grouping keys so that Spark's hash partitioner gives each shard its own shuffle partition.
 
-The plain numbers 0…K-1 collide (of four shuffle partitions they use two), which would leave cores idle.
+The keys 0 to K-1 would collide and leave cores idle. With four shards, they use only two shuffle partitions.
 """
 
-_SEED = 42  # Spark's, for hash partitioning
+_SEED = 42  # The seed of Spark's hash partitioner.
 _MASK = 0xFFFFFFFF
 
 
 def shard_keys(shards: int) -> tuple[int, ...]:
-    """Group key of each shard: of all integers from 0, the smallest that lands in shuffle partition `shard`."""
+    """Returns each shard's grouping key: the smallest non-negative integer that hashes to that shard's partition."""
     found: dict[int, int] = {}
     key = 0
     while len(found) < shards:

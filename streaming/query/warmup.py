@@ -1,4 +1,4 @@
-"""What must have happened before a query is ready: Spark's Python workers have answered, with the kernel compiled."""
+"""Warms up Spark before the query is reported ready: starts the Python workers and compiles the kernel."""
 
 from typing import Any
 
@@ -12,12 +12,12 @@ from totalorder.sequencer import kernel
 from totalorder.wait_notice import when_long
 
 COMPILING = "compiling the stamping kernel, once on this machine"
-STARTING = "Python workers take long to start"
+STARTING = "Python workers are slow to start"
 _STATE_WORKER = "pyspark.sql.streaming.transform_with_state_driver_worker"
 
 
 def warm(spark: SparkSession) -> None:
-    """Has every core's Python compile the kernel, or load it, before a batch waits for it."""
+    """Makes the Python worker on every core compile or load the kernel, so that no batch has to wait for it."""
     cores = spark.sparkContext.defaultParallelism
     word = STARTING if is_kept() else COMPILING
     with when_long(lambda: structlog.get_logger().info(word)):
@@ -25,18 +25,17 @@ def warm(spark: SparkSession) -> None:
 
 
 def is_kept() -> bool:
-    """Whether an earlier process has left the compiled kernel on this machine's disk."""
+    """Returns whether the compiled kernel is already cached on this machine's disk."""
     caches = [getattr(function, "_cache", None) for function in (kernel.stamp_while_room, kernel.gather_into)]
-    files = [getattr(cache, "_cache_file", None) for cache in caches]  # without a folder to write to there is none
+    files = [getattr(cache, "_cache_file", None) for cache in caches]  # None if there is no writable cache directory.
     return all(file is not None and bool(file._load_index()) for file in files)
 
 
 def await_worker(spark: SparkSession, query: StreamingQuery) -> None:
-    """Returns when the Python process that each query begins with has answered; raises what Spark does of one that
-    has not within Spark's own 10 s.
+    """Waits until the Python process that every stateful query starts has responded.
 
-    A batch begins with it. A query that has found nothing to do would meet it with its first event only: then one is
-    started here, and asked.
+    Spark raises an error if that takes more than 10 s. Running a batch already starts such a process. An idle query
+    would only start it at its first event, so in that case this function starts one to detect a failure early.
     """
     progress = query.lastProgress
     if progress is None or "addBatch" not in progress.durationMs:
@@ -54,4 +53,4 @@ def _ask_worker(spark: SparkSession) -> None:
 
 
 def _nothing(*_: object) -> None:
-    """What the worker is given; it is never called."""
+    """A placeholder function for the worker. It is never called."""

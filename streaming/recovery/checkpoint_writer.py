@@ -1,4 +1,4 @@
-"""The checkpoint that a recovery makes: the shards' states, where the next batch begins, and the domain's record."""
+"""Writes a recovered checkpoint: the shard states, the start offsets of the next batch and the domain record."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -17,8 +17,9 @@ from totalorder.streaming.source.rows import InitialState, encode_seed
 
 
 def beginning(settings: Settings, made: Recovery, last: LastBatch) -> BatchEnd:
-    """Where the next batch begins. StateError where something that was stamped lies behind that, or an open request
-    before it.
+    """Returns the offsets at which the next batch starts.
+
+    Raises StateError if a stamped event lies after them or an unanswered request lies before them.
     """
     cut, offsets = last.cut, last.cut.ends if last.is_over else last.cut.begins
     at = dict(zip(cut.sources, offsets.tolist(), strict=True))
@@ -27,14 +28,16 @@ def beginning(settings: Settings, made: Recovery, last: LastBatch) -> BatchEnd:
         source = Source(*cold.kafka_topics[rank], partition)
         if offset > at.get(source, offset):
             raise StateError(
-                f"{source.topic}[{partition}] is stamped up to offset {offset}, and cut {cut.cut} ends before",
+                f"Cannot recover: {source.topic}[{partition}] is stamped up to offset {offset}, but cut {cut.cut} ends "
+                "earlier",
                 remedy=AGAIN,
             )
     control = next(source for source in cut.sources if source.topic == settings.own_topics.control)
     upcoming = made.control.upcoming()
     if made.control.next_offset > at[control] or (upcoming is not None and upcoming < at[control]):
         raise StateError(
-            f"the request at offset {upcoming} of {control.topic} has no answer, and cut {cut.cut} lies behind it",
+            f"Cannot recover: the request at offset {upcoming} of {control.topic} has no response, but cut {cut.cut} "
+            "lies after it",
             remedy=AGAIN,
         )
     topics = _event_topics(settings, made, last)
@@ -44,11 +47,11 @@ def beginning(settings: Settings, made: Recovery, last: LastBatch) -> BatchEnd:
 def write(
     store: FileStore, settings: Settings, made: Recovery, last: LastBatch, record: DomainRecord, begin: BatchEnd
 ) -> None:
-    """Writes the states, and at last the record that makes the directory a checkpoint."""
+    """Writes the shard states, and then the domain record that makes the directory a checkpoint."""
     seeds = []
     for shard, state in enumerate(made.states):
         config = replace(state.cold.config, identity=record.identity, incarnation=record.incarnation)
-        # Counts follow from the rest, and may be many times larger; whoever plants the seed makes them.
+        # The counts can be much larger than the rest of the state, so the processor recomputes them when it loads it.
         cold = encode_cold(replace(state.cold, config=config, counts={}))
         data = encode_seed(InitialState(shard=shard, hot=encode_hot(state.hot), cold=cold))
         write_seed(store, shard, data)
@@ -63,7 +66,7 @@ def write(
 
 
 def _by_number(topics: tuple[EventTopic, ...], at: Mapping[Source, int], control: Source) -> dict[int, tuple[int, ...]]:
-    """The offsets by the numbers that topics get in the record; control's is 0."""
+    """Groups the offsets by each topic's number in the domain record. The control topic is number 0."""
     numbers = {topic.topic_id: number for number, topic in enumerate(topics, 1) if topic.state == "read"}
     ends: dict[int, dict[int, int]] = {}
     for source, offset in at.items():
@@ -75,7 +78,7 @@ def _by_number(topics: tuple[EventTopic, ...], at: Mapping[Source, int], control
 
 
 def _event_topics(settings: Settings, made: Recovery, last: LastBatch) -> tuple[EventTopic, ...]:
-    """Every topic that the domain ever read: those of the cut it reads still, the others are gone or retired."""
+    """Returns every topic that the domain ever read. Those that are not in the last cut are deleted or retired."""
     cold = made.state.cold
     control = settings.own_topics.control
     read = dict.fromkeys(source.kafka_topic for source in last.cut.sources if source.topic != control)

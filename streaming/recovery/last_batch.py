@@ -1,4 +1,4 @@
-"""The last batch of a domain that is recovered: what of it is missing on grants and stamps, and where it ends."""
+"""Finds where the last batch of a recovered domain ends, and writes its missing responses and stamps."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -23,12 +23,15 @@ from totalorder.streaming.source.reading.chunk import Chunk
 from totalorder.streaming.source.reading.ranges import Range
 from totalorder.streaming.source.settings import SourceSettings
 
-AGAIN = "Look for what else writes to the domain's topics; where its past is gone, begin a new domain"
+AGAIN = "Check whether another client writes to the domain's topics. If the history was deleted, start a new domain"
 
 
 @dataclass(frozen=True, kw_only=True)
 class LastBatch:
-    """The last batch as a whole: what of it is missing, and the cut that is over with it, or that runs next."""
+    """The records that are missing from the last batch, and the newest cut.
+
+    If `is_over` is true, the last batch completed `cut`. Otherwise `cut` was only planned and runs next.
+    """
 
     answers: tuple[Answer, ...] = ()
     stamps: tuple[StampedBatch, ...] = ()
@@ -38,8 +41,10 @@ class LastBatch:
 
 @dataclass(frozen=True, eq=False)
 class LastBatchRepair:
-    """Of the domain as it is `made` up to the last batch that all stamps partitions have; `answered` is what grants
-    have of that one and of those behind it.
+    """Works out which records of the last batch are missing.
+
+    `made` is the state after the last batch that every stamps partition has. `answered` holds the responses of that
+    batch and later ones from the grants topic.
     """
 
     _settings: Settings
@@ -49,23 +54,23 @@ class LastBatchRepair:
     _say: Callable[[str], None]
 
     def last(self, log: StampsLog, newest: Sequence[Cut]) -> LastBatch:
-        """What is missing of the newest batch. One that is not on all stamps is run again as its cut says.
+        """Returns the missing parts of the newest batch. An incomplete batch is replayed from its cut.
 
-        `log` has what stamps have besides; `newest` are the contents that the newest cut came with.
+        `log` holds the stamps after the last complete batch, and `newest` holds every version of the newest cut.
         """
         made, answered, cut, begun = self._made, self._answered, newest[-1], log.begun()
         more = [answer for answer in answered.answers if answer.batch > made.batch]
         if cut.cut < made.cut or ((begun or more) and cut.cut == made.cut):
-            raise StateError(f"the cuts end before the stamps, with cut {cut.cut}", remedy=AGAIN)
+            raise StateError(f"Cannot recover: the cuts topic ends at cut {cut.cut}, before the stamps", remedy=AGAIN)
         if begun or more:
             self._require_next(begun, more, cut)
             made.in_incarnation((*begun, *more)[0].incarnation)
-            self._say(f"batch {made.batch + 1} is not on all stamps: it is run again")
-            # Partitions are added only behind a batch that is whole.
+            self._say(f"replaying batch {made.batch + 1}, which is missing from some stamps partitions")
+            # Partitions are only added after a complete batch.
             made.in_partitions(self._settings.stamps_partitions)
             missed = frozenset(range(self._settings.stamps_partitions)) - log.whole()
             return self._completed(begun, newest, missed=missed)
-        if cut.cut > made.cut:  # planned, and nothing of it is written, or it has nothing that is stamped
+        if cut.cut > made.cut:  # The cut was planned, but it wrote nothing yet or has nothing to stamp.
             return LastBatch(cut=cut, is_over=False)
         missing = [answer for answer in made.answers if not answered.has(answer)]
         if not missing and len({tuple(one.ends.tolist()) for one in newest}) == 1:
@@ -77,12 +82,16 @@ class LastBatchRepair:
         for one in begun:
             if (one.batch, one.cut) != (number, cut.cut):
                 raise StateError(
-                    f"stamps partition {one.partition} has batch {one.batch} of cut {one.cut} begun, and next is batch "
-                    f"{number} of cut {cut.cut}",
+                    f"Cannot recover: stamps partition {one.partition} has part of batch {one.batch} (cut {one.cut}), "
+                    f"but the next batch is {number} (cut {cut.cut})",
                     remedy=AGAIN,
                 )
         if any(answer.batch != number for answer in more):
-            raise StateError(f"grants have answers of a batch behind {number}, and stamps not", remedy=AGAIN)
+            raise StateError(
+                f"Cannot recover: the grants topic has responses from a batch after {number}, but the stamps topic has "
+                "no such batch",
+                remedy=AGAIN,
+            )
 
     def _completed(
         self,
@@ -92,10 +101,10 @@ class LastBatchRepair:
         again: bool = False,
         missed: frozenset[int] = frozenset(),
     ) -> LastBatch:
-        """What the batch lacks, once it is run again: of the contents that its cut came with, one gives what is there.
+        """Replays the batch and returns its missing records, using the version of the cut that reproduces the rest.
 
-        Where several do, that which takes least: what it leaves will be read with the next one. Of those that end
-        alike the last one, which counts for all who read cuts.
+        If several versions do, the one with the fewest records is used, and the next batch reads the remainder. Among
+        versions with the same end offsets, the last one is used, as it is by every reader of the cuts topic.
         """
         made, answered = self._made, self._answered
         time_ms = begun[0].time_ms if begun else _time_of(made, answered)
@@ -109,8 +118,9 @@ class LastBatchRepair:
             stamps = tuple(one for one in effects.stamps if one.partition in missed)
             return LastBatch(answers=_missing(effects, answered), stamps=stamps, cut=cut, is_over=True)
         raise StateError(
-            f"batch {number} was begun, and what is there of it does not come out again from its events and requests",
-            remedy=f"An event topic may have lost records, or was deleted. {AGAIN}",
+            f"Cannot recover: batch {number} was partly written, and replaying its events and requests gives a "
+            "different result",
+            remedy=f"An event topic may have lost records or been deleted. {AGAIN}",
         )
 
     def _outcomes(self, cuts: Sequence[Cut], time_ms: int, *, again: bool) -> Iterator[tuple[Cut, State, Effects]]:
@@ -121,10 +131,11 @@ class LastBatchRepair:
             yield cut, after, effects
 
     def _batch(self, cut: Cut, time_ms: int, state: State) -> Batch | None:
-        """The records of a cut, read again; None where it has none. Those of topics that are gone are left out, and
-        what its own requests on control pass over.
+        """Rereads the records of a cut, or returns None if it has none.
+
+        Deleted topics are left out, as are the offsets that the cut's own control requests skip.
         """
-        # Only here: a past whose last batch is whole needs no reading of events.
+        # Imported here because recovery reads no events when the last batch is complete.
         from totalorder.streaming.source.reading import task
         from totalorder.streaming.source.reading.topic_ids import present_ids
 
@@ -142,7 +153,7 @@ class LastBatchRepair:
             return list(task.read(plan, verify=present_ids)) if ranges else []
 
         chunks = read([wanted for wanted in ranges if wanted.topic == control])
-        # Not by former keys: the job read what a request names that it refused, and where it is gone, reading says so.
+        # Former keys do not apply: the job read the events of a skip that it rejected. If they expired, reading fails.
         passed = _passed_over(chunks, self._made.keys.present if self._made.keys else None)
         events = [wanted for wanted in ranges if wanted.topic != control]
         chunks += read([wanted for wanted in events if wanted.end > passed.get(wanted.source, 0)])
@@ -152,8 +163,9 @@ class LastBatchRepair:
 
 
 def _passed_over(chunks: Sequence[Chunk], signatures: Signatures | None) -> dict[Source, int]:
-    """By event partition the offset to before which requests say that all is lost. A batch that passes something over
-    takes nothing else of that partition.
+    """Returns, for each event partition, the offset below which skip requests declare all events lost.
+
+    A batch that skips offsets of a partition reads nothing else from that partition.
     """
     passed: dict[Source, int] = {}
     for skip in skips_in((value for chunk in chunks for value in chunk.control.values()), signatures):
@@ -163,7 +175,7 @@ def _passed_over(chunks: Sequence[Chunk], signatures: Signatures | None) -> dict
 
 
 def write(settings: Settings, last: LastBatch) -> None:
-    """Writes what the last batch lacks; answers go first, as always."""
+    """Writes the missing records of the last batch. As in the job, responses are written before stamps."""
     names = settings.own_topics
     if not (last.answers or last.stamps):
         return
@@ -181,8 +193,10 @@ def write(settings: Settings, last: LastBatch) -> None:
 
 
 def _time_of(made: Recovery, answered: BatchResponses) -> int:
-    """A time for a batch of which nothing but answers is there. A renewed lease tells it; else any that gives the same
-    answers will do, since nobody has seen another, and Kafka's of the last answer is near.
+    """Chooses the time of a batch that wrote only responses.
+
+    A lease renewal reveals the original time. Without one, no client has seen that time, so any time that gives the
+    same responses will do. The timestamp of the last response is close to it.
     """
     for answer in answered.answers:
         if isinstance(answer, Renewed) and answer.batch > made.batch:
@@ -193,7 +207,7 @@ def _time_of(made: Recovery, answered: BatchResponses) -> int:
 
 
 def _agrees(effects: Effects, begun: Sequence[StampedBatch], answers: Sequence[Answer]) -> bool:
-    """Whether what a batch gives is what is there of it."""
+    """Returns whether a replayed batch matches the stamps and responses that were already written."""
     digests = {one.partition: one.digest for one in effects.stamps}
     if any(digests.get(one.partition) != one.digest for one in begun):
         return False
@@ -202,14 +216,14 @@ def _agrees(effects: Effects, begun: Sequence[StampedBatch], answers: Sequence[A
 
 
 def _missing(effects: Effects, answered: BatchResponses) -> tuple[Answer, ...]:
-    """The answers from the first one on that is not there: one behind another of its key must stay behind it."""
+    """Returns the first missing response and all later ones, so that responses with the same key stay in order."""
     answers = effects.answers
     first = next((at for at, answer in enumerate(answers) if not answered.has(answer)), len(answers))
     return answers[first:]
 
 
 def _ranges(cut: Cut) -> list[Range]:
-    """What the cut takes, by source."""
+    """Returns the offset range that the cut covers in each partition."""
     slices: dict[Source, list[SliceEnd]] = {}
     begins: dict[Source, int] = {}
     for part in cut.parts:

@@ -1,6 +1,10 @@
-"""The cut: where each batch ends, in what slices, and what Kafka holds in it (docs/protocol.md, "The cut").
+"""A PySpark data source that decides where each batch ends and reads its records. It replaces Spark's Kafka source.
 
-A PySpark data source of our own in the place of Spark's Kafka source. In one long-lived process of the driver a thread
-asks the brokers for the ends of all partitions, again and again: looks. A batch's offset, which Spark writes to its
-write-ahead log, is the list of looks since the batch before it. The workers read exactly those ranges.
+A thread in a long-lived process on the driver's machine keeps sampling the end offsets of all partitions (`sampling`).
+The `planner` turns the samples since the previous batch into a cut: the batch's end offsets and the slices within it.
+Spark writes the cut to its write-ahead log, and the workers read exactly those offset ranges (`reading`). See "The cut"
+in docs/internals/protocol.md.
+
+In identifiers and settings, a "look" is an offset sample, a "source" is one Kafka partition, and a "place" is an index,
+usually that of a partition in the list of all partitions.
 """

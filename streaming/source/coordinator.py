@@ -1,14 +1,16 @@
-"""The source's part in the driver: takes looks, decides where batches end, and makes each cut public.
+"""The driver side of the source: collects offset samples, decides where batches end and publishes each cut.
 
-Kafka's id of each topic is asked for when a batch is planned, behind its last look, and by the workers again, behind
-their reading: a topic that was deleted and made again has another one, and an id never comes back. So what lies between
-was all of the topic that the domain admitted.
+Topic ids are checked twice: here, after the last sample of a batch, and by the workers, after they have read it. A
+recreated topic gets a new id, and ids are never reused. Matching ids therefore prove that the offsets and records came
+from the topic that the domain admitted.
 
-A topic that is gone is left out of batches from then on, and the driver is told. Once the domain's record says so too,
-control is: that is how the engine, and everybody, learns that nothing more comes of it, and how much of it is lost.
+A deleted topic is left out of later batches and reported to the driver. Once the domain record marks it as deleted, the
+coordinator writes a request to the control topic. This is how the engine and all clients learn that the topic has ended
+and how much of it was lost.
 
-What retention has removed before it was read the driver finds, when reading fails, and the record says. A batch of its
-own passes over that, together with control, which is told in it: so the loss stands in π where it lies in the log.
+If retention removes records before they are read, reading fails, and the driver adds the loss to the domain record. The
+coordinator then plans a batch that only skips those offsets and reads the control topic, where it has reported the
+loss. As a result, the loss has the same position in the total order as it has in the partition.
 """
 
 import math
@@ -47,11 +49,11 @@ from totalorder.streaming.source.settings import SourceSettings
 _MINUTE_S = 60.0
 _SAY_LOOKS_S = 1.0
 _SHARED_FROM = 20_000
-"""Events: fewer are read by one task, whatever the settings say."""
+"""A batch with fewer events than this is read by a single task, regardless of `reading_tasks`."""
 
 
 class SourceCoordinator:
-    """One for each query; its methods are Spark's calls, one at a time, while looks come in a thread of their own."""
+    """Plans the batches of one query. Spark calls its methods one at a time, while a separate thread adds samples."""
 
     def __init__(self, settings: SourceSettings) -> None:
         self._settings = settings
@@ -59,13 +61,13 @@ class SourceCoordinator:
         self._version = self._handover.version()
         signatures = read_signatures(settings.control_key_file, settings.domain)
         self._signer = signatures.signer(RETIRE) if signatures else None
-        """Of the keys that the file has now, as the driver: what it gets later holds from the next start on."""
+        """Like the driver, this uses the keys that are in the file now. Changes take effect at the next start."""
         self._gone: set[int] = set()
-        """Topics that Kafka has no longer, of those that the record says are read."""
+        """The topics that were deleted from Kafka but are still active in the domain record."""
         self._announced: set[int] = set()
-        """Those that the record says are gone, and of which control was told."""
+        """The inactive topics that have been handled. Deleted ones were reported on the control topic."""
         self._told_lost: dict[tuple[int, int], tuple[tuple[int, int], int]] = {}
-        """By source what control was told to be lost, and behind which offset that stands there."""
+        """For each partition, the lost range reported on the control topic and the offset after that report."""
         self._take_record()
         self._questions = MetadataClient(
             settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s
@@ -73,17 +75,17 @@ class SourceCoordinator:
         cuts = DomainTopics(domain=settings.domain).cuts
         self._publisher, self._encoder = Publisher(settings.bootstrap_servers, settings.kafka, cuts), CutEncoder()
         self._watched: list[tuple[int, int]] = []
-        """The sources that are looked at."""
+        """The partitions that are being sampled."""
         self._placed: tuple[tuple[Source, ...], Ints] = ((), np.zeros(0, dtype=np.int64))
-        """Sources of looks, and the places of each among the sources of `_looks`."""
+        """The partitions of the latest sample, and the index of each in the sample buffer."""
         self._published: BatchEnd | None = None
         self._ahead = Prefetcher()
         self._planned: PlannedBatch | None = None
         self._looks = SampleBuffer()
         self._seen = threading.Condition()
-        """Guards `_looks`; what sources it has is changed by Spark's calls alone."""
+        """Guards the sample buffer. Only calls from Spark change its set of partitions."""
         self._periods: deque[tuple[float, float]] = deque()
-        """Of looks that batches took in the last minute: when, and the longest period in ms."""
+        """For each batch of the last minute, its time and the longest period of its samples in ms."""
         self._looker = OffsetSampler(
             settings.bootstrap_servers,
             settings.kafka,
@@ -116,15 +118,15 @@ class SourceCoordinator:
     # --- offsets ------------------------------------------------------------------------------------------------------
 
     def is_beginning(self, begin: BatchEnd) -> bool:
-        """Whether a recovered checkpoint begins there. Its first batch brings the seeds, and nothing else."""
+        """Returns whether a recovered checkpoint starts at `begin`. Its first batch carries only the initial states."""
         return begin == self._record.beginning
 
     def seeds(self) -> list[bytes]:
-        """The rows that a recovered checkpoint's first batch brings."""
+        """Returns the rows with the initial states for the first batch of a recovered checkpoint."""
         return self._handover.seeds()
 
     def beginning(self) -> BatchEnd:
-        """Where the domain begins, or a recovered checkpoint."""
+        """Returns the start offsets of the domain, or of a recovered checkpoint."""
         if self._record.beginning is not None:
             return self._record.beginning
         found = self._admitted()
@@ -137,15 +139,17 @@ class SourceCoordinator:
         return BatchEnd(cut=0, order=0, ends=ends)
 
     def end_after(self, begin: BatchEnd, most: int, wait_s: float) -> BatchEnd:
-        """Where the batch behind `begin` ends, with at most `most` offsets; `begin` itself where nothing comes within
-        `wait_s`. Raises StateError for topics that are not those that were admitted, BrokerUnavailable.
+        """Returns the end of the batch after `begin`, which covers at most `most` offsets.
+
+        Returns `begin` itself if no record arrives within `wait_s`. Raises StateError if a required topic was deleted
+        or recreated, or BrokerUnavailable.
         """
         while True:
             known = set(self._gone)
             try:
                 end = self._end_after(begin, most, wait_s)
             except TopicGone:
-                self._admitted()  # knows what has become of it
+                self._admitted()  # Finds out which topic was deleted.
                 if self._gone == known:
                     raise
             else:
@@ -153,7 +157,7 @@ class SourceCoordinator:
                     return end
 
     def _end_after(self, begin: BatchEnd, most: int, wait_s: float) -> BatchEnd | None:
-        """The same; None where another topic is found to be gone behind the last look."""
+        """Like `end_after`, but returns None if the check after the last sample finds another deleted topic."""
         self._look_on(begin)
         if lost := self._open_losses(begin):
             return self._pass_over(begin, lost, wait_s)
@@ -183,25 +187,26 @@ class SourceCoordinator:
         return end
 
     def _open_losses(self, begin: BatchEnd) -> dict[tuple[int, int], tuple[int, int]]:
-        """By source what is lost, and no batch has passed over yet."""
+        """Returns the lost offset ranges that no batch has skipped yet, by partition."""
         open_ = {source: bounds for source, bounds in self._lost.items() if self._reached(source, begin) < bounds[1]}
         known = {source for source in self._looks.sources if source[0] in self._present} if open_ else set()
         return {source: bounds for source, bounds in open_.items() if source in known}
 
     def _reached(self, source: tuple[int, int], begin: BatchEnd) -> int:
-        """How far batches went, or where the source begins."""
+        """Returns the offset that batches have reached in a partition, or its start offset."""
         number, partition = source
         ends = begin.ends.get(number, ())
         return ends[partition] if partition < len(ends) else self._starts.get(source, 0)
 
     def _pass_over(self, begin: BatchEnd, lost: Mapping[tuple[int, int], tuple[int, int]], wait_s: float) -> BatchEnd:
-        """The end of a batch that passes over what is lost, and has of all else only control, which tells of it;
-        `begin` as long as control cannot be read so far.
+        """Returns the end of a batch that skips the lost offsets and reads only the control topic, which reports them.
+
+        Returns `begin` while those reports cannot be read yet.
         """
         told_to = max(self._told_to(source, bounds) for source, bounds in lost.items())
         (control,) = self._questions.ends([(self._topics[CONTROL].name, 0)]).tolist()
         with self._seen:
-            if control < told_to:  # somebody's transaction is open there
+            if control < told_to:  # Another client has an open transaction on the control topic.
                 self._seen.wait(wait_s)
                 return begin
             self._note_period(self._looks.taken(begin))
@@ -214,7 +219,7 @@ class SourceCoordinator:
         return end
 
     def _told_to(self, source: tuple[int, int], bounds: tuple[int, int]) -> int:
-        """Tells control what is lost of a source, once; behind which offset that stands there."""
+        """Reports a partition's loss on the control topic, once. Returns the offset after the report."""
         number, partition = source
         if self._told_lost.get(source, ((0, 0), 0))[0] != bounds:
             topic, (first, behind) = self._topics[number], bounds
@@ -230,26 +235,26 @@ class SourceCoordinator:
         return self._told_lost[source][1]
 
     def _say_looks(self) -> None:
-        """Tells the driver how looks go, each second at most."""
+        """Passes the sampling statistics to the driver, at most once per second."""
         if time.monotonic() >= self._said_looks_s + _SAY_LOOKS_S:
             self._said_looks_s = time.monotonic()
             self._handover.say_looks(self.figures())
 
     def _tie_order(self) -> list[int]:
-        """The numbers of the topics that the present list of names has, in its order."""
+        """Returns the numbers of the topics in the current `topic_order`, in that order."""
         number_of = {topic.name: number for number, topic in self._read.items()}
         return [number_of[name] for name in self._record.orders[-1] if name in number_of]
 
     @property
     def _present(self) -> dict[int, EventTopic]:
-        """The topics that are read and not gone."""
+        """The active topics that still exist in Kafka."""
         return {number: topic for number, topic in self._read.items() if number not in self._gone}
 
     def _admitted(self) -> dict[str, TopicMetadata]:
-        """What Kafka has of the topics now, by name; `_gone` are then those that it has no longer.
+        """Returns the current metadata of the topics by name, and updates the set of deleted topics.
 
-        StateError where one is that may not be, BrokerUnavailable where brokers do not agree, LimitExceeded where the
-        topics have more partitions than a domain may have.
+        Raises StateError if a required topic was deleted, BrokerUnavailable if the brokers disagree about a topic id,
+        and LimitExceeded if the topics have more partitions than a domain allows.
         """
         names = [topic.name for topic in self._read.values()]
         found, until_s = self._questions.topics(names), time.monotonic() + self._settings.broker_timeout_s
@@ -265,13 +270,13 @@ class SourceCoordinator:
         partitions = sum(len(found[topic.name].leaders) for topic in self._present.values())
         if partitions > MAX_PLACES:
             raise LimitExceeded(
-                f"the domain's topics have {partitions:,} partitions, and may have {MAX_PLACES:,}",
-                remedy="Begin a domain with fewer of them; topics that Kafka has no longer do not count",
+                f"Too many partitions: the domain's topics have {partitions:,}, and the limit is {MAX_PLACES:,}",
+                remedy="Start a domain with fewer partitions. Deleted topics do not count",
             )
         return found
 
     def _missed(self, found: Mapping[str, TopicMetadata]) -> set[int]:
-        """Topics that a broker does not know, or under another id."""
+        """Returns the active topics that are missing from the metadata or have a different id there."""
         ids = {name: topic.topic_id for name, topic in found.items()}
         return {number for number, topic in self._read.items() if ids.get(topic.name) != topic.topic_id}
 
@@ -285,15 +290,15 @@ class SourceCoordinator:
     def _bear_disagreement(self, number: int, until_s: float) -> None:
         if time.monotonic() > until_s:
             raise BrokerUnavailable(
-                f"the Kafka brokers at {self._settings.bootstrap_servers} do not agree on the id of topic "
-                f"{self._read[number].name}",
-                remedy="Look for a broker that does not keep up with the others",
+                f"Kafka brokers disagree about a topic id: {self._read[number].name} on "
+                f"{self._settings.bootstrap_servers}",
+                remedy="Check for a broker whose metadata lags behind the others",
             )
 
-    # --- looks --------------------------------------------------------------------------------------------------------
+    # --- offset samples -----------------------------------------------------------------------------------------------
 
     def _look_on(self, begin: BatchEnd) -> None:
-        """Looks go on, with topics and partitions that have come. Raises what ended them."""
+        """Keeps the sampler running and adds new topics and partitions. Raises the sampler's error if it failed."""
         version = self._handover.version()
         if version != self._version:
             self._version = version
@@ -308,9 +313,9 @@ class SourceCoordinator:
         self._looker.newest()
 
     def _grow(self, begin: BatchEnd) -> None:
-        """Has new topics and partitions looked at. What batches have had is there, whatever a broker says now."""
+        """Adds new partitions to the sampler, including any that earlier batches had but a broker does not list."""
         found = self._admitted()
-        known = dict(self._looks.sources)  # the last partition of each topic stays
+        known = dict(self._looks.sources)  # This keeps the last partition of each topic.
         new = [
             (number, partition)
             for number, topic in self._present.items()
@@ -329,7 +334,7 @@ class SourceCoordinator:
         self._grows_s = time.monotonic() + self._settings.topic_poll_s
 
     def _announce(self, begin: BatchEnd) -> None:
-        """Tells control of each topic that the record says is gone, and how far it was seen; forgets its looks."""
+        """Drops the samples of inactive topics. Reports deleted ones, with their last seen offsets, to the engine."""
         for number, topic in enumerate(self._topics):
             if topic.state == "read" or number in self._announced:
                 continue
@@ -347,7 +352,7 @@ class SourceCoordinator:
         return {"id": "sequencer", "nonce": secrets.token_hex(8)}
 
     def _tell(self, request: Retire | Skip) -> int:
-        """Writes a request to control; returns the offset behind it."""
+        """Writes a request to the control topic and returns the offset after it."""
         settings = self._settings
         publisher = Publisher(settings.bootstrap_servers, settings.kafka, DomainTopics(domain=settings.domain).control)
         try:
@@ -358,7 +363,7 @@ class SourceCoordinator:
             publisher.close()
 
     def _require_whole(self, new: Sequence[tuple[int, int]], begin: BatchEnd) -> None:
-        """StateError where Kafka has removed records that no batch has had."""
+        """Raises StateError if Kafka has removed records that no batch has read."""
         asked = [(self._topics[number].name, partition) for number, partition in new]
         earliest = self._questions.earliest(asked).tolist() if asked else []
         for (number, partition), offset in zip(new, earliest, strict=True):
@@ -366,9 +371,9 @@ class SourceCoordinator:
             begins = max(self._reached(source, begin), self._lost.get(source, (0, 0))[1])
             if offset > begins:
                 raise StateError(
-                    f"partition {partition} of topic {self._topics[number].name} begins at offset {offset} by now: "
-                    f"{begins} to {offset - 1} were removed before they were stamped",
-                    remedy=f"Raise the retention, and {GO_ON_WITHOUT}",
+                    f"Records were removed before they were stamped: {self._topics[number].name}[{partition}], offsets "
+                    f"{begins} to {offset - 1}",
+                    remedy=f"Increase the retention, and {GO_ON_WITHOUT}",
                 )
 
     def _named(self, sources: Sequence[tuple[int, int]]) -> list[Source]:
@@ -377,17 +382,17 @@ class SourceCoordinator:
         ]
 
     def _had(self, sources: Sequence[tuple[int, int]], begin: BatchEnd) -> list[int]:
-        """How far batches went, -1 for sources that none had: an end can only be higher."""
+        """Returns the offset that batches have reached in each partition, or -1. No end offset can be lower."""
         return [(*begin.ends.get(number, ())[partition : partition + 1], -1)[0] for number, partition in sources]
 
     def _on_look(self, look: OffsetSample) -> None:
-        """In the looker's thread."""
+        """Adds a sample to the buffer. This runs in the sampler's thread."""
         with self._seen:
             if self._looks.add(self._ends_of(look), began_ms=look.began_s * 1000, ended_ms=look.ended_s * 1000):
                 self._seen.notify()
 
     def _ends_of(self, look: OffsetSample) -> Ints:
-        """The look's ends by place among the sources of `_looks`; of what is not looked at any more, no answer."""
+        """Returns the sample's end offsets in the buffer's order, with -1 for partitions that it does not cover."""
         if look.sources is not self._placed[0]:
             place_of = {source: place for place, source in enumerate(self._named(self._looks.sources))}
             self._placed = look.sources, np.array([place_of[source] for source in look.sources], dtype=np.int64)
@@ -396,12 +401,12 @@ class SourceCoordinator:
         return ends
 
     def _awaited(self, begin: BatchEnd, wait_s: float) -> PendingSamples:
-        """What waits behind `begin`, for which it may be waited for a while."""
+        """Returns the pending samples after `begin`, waiting up to `wait_s` for one to arrive."""
         with self._seen:
             self._note_period(self._looks.taken(begin))
             self._seen.wait_for(lambda: len(self._looks) > 0, wait_s)
             waiting = self._looks.since(begin).without(self._gone)
-            if self._gone and not len(waiting.sizes):  # what is gone waits until the record says so
+            if self._gone and not len(waiting.sizes):  # A deleted topic's samples stay until the record is updated.
                 self._seen.wait(wait_s)
             return waiting
 
@@ -411,12 +416,12 @@ class SourceCoordinator:
         while self._periods[0][0] < now_s - _MINUTE_S:
             self._periods.popleft()
 
-    # --- what tasks read, and what everybody may ----------------------------------------------------------------------
+    # --- read plans and published cuts --------------------------------------------------------------------------------
 
     def shares(self, begin: BatchEnd, end: BatchEnd) -> list[ReadPlan]:
-        """What each task reads of a batch that is in Spark's log; its cut is acknowledged when this returns.
+        """Returns each task's read plan for a batch in Spark's log, after Kafka has acknowledged the batch's cut.
 
-        A new domain's first batch is empty: it ends where it begins, and is no cut.
+        The first batch of a new domain is empty. It ends where it starts and has no cut.
         """
         if end.cut == begin.cut:
             return []
@@ -426,7 +431,7 @@ class SourceCoordinator:
         return plans
 
     def read_ahead(self, wanted: ReadPlan) -> list[Chunk] | None:
-        """What was read already of the batch planned last, None where nothing was; raises what reading does."""
+        """Returns the prefetched chunks of the plan, or None if it was not prefetched. Raises any read error."""
         return self._ahead.chunks(wanted)
 
     def _plans(self, begin: BatchEnd, end: BatchEnd) -> list[ReadPlan]:
@@ -439,7 +444,7 @@ class SourceCoordinator:
         ]
 
     def _range(self, span: Span) -> Range | None:
-        """What is to be read of a batch's share of one partition: nothing that is lost, nor what lies before."""
+        """Returns the part of a partition's range to read, leaving out lost offsets and everything before them."""
         _, behind = self._lost.get((span.number, span.partition), (0, 0))
         if span.end <= behind:
             return None
@@ -454,7 +459,7 @@ class SourceCoordinator:
         )
 
     def _publish(self, begin: BatchEnd, end: BatchEnd) -> None:
-        """Sends the batch's cut, once; a former process may have sent it too."""
+        """Publishes the batch's cut once. An earlier process may have published it too."""
         if end == self._published:
             return
         starts = np.array([self._starts.get(place, 0) for place in end.places], dtype=np.int64)
@@ -471,19 +476,20 @@ class SourceCoordinator:
         self._publisher.send(self._encoder.encode(cut, now_s=time.monotonic()))
         self._published = end
 
-    # --- the rest -----------------------------------------------------------------------------------------------------
+    # --- status and shutdown ------------------------------------------------------------------------------------------
 
     def say_first_trigger_over(self) -> None:
-        """Tells the driver, once."""
+        """Reports the end of the first trigger to the driver, once."""
         if not self._has_said_first_trigger:
             self._handover.say_first_trigger_over()
             self._has_said_first_trigger = True
 
     def figures(self) -> dict[str, Any]:
-        """About the looks of the last minute: milliseconds within which two records may be ordered by their clocks,
-        partitions of brokers that are silent, and the share of a core that looks take.
+        """Returns the sampling statistics of the last minute.
 
-        Looks that were made one since too many waited count as the one that they are.
+        `longest_ms` is the window within which two records may have been ordered only by their timestamps. Samples that
+        were merged in a full buffer count as one long sample. `silent` counts the partitions on unresponsive brokers,
+        and `share` is the fraction of a core that sampling uses.
         """
         found = self._looker.figures()
         with self._seen:
@@ -495,7 +501,7 @@ class SourceCoordinator:
         }
 
     def close(self) -> None:
-        """Ends the looks, and the connections."""
+        """Stops the sampler and closes the connections."""
         if self._is_looking:
             self._looker.stop()
         self._ahead.close()
@@ -504,7 +510,7 @@ class SourceCoordinator:
 
 
 class _Times:
-    """Offsets for times, by the places of what waits."""
+    """Implements `planner.Times` for the partitions of the pending samples."""
 
     def __init__(self, questions: MetadataClient, topics: Sequence[EventTopic], waiting: PendingSamples) -> None:
         self._questions = questions
@@ -516,7 +522,7 @@ class _Times:
 
 
 def _divided(ranges: Sequence[Range], tasks: int) -> list[list[Range]]:
-    """The ranges, shared evenly by so many tasks where that pays; none without any."""
+    """Divides the ranges evenly among up to `tasks` tasks, if the batch is large enough. No task is empty."""
     sizes = [part.end - part.begin for part in ranges]
     if tasks == 1 or sum(sizes) < _SHARED_FROM:
         return [list(ranges)] if ranges else []

@@ -1,8 +1,8 @@
-"""The source as Spark sees it: offsets and ranges in a process of the driver, reading in the workers.
+"""The source's interface to Spark: offsets and partitions on the driver's machine, and reading in the workers.
 
-Spark pickles the reader to its workers, which only read; what lives in the driver's process is made when Spark asks
-for an offset for the first time. Spark loads this module in four processes when a query starts, one after another, and
-two of them need neither: so both are imported where they are used.
+Spark pickles the reader and sends it to the workers, so the coordinator is created only when Spark first requests an
+offset. At query start, Spark loads this module in four processes, one after another. Two of them need neither the
+coordinator nor the reading code, so both are imported lazily.
 """
 
 from collections.abc import Iterable, Iterator
@@ -29,19 +29,19 @@ if TYPE_CHECKING:
 
 FORMAT = "totalorder"
 _OPTION = "secret.settings"
-"""Spark shows no option of such a name in plans and logs: it holds passwords."""
+"""The option can contain passwords. Spark redacts options with "secret" in their name from plans and logs."""
 _IDLE_WAIT_S = 0.1
-"""How long Spark waits for an offset when nothing comes: it asks again at once, and an answer takes Java's time."""
+"""How long an offset request blocks when idle. Spark polls again immediately, and each poll costs JVM time."""
 
 
 def read(spark: SparkSession, settings: SourceSettings) -> DataFrame:
-    """The domain's records as a stream of chunks, one in each row."""
+    """Returns the domain's records as a stream with one chunk per row."""
     spark.dataSource.register(CutSource)
     return spark.readStream.format(FORMAT).option(_OPTION, settings.encode()).load()
 
 
 class CutSource(DataSource):
-    """Kafka's records in batches, slices and ranges of our own."""
+    """A streaming data source that reads Kafka records by totalorder's cuts and slices."""
 
     @classmethod
     def name(cls) -> str:
@@ -55,21 +55,21 @@ class CutSource(DataSource):
 
 
 class TaskPartition(InputPartition):
-    """What one task reads."""
+    """The read plan of one Spark task."""
 
     def __init__(self, plan: ReadPlan) -> None:
         self.plan = plan
 
 
 class CutReader(_SimpleStreamReaderWrapper):
-    """See `SourceCoordinator` for what the driver's part does, `reading` for the workers'.
+    """The stream reader. It delegates planning to `SourceCoordinator` and reading to the `reading` package.
 
-    pyspark 4.2 asks readers of this class alone for rows that the driver's process has already, which then need no
-    worker of the source's own. It asks them for no figures.
+    In pyspark 4.2, only subclasses of this wrapper can supply rows that were already read on the driver, which saves a
+    Python worker for the source. pyspark does not request metrics from such readers.
     """
 
     simple_reader: Any = None
-    """pyspark looks at what its own class wraps; here it is nothing."""
+    """pyspark inspects the reader that its wrapper class wraps. This class wraps none."""
 
     def __init__(self, settings: SourceSettings) -> None:
         self._settings = settings
@@ -78,16 +78,16 @@ class CutReader(_SimpleStreamReaderWrapper):
         self._rows: list[bytes] | None = None
 
     def initialOffset(self) -> dict[str, Any]:  # noqa: N802
-        """Where the domain begins."""
+        """Returns the start offsets of the domain."""
         with _told():
             return self._cutter().beginning().encode()
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
-        """At most so many events a batch."""
+        """Returns the maximum number of events in a batch."""
         return ReadMaxRows(self._settings.max_events)
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:  # noqa: N802
-        """Where the next batch ends; `start` itself as long as there is nothing to read."""
+        """Returns the end of the next batch, or `start` itself if there is nothing to read."""
         with _told():
             cutter = self._cutter()
             is_first, self._is_first_trigger = self._is_first_trigger, False
@@ -102,7 +102,7 @@ class CutReader(_SimpleStreamReaderWrapper):
             return start if end is begin else end.encode()
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:
-        """What the tasks of a batch read, which is in Spark's log by now; its cut is public when this returns."""
+        """Returns the tasks of a batch that is already in Spark's log. The cut is in Kafka when this returns."""
         with _told():
             self._is_first_trigger = False
             where = "the offset in Spark's log"
@@ -115,8 +115,10 @@ class CutReader(_SimpleStreamReaderWrapper):
             return [TaskPartition(plan) for plan in plans]
 
     def _handed_over(self, plan: ReadPlan) -> list[bytes] | None:
-        """What a task is given in the place of a share to read: the chunks where they are there, or else the plan,
-        where the task that takes it is the only one; None where it has to read. Spark takes no empty list well.
+        """Returns rows to pass directly to the task, or None if a source worker has to read the plan.
+
+        The rows are the prefetched chunks if there are any. Otherwise, with a single shard, the row is the plan itself,
+        and the stamping task reads it. The list is never empty, because Spark mishandles an empty one.
         """
         from totalorder.streaming.source.reading.chunk import encode
         from totalorder.streaming.source.rows import encode_plan
@@ -127,14 +129,14 @@ class CutReader(_SimpleStreamReaderWrapper):
         return [encode_plan(plan)] if self._settings.shards == 1 else None
 
     def getCache(self, start: dict[str, Any], end: dict[str, Any]) -> Iterator[Any] | None:  # noqa: ARG002, N802
-        """Asked behind `partitions`: the rows that Spark keeps for the one task, None where it is to read its share."""
+        """Returns the rows for the batch's only task, or None if it must read. Spark calls this after `partitions`."""
         return None if self._rows is None else _batches(self._rows)
 
     def commit(self, end: dict[str, Any]) -> None:
-        """Nothing is kept for batches that are over."""
+        """Does nothing, because the source keeps no state for finished batches."""
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """In a worker: the chunks of one share."""
+        """Reads the chunks of one task. This runs in a worker."""
         from totalorder.streaming.source.reading import task
         from totalorder.streaming.source.reading.chunk import encode
         from totalorder.streaming.source.reading.topic_ids import present_ids
@@ -144,7 +146,7 @@ class CutReader(_SimpleStreamReaderWrapper):
             yield from _batches(encode(chunk) for chunk in task.read(partition.plan, verify=present_ids))
 
     def stop(self) -> None:
-        """Ends what the driver's process holds."""
+        """Closes the coordinator, if this process has one."""
         if self._made is not None:
             self._made.close()
 
@@ -158,13 +160,13 @@ class CutReader(_SimpleStreamReaderWrapper):
 
 
 def _batches(rows: Iterable[bytes]) -> Iterator[pa.RecordBatch]:
-    """Each row a batch: it may be large."""
+    """Wraps each row in its own Arrow batch, because a row can be large."""
     return (pa.RecordBatch.from_arrays([pa.array([row], pa.binary())], names=[CHUNK]) for row in rows)
 
 
 @contextmanager
 def _told() -> Iterator[None]:
-    """Lets an Error come through Spark to the driver."""
+    """Wraps an Error so that it survives the trip through Spark to the driver."""
     try:
         yield
     except Error as error:

@@ -1,4 +1,7 @@
-"""Where the next batch ends: at a look, or in a backlog at a time (docs/protocol.md, "The cut")."""
+"""Decides where the next batch ends: at an offset sample or, in a backlog, at a timestamp.
+
+See "The cut" in docs/internals/protocol.md.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,27 +16,32 @@ from totalorder.streaming.source.reading.chunk import Ints
 from totalorder.streaming.source.sampling.buffer import PendingSamples
 
 MAX_REQUESTS = 45
-"""For one batch. Halving all of the time since 1970 takes 41."""
+"""The maximum number of timestamp lookups per batch. A binary search over all times since 1970 needs 41."""
 _ENOUGH = 0.8
-"""A time before which so much of the limit lies will do."""
+"""The search stops at a timestamp that fills this fraction of the batch limit."""
 _AIM = 0.9
 
 
 class Times(Protocol):
-    """Kafka's offsets for times."""
+    """Looks up Kafka offsets by timestamp."""
 
     def offsets_at(self, places: Sequence[int], time_ms: int) -> Ints:
-        """Of each of these places the offset of the first record, in the log's order, with at least this timestamp.
+        """Returns, for each partition, the first offset whose record has at least this timestamp, or -1.
 
-        -1 where there is none. `time_ms` is never negative. A place counts as in `PendingSamples.sources`.
+        `places` are indexes into `PendingSamples.sources`. `time_ms` is never negative.
         """
 
 
 @dataclass(frozen=True, kw_only=True)
 class PlannedBatch:
-    """A batch's end, or its begin itself where nothing waits. Of `waiting` offsets the batch takes `taken`.
+    """The result of planning a batch.
 
-    `requests` counts what was asked of `Times`. `backlog` is there when the batch ends within a slice.
+    Attributes:
+        end: The end of the batch, or its start if nothing is pending.
+        waiting: The number of pending offsets.
+        taken: The number of those offsets that the batch includes.
+        requests: The number of timestamp lookups that planning needed.
+        backlog: Hints for the next batch, if this one ends within a slice.
     """
 
     end: BatchEnd
@@ -45,7 +53,7 @@ class PlannedBatch:
 
 @dataclass(frozen=True, kw_only=True)
 class Point:
-    """Of a slice, what is older than `time_ms` goes to `ends`, by place."""
+    """A split point in a slice: the records older than `time_ms` end at the offsets `ends`, one per partition."""
 
     time_ms: int
     ends: Ints
@@ -53,11 +61,14 @@ class Point:
 
 @dataclass(frozen=True, kw_only=True)
 class Backlog:
-    """How a batch ended within the slice that goes to `slice_ends` (by place): what helps to plan the next batch.
+    """Describes how a batch ended within a slice, so that the next batch needs fewer lookups.
 
-    All that is older than `time_ms` is taken, and a part of what has that very time where `is_tie`. `width_ms` is how
-    much later that is than where the batch before it ended; None where that is not known. `later` is what was learnt of
-    later times, ascending.
+    Attributes:
+        slice_ends: The end offsets of the slice.
+        time_ms: All records older than this have been taken.
+        is_tie: Whether some records with exactly that timestamp were taken too.
+        width_ms: The time between the end of the previous batch and `time_ms`, or None if unknown.
+        later: The known split points at later times, in ascending order.
     """
 
     slice_ends: Ints
@@ -78,20 +89,21 @@ def plan(
     tie_order: Sequence[int] = (),
     last: PlannedBatch | None = None,
 ) -> PlannedBatch:
-    """The end of the batch behind `begin`, of at most `limit` offsets, at least one where anything waits.
+    """Plans the batch after `begin`. It has at most `limit` offsets, and at least one if any is pending.
 
-    `waiting` is what waits behind `begin` (`LookLog.since`). All of it, or as many whole slices as fit. When not even
-    the first one fits, the batch ends within it at a time: it takes what is older in each partition by its running
-    timestamp (the largest since the log's begin, at most `now_ms`), as much as some requests to `times` find. What has
-    one and the same running timestamp is taken topic by topic, in the order of the topics' numbers in `tie_order` (the
-    others follow, by number), then by partition and offset. `order` goes into the end. `last` is what was planned
-    before, if it is known: then one request mostly does.
+    The batch takes as many whole slices of `waiting` (from `SampleBuffer.since`) as fit. If the first slice alone is
+    too large, a few lookups in `times` find a split time, and the batch takes the older records of each partition.
+    Records are compared by running timestamp: the largest timestamp so far in their partition, capped at `now_ms`.
+    Equal running timestamps are taken by topic, then partition, then offset. The topics in `tie_order` come first, and
+    the others follow by number.
 
-    So a slice is taken in order of running timestamps: no event of a later batch has an earlier one than any of this
-    batch's. Raises what `times` raises.
+    A slice is therefore consumed in running timestamp order: no event in a later batch is older than one in this batch.
+
+    `order` is copied to the result. Passing the previous result as `last` usually reduces the search to one lookup.
+    Errors from `times` propagate.
     """
-    assert limit > 0, f"a limit of {limit}"
-    assert now_ms >= 0, f"the time {now_ms}"
+    assert limit > 0, f"the limit must be positive, got {limit}"
+    assert now_ms >= 0, f"the time must not be negative, got {now_ms}"
     total = int(waiting.counts.sum())
     if not total:
         return PlannedBatch(end=begin)
@@ -114,7 +126,7 @@ def plan(
 
 
 def end_at(begin: BatchEnd, order: int, waiting: PendingSamples, ends: Ints, looks: SampleColumns) -> BatchEnd:
-    """The end of the batch behind `begin`, from the ends by place."""
+    """Builds the end of the batch after `begin` from a flat array of end offsets."""
     flat = tuple(ends.tolist())
     bounds = pairwise(accumulate(waiting.topics.values(), initial=0))
     by_topic = {number: flat[first:last] for number, (first, last) in zip(waiting.topics, bounds, strict=True)}
@@ -122,7 +134,7 @@ def end_at(begin: BatchEnd, order: int, waiting: PendingSamples, ends: Ints, loo
 
 
 def _looks(waiting: PendingSamples, count: int) -> SampleColumns:
-    """The first so many."""
+    """Returns the first `count` samples."""
     sizes = waiting.sizes[:count]
     advances = int(sizes.sum())
     return SampleColumns(
@@ -133,10 +145,10 @@ def _looks(waiting: PendingSamples, count: int) -> SampleColumns:
 
 
 class _Search:
-    """For the largest time before which at most `limit` offsets of the first slice lie, as near as need be.
+    """Approximates the latest time before which the first slice has at most `limit` offsets.
 
-    Between two points: before `low` lies what may be taken, before `high` too much. At first their times are -1
-    (nothing is older) and now + 1 (everything is, as no running timestamp is later than now).
+    The search narrows two points: the records before `low` fit in the batch, and those before `high` do not. They start
+    at time -1, which no record precedes, and now + 1, which every running timestamp precedes.
     """
 
     def __init__(self, waiting: PendingSamples, *, limit: int, now_ms: int, times: Times) -> None:
@@ -154,7 +166,7 @@ class _Search:
         self.requests = 0
 
     def resume(self, backlog: Backlog, taken: int) -> None:
-        """Where the last batch ended in this same slice there is nothing older left; the next may be as wide."""
+        """Continues from where the previous batch ended in the same slice, and guesses a similar time span."""
         if backlog.time_ms > self._now_ms or not np.array_equal(backlog.slice_ends, self._slice_ends):
             return
         self._resumed_ms = backlog.time_ms
@@ -169,13 +181,13 @@ class _Search:
             self._guesses_ms.append(backlog.time_ms + int(backlog.width_ms * _AIM * self._limit / taken))
 
     def run(self, tie_order: Sequence[int]) -> Ints:
-        """The ends by place."""
+        """Runs the search and returns the end offset of each partition."""
         while self._count(self._low) < _ENOUGH * self._limit and not self._is_exact():
             self._ask(self._next_ms())
         return self._with_ties(tie_order) if self._is_exact() else self._low.ends
 
     def backlog(self) -> Backlog:
-        """For the next batch, when this one's end was found."""
+        """Returns the hints for the next batch. Call this after `run`."""
         time_ms = self._low.time_ms
         later = sorted((point for point in self._later if point.time_ms > time_ms), key=lambda point: point.time_ms)
         return Backlog(
@@ -193,7 +205,7 @@ class _Search:
         return self._high.time_ms - self._low.time_ms == 1
 
     def _next_ms(self) -> int:
-        """A time between low and high: by a guess, or at each second turn, and when requests run short, the middle."""
+        """Chooses the next time to look up: an estimate, or the midpoint every other time and when lookups run low."""
         low_ms, high_ms = self._low.time_ms, self._high.time_ms
         middle_ms = (low_ms + high_ms) // 2
         if MAX_REQUESTS - self.requests <= (high_ms - low_ms - 1).bit_length():
@@ -208,12 +220,12 @@ class _Search:
         return middle_ms if self._halved else self._by_density()
 
     def _by_age(self) -> int:
-        """Nothing is known of how old the backlog is, a second or a year: halves the age's logarithm."""
+        """Bisects the logarithm of the age, because the backlog could be a second or a year old."""
         beyond_ms = self._now_ms + 2
         return self._inside(beyond_ms - isqrt((beyond_ms - self._low.time_ms) * (beyond_ms - self._high.time_ms)))
 
     def _by_density(self) -> int:
-        """As if the offsets between low and high lay evenly."""
+        """Interpolates, assuming that the records between `low` and `high` are evenly spread in time."""
         low, high = self._count(self._low), self._count(self._high)
         gap_ms = self._high.time_ms - self._low.time_ms
         return self._inside(self._low.time_ms + int(gap_ms * (_AIM * self._limit - low) / (high - low)))
@@ -239,7 +251,7 @@ class _Search:
             self._high = min(self._high, point, key=lambda known: known.time_ms)
 
     def _with_ties(self, tie_order: Sequence[int]) -> Ints:
-        """What lies before low, and of what has just that time as much as there is room for, in the order of ties."""
+        """Returns the offsets at `low`, plus as many records with exactly that time as fit, in tie-breaking order."""
         rank = {number: i - len(tie_order) for i, number in enumerate(tie_order)}
         order = sorted(
             range(len(self._low.ends)), key=lambda place: (rank.get(self._waiting.sources[place][0], 0), place)

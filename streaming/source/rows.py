@@ -1,9 +1,9 @@
-"""What a row of the source holds: a chunk of records, or a plan of what whoever takes the row is to read itself.
+"""Encodes the source's rows. A row holds a chunk of records, a read plan or a shard's initial state.
 
-The first rows of a checkpoint that was recovered are seeds: the state that a shard begins with.
+A read plan is used when a single task both reads and stamps. The stamping worker then reads the records itself, so
+Spark needs no separate worker for the source. Initial states appear only in the first batch of a recovered checkpoint.
 
-A plan goes where one task both reads and stamps: that one worker reads as the source's own would, and Spark needs no
-other one. What leads to Kafka, passwords with it, is not in a row: Spark may write rows to disk.
+Rows never contain connection settings or passwords, because Spark may write rows to disk.
 """
 
 import json
@@ -19,28 +19,28 @@ from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 from totalorder.streaming.source.settings import SourceSettings
 
 _PLAN, _SEED = b"TORP\x01", b"TORS\x01"
-"""No chunk begins so."""
+"""Prefixes that no encoded chunk starts with."""
 _SEED_HEAD = struct.Struct("<5sIQ")
 
 
 def encode_plan(plan: ReadPlan) -> bytes:
-    """What of the plan is this batch's own."""
+    """Encodes the batch-specific fields of a plan as a row."""
     ranges = [(part.topic, part.topic_id, part.partition, part.begin, part.end, part.slices) for part in plan.ranges]
     content = {"cut": plan.cut, "order": plan.topic_order, "ranges": ranges}
     return _PLAN + json.dumps(content, separators=(",", ":")).encode()
 
 
 def decode_plan(data: bytes, settings: SourceSettings) -> ReadPlan:
-    """What `encode_plan` packed, as a plan of the query with these settings; StateError for anything else."""
+    """Decodes the output of `encode_plan` and adds the query's settings. Raises StateError for any other data."""
     try:
         if not data.startswith(_PLAN):
-            raise ValueError(f"it begins with {data[: len(_PLAN)]!r}")
+            raise ValueError(f"unexpected prefix {data[: len(_PLAN)]!r}")
         content = json.loads(data[len(_PLAN) :])
         ranges = [_range(*fields) for fields in content["ranges"]]
         return settings.plan(cut=content["cut"], topic_order=content["order"], ranges=ranges)
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise StateError(
-            f"what the source has planned cannot be read: {type(error).__name__}: {error}",
+            f"Cannot decode a read plan from the source: {type(error).__name__}: {error}",
             remedy="Start the job again",
         ) from error
 
@@ -49,12 +49,12 @@ def _range(topic: str, topic_id: str, partition: int, begin: int, end: int, slic
     ends = tuple(SliceEnd(number, offset) for number, offset in slices)
     numbers = (partition, begin, end, *(number for each in ends for number in each))
     if not all(type(text) is str for text in (topic, topic_id)) or not all(type(number) is int for number in numbers):
-        raise ValueError("a range has other things than texts and numbers")
+        raise ValueError("a field of an offset range has the wrong type")
     return Range(topic=topic, topic_id=topic_id, partition=partition, begin=begin, end=end, slices=ends)
 
 
 class InitialState(NamedTuple):
-    """The state of a shard: the bytes of its hot and of its cold part."""
+    """The encoded hot and cold state that a shard starts with after a recovery."""
 
     shard: int
     hot: bytes
@@ -62,12 +62,12 @@ class InitialState(NamedTuple):
 
 
 def encode_seed(seed: InitialState) -> bytes:
-    """Its row."""
+    """Encodes an initial state as a row."""
     return _SEED_HEAD.pack(_SEED, seed.shard, len(seed.hot)) + seed.hot + seed.cold
 
 
 def seed_in(data: bytes) -> InitialState | None:
-    """The seed that a row is; None for any other row. StateError for one that was cut short."""
+    """Returns the initial state in a row, or None for other kinds of row. Raises StateError if it is truncated."""
     if not data.startswith(_SEED):
         return None
     size = len(data) - _SEED_HEAD.size
@@ -76,15 +76,15 @@ def seed_in(data: bytes) -> InitialState | None:
         if hot <= size:
             middle = _SEED_HEAD.size + hot
             return InitialState(shard, data[_SEED_HEAD.size : middle], data[middle:])
-    raise StateError("the state of a recovered checkpoint was cut short", remedy="Run `totalorder recover` again")
+    raise StateError("Initial state of a recovered checkpoint is truncated", remedy="Run `totalorder recover` again")
 
 
 def chunks_of(data: bytes, settings: SourceSettings) -> Iterator[Chunk]:
-    """The chunks of a row; of a plan, as they are read. Raises what reading raises, StateError for other bytes."""
+    """Yields a row's chunk, or reads the chunks of its plan. Raises read errors, or StateError for invalid data."""
     if not data.startswith(_PLAN):
         yield chunk.decode(data)
         return
-    # Imported only where it is read: the process that Spark asks about the processor has ten seconds to start.
+    # Imported lazily, because the process in which Spark initializes the processor must start within ten seconds.
     from totalorder.streaming.source.reading import task
     from totalorder.streaming.source.reading.topic_ids import present_ids
 

@@ -1,4 +1,4 @@
-"""What the source is told when its query starts."""
+"""The settings that the source receives when its query starts."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -12,8 +12,9 @@ from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 
 @dataclass(frozen=True, kw_only=True)
 class SourceSettings:
-    """The part of the job's settings that the source needs, as one text; `kafka` has the Java client's names, and
-    `folder` is where the driver hands the domain's record over.
+    """The subset of the job's settings that the source needs. It is passed through Spark as a single option.
+
+    `kafka` uses the Java client's setting names. `folder` is the directory of the `SourceMailbox`.
     """
 
     domain: str
@@ -34,7 +35,7 @@ class SourceSettings:
 
     @classmethod
     def of(cls, settings: Settings, folder: str) -> Self:
-        """Of a query that hands records over in this folder."""
+        """Builds the source settings for a query whose mailbox is in `folder`."""
         return cls(
             domain=settings.domain,
             bootstrap_servers=settings.bootstrap_servers,
@@ -54,16 +55,16 @@ class SourceSettings:
         )
 
     def encode(self) -> str:
-        """JSON."""
+        """Returns the settings as JSON text."""
         return json.dumps(asdict(self))
 
     @classmethod
     def decode(cls, text: str) -> Self:
-        """Reads `encode`, which came through Spark from the driver."""
+        """Parses the output of `encode`."""
         return cls(**json.loads(text))
 
     def plan(self, *, cut: int, topic_order: Sequence[str], ranges: Sequence[Range]) -> ReadPlan:
-        """What one task is to read."""
+        """Builds the read plan for one task."""
         return ReadPlan(
             bootstrap_servers=self.bootstrap_servers,
             kafka=self.kafka,

@@ -1,8 +1,8 @@
-"""Which Spark, Python and Java a session is begun with, whatever the environment says of others.
+"""Controls which Spark, Python and Java a session uses, even if the environment points to other installations.
 
-Spark is started by scripts that follow a dozen environment variables, which are often left over from another
-installation. With a local master nothing but this environment's own is needed: those variables are left out, with a
-word. On a cluster they are the operator's: what cannot be is refused by its name, before anything is made.
+Spark's start-up scripts obey a dozen environment variables, which are often left over from another installation. A
+local master needs none of them, so they are removed, with a warning. On a cluster they are the operator's choice, so
+they are only validated. An invalid variable is reported by name before the job creates anything.
 """
 
 import os
@@ -23,9 +23,9 @@ from totalorder.errors import EnvironmentProblem
 from totalorder.java import OPTIONS
 
 SPARK_VERSION = "4.2"
+"""The supported Spark release. The exact version is pinned at installation."""
 _LEAKS = f"{SPARK_VERSION}.0"
-"""It leaves a socket of Java's open for each task with state (docs/adr/0026): the job would end within hours."""
-"""The Spark that this package is made for; the exact version is pinned where it is installed."""
+"""This version leaks a JVM socket for each stateful task (docs/adr/0026), so the job would fail within hours."""
 LEFT_OUT = (
     *("SPARK_HOME", "SPARK_CONF_DIR", "SPARK_LOCAL_IP", "SPARK_LOCAL_HOSTNAME", "SPARK_PUBLIC_DNS", "SPARK_REMOTE"),
     *("SPARK_API_MODE", "SPARK_CONNECT_MODE_ENABLED", "SPARK_DIST_CLASSPATH", "SPARK_PREPEND_CLASSES"),
@@ -33,14 +33,14 @@ LEFT_OUT = (
     *("PYSPARK_DRIVER_PYTHON", "PYSPARK_DRIVER_PYTHON_OPTS", "PYSPARK_PIN_THREAD"),
     *OPTIONS,
 )
-"""What the start of a local session leaves out of the environment, of this process and so of its Java."""
-_INSTALL = "pip install --no-deps pyspark==4.2.1 (delta-spark asks for 4.2.0 at most, and does with 4.2.1)"
+"""The variables that a local session removes from the environment of this process, and therefore of its JVM."""
+_INSTALL = "pip install --no-deps pyspark==4.2.1 (delta-spark requires 4.2.0 or older, but works with 4.2.1)"
 _PROBE_S = 60.0
 _PROBE = "import sys; print(*sys.version_info[:2], sep='.')"
 
 
 def check_pyspark() -> None:
-    """EnvironmentProblem where the pyspark that Python finds is not of Spark 4.2, from 4.2.1 on; imports nothing."""
+    """Raises EnvironmentProblem unless the installed pyspark is 4.2.1 or a later 4.2 release. It imports nothing."""
     spec = find_spec("pyspark")
     version = _version(spec) if spec is not None else None
     leaks = version is not None and version.startswith(_LEAKS)
@@ -48,15 +48,15 @@ def check_pyspark() -> None:
         return
     home = str(Path(spec.origin or "").parent)
     leads = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path and home.startswith(path)]
-    remedy = f"PYTHONPATH leads there: take {leads[0]} out of it" if leads else _INSTALL
+    remedy = f"PYTHONPATH selects that version: remove {leads[0]} from it" if leads else _INSTALL
     if "PYSPARK_GATEWAY_PORT" in os.environ:
         remedy = "Use the spark-submit of Spark 4.2.1"
-    needed = f"{SPARK_VERSION}.1, since {_LEAKS} leaves a file open for each batch" if leaks else SPARK_VERSION
-    raise EnvironmentProblem(f"the pyspark in {home} is {version}, and totalorder needs {needed}", remedy=remedy)
+    needed = f"{SPARK_VERSION}.1, because {_LEAKS} leaks a file descriptor in each batch" if leaks else SPARK_VERSION
+    raise EnvironmentProblem(f"Unsupported pyspark: {home} is {version}, and totalorder needs {needed}", remedy=remedy)
 
 
 def _version(spec: ModuleSpec) -> str | None:
-    """As its file says, which may lie in a zip."""
+    """Reads pyspark's version from its version.py, which may be inside a zip file."""
     if spec.origin is None:
         return None
     loader: Any = spec.loader
@@ -69,9 +69,9 @@ def _version(spec: ModuleSpec) -> str | None:
 
 
 def prepare(*, local: bool) -> None:
-    """Makes the environment fit for a session whose Java this process starts; to be called before anything is made.
+    """Prepares the environment for a session whose JVM this process starts. Call it before creating anything.
 
-    `local`: whether that Java is all of Spark. Raises EnvironmentProblem, which names the variable that cannot be.
+    `local` means that this JVM runs all of Spark. Raises EnvironmentProblem with the name of an invalid variable.
     """
     if local:
         leave_out(LEFT_OUT)
@@ -82,13 +82,13 @@ def prepare(*, local: bool) -> None:
 
 
 def leave_out(names: Iterable[str]) -> None:
-    """Takes variables out of the environment; those that led elsewhere than to our own are named in the log."""
+    """Removes variables from the environment, and logs the names of those that differed from this installation's."""
     home = str(own_spark())
     own = {"SPARK_HOME": home, "PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
     left_out = {name: os.environ.pop(name) for name in names if name in os.environ}
     foreign = sorted(name for name, value in left_out.items() if value and value != own.get(name))
     if foreign:
-        structlog.get_logger().warning("left out of the environment", variables=", ".join(foreign), spark=home)
+        structlog.get_logger().warning("ignoring environment variables", variables=", ".join(foreign), spark=home)
 
 
 def _check_cluster() -> None:
@@ -96,25 +96,27 @@ def _check_cluster() -> None:
         value = os.environ.get(name)
         reason = fault(value) if value else None
         if reason:
-            raise EnvironmentProblem(f"{name}={value}: {reason}", remedy=f"Correct {name}, or unset it")
+            raise EnvironmentProblem(
+                f"Invalid environment variable {name}={value}: {reason}", remedy=f"Correct {name}, or unset it"
+            )
 
 
 def in_effect() -> str:
-    """The variables that may be why Spark does not start, for an error's text; empty where there is none."""
+    """Lists the variables that could explain a failed Spark start, for an error message. The result may be empty."""
     own = {str(own_spark()), sys.executable}
     given = [f"{name}={os.environ[name]}" for name in LEFT_OUT if os.environ.get(name) and os.environ[name] not in own]
     return ", ".join(given)
 
 
 def own_spark() -> Path:
-    """Where the Spark is that belongs to this Python's pyspark. Raises EnvironmentProblem where it has none."""
+    """Returns the Spark home of this Python's pyspark. Raises EnvironmentProblem if there is none."""
     spec = find_spec("pyspark")
     module = Path(spec.origin).parent if spec is not None and spec.origin is not None else Path()
-    # Installed by pip, the python/ of a distribution, or the archive in either that spark-submit puts on the path.
+    # pyspark can be a pip package, a distribution's python/ directory, or the zip that spark-submit uses in either.
     for home in (module, *list(module.parents)[1:4]):
         if (home / "bin" / "spark-submit").is_file() and (home / "jars").is_dir():
             return home
-    raise EnvironmentProblem(f"the pyspark in {module} comes without Spark", remedy=_INSTALL)
+    raise EnvironmentProblem(f"Spark not found: the pyspark in {module} does not include it", remedy=_INSTALL)
 
 
 def _fault_of_home(value: str) -> str | None:
@@ -123,7 +125,7 @@ def _fault_of_home(value: str) -> str | None:
     jars = [path.stem for path in (Path(value) / "jars").glob("spark-core_*.jar")]
     own = _version(find_spec("pyspark"))  # type: ignore[arg-type]
     if jars and not any(jar.endswith(f"-{own}") for jar in jars):
-        return f"its Spark is {jars[0].rpartition('-')[2]}, and pyspark is {own}"
+        return f"it has Spark {jars[0].rpartition('-')[2]}, but pyspark is {own}"
     return None
 
 
@@ -148,7 +150,7 @@ def _fault_of_python(value: str) -> str | None:
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"it does not run: {error}"
     own = f"{sys.version_info[0]}.{sys.version_info[1]}"
-    return None if said == own else f"it is Python {said or 'that does not run'}, and the driver is {own}"
+    return None if said == own else f"it is Python {said or 'of an unknown version'}, but the driver uses {own}"
 
 
 _FAULTS: dict[str, Callable[[str], str | None]] = {

@@ -1,4 +1,4 @@
-"""Log lines of the source's process: it has Java's output alone, which the driver reads line by line."""
+"""Forwards log lines from Spark's Python processes to the driver through the JVM's output, their only channel."""
 
 import json
 import re
@@ -15,7 +15,7 @@ _DISMISSED = re.compile(r"BrokenPipeError: \[Errno 32\]")
 
 
 def log_through_java() -> None:
-    """In the source's process: what it logs comes out as lines that `relayed` knows."""
+    """Configures a Python process of Spark to log in the format that `relayed` recognizes."""
     structlog.configure(
         processors=[structlog.stdlib.add_log_level, _marked],
         logger_factory=lambda *_: structlog.PrintLogger(sys.stderr),
@@ -27,7 +27,7 @@ def _marked(_logger: object, _method: str, line: MutableMapping[str, Any]) -> st
 
 
 def relayed(line: str, log: Any) -> bool:
-    """In the driver: logs such a line as it was meant; False for a line of others."""
+    """Logs a forwarded line in the driver, at its original level. Returns False for any other line."""
     _, mark, text = line.partition(_MARK)
     try:
         content = json.loads(text) if mark else None
@@ -42,8 +42,9 @@ def relayed(line: str, log: Any) -> bool:
 
 
 def without_dismissals(lines: Iterable[str]) -> Iterator[str]:
-    """The lines without the traces of pyspark's own daemon, which plans for the source: what Java dismisses has its
-    last words refused, and says so.
+    """Filters out the BrokenPipeError tracebacks of pyspark's own daemon, which runs the source's planning workers.
+
+    They are harmless. Such a worker prints one when the JVM disconnects it before its final write.
     """
     held: list[str] = []
     for line in lines:

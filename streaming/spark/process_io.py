@@ -14,14 +14,14 @@ from totalorder.errors import Error
 
 
 def end_process(error: Error) -> NoReturn:
-    """From whatever thread: the main one may be in a call that does not return, and then never hears of it."""
+    """Prints the error and exits from any thread. The main thread may be stuck in a call that never returns."""
     sys.stderr.write(f"totalorder: {error}\n")
     sys.stderr.flush()
     os._exit(1)
 
 
 def listen(request_stop: Callable[[], None]) -> None:
-    """From here on SIGTERM and SIGINT ask for a stop, with a log line."""
+    """Installs handlers that log SIGTERM and SIGINT and request a stop."""
 
     def stop(number: int, _frame: FrameType | None) -> None:
         structlog.get_logger().info("stopping", signal=signal.Signals(number).name)
@@ -32,8 +32,8 @@ def listen(request_stop: Callable[[], None]) -> None:
 
 
 def configure_logging(log_format: str) -> None:
-    """Log lines to stderr: for people, or as JSON for programs."""
-    logging.getLogger().addHandler(logging.NullHandler())  # py4j would print traces for what is reported in one line
+    """Sends log lines to stderr, as readable text or as JSON."""
+    logging.getLogger().addHandler(logging.NullHandler())  # py4j would print tracebacks for errors reported elsewhere.
     shared: list[structlog.typing.Processor] = [
         structlog.stdlib.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
@@ -45,6 +45,6 @@ def configure_logging(log_format: str) -> None:
     structlog.configure(
         processors=shared,
         wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
-        # Looked up for each logger: whoever calls commands as functions may put another stderr in place.
+        # Look up stderr for each logger, because a program that calls commands as functions may replace it.
         logger_factory=lambda *_: structlog.PrintLogger(sys.stderr),
     )

@@ -1,4 +1,4 @@
-"""The processes below Spark's Java on this machine, as Linux tells of them: which are stopped, and which have run."""
+"""Reads Linux's /proc to find out which child processes of Spark's JVM are stopped and which have been running."""
 
 import contextlib
 from collections.abc import Iterator
@@ -8,13 +8,13 @@ from pathlib import Path
 _PROC = Path("/proc")
 _SOURCE, _DAEMON = "python_streaming_source_runner", "daemon"
 _DAEMON_TICKS = 20
-"""A daemon that imports what its workers need takes so many in a moment, one that waits in hours."""
+"""A daemon uses this many CPU ticks almost at once while it imports modules, but needs hours for them while idle."""
 _SWITCHES = ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")
 
 
 @dataclass(frozen=True, kw_only=True)
 class ProcessStatus:
-    """One process at one moment. `ran` is another one whenever its main thread has run since."""
+    """A snapshot of one process. `ran` changes whenever the process's main thread runs."""
 
     pid: int
     name: str
@@ -26,9 +26,9 @@ class ProcessStatus:
 
 
 def below(java: int) -> list[ProcessStatus]:
-    """All that Java has started, and what those have; none where this system does not tell.
+    """Returns the children and grandchildren of the JVM, or an empty list on a system without /proc.
 
-    Daemons are among them, which fork workers, and look for something to do each second: that alone is no movement.
+    They include the daemons that fork workers. A daemon wakes up every second, which does not count as progress.
     """
     found = []
     for child in _children(java):
@@ -39,19 +39,19 @@ def below(java: int) -> list[ProcessStatus]:
 
 
 def is_stopped(pid: int) -> bool:
-    """Whether a signal, or a debugger, has stopped it."""
+    """Returns whether a signal or a debugger has stopped the process."""
     fields = _stat(pid)
     return bool(fields) and fields[0] in ("T", "t")
 
 
 def cpu_ticks(pid: int) -> int:
-    """What all of its threads have used of processors, in ticks of the system; 0 for one that is gone."""
+    """Returns the CPU time of all threads of the process in clock ticks, or 0 if it has exited."""
     fields = _stat(pid)
     return int(fields[11]) + int(fields[12]) if fields else 0
 
 
 def started_by(parent: int, command: str) -> int | None:
-    """A process that `parent` has started, with this in its command."""
+    """Returns a child of `parent` whose command line contains `command`, or None."""
     return next((pid for pid in _children(parent) if command in _command(pid)), None)
 
 
@@ -66,7 +66,7 @@ def _seen(pid: int, *, is_daemon: bool = False) -> ProcessStatus | None:
 
 
 def _ran(pid: int) -> tuple[int, ...] | None:
-    """Ticks and switches of its main thread: what computes has the ones, what waits again and again the others."""
+    """Returns the main thread's CPU ticks and context switches. Computing increases the first, polling the second."""
     try:
         status = (_PROC / f"{pid}/status").read_text()
     except OSError:
@@ -77,7 +77,7 @@ def _ran(pid: int) -> tuple[int, ...] | None:
 
 
 def _stat(pid: int, task: str = "") -> list[str]:
-    """The fields from the state on; none of a process that is gone."""
+    """Returns the fields of the stat file from the process state onwards, or an empty list if it has exited."""
     try:
         return (_PROC / f"{pid}{task}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except OSError:

@@ -1,4 +1,4 @@
-"""The Spark session of the job, and the Java process that it runs in."""
+"""Starts and stops the job's Spark session and the JVM that it runs in."""
 
 import contextlib
 import os
@@ -29,8 +29,8 @@ from totalorder.streaming.spark.log_forwarding import relayed, without_dismissal
 from totalorder.streaming.spark.worker_errors import text_of
 
 KEPT_PROGRESS = 128
-"""Finished batches that Spark keeps, those of some six seconds at the highest rate. Of a longer pause between two reads
-some are not seen, and nobody is told which topics they retired.
+"""How many finished batches Spark remembers: about six seconds' worth at the highest rate. If the driver pauses for
+longer between two reads, it misses some batches and does not learn which topics they retired.
 """
 
 
@@ -42,10 +42,10 @@ _LAST_LINES = 3
 _NOISE = re.compile(
     r"^(WARNING: Using incubator modules|Setting default log level|To adjust logging level|Using Spark's default)"
     r"|Streaming TransformWithStateInPandas Python worker"
-    # A query that is stopped interrupts the threads that serve its state to Python.
+    # Stopping a query interrupts the threads that serve its state to Python.
     r'|^Exception in thread "state[^"]*" java\.(nio\.channels\.\w*Closed?\w*|lang\.Interrupted)Exception'
     r"|^\s+at \S+\(|^\s*\.\.\. \d+ more$"
-    # One that is stopped amid a batch aborts its tasks; what else aborts one gives its reason in a line of its own.
+    # Stopping during a batch aborts its tasks. Any other cause of an abort is logged on a separate line.
     r"|ERROR Utils: Aborting task$|^org\.apache\.spark\.TaskKilledException: .*SPARK_JOB_CANCELLED.* was stopped"
     r"|^org\.apache\.kafka\.common\.errors\.InterruptException: Flush interrupted"
 )
@@ -59,9 +59,9 @@ _ADD_DEFAULTS = (
 )
 _KAFKA_SOURCE = "org/apache/spark/sql/kafka010/KafkaSourceProvider.class"
 _JAVA_OPTIONS = "spark.driver.extraJavaOptions"
-# A small batch leaves 20 MB of garbage, and a collection costs the same however many batches it comes after. What a
-# backlog's batches hold outlives collections: full ones took a tenth of the time while the heap grew (ADR 6), so it has
-# its whole size, whatever limits that, from the start.
+# A small batch leaves 20 MB of garbage, and a collection costs the same no matter how many batches it cleans up after.
+# The data of large batches survives collections, and full collections take a tenth of the time while the heap grows
+# (ADR 6). The heap therefore starts at its maximum size.
 _COLLECTOR = "-XX:+UseParallelGC -XX:NewSize=256m -XX:InitialRAMPercentage=100"
 _LOG4J_FILE = Path(str(files("totalorder") / "data" / "spark-log4j2.properties"))
 _LOG4J = f"-Dlog4j2.configurationFile={_LOG4J_FILE}"
@@ -71,36 +71,34 @@ _ROCKSDB = "org.apache.spark.sql.execution.streaming.state.RocksDBStateStoreProv
 
 
 class StartStopped(Error):
-    """A stop was asked for while Spark started; its Java is gone."""
+    """A stop was requested while Spark was starting. Its JVM has exited."""
 
     def __init__(self) -> None:
-        super().__init__("a stop was asked for while Spark started", remedy="Start again; nothing was begun")
+        super().__init__("A stop was requested while Spark was starting", remedy="Start again. No batch has run")
 
 
 def start_session(
     settings: Settings, *, inherited_fd: int | None = None, stopping: threading.Event | None = None
 ) -> SparkSession:
-    """A new session; under spark-submit in the Java that is there, else in a Java of its own.
+    """Starts a session, in the existing JVM under spark-submit and otherwise in a new JVM.
 
-    That Java is in a process session of its own, so that Ctrl-C in a terminal and a signal to the process group reach
-    Python alone, which stops it in good order; it ends by itself when this process is gone (its standard input closes).
-    It inherits `inherited_fd`, the lock. StartStopped as soon as `stopping` is set while that Java starts.
+    A new JVM runs in its own process session, so that Ctrl-C and signals to the process group reach only Python, which
+    then stops it gracefully. The JVM also exits when this process does, because its standard input closes. It inherits
+    `inherited_fd`, the checkpoint lock. Raises StartStopped if `stopping` is set while it starts.
     """
     return _joined(settings) if is_submitted() else _launched(settings, inherited_fd, stopping or threading.Event())
 
 
 def prepare(master: str) -> None:
-    """Makes the environment fit for a session, or says what in it cannot be: before anything is made that a session
-    is for. Raises EnvironmentProblem.
-    """
+    """Prepares the environment for a session, or raises EnvironmentProblem. Call it before creating anything."""
     if not is_submitted():
         environment.prepare(local=is_local(master))
 
 
 def _joined(settings: Settings) -> SparkSession:
-    """The session in spark-submit's Java."""
+    """Creates the session in spark-submit's JVM."""
     gateway: Any = launch_gateway()  # type: ignore[no-untyped-call]
-    SparkContext._ensure_initialized(gateway=gateway)  # else the settings would lack what spark-submit was given
+    SparkContext._ensure_initialized(gateway=gateway)  # Without this, spark-submit's options would be missing.
     conf = _conf(settings)
     _add_jars(conf, gateway.jvm)
     if is_local(conf.get("spark.master", "local") or ""):
@@ -108,17 +106,17 @@ def _joined(settings: Settings) -> SparkSession:
         _stay_within(conf)
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)
     _quieten(conf, gateway.jvm)
-    with own_interrupt():  # a context of pyspark's puts its own in the place, which ends a start
+    with own_interrupt():  # A SparkContext installs its own SIGINT handler, which would abort the start-up.
         _hush_accumulators(SparkContext.getOrCreate(conf))
     return SparkSession.builder.config(conf=conf).getOrCreate()
 
 
 def _launched(settings: Settings, inherited_fd: int | None, stopping: threading.Event) -> SparkSession:
-    """A session in a Java that this process starts."""
+    """Starts a JVM and creates the session in it."""
     prepare(settings.master)
     os.environ["JAVA_HOME"] = str(find_java().path)
     conf, said = _conf(settings), deque[str](maxlen=_LAST_LINES)
-    with interrupts_kept() as obey:  # amid pyspark's start of Java an exception would leave Java there
+    with interrupts_kept() as obey:  # An exception while pyspark launches the JVM would leave the JVM running.
         gateway = _launch(conf, inherited_fd, said)
     try:
         obey()
@@ -129,21 +127,21 @@ def _launched(settings: Settings, inherited_fd: int | None, stopping: threading.
             if settings.checkpoint_is_local and is_local(settings.master):
                 _forget_hadoop_defaults(spark)
     except BaseException:
-        _end(gateway, gateway.proc)  # else that Java would go on, and hold the lock
+        _end(gateway, gateway.proc)  # Otherwise the JVM would keep running and hold the lock.
         raise
     return spark
 
 
 def _hush_accumulators(context: Any) -> None:
-    """The job itself says that Java has ended: pyspark's server, to which Java sends sums, would print a trace."""
+    """Stops pyspark's accumulator server from printing a traceback when the JVM exits. The job reports that itself."""
     context._accumulatorServer.handle_error = lambda *_: None
 
 
 @contextlib.contextmanager
 def _broken_off(java: subprocess.Popen[bytes], stopping: threading.Event) -> Iterator[None]:
-    """Within, Java is ended as soon as `stopping` is set; StartStopped instead of what that leads to.
+    """Terminates the JVM as soon as `stopping` is set, and raises StartStopped instead of the resulting error.
 
-    Nobody's data is in that Java yet. It is asked to end, so that it takes its temporary folders away.
+    The JVM holds no data yet. It gets SIGTERM instead of SIGKILL so that it removes its temporary directories.
     """
     is_over = threading.Event()
 
@@ -176,7 +174,7 @@ def _conf(settings: Settings) -> SparkConf:
 
 
 def _launch(conf: SparkConf, inherited_fd: int | None, said: deque[str]) -> Any:
-    """Starts Java, whose output is logged, and of which `said` takes the last lines; its gateway."""
+    """Starts the JVM and returns its gateway. Its output is logged, and the last lines are kept in `said`."""
     if inherited_fd is not None:
         os.set_inheritable(inherited_fd, True)
     output, written = os.pipe()
@@ -203,17 +201,18 @@ def _remembered(output: int, said: deque[str]) -> Iterator[str]:
 def _not_started(said: Iterable[str]) -> EnvironmentProblem:
     variables = environment.in_effect()
     return EnvironmentProblem(
-        f"Spark's Java did not start: {' / '.join(said) or 'it said nothing'}",
-        remedy=f"In the environment: {variables}" if variables else "Look at what --spark and the settings say",
+        f"Spark's JVM did not start: {' / '.join(said) or 'it printed nothing'}",
+        remedy=f"Check these environment variables: {variables}" if variables else "Check the --spark settings",
     )
 
 
 def _forget_hadoop_defaults(spark: SparkSession) -> None:
-    """Keeps of Hadoop's settings what Spark's `spark.hadoop.…` say: each batch writes all of them into a broadcast, and
-    hundreds are of stores and clusters that a local job has nothing to do with (ADR 6).
+    """Removes all Hadoop settings except those given as `spark.hadoop.…`.
+
+    Every batch broadcasts all of them, and hundreds concern stores and clusters that a local job does not use (ADR 6).
     """
     jvm: Any = spark.sparkContext._jvm
-    for name in _ADD_DEFAULTS:  # each does so when it is loaded, and then to every configuration that is there
+    for name in _ADD_DEFAULTS:  # Loading one of these classes later would add its defaults to every configuration.
         jvm.java.lang.Class.forName(name)
     hadoop: Any = spark._jsparkSession.sparkContext().hadoopConfiguration()
     hadoop.clear()
@@ -224,14 +223,14 @@ def _forget_hadoop_defaults(spark: SparkSession) -> None:
 
 
 def _stay_within(conf: SparkConf) -> None:
-    """Binds the driver to this machine alone, unless an address was given: nobody else has to reach it."""
+    """Binds the driver to loopback unless an address was given, because no other machine has to reach it."""
     if "SPARK_LOCAL_IP" not in os.environ:
         for name in ("spark.driver.host", "spark.driver.bindAddress"):
             conf.setIfMissing(name, LOOPBACK)
 
 
 def _add_jars(conf: SparkConf, jvm: Any) -> None:
-    """Gives spark-submit's Java the Kafka source where its command line did not; executors get it by spark.jars."""
+    """Adds the Kafka connector to spark-submit's JVM if it is missing. Executors get it through spark.jars."""
     loader = jvm.java.lang.Thread.currentThread().getContextClassLoader()
     if loader.getResource(_KAFKA_SOURCE) is None and hasattr(loader, "addURL"):
         paths = jar_paths("spark")
@@ -241,8 +240,9 @@ def _add_jars(conf: SparkConf, jvm: Any) -> None:
 
 
 def _quieten(conf: SparkConf, jvm: Any) -> None:
-    """Gives spark-submit's Java the log settings of `totalorder sequence` in the place of Spark's own, which tell of
-    every step. A session that starts takes those once more where they were in use: Java is told that they were not.
+    """Replaces Spark's verbose default logging in spark-submit's JVM with the settings of `totalorder sequence`.
+
+    A starting session reloads the defaults if it thinks that they are in use, so this also clears that flag.
     """
     log4j = jvm.org.apache.logging.log4j
     location = str(log4j.LogManager.getContext(False).getConfigLocation())
@@ -253,7 +253,7 @@ def _quieten(conf: SparkConf, jvm: Any) -> None:
 
 
 def _relay(lines: Iterable[str]) -> None:
-    """Logs what Java and its Python workers print, without what they always print."""
+    """Logs the output of the JVM and its Python workers, without the known noise."""
     log = structlog.get_logger()
     for line in without_dismissals(lines):
         if line.strip() and not relayed(line, log) and not _NOISE.search(line):
@@ -261,7 +261,7 @@ def _relay(lines: Iterable[str]) -> None:
 
 
 def static_conf(settings: Settings) -> dict[str, str]:
-    """Settings that a Spark session must begin with; what spark-submit was given stays as it is."""
+    """Returns the settings that a Spark session must start with. Options given to spark-submit are left unchanged."""
     conf = _own_conf(settings) | dict(settings.spark)
     if _JAVA_OPTIONS in settings.spark and not is_submitted():
         conf[_JAVA_OPTIONS] = f"{_LOG4J} {settings.spark[_JAVA_OPTIONS]}"
@@ -275,7 +275,7 @@ def _own_conf(settings: Settings) -> dict[str, str]:
         "spark.ui.showConsoleProgress": "false",
         "spark.sql.streaming.numRecentProgressUpdates": str(KEPT_PROGRESS),
         "spark.python.daemon.module": "totalorder.streaming.daemon",
-        # Over TCP a small batch's rows wait 40 ms for the worker's delayed acknowledgement (ADR 6).
+        # Over TCP, the rows of a small batch wait 40 ms for the worker's delayed ACK (ADR 6).
         "spark.python.unix.domain.socket.enabled": "true",
     }
     if is_submitted():
@@ -298,26 +298,26 @@ def _own_conf(settings: Settings) -> dict[str, str]:
 
 
 def query_conf(settings: Settings) -> dict[str, str]:
-    """Settings of one query; the first run of a checkpoint fixes shuffle partitions and state provider."""
+    """Returns the query's settings. A checkpoint's first run fixes the shuffle partitions and the state provider."""
     conf = {
         "spark.sql.shuffle.partitions": str(settings.shards),
         "spark.sql.streaming.stateStore.providerClass": _ROCKSDB,
         "spark.sql.streaming.stateStore.rocksdb.changelogCheckpointing.enabled": "true",
         "spark.sql.streaming.noDataMicroBatches.enabled": "false",
-        # The source's reader has this setting in its environment, and Spark keeps workers by their environments: with
-        # it one worker reads a batch and then stamps it, and the next batch too; else it would take three by turns.
+        # Spark pools workers by their environment, and the source's reader has this setting in its own. With matching
+        # environments, one worker reads and stamps every batch. Otherwise three workers would take turns.
         "spark.sql.execution.pyspark.udf.simplifiedTraceback.enabled": "false",
-        # A snapshot of the state is a tenth of all that a task does when every tenth batch has one.
+        # With the default of one state snapshot every ten batches, snapshots take a tenth of a task's time.
         "spark.sql.streaming.stateStore.minDeltasForSnapshot": "50",
-        # The source itself waits for what comes.
+        # The source itself blocks until data arrives.
         "spark.sql.streaming.pollingDelay": "1ms",
         "spark.sql.streaming.stopTimeout": str(STOP_TIMEOUT_MS),
         "spark.sql.session.timeZone": "UTC",
-        # Whole stages would be generated, and compiled, anew for each batch.
+        # Whole-stage code would be generated and compiled again for every batch.
         "spark.sql.codegen.wholeStage": "false",
-        # To write code down, batch for batch, takes some 20 ms, and the rows of a batch are few.
+        # Generating code takes about 20 ms per batch, and a batch has only a few rows.
         "spark.sql.codegen.factoryMode": "NO_CODEGEN",
-        # Each batch's plan is described for the UI, at the length that this says.
+        # Spark renders the plan of every batch for the UI, at this level of detail.
         "spark.sql.ui.explainMode": "simple",
     }
     if uses_bare_files(settings):
@@ -332,29 +332,29 @@ def apply(spark: SparkSession, conf: Mapping[str, str]) -> None:
 
 
 def is_local(master: str) -> bool:
-    """Whether driver and executors are one process, and so one class path and one disk."""
+    """Returns whether the driver and executors run in one process, and so share a class path and a disk."""
     return master.startswith("local") and not master.startswith("local-cluster")
 
 
 def uses_bare_files(settings: Settings) -> bool:
-    """Whether checkpoints are written without forking a process for each file; only behind the lock (docs/adr)."""
+    """Returns whether checkpoint files are written without forking a process for each. That needs the lock."""
     if settings.fast_checkpoint_fs is not None:
         return settings.fast_checkpoint_fs
     return settings.checkpoint_is_local and is_local(settings.master) and not is_submitted()
 
 
 def is_submitted() -> bool:
-    """Whether spark-submit runs this process: then the Java is its own, and has the class path that it was given."""
+    """Returns whether this process runs under spark-submit, which then owns the JVM and sets its class path."""
     return "PYSPARK_GATEWAY_PORT" in os.environ
 
 
 def stop_session(spark: SparkSession) -> None:
-    """Stops Spark and waits for its Java to end, where this process started it."""
+    """Stops Spark, and waits for the JVM to exit if this process started it."""
     gateway: Any = SparkContext._gateway
     process = getattr(gateway, "proc", None)
     try:
         spark.stop()
-    except (Py4JError, PySparkException, OSError) as error:  # Java is gone already, or about to be
+    except (Py4JError, PySparkException, OSError) as error:  # The JVM has already exited or is exiting.
         structlog.get_logger().warning("while stopping Spark", error=text_of(error)[:200])
     finally:
         if process is not None:

@@ -1,8 +1,8 @@
-"""When a job stands still: it is told after some seconds, again with growing pauses, and ends the job after a bound.
+"""Detects a stalled job: warns after a few seconds, repeats the warning at growing intervals, and fails at a timeout.
 
-What counts as moving is *anything that changes*: a batch or a task that comes to its end, Java's answer to a question,
-a Python process whose main thread has run. So a batch of any size may take any time; and what computes for ever in a
-circle is told of nowhere but in the length of its batch.
+Any change counts as progress: a finished batch or task, a response from the JVM, or a Python process whose main thread
+has run. A large batch can therefore take as long as it needs. The drawback is that a busy infinite loop is not detected
+and shows only as a long batch.
 """
 
 import time
@@ -12,18 +12,23 @@ from typing import Any
 
 from totalorder.errors import Error
 
-STANDS = "the job stands still"
-GOES_ON = "the job goes on"
+STANDS = "the job is stalled"
+GOES_ON = "the job has resumed"
 _FIRST_S = 10.0
-"""Until the first word; each pause until the next one is twice as long."""
+"""Seconds until the first warning. Each further warning comes when the length of the stall has doubled."""
 _UNSEEN_S = 5.0
-"""Of the time between two sights no more counts: whoever looks was stopped too, maybe with all of the machine."""
+"""At most this much of a gap between observations counts. The observer, or the whole machine, was paused too."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobObservation:
-    """The job at one moment: `where` it is, None when it has nothing to do; `mark` is another one when anything has
-    moved; `waits_for` names what does not answer. `may_end`: whether it can be known that nothing moves.
+    """The state of the job at one moment.
+
+    Attributes:
+        where: The step that the job is in, or None if it is idle.
+        mark: A value that changes whenever the job makes progress.
+        waits_for: A description of the process that is not responding.
+        may_end: Whether all activity is observable, so that a stall is certain and may end the job.
     """
 
     where: str | None
@@ -36,7 +41,7 @@ REST = JobObservation(where=None)
 
 
 class StallDetector:
-    """Judges by what is seen, one sight after the other. `bound_s` is how long a standstill is borne."""
+    """Detects stalls from a series of observations. `bound_s` is the longest stall that is tolerated."""
 
     def __init__(self, log: Any, bound_s: float, now_s: Callable[[], float] = time.monotonic) -> None:
         self._log, self._bound_s, self._now_s = log, bound_s, now_s
@@ -46,15 +51,15 @@ class StallDetector:
         self._say_at_s = self._first_s
         self._longest_s = 0.0
         self.lasts_s = 0.0
-        """For how long nothing has moved, by the sight that was seen last; 0 as long as there is no word about it."""
+        """The length of the stall at the latest observation, or 0 if it is too short to have been logged."""
 
     def take_longest_s(self) -> float:
-        """The longest standstill that was told since this was asked last; 0 where there was none."""
+        """Returns the length of the longest logged stall since the last call, or 0 if there was none."""
         longest_s, self._longest_s = self._longest_s, 0.0
         return longest_s
 
     def see(self, sight: JobObservation) -> Error | None:
-        """Takes note of the job as it is now; the error by which it must end when it has stood still for too long."""
+        """Records an observation. Returns the error that must end the job if it has been stalled for too long."""
         self._since_s += max(0.0, self._now_s() - self._seen_s - _UNSEEN_S)
         self._seen_s = self._now_s()
         if sight.where is None or (sight.where, sight.mark) != (self._seen.where, self._seen.mark):
@@ -79,7 +84,7 @@ class StallDetector:
 
     def _error(self, lasts_s: float) -> Error:
         return Error(
-            f"the job stood still for {lasts_s:.0f} s in {self._seen.where}: {self._seen.waits_for}",
-            remedy="Find out what has stopped it, and start again: what was begun runs again, and nothing of it is "
-            "lost. A higher standstill_timeout_s bears more",
+            f"The job stalled for {lasts_s:.0f} s in {self._seen.where}: {self._seen.waits_for}",
+            remedy="Find the cause and start the job again. The interrupted batch will run again, and nothing is "
+            "lost. Increase standstill_timeout_s to tolerate longer stalls",
         )

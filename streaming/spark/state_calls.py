@@ -1,11 +1,11 @@
-"""A worker's calls to its state in Java, without a wait after each (docs/adr/0006).
+"""Pipelines a worker's calls to the state server in the JVM, instead of waiting after each one (docs/adr/0006).
 
-pyspark 4.2 asks and waits nine times a batch, and eight answers say no more than that all is well. Java answers in the
-order in which it is asked: so a call whose answer says no more is only written, and its answer read before the next one
-that says something. The last call of a batch waits for all, so none that failed stays unseen.
+pyspark 4.2 makes nine round trips per batch, and eight of the responses only confirm success. The JVM responds in
+request order, so this client just writes such a call, and reads its response before the next response that carries
+data. The last call of a batch waits for all responses, so no failure goes unnoticed.
 
-Java's thread ends with the first call that it refuses, and leaves the connection open: so no more is written ahead than
-the socket takes of its own, and no wait is without an end.
+The JVM's thread exits at the first call that it rejects, but leaves the connection open. The client therefore never
+writes ahead more than the socket can buffer, and every wait has a timeout.
 """
 
 import struct
@@ -25,28 +25,28 @@ Answer = tuple[int, str, bytes]
 _HEAD, _VERSION = struct.Struct("!ii"), 0
 _WELL: Answer = (0, "", b"")
 _AHEAD_BYTES = 1 << 16
-"""Written at most before answers are read. A Unix domain socket takes three times as much without a reader."""
+"""The most bytes written before responses are read. A Unix domain socket buffers three times as much."""
 _ANSWER_S = 120.0
-"""How long Java may take for one call: its thread may be gone without a word, for want of memory or disk."""
+"""The timeout for one call. The JVM's thread can die silently, for example when it runs out of memory or disk space."""
 
 
 def install() -> None:
-    """Gives this process's workers the client that does not wait."""
+    """Makes this process's workers use the pipelined client."""
     worker.StatefulProcessorApiClient = PipelinedClient  # type: ignore[attr-defined]
 
 
 class PipelinedClient(StatefulProcessorApiClient):
-    """pyspark's client: the same calls, in the same order."""
+    """A pipelined version of pyspark's client. It makes the same calls in the same order."""
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
         self._client_socket.settimeout(_ANSWER_S)
         self._waits = False
         self._unread = self._ahead = 0
-        """Answers that are not read yet, and the bytes of their calls."""
+        """The number of unread responses, and the size of their requests in bytes."""
 
     def _send_proto_message(self, message: bytes) -> None:
-        """PySparkRuntimeError where a call failed whose answer had not been waited for; WorkerFailure without any."""
+        """Sends a call. Raises PySparkRuntimeError if an earlier pipelined call failed, WorkerFailure on a timeout."""
         with _bounded():
             if self._unread and self._ahead + len(message) > _AHEAD_BYTES:
                 self._read_what_waited()
@@ -79,14 +79,14 @@ def _bounded() -> Iterator[None]:
     except TimeoutError as error:
         raise WorkerFailure(
             Error(
-                f"Spark's server for the state has not answered for {_ANSWER_S:g} s",
-                remedy="Look for Java's own error above, memory or a full disk mostly; starting again is safe",
+                f"Spark's state server did not respond within {_ANSWER_S:g} s",
+                remedy="Check the log for a JVM error, usually a lack of memory or disk space. It is safe to restart",
             )
         ) from error
 
 
 def may_wait(request: messages.StateRequest) -> bool:
-    """Whether the answer to a call says only that all is well, and another call follows for sure."""
+    """Returns whether a call can be pipelined: its response only confirms success, and another call always follows."""
     kind = request.WhichOneof("method")
     if kind == "statefulProcessorCall":
         call = request.statefulProcessorCall

@@ -1,8 +1,8 @@
-"""A stateful group's rows as whole frames, where pyspark 4.2 takes Arrow batches apart row by row (docs/adr/0009).
+"""Passes a stateful group's rows as whole data frames, instead of row by row as pyspark 4.2 does (docs/adr/0009).
 
-pyspark's own way makes a tuple of every row and a frame of the tuples: two thirds of a large batch's time in Python.
-Values here are texts, bytes, whole numbers without nulls, and lists of structs: so pyarrow's own conversions do, which
-take a fraction of the time for a few rows.
+pyspark converts every row to a tuple and builds a frame from the tuples, which takes two thirds of a large batch's
+Python time. This job's values are only strings, bytes, non-null integers and lists of structs. pyarrow's own
+conversions handle those, and are much faster even for a few rows.
 """
 
 from collections.abc import Iterator
@@ -25,7 +25,7 @@ Key = tuple[Any, ...]
 
 
 def install() -> None:
-    """Gives this process's workers the whole frames."""
+    """Makes this process's workers use the serializer methods of this module."""
     serializer: Any = TransformWithStateInPandasSerializer
     serializer.load_stream, serializer.dump_stream = load_stream, dump_stream
 
@@ -40,7 +40,7 @@ def load_stream(self: Any, stream: Any) -> Iterator[tuple[Mode, Key | None, Iter
 
 
 def _frames(serializer: Any, batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[Key, pd.DataFrame]]:
-    """Each Arrow batch, cut where the grouping key changes; rows of one key follow each other."""
+    """Splits each Arrow batch where the grouping key changes. The rows of a key are consecutive."""
     for batch in batches:
         columns = [batch.column(place).to_numpy(zero_copy_only=False) for place in serializer.key_offsets]
         changes = 1 + np.flatnonzero(np.logical_or.reduce([keys[1:] != keys[:-1] for keys in columns]))
@@ -57,7 +57,7 @@ def dump_stream(self: Any, iterator: Iterator[Any], stream: Any) -> None:
 
 
 def _batch_of(frame: pd.DataFrame, kind: StructType) -> pa.RecordBatch:
-    """A frame's rows as the one column that Spark expects of them."""
+    """Converts a frame to the single struct column that Spark expects."""
     fields = list(to_arrow_type(kind))
     columns = [pa.array(frame[field.name].tolist(), field.type) for field in fields]
     return pa.record_batch([pa.StructArray.from_arrays(columns, fields=fields)], names=["_0"])

@@ -1,9 +1,11 @@
-"""The watch over a job that may stand still: threads of its own, since a call of the job's own may never return.
+"""Watches a job for stalls from separate threads, because any of the job's own calls can hang.
 
-One asks Java each second, and may wait for the answer for ever; the other sees whether anything has moved, and goes by
-what the system tells of processes. A job that stood still for too long is ended by steps, the next one where the last
-had no effect: what is stopped is killed, so that calls that wait for it fail and the job ends in good order; then the
-job's own Java; then the job is given up, as it stands.
+One thread polls the JVM every second and may block forever. The other checks for progress, using those responses and
+the process states from /proc. When a stall exceeds the timeout, the watchdog escalates until the job ends:
+
+1. It kills stopped processes, so that the calls waiting for them fail and the job shuts down gracefully.
+2. It kills the JVM, if the job started it.
+3. It abandons the job without cleaning up.
 """
 
 import os
@@ -26,19 +28,24 @@ from totalorder.streaming.spark.stall_detector import REST, JobObservation, Stal
 
 _PERIOD_S = 1.0
 _SILENT_S = 3.0
-"""From then on Java counts as one that does not answer."""
+"""The JVM counts as unresponsive after this many seconds without a response."""
 _END_S = 60.0
-"""How long the job may take to end in good order: the grace of a batch, and Spark's own bound for a stop."""
+"""How long a graceful shutdown may take: the grace period for a batch plus Spark's own stop timeout."""
 _BUSY = 0.25
-"""Of a processor: Java, or this process, moves when it uses more. Some hundredths go into questions and answers."""
+"""The JVM or this process makes progress if it uses more than this fraction of a core. Polling uses a few percent."""
 _RESTING = ("Waiting for", "Terminated", "Stopped")
 _PLANNING = ("Getting offsets", "Writing offsets")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Status:
-    """What Java says of the query: the message that it shows, whether a trigger is under way, the batch that was
-    finished last, and how many tasks of which stages are over.
+    """The query's status as the JVM reports it.
+
+    Attributes:
+        message: Spark's status message.
+        is_active: Whether a trigger is running.
+        newest: The id and timestamp of the last finished batch.
+        stages: The id and number of completed tasks of each active stage.
     """
 
     message: str = ""
@@ -48,24 +55,26 @@ class Status:
 
     @property
     def is_processing(self) -> bool:
-        """Whether a batch is planned, and not over."""
+        """Whether a batch is planned and has not finished."""
         return self.message == "Processing new data"
 
     @property
     def where(self) -> str | None:
-        """The step of a batch that is under way; None where there is none."""
+        """The current step of the running batch, or None if no batch is running."""
         if not self.is_active or self.message.startswith(_RESTING):
             return None
         if self.message.startswith(_PLANNING):
-            return "its planning"
+            return "while choosing its offsets"
         if self.is_processing:
-            return "a task, which reads, stamps and writes" if self.stages else "its plan or its commit"
-        return "the start of the query"
+            return "while a task reads, stamps and writes" if self.stages else "during query planning or the commit"
+        return "during query start-up"
 
 
 def ask(query: StreamingQuery | None) -> Status:
-    """Asks Java, whether there is a query or not; it may never answer. A Java that is gone says nothing of a batch, and
-    neither does a session that another thread just takes down, whatever that looks like: who asks must go on.
+    """Requests the status from the JVM, even if there is no query. The call may never return.
+
+    Any exception gives an empty status, because the caller must keep running. That happens if the JVM has exited or
+    another thread is shutting down the session.
     """
     try:
         return _ask(query)
@@ -90,38 +99,38 @@ def _ask(query: StreamingQuery | None) -> Status:
 
 
 class MonitoredJob(Protocol):
-    """The job, as its watch knows it."""
+    """The interface that a job provides to its watchdog."""
 
     def ask(self) -> Status:
-        """Asks Java; it may never return."""
+        """Requests the status from the JVM. The call may never return."""
 
     def step(self, status: Status) -> str | None:
-        """What the job is at, where Java said this last; None when it has nothing to do, or bears an outage."""
+        """Describes the job's current step, given the latest status. Returns None if it is idle or Kafka is down."""
 
     def may_end(self, status: Status) -> bool:
-        """Whether all that runs for it is on this machine."""
+        """Returns whether all of the job's current work runs on this machine."""
 
     def abandon(self, error: Error) -> None:
-        """The job has failed, and its threads will not return."""
+        """Called when the job has failed and its threads will not return."""
 
 
 class Probe:
-    """Asks again and again, in a thread of its own."""
+    """Polls the JVM's status in a separate thread."""
 
     def __init__(self, ask: Callable[[], Status]) -> None:
         self._ask = ask
         self.answer = Status()
         self.asked_s: float | None = None
-        """When the question that has no answer yet was asked."""
+        """When the outstanding request was sent, or None if there is none."""
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._run, name="totalorder-probe", daemon=True)
 
     def start(self) -> None:
-        """Begins."""
+        """Starts polling."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Ends behind the question that is under way."""
+        """Stops polling after the current request."""
         self._over.set()
 
     def _run(self) -> None:
@@ -132,10 +141,10 @@ class Probe:
 
 
 class Watchdog:
-    """One for each run of a job; `verdict` is the error by which it must end, once it has stood still for too long.
+    """Watches one run of a job. If the job stalls for too long, `verdict` is set to the error that must end it.
 
-    With `owns_java`, Java is the job's own, and may be killed with it. With `works_here`, Spark calls this process for
-    what it does: the job moves when this process is busy too.
+    `owns_java` means that the job started the JVM, so the watchdog may kill it. `works_here` means that Spark calls
+    back into this process to do work, so this process's CPU use also counts as progress.
     """
 
     def __init__(
@@ -148,17 +157,17 @@ class Watchdog:
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._run, name="totalorder-standstill", daemon=True)
         self._paces: dict[int, tuple[int, float, int]] = {}
-        """By process its ticks, when they were read, and how often it was found busy."""
+        """For each process: its CPU ticks, when they were read, and how many times it was found busy."""
         self._end_again_s = 0.0
         self._is_java_killed = self._is_freed = False
 
     def start(self) -> None:
-        """Begins."""
+        """Starts watching."""
         self._probe.start()
         self._thread.start()
 
     def stop(self) -> None:
-        """Ends; the job has come to its end."""
+        """Stops watching, after the job has ended."""
         self._over.set()
         self._probe.stop()
 
@@ -181,12 +190,12 @@ class Watchdog:
         return asked_s is not None and time.monotonic() - asked_s >= _SILENT_S
 
     def sight(self) -> JobObservation:
-        """The job now."""
+        """Observes the job's current state."""
         status, java = self._probe.answer, java_process()
         step = self._job.step(status)
         is_stopped = java is not None and procfs.is_stopped(java)
         if self._is_silent or is_stopped:
-            silent = f"Spark's Java, process {java}, {'is stopped' if is_stopped else 'does not answer'}"
+            silent = f"Spark's JVM, process {java}, {'is stopped' if is_stopped else 'does not respond'}"
             return JobObservation(where=step or "a call to Spark", mark=_SILENT_S, waits_for=silent)
         if step is None or java is None:
             return REST
@@ -202,7 +211,7 @@ class Watchdog:
         return self._moves(os.getpid()) if self._works_here else 0
 
     def _moves(self, pid: int) -> int:
-        """Another number whenever the process was busy since this was asked last."""
+        """Returns a counter that increases if the process was busy since the last call."""
         ticks, at_s, times = self._paces.get(pid, (0, 0.0, 0))
         now_s, now = time.monotonic(), procfs.cpu_ticks(pid)
         is_busy = now - ticks > _BUSY * (now_s - at_s) * os.sysconf("SC_CLK_TCK")
@@ -210,10 +219,10 @@ class Watchdog:
         return self._paces[pid][2]
 
     def _end(self, verdict: Error) -> None:
-        """The next step towards the end."""
+        """Takes the next escalation step."""
         java = java_process()
         if self._owns_java and java is not None and (self._is_silent or self._is_freed) and not self._is_java_killed:
-            self._log.error("Java is killed", reason=verdict.what, pid=java)
+            self._log.error("killing the JVM", reason=verdict.what, pid=java)
             self._is_java_killed = True
             _kill([java])
         elif self._is_silent or self._is_freed:
@@ -225,7 +234,7 @@ class Watchdog:
 
 
 def java_process() -> int | None:
-    """Spark's Java: this process's own, also while it starts, or spark-submit's; None where there is none yet."""
+    """Returns the process id of Spark's JVM (this process's, even while it starts, or spark-submit's), or None."""
     if is_submitted():
         return os.getppid()
     started = getattr(SparkContext._gateway, "proc", None)
@@ -234,7 +243,7 @@ def java_process() -> int | None:
 
 def _waits_for(java: int, found: Iterable[ProcessStatus]) -> str:
     stopped = [f"{one} is stopped" for one in found if one.is_stopped]
-    return ", ".join(stopped) or ", ".join([f"nothing moves: Java {java}", *map(str, found)])
+    return ", ".join(stopped) or ", ".join([f"no process is making progress: JVM {java}", *map(str, found)])
 
 
 def _kill(pids: Iterable[int]) -> None:

@@ -1,4 +1,4 @@
-"""How an error of a Python worker reaches the driver: as one line of JSON in Spark's long message, and back."""
+"""Converts Spark failures to totalorder errors. A worker's error travels as a line of JSON in Spark's message."""
 
 import errno
 import json
@@ -16,8 +16,8 @@ from totalorder import errors
 from totalorder.defects import defect_in
 from totalorder.errors import BrokerUnavailable, Defect, Error, EventsLost, StateError, TopicChanged
 
-STOPPED = "Nothing of what was under way holds, and starting again goes on with it"
-"""Of a job that meets a defect of ours."""
+STOPPED = "The current batch is not committed and will run again after a restart"
+"""Describes the state of a job that stopped because of a bug in totalorder."""
 _MARK = "totalorder-error "
 _LINE = re.compile(re.escape(_MARK) + r"(\{.*\})")
 _EVENTS_LOST = re.compile(r"KAFKA_DATA_LOSS|[Ss]ome data may have been|failOnDataLoss|OffsetOutOfRangeException")
@@ -26,16 +26,16 @@ _DAMAGED = re.compile(
     r"|Incomplete log file|malformed|SST|RocksDBException|CHECKSUM|[Cc]hecksum"
 )
 _NO_WORKER = re.compile(r"Python worker failed to connect back")
-"""Spark gives the Python process that it starts with each query 10 s, which a busy machine can exceed."""
+"""Spark gives the Python process of a new query 10 s to start, which a busy machine can exceed."""
 _WORKER_KILLED = re.compile(r"Python worker exited unexpectedly \(crashed\)")
-"""A worker was killed amid a task. An error of its own would be told."""
+"""A worker was killed during a task. If it had failed by itself, it would have reported an error."""
 _SOURCE_ENDED = re.compile(
     r"java\.(?:io|net)\.(?:EOFException|\w+: (?:Broken pipe|Connection reset))[^\n]*\n(?:[^\n]*\n){0,12}?"
     r"\s*at [\w.]*\.PythonStreamingSourceRunner\."
 )
-"""Java's trace when the process in which the source lives was killed: its socket ends, and nothing else is said."""
-_ENDED = "the Python process of the source has ended without a word"
-_WORKER_ENDED = "a Python worker of Spark has ended without a word"
+"""The JVM's stack trace when the source's process is killed. The closed socket is the only symptom."""
+_ENDED = "The source's Python process exited unexpectedly"
+_WORKER_ENDED = "A Spark Python worker exited unexpectedly"
 _RETRIABLE = re.compile(
     r"org\.apache\.kafka\.common\.errors\.(Retriable|Timeout|Disconnect|Network|NotLeaderOrFollower|LeaderNotAvailable"
     r"|NotController|NotCoordinator|CoordinatorNotAvailable|CoordinatorLoadInProgress|NotEnoughReplicas\w*|KafkaStorage"
@@ -43,7 +43,7 @@ _RETRIABLE = re.compile(
     r"|UnknownTopicOrPartition|UnknownTopicId|ConcurrentTransactions|ThrottlingQuotaExceeded)Exception"
     r"|Cannot fetch record for offset"
 )
-"""What Java's client throws when its own patience with a broker, a minute or two, is over."""
+"""The exceptions that the Java Kafka client throws when its own retries time out, after a minute or two."""
 _NO_BROKER = re.compile(
     r"TimeoutException|DisconnectException|[Tt]imed out|Failed to update metadata|No resolvable bootstrap urls"
     rf"|{_RETRIABLE.pattern}"
@@ -51,13 +51,13 @@ _NO_BROKER = re.compile(
 _NO_MEMORY = re.compile(r"OutOfMemoryError|GC overhead limit")
 _NO_ROOM = re.compile(r"No space left on device|Disk quota exceeded")
 _UNWRITTEN = re.compile(r"CANNOT_WRITE_STATE_STORE")
-"""Not all traces say why."""
+"""Some of these failures do not state their cause."""
 _NO_ROOM_CODES = (errno.ENOSPC, errno.EDQUOT)
 _FULL_BYTES = 16 << 20
 
 
 class WorkerFailure(Exception):
-    """An Error on its way from a Python worker; the text survives Spark, the class would not."""
+    """Carries an Error from a Python worker to the driver. Spark preserves an exception's text but not its class."""
 
     def __init__(self, error: Error) -> None:
         content = {"error": type(error).__name__, "what": error.what, "remedy": error.remedy}
@@ -65,7 +65,7 @@ class WorkerFailure(Exception):
 
 
 def words_of(failure: BaseException) -> str:
-    """What Spark says of a query that failed, behind a line of ours where Java's trace alone tells what happened."""
+    """Returns Spark's message for a failed query. A cause that only the JVM's stack trace shows is put first."""
     trace = getattr(getattr(failure, "_cause", None), "_stackTrace", "")
     if _SOURCE_ENDED.match(trace):
         return f"{_ENDED}\n{failure}"
@@ -74,10 +74,10 @@ def words_of(failure: BaseException) -> str:
 
 
 def is_passing(message: str) -> bool:
-    """Whether a query that failed so is worth another try as it is; `message` is `words_of` its failure.
+    """Returns whether a query failure is transient, so that a restart may help. `message` comes from `words_of`.
 
-    A source or a worker that was killed is: the next one begins from Spark's log and Kafka, as behind a kill of the
-    whole job, and takes the place of a cut that the former one sent and nobody ran.
+    A killed source or worker counts as transient. Its replacement starts from Spark's log and Kafka, as it would if the
+    whole job had been killed, and supersedes any cut that was published but never run.
     """
     if (ours := _LINE.search(message)) is not None:
         return isinstance(_ours(ours[1]), BrokerUnavailable | TopicChanged)
@@ -89,59 +89,61 @@ def is_passing(message: str) -> bool:
 
 
 def error_from(message: str, disks: Iterable[str] = ()) -> Error:
-    """The totalorder error behind the message of a query that failed; `disks` are where the job writes."""
+    """Converts the message of a failed query to a totalorder error. `disks` are the directories the job writes to."""
     if (found := _LINE.search(message)) is not None:
         return _ours(found[1])
     first = _first_line(message)
     if first == _ENDED:
         return _ended(first)
     if _NO_ROOM.search(message) or (_UNWRITTEN.search(message) and any(_free(disk) < _FULL_BYTES for disk in disks)):
-        return no_room(first, disks)  # before what it leads to
+        return no_room(first, disks)  # Check this first, because a full disk also causes the errors below.
     if _EVENTS_LOST.search(message):
         return EventsLost(
-            f"Kafka no longer has records that were still to be stamped: {first}",
-            remedy="Nothing was skipped. Raise the retention, and begin a new domain if the records are gone",
+            f"Records were removed before they were stamped: {first}",
+            remedy="Nothing was skipped. Increase the retention, and start a new domain if the records are lost",
         )
     if _DAMAGED.search(message):
         return StateError(
             f"Spark cannot read the checkpoint: {first}",
-            remedy="Restore the whole of it from a copy, or make it anew by `totalorder recover`; never delete single "
-            "files in it",
+            remedy="Restore the whole checkpoint from a backup, or rebuild it with `totalorder recover`. Never delete "
+            "individual files from it",
         )
     if _NO_MEMORY.search(message):
-        return Error(f"Java's memory was full: {first}", remedy="Give it more, by --spark spark.driver.memory=4g")
+        return Error(f"Spark's JVM ran out of memory: {first}", remedy="Give it more: --spark spark.driver.memory=4g")
     if _WORKER_KILLED.search(message):
         return _ended(_WORKER_ENDED)
     if _NO_BROKER.search(message):
-        return BrokerUnavailable(f"the Kafka brokers stopped answering: {first}", remedy="Start the job again")
-    return Error(f"the Spark query failed: {first}", remedy="The log has the whole trace; starting again is safe")
+        return BrokerUnavailable(f"The Kafka brokers stopped responding: {first}", remedy="Start the job again")
+    return Error(f"The Spark query failed: {first}", remedy="The log has the full stack trace. It is safe to restart")
 
 
 def say_trace(log: Any, message: str) -> None:
-    """Logs the whole of what Spark said of a query that failed, where that is no error of ours, or a Defect, to be
-    reported: Spark itself, whose log would have all of ours too, is silent about it.
+    """Logs Spark's full message for a failed query, unless it is an ordinary totalorder error.
+
+    A Defect is logged too, for the bug report. Spark's own logging of query failures is turned off, because it would
+    also print a stack trace for every ordinary error.
     """
     if (found := _LINE.search(message)) is None or isinstance(_ours(found[1]), Defect):
         log.error("spark failed", trace=message.partition("=== Streaming Query ===")[0])
 
 
 def is_no_room(error: BaseException) -> bool:
-    """Whether an error of the system says that a disk is full."""
+    """Returns whether an operating system error means that a disk is full."""
     return isinstance(error, OSError) and error.errno in _NO_ROOM_CODES
 
 
 def no_room(what: str, disks: Iterable[str]) -> Error:
-    """The error for a full disk; of `disks`, where the job writes, it tells how much room there is now."""
+    """Returns the error for a full disk, with the free space of each directory in `disks`."""
     free = [f"{_free(disk) / 1e6:,.1f} MB under {disk}" for disk in disks if Path(disk).exists()]
     now = f"; free now: {', '.join(free)}" if free else ""
     return Error(
-        f"a disk is full: {what}{now}",
-        remedy="Make room there, and start again: what was begun runs again, and nothing of it is lost",
+        f"Disk is full: {what}{now}",
+        remedy="Free some space and start the job again. The interrupted batch will run again, and nothing is lost",
     )
 
 
 def explained(error: Exception, job: str, disks: Iterable[str] = ()) -> Error:
-    """What went wrong in a job that drives Spark and writes to `disks`, in totalorder's terms."""
+    """Converts any exception of a Spark job to a totalorder error. `disks` are the directories the job writes to."""
     if isinstance(error, Error):
         return error
     if (defect := defect_in(error, stopped=STOPPED)) is not None:
@@ -149,20 +151,18 @@ def explained(error: Exception, job: str, disks: Iterable[str] = ()) -> Error:
     if is_no_room(error):
         return no_room(str(error), disks)
     if isinstance(error, Py4JNetworkError | ConnectionError) or type(error) is Py4JError or not is_told(error):
-        return Error(
-            "Spark's Java process has ended", remedy="Look at its log and at its memory; starting again is safe"
-        )
+        return Error("Spark's JVM has exited", remedy="Check its log and its memory limit. It is safe to restart")
     if isinstance(error, PySparkException | Py4JError):
         return error_from(str(error), disks)
-    return Error(f"{job} failed: {type(error).__name__}: {error}", remedy="Starting again is safe")
+    return Error(f"Unexpected error in {job}: {type(error).__name__}: {error}", remedy="It is safe to restart")
 
 
 def _ended(what: str) -> Error:
-    return Error(what, remedy="Look at the machine's memory: Linux ends what takes too much; starting again is safe")
+    return Error(what, remedy="Check the machine's memory: Linux kills processes if it runs out. It is safe to restart")
 
 
 def _free(disk: str) -> float:
-    """Bytes that are free on it; infinite where nobody can tell."""
+    """Returns the free bytes on a disk, or infinity if that cannot be determined."""
     try:
         return shutil.disk_usage(disk).free
     except OSError:
@@ -176,12 +176,12 @@ def _ours(line: str) -> Error:
 
 
 def text_of(error: BaseException) -> str:
-    """Its message; no more than its kind where it cannot be told."""
+    """Returns the exception's message, or its class name if the message is unavailable."""
     return str(error) if is_told(error) else type(error).__name__
 
 
 def is_told(error: BaseException) -> bool:
-    """Whether an error can say what it is: one of Java's asks Java for it, which may be gone."""
+    """Returns whether the exception's message is available. A Java exception needs the JVM, which may have exited."""
     try:
         str(error)
     except Exception:

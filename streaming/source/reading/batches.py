@@ -1,4 +1,4 @@
-"""From chunks to the engine's batch."""
+"""Combines chunks into the engine's batch."""
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import TypeVar
@@ -15,14 +15,14 @@ from totalorder.streaming.source.reading.chunk import Chunk
 Ints = npt.NDArray[np.int64]
 _T = TypeVar("_T", bound=Hashable)
 CHUNK, TIME_MS = "chunk", "time_ms"
-"""Spark's columns: a chunk, and beside it the batch's own time."""
+"""The names of the Spark columns that hold a chunk and the batch time."""
 
 
 def to_batch(chunks: Sequence[Chunk], *, time_ms: int, control_topic: str, topic_by: str) -> Batch:
-    """One batch of all its chunks, in whatever order they come; StateError where they are of different cuts."""
+    """Combines all chunks of a batch, in any order. Raises StateError if they belong to different cuts."""
     first = chunks[0]
     if any((chunk.cut, chunk.topic_order) != (first.cut, first.topic_order) for chunk in chunks):
-        raise StateError("records of two cuts came in one batch", remedy="Start the job again: the batch is read anew")
+        raise StateError("Batch contains records of two cuts", remedy="Start the job again to reread the batch")
     sources, source = _joined((chunk.sources, chunk.source) for chunk in chunks)
     kafka_topics, of_source = _joined(
         [([KafkaTopic(name, topic_id) for name, topic_id, _ in sources], np.arange(len(sources), dtype=np.int64))]
@@ -52,7 +52,7 @@ def to_batch(chunks: Sequence[Chunk], *, time_ms: int, control_topic: str, topic
 
 
 def _joined(parts: Iterable[tuple[Iterable[_T], Ints]]) -> tuple[list[_T], Ints]:
-    """Columns that count each in a table of its own, as one that counts in one table of what occurs; -1 stays."""
+    """Joins dictionary-encoded columns into one column and one table of the values in use. -1 stays -1."""
     table: dict[_T, int] = {}
     columns = [np.zeros(0, dtype=np.int64)]
     for listed, column in parts:

@@ -1,8 +1,10 @@
-"""Records packed as columns in one value: so Spark moves a few rows a batch, and shards take in arrays.
+"""Packs records as columns into one binary value, so that Spark moves few rows and shards receive arrays.
 
-A row an event cost 8 of the 9.5 µs that a shard spent on it (docs/adr/0014). Packed: magic, version, rows, and the
-directory's length; the directory, JSON; the columns; the control records' values. Of a large chunk each column is
-stored as what its numbers exceed the least one by, in as few bytes each as that takes.
+With one Spark row per event, row handling would dominate a shard's time (docs/adr/0014).
+
+The layout is a header (magic, version, row count and directory length), the directory as JSON, the columns, and the
+values of the control records. In a large chunk, each column is stored as the differences from its minimum, using the
+narrowest integer type that fits.
 """
 
 import json
@@ -19,13 +21,13 @@ from totalorder.sequencer.wire.stamps import Source
 
 Ints = npt.NDArray[np.int64]
 MAX_EVENTS = 65_536
-"""Of one chunk; a larger range comes in several."""
+"""The maximum number of records in a chunk. A larger range is split into several chunks."""
 COLUMNS = ("source", "offset", "timestamp_ms", "crc", "slice", "topic")
 
 _HEAD = struct.Struct("<4sHII")
 _MAGIC, _VERSION = b"TOCH", 1
 _NARROW_FROM = 512
-"""Rows: of fewer, to look for the narrowest form costs more than it saves."""
+"""For chunks with fewer rows than this, finding the narrowest type costs more than it saves."""
 _WIDTHS = ((1 << 8, "<u1"), (1 << 16, "<u2"), (1 << 32, "<u4"))
 _WIDE = "<i8"
 _FORMS = {form: np.dtype(form).itemsize for form in (*(form for _, form in _WIDTHS), _WIDE)}
@@ -33,12 +35,12 @@ _FORMS = {form: np.dtype(form).itemsize for form in (*(form for _, form in _WIDT
 
 @dataclass(frozen=True, kw_only=True)
 class Chunk:
-    """Columns of equal length, one place for each Kafka record; rows of one source in order of offset.
+    """Columns of equal length with one row per Kafka record. The rows of a partition are in offset order.
 
-    `source` counts in `sources`. `topic` counts in `names`, the pub/sub topics, and is
-    -1 for control records and for events whose topic cannot be told; with topic_by = "topic", `names` is empty and
-    `topic` is -1 everywhere: the Kafka topic is the name. `control` has the value of each control record by its place.
-    `slice` is the number of the record's slice within the batch.
+    `source` is an index into `sources`. `topic` is an index into `names`, the pub/sub topics, or -1 for control records
+    and unroutable events. With topic_by = "topic", the Kafka topic is the pub/sub topic, so `names` is empty and
+    `topic` is always -1. `control` maps the row of each control record to its value. `slice` is the number of the
+    record's slice within the batch.
     """
 
     cut: int
@@ -61,7 +63,7 @@ class Chunk:
 
 
 def encode(chunk: Chunk) -> bytes:
-    """The chunk as one value; equal chunks give equal bytes."""
+    """Encodes the chunk. Equal chunks give equal bytes."""
     pack = _narrow if len(chunk) >= _NARROW_FROM else _plain
     columns = [pack(getattr(chunk, name)) for name in COLUMNS]
     values = sorted(chunk.control.items())
@@ -95,7 +97,7 @@ def _narrow(column: Ints) -> tuple[str, int, bytes]:
 
 
 def decode(data: bytes) -> Chunk:
-    """What `encode` packed; StateError for anything else, and for columns that contradict each other."""
+    """Decodes the output of `encode`. Raises StateError for any other data and for inconsistent columns."""
     try:
         chunk = _unpacked(data)
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError, struct.error) as error:
@@ -107,7 +109,7 @@ def decode(data: bytes) -> Chunk:
 def _unpacked(data: bytes) -> Chunk:
     magic, version, rows, length = _HEAD.unpack_from(data)
     if (magic, version) != (_MAGIC, _VERSION):
-        raise _damaged(f"it begins with {magic!r}, version {version}")
+        raise _damaged(f"unexpected magic {magic!r} or version {version}")
     at = _HEAD.size + length
     directory = json.loads(data[_HEAD.size : at])
     columns, at = _columns(data, [(_form(form), least) for form, least in directory["columns"]], rows, at)
@@ -115,7 +117,7 @@ def _unpacked(data: bytes) -> Chunk:
     for place, size in directory["control"]:
         control[place], at = data[at : at + _size(size)], at + size
     if at != len(data):
-        raise _damaged(f"it has {len(data)} bytes, and should have {at}")
+        raise _damaged(f"expected {at} bytes, got {len(data)}")
     sources = tuple(map(Source._make, directory["sources"]))
     order, names = tuple(directory["order"]), tuple(directory["names"])
     named = dict(zip(COLUMNS, columns, strict=True))
@@ -123,12 +125,12 @@ def _unpacked(data: bytes) -> Chunk:
 
 
 def _columns(data: bytes, forms: list[tuple[str, int]], rows: int, at: int) -> tuple[Ints, int]:
-    """The columns as rows of one array, which a small chunk takes as a whole; the place behind them."""
+    """Returns the columns as the rows of one array, and the byte position after them. A small chunk needs one copy."""
     if all(form == _WIDE for form, _ in forms):
         count = rows * len(forms)
         table = np.frombuffer(data, dtype=_WIDE, count=count, offset=at).astype(np.int64).reshape(len(forms), rows)
         return table, at + count * _FORMS[_WIDE]
-    if rows * sum(_FORMS[form] for form, _ in forms) > len(data) - at:  # before memory is taken for them
+    if rows * sum(_FORMS[form] for form, _ in forms) > len(data) - at:  # Check this before allocating memory.
         raise ValueError(f"{rows} rows do not fit into {len(data)} bytes")
     table = np.empty((len(forms), rows), dtype=np.int64)
     for place, (form, least) in enumerate(forms):
@@ -140,13 +142,13 @@ def _columns(data: bytes, forms: list[tuple[str, int]], rows: int, at: int) -> t
 
 def _form(form: object) -> str:
     if not isinstance(form, str) or form not in _FORMS:
-        raise _damaged(f"a column is stored as {form!r}")
+        raise _damaged(f"unknown column type {form!r}")
     return form
 
 
 def _size(size: object) -> int:
     if not isinstance(size, int) or not 0 <= size <= MAX_CONTROL_BYTES + 1:
-        raise _damaged(f"a control record has {size!r} bytes")
+        raise _damaged(f"invalid control record size {size!r}")
     return size
 
 
@@ -154,11 +156,11 @@ def _require_sense(chunk: Chunk) -> None:
     texts = [*chunk.topic_order, *chunk.names, *(text for source in chunk.sources for text in source[:2])]
     numbers = [chunk.cut, *(partition for _, _, partition in chunk.sources)]
     if not all(type(text) is str for text in texts) or not all(type(number) is int for number in numbers):
-        raise _damaged("its directory has other things than texts and numbers")
+        raise _damaged("a field of the directory has the wrong type")
     if chunk.cut < 0 or not all(0 <= partition <= MAX_PARTITION_NUMBER for partition in numbers[1:]):
-        raise _damaged("a number of a cut or partition is out of its range")
+        raise _damaged("a cut or partition number is out of range")
     if not all(type(place) is int and 0 <= place < len(chunk) for place in chunk.control):
-        raise _damaged("a control record stands at no row")
+        raise _damaged("a control record refers to a row that does not exist")
     if len(chunk):
         _require_ranges(chunk)
 
@@ -175,10 +177,10 @@ def _require_ranges(chunk: Chunk) -> None:
     for name, lowest, highest in zip(bounds, table.min(axis=1).tolist(), table.max(axis=1).tolist(), strict=True):
         least, end = bounds[name]
         if lowest < least or highest >= end:
-            raise _damaged(f"a number of its column {name} is out of its range")
+            raise _damaged(f"a value in column {name} is out of range")
     if ((chunk.offset[1:] <= chunk.offset[:-1]) & (chunk.source[1:] == chunk.source[:-1])).any():
-        raise _damaged("offsets of one source do not ascend")
+        raise _damaged("the offsets of a partition are not ascending")
 
 
 def _damaged(reason: str) -> StateError:
-    return StateError(f"what a task of the source has packed cannot be read: {reason}", remedy="Start the job again")
+    return StateError(f"Cannot decode a chunk from the source: {reason}", remedy="Start the job again")

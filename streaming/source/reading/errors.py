@@ -1,4 +1,4 @@
-"""What librdkafka says when something is amiss, in totalorder's terms."""
+"""Converts librdkafka's fetch errors and timeouts to totalorder errors."""
 
 import time
 from collections.abc import Sequence
@@ -20,76 +20,77 @@ _DAMAGED = {
     KafkaError._NOT_IMPLEMENTED,
     KafkaError.MSG_SIZE_TOO_LARGE,
 }
-"""After these librdkafka goes on behind what it could not read, and would leave a gap."""
+"""After these errors, librdkafka skips the records that it could not read, which would leave a gap."""
 _NAMED = 5
 QUIET_S = 0.5
-"""For so long nothing has come before `SilenceTimer` asks why."""
+"""How long no records may arrive before `SilenceTimer` checks for the cause."""
 
 
 class SilenceTimer:
-    """How long nothing has come of what is missing; it begins when it is made."""
+    """Measures how long none of the requested records have arrived. It starts when it is created."""
 
     def __init__(self, plan: ReadPlan, on_quiet: OnQuiet) -> None:
         self._bound_s, self._on_quiet = plan.silence_s, on_quiet
         self.begin()
 
     def begin(self) -> None:
-        """Something came."""
+        """Restarts the timer because records have arrived."""
         now_s = time.monotonic()
         self._deadline_s, self._ask_s = now_s + self._bound_s, now_s + QUIET_S
 
     def is_over(self) -> bool:
-        """Whether it has lasted for the plan's `silence_s`. Asks why, each time that it has lasted `QUIET_S` longer."""
+        """Returns whether the plan's `silence_s` has passed. Until then, calls `on_quiet` once every `QUIET_S`."""
         now_s = time.monotonic()
         if now_s >= self._deadline_s:
             return True
         if now_s >= self._ask_s:
             self._on_quiet()
             self._ask_s = time.monotonic() + QUIET_S
-        return False  # while it was asked, something may have come
+        return False  # Records may have arrived while the callback ran.
 
 
 class RangeErrors(LastError):
     """Interprets the errors that librdkafka reports while it reads offset ranges."""
 
     def is_final(self, code: int) -> bool:
-        """Whether librdkafka does not come further in the partition, or only with a gap."""
+        """Returns whether librdkafka cannot continue in the partition without leaving a gap."""
         return code in _GONE or code in _DAMAGED
 
     def of_partition(self, code: int, text: str, offset: int, wanted: Range, at: int) -> int:
-        """Takes what is amiss with a partition at an offset, of which all before `at` was seen; before which offset all
-        is seen now. Raises what cannot pass.
+        """Handles a partition error at `offset`, or raises it if it is not transient.
+
+        Everything before `at` has been read. Returns the new value of `at`.
         """
         name = f"{wanted.topic}[{wanted.partition}]"
         if code == _END:
             return max(at, offset)
         if self.is_final(code):
-            if offset >= wanted.end:  # what is behind it was looked for ahead
+            if offset >= wanted.end:  # The error only affects records that were prefetched after the range.
                 return offset
             if code in _GONE:
                 return self._gone(text, offset, wanted, at)
             raise StateError(
-                f"{name}: a record between offsets {wanted.begin} and {wanted.end} cannot be read: {text}",
-                remedy="Look at the broker's log and disk; a replica may have it whole",
+                f"Cannot read a record: {name}, between offsets {wanted.begin} and {wanted.end}: {text}",
+                remedy="Check the broker's log and disk. Another replica may have an intact copy",
             )
         if code in _REFUSED:
-            raise Error(f"The Kafka broker refuses to let {name} be read: {text}", remedy="Grant the job READ on it")
+            raise Error(f"Not authorized to read {name}: {text}", remedy="Grant the job READ on the topic")
         self._said = f"{name}: {text}"
         return at
 
     def _gone(self, text: str, offset: int, wanted: Range, at: int) -> int:
-        """librdkafka may tell this once more of where it read before."""
+        """Raises for removed offsets, unless librdkafka is repeating an error from an earlier position."""
         if offset < at:
             return at
         raise removed(wanted, text)
 
     def silent(self, plan: ReadPlan, missing: Sequence[tuple[Range, int]]) -> BrokerUnavailable:
-        """The error for ranges of which nothing came, each with the offset from which on it is missing."""
+        """Returns the timeout error for incomplete ranges. `missing` pairs each range with its first unread offset."""
         named = [f"{part.topic}[{part.partition}] {begin} to {part.end}" for part, begin in sorted(missing, key=_first)]
         return BrokerUnavailable(
-            f"Kafka at {plan.bootstrap_servers} sent nothing for {plan.silence_s:g} s of what is missing: "
-            f"{few(named, _NAMED)}{self.said()}",
-            remedy="Check that the brokers run and can be reached",
+            f"Fetch timed out: Kafka at {plan.bootstrap_servers} sent no records for {plan.silence_s:g} s. Still "
+            f"missing: {few(named, _NAMED)}{self.said()}",
+            remedy="Check that the brokers are running and reachable",
         )
 
 

@@ -1,6 +1,6 @@
-"""Ranges read by a plain loop over messages: the way that needs nothing but confluent-kafka, and the other way's twin.
+"""Reads offset ranges with a plain Python loop. It needs only confluent-kafka and is the reference for `native`.
 
-It assigns what a plan asks for and nothing else, and keeps nothing but its connections from plan to plan.
+The reader assigns only the partitions of the current plan, and keeps nothing but its connections between plans.
 """
 
 import zlib
@@ -20,12 +20,12 @@ from totalorder.streaming.source.reading.records import NONE, Names, OnQuiet, Pl
 
 _MOST = 10_000
 _PAUSE_S = 0.005
-"""librdkafka waits so long for more when there are fewer messages than that."""
+"""How long librdkafka waits for more messages when fewer than the requested number are available."""
 
 
 @dataclass
 class _Rows:
-    """What came of one range since it was last handed out."""
+    """The records of one range that have not been yielded yet."""
 
     wanted: Range
     next_offset: int
@@ -43,15 +43,15 @@ class _Rows:
 
 
 class PythonRangeReader:
-    """A `Reader`."""
+    """A `RangeReader` that uses confluent-kafka's consumer."""
 
     def __init__(self, settings: Mapping[str, str]) -> None:
-        """`settings`: librdkafka's."""
+        """`settings` are librdkafka settings."""
         self._trouble = RangeErrors()
         self._consumer = Consumer({**settings, "error_cb": self._trouble.note})
 
     def read(self, plan: ReadPlan, names: Names, on_quiet: OnQuiet) -> Iterator[tuple[int, Records]]:
-        """See `Reader`."""
+        """See `RangeReader`."""
         places = by_place(plan)
         parts = {place: _Rows(plan.ranges[at], plan.ranges[at].begin) for place, at in places.items()}
         missing = {place for place, part in parts.items() if not part.is_done}
@@ -67,16 +67,16 @@ class PythonRangeReader:
             self._consumer.unassign()
 
     def forget(self, topic: str) -> None:
-        """See `Reader`; nothing is read ahead."""
+        """See `RangeReader`. This reader does not prefetch."""
 
     def close(self) -> None:
-        """See `Reader`."""
+        """See `RangeReader`."""
         self._consumer.close()
 
     def _poll(
         self, plan: ReadPlan, names: Names, parts: Mapping[Place, _Rows], missing: set[Place], on_quiet: OnQuiet
     ) -> set[Place]:
-        """Waits for messages of what is missing; the partitions that came further."""
+        """Waits for messages of the incomplete ranges, and returns the partitions that advanced."""
         silence, came = SilenceTimer(plan, on_quiet), set[Place]()
         most = min(_MOST, sum(parts[place].wanted.end - parts[place].next_offset for place in missing))
         while not came:
@@ -90,7 +90,7 @@ class PythonRangeReader:
         return came
 
     def _take(self, message: Any, plan: ReadPlan, names: Names, part: _Rows) -> bool:
-        """Whether the partition came further by the message."""
+        """Handles a message and returns whether it advanced the partition."""
         error, offset = message.error(), message.offset()
         if error is None:
             if part.next_offset <= offset < part.wanted.end:
@@ -111,7 +111,7 @@ class PythonRangeReader:
 
 
 def _named(message: Any, topic_by: str) -> bytes | None:
-    """What names the event's pub/sub topic: its key, or the last header of the name."""
+    """Returns the raw name of the event's pub/sub topic: its key, or the last header with the configured name."""
     if topic_by == "key":
         key: bytes | None = message.key()
         return key
@@ -120,8 +120,8 @@ def _named(message: Any, topic_by: str) -> bytes | None:
         headers = headers_of(message) or ()
     except SystemError as error:
         raise StateError(
-            f"{message.topic()}[{message.partition()}]@{message.offset()} has a header whose name is not UTF-8, which "
-            "confluent-kafka cannot read",
-            remedy="With the confluent-kafka that the job is pinned to librdkafka is called directly, and reads it",
+            f"Cannot read a header name that is not UTF-8: {message.topic()}[{message.partition()}]@{message.offset()}",
+            remedy="Install the pinned version of confluent-kafka. The job then calls librdkafka directly and can read "
+            "such headers",
         ) from error
     return next((value for key, value in reversed(headers) if key == name), None)

@@ -1,11 +1,11 @@
-"""Ranges read by librdkafka's batch call and compiled code: a quarter of the time of a plain loop over messages.
+"""Reads offset ranges with librdkafka's batch API and compiled code, in a quarter of the time of a Python loop.
 
-A partition is fetched while a plan asks for it, and beyond that while there is a backlog of it: what comes behind a
-range is kept for the next one. So a partition without events costs nothing, and no long poll delays the next start.
+A partition is fetched while a plan needs it, and for longer if it has a backlog. Records after the requested range are
+kept for the next plan. An idle partition therefore costs nothing, and no long poll delays the next fetch.
 
-Between plans a partition is paused, not stopped. A stop waits for librdkafka's thread, and each start wakes up the one
-that fetches, which asks for what has been started so far: of a hundred partitions a few at a time. All that were paused
-go on at once.
+Between plans, partitions are paused instead of stopped. Stopping waits for librdkafka's thread. Each start wakes the
+fetcher thread, which requests only the partitions started so far, so a hundred partitions would be fetched a few at a
+time. Paused partitions all resume at once.
 """
 
 import ctypes
@@ -27,33 +27,34 @@ from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 from totalorder.streaming.source.reading.records import NONE, Names, OnQuiet, Place, Records, by_place
 
 MOST = 20_000
-"""Messages of one batch call."""
+"""The maximum number of messages in one batch call."""
 BACKLOG = 1_000
-"""Offsets behind a range from which on the partition is fetched further."""
+"""A partition is prefetched if it has at least this many offsets after the part that was read."""
 MAX_KEPT = 500_000
-"""Records that are kept for later ranges, all partitions together."""
+"""The maximum number of prefetched records across all partitions."""
 AHEAD_FROM = 16
-"""Records of a range from which on it is asked whether there is a backlog behind it: that takes a look at a partition.
-"""
+"""The reader checks for a backlog only after a range of at least this many records, because the check has a cost."""
 _RECORD_BYTES = 32
-"""A control record's value counts as so many records as fill its room."""
+"""For `MAX_KEPT`, this many bytes of a control record's value count as one record."""
 IDLE_S = 10.0
-"""A reader that nobody asked for so long reads ahead no further."""
+"""A reader stops prefetching when it has not been used for this long."""
 FORGOTTEN_S = 600.0
-"""A partition that no plan had for so long is let go: else a worker would keep, and librdkafka ask for, all topics that
-ever were.
+"""A partition that no plan has used for this long is released. Otherwise a worker would keep every topic that it ever
+read, and librdkafka would keep requesting their metadata.
 """
 SPARED_READS = 50
-"""So many reads are done without reading ahead when that came to nothing: another worker had the range behind."""
+"""How many reads skip prefetching after a prefetch was wasted because another worker got the next range."""
 _FIRST_WAIT_MS, _LONGEST_WAIT_MS = 1, 20
 _TEXT_BYTES = 1_000
 
 
 @dataclass
 class _Held:
-    """What is known of a partition: all of `begin` to before `end`. `kept` has the records, and the names of the plan
-    during which they came: the next one counts names anew. librdkafka has it started when it is fetched or paused.
-    `broker` is the one that the last records came from, `used_s` when a plan had it last.
+    """The reader's state for one partition, whose offsets from `begin` to `end` (exclusive) have been fetched.
+
+    `kept` holds the fetched records with the `Names` table that was current when they arrived, because each plan
+    numbers names afresh. The partition is started in librdkafka if it is being fetched or is paused. `broker` sent the
+    latest records, and `used_s` is when a plan last used the partition.
     """
 
     topic_id: str
@@ -67,11 +68,11 @@ class _Held:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether more was read of it than was asked for, or is going to be."""
+        """Whether the partition has prefetched records or is still being fetched."""
         return self.is_fetched or bool(self.kept)
 
     def taken(self, end: int, names: Names) -> Iterator[Records]:
-        """Takes out what is known before an offset, with topics as `names` counts them."""
+        """Removes and yields the kept records before `end`, with their topics renumbered for `names`."""
         parts, self.kept = self.kept, []
         self.begin = min(end, self.end)
         for records, counted in parts:
@@ -84,9 +85,9 @@ class _Held:
 
 
 class _Run(NamedTuple):
-    """Messages of one partition that follow each other, or one error, which says that all before `offset` was seen.
+    """Consecutive messages of one partition, or a single error. Everything before `offset` has been seen.
 
-    `broker` is the id of the one that they came from.
+    `broker` is the id of the broker that sent them.
     """
 
     place: Place
@@ -96,12 +97,12 @@ class _Run(NamedTuple):
 
 
 class NativeRangeReader:
-    """A `Reader`."""
+    """A `RangeReader` that calls librdkafka directly and prefetches backlogs."""
 
     def __init__(self, settings: Mapping[str, str]) -> None:
-        """`settings`: librdkafka's."""
+        """`settings` are librdkafka settings."""
         self._trouble = RangeErrors()
-        # With a group a client would look for its coordinator, and might not be allowed to.
+        # With a group id, the client would look up the group coordinator, which it may not be authorized to do.
         ungrouped = {name: value for name, value in settings.items() if name != "group.id"}
         self._client = Client(ungrouped, self._trouble.of_client)
         self._held: dict[Place, _Held] = {}
@@ -115,7 +116,7 @@ class NativeRangeReader:
         self._idle: threading.Timer | None = None
 
     def read(self, plan: ReadPlan, names: Names, on_quiet: OnQuiet) -> Iterator[tuple[int, Records]]:
-        """See `Reader`."""
+        """See `RangeReader`."""
         places = by_place(plan)
         with self._used():
             self._tidy(places)
@@ -128,12 +129,12 @@ class NativeRangeReader:
             self._spared = max(0, self._spared - 1)
 
     def forget(self, topic: str) -> None:
-        """See `Reader`."""
+        """See `RangeReader`."""
         for place in [place for place in self._held if place[0] == topic]:
             self._drop(place)
 
     def close(self) -> None:
-        """See `Reader`."""
+        """See `RangeReader`."""
         with self._lock:
             if self._idle is not None:
                 self._idle.cancel()
@@ -143,14 +144,14 @@ class NativeRangeReader:
 
     @contextmanager
     def _used(self) -> Iterator[None]:
-        """Within, nothing but the caller changes what is held; behind it, what is read ahead is let go in time."""
+        """Gives the caller exclusive use of the partitions, then starts the timer that ends idle prefetching."""
         with self._lock:
             if self._idle is not None:
                 self._idle.cancel()
             self._is_used = True
         try:
             yield
-        except BaseException:  # what was read may have been handed out, or not
+        except BaseException:  # It is unknown which records the caller has received.
             self._drop_all()
             raise
         finally:
@@ -161,7 +162,7 @@ class NativeRangeReader:
                 self._idle.start()
 
     def release(self) -> None:
-        """Reads ahead no further, unless somebody reads."""
+        """Stops prefetching and drops all partitions, unless a read is in progress."""
         with self._lock:
             if not self._is_used:
                 self._drop_all()
@@ -169,7 +170,7 @@ class NativeRangeReader:
     # --- partitions ---------------------------------------------------------------------------------------------------
 
     def _tidy(self, places: Collection[Place]) -> None:
-        """Now and then lets go of what no plan had for long."""
+        """Periodically releases the partitions that no plan has used for `FORGOTTEN_S`."""
         now_s = time.monotonic()
         if now_s < self._tidy_s:
             return
@@ -179,7 +180,7 @@ class NativeRangeReader:
         self._client.keep({topic for topic, _ in (*self._held, *places)})
 
     def _begin(self, place: Place, wanted: Range, names: Names) -> Iterator[Records]:
-        """Makes a partition ready for a range; what is known of it already."""
+        """Prepares a partition for a range, and yields the records of the range that were prefetched."""
         held = self._held.get(place)
         if held is None or (held.topic_id, held.begin) != (wanted.topic_id, wanted.begin):
             self._leave(place)
@@ -188,10 +189,11 @@ class NativeRangeReader:
         yield from held.taken(wanted.end, names)
 
     def _fetch(self, places: Collection[Place]) -> None:
-        """Has partitions fetched from where they are known to.
+        """Starts or resumes fetching each partition from the end of its fetched offsets.
 
-        Of those that go on, one for each broker is stopped and started. The stop waits until what was paused before is
-        paused: to go on means nothing to one that is not. The start wakes up the thread that fetches from there.
+        For each broker, one paused partition is stopped and started instead of resumed. The stop waits until earlier
+        pauses have taken effect, since resuming a partition before that does nothing. The start wakes the broker's
+        fetcher thread.
         """
         resumed = [place for place in places if self._held[place].is_paused]
         first = {self._held[place].broker: place for place in resumed}
@@ -205,7 +207,7 @@ class NativeRangeReader:
             self._held[place].is_fetched, self._held[place].is_paused = True, False
 
     def _end(self, places: Collection[tuple[Place, Range]]) -> None:
-        """Fetches partitions further only where there is a backlog of them."""
+        """Pauses the partitions whose range is complete, unless they have a backlog."""
         over = [place for place, wanted in places if self._held[place].is_fetched and not self._goes_on(place, wanted)]
         self._pause(over)
 
@@ -221,7 +223,7 @@ class NativeRangeReader:
             self._held[place].is_fetched, self._held[place].is_paused = False, True
 
     def _leave(self, place: Place) -> None:
-        """Drops a partition of which something else is read now."""
+        """Drops a partition whose prefetched records do not match the current plan."""
         if place in self._held and self._held[place].is_fetched:
             self._spared = SPARED_READS
         self._drop(place)
@@ -230,7 +232,7 @@ class NativeRangeReader:
         held = self._held[place]
         if held.is_fetched or held.is_paused:
             self._client.stop(*place)
-        if held.is_paused:  # else it would be so when it is started again
+        if held.is_paused:  # Otherwise it would still be paused after the next start.
             self._client.resume([place])
         held.is_fetched = held.is_paused = False
 
@@ -248,7 +250,7 @@ class NativeRangeReader:
     def _rest(
         self, plan: ReadPlan, names: Names, places: Mapping[Place, int], on_quiet: OnQuiet
     ) -> Iterator[tuple[int, Records]]:
-        """Fetches what of the ranges is not known yet."""
+        """Fetches the parts of the ranges that were not prefetched."""
         missing = {place: plan.ranges[at] for place, at in places.items()}
         self._settle(missing, places)
         self._fetch(missing)
@@ -268,14 +270,14 @@ class NativeRangeReader:
             self._bound_kept(missing)
 
     def _settle(self, missing: dict[Place, Range], came: Iterable[Place]) -> None:
-        """Takes out what is complete of what came further."""
+        """Removes the ranges that are now complete from `missing`. `came` lists the partitions to check."""
         done = [(place, missing.pop(place)) for place in came if self._held[place].end >= missing[place].end]
         for place, wanted in done:
             self._held[place].begin = wanted.end
         self._end(done)
 
     def _bear(self, plan: ReadPlan, missing: Mapping[Place, Range], silence: SilenceTimer) -> None:
-        """Nothing came: hears why, and whether that may pass."""
+        """Handles an empty poll: raises if the client has reported a permanent error or the timeout has expired."""
         self._client.hear()
         self._trouble.raise_refusal(plan.bootstrap_servers)
         if silence.is_over():
@@ -283,7 +285,7 @@ class NativeRangeReader:
             raise self._trouble.silent(plan, parts)
 
     def _look_behind(self, missing: Mapping[Place, Range], came: set[Place]) -> bool:
-        """Behind the last record there may be markers of transactions only: they come with no message."""
+        """Advances past trailing transaction markers, which take up offsets but produce no messages."""
         for place, position in zip(missing, self._client.positions(missing), strict=True):
             if position is not None and position > self._held[place].end:
                 self._held[place].end = position
@@ -291,7 +293,7 @@ class NativeRangeReader:
         return bool(came)
 
     def _took(self, run: _Run, missing: Mapping[Place, Range], came: set[Place], names: Names) -> Iterator[Records]:
-        """Takes note of a run; what of it belongs to the present range. `came`: what is missing and came further."""
+        """Stores a run and yields its records in the current range. Adds the partition to `came` if it advanced."""
         held, wanted = self._held.get(run.place), missing.get(run.place)
         if held is None:
             return
@@ -305,7 +307,7 @@ class NativeRangeReader:
             yield from held.taken(wanted.end, names)
 
     def _bound_kept(self, missing: Mapping[Place, Range]) -> None:
-        """Reads no further ahead when much is kept."""
+        """Pauses prefetching when too many records are kept."""
         if self._kept() > MAX_KEPT:
             self._pause([place for place, held in self._held.items() if held.is_fetched and place not in missing])
 
@@ -315,9 +317,9 @@ class NativeRangeReader:
         return sum(len(records.offset) for records in parts) + values_bytes // _RECORD_BYTES
 
     def _poll(self, plan: ReadPlan, names: Names, missing: Mapping[Place, Range], wait_ms: int) -> list[_Run]:
-        """Waits for messages of what is missing, and gives them back when they are read."""
+        """Polls for messages, converts them to runs and frees them."""
         count = self._client.poll(self._messages, MOST, 0)
-        if not count:  # asked for more than come, librdkafka would wait for all of the time
+        if not count:  # librdkafka waits for the whole timeout if more messages are requested than arrive.
             wanted = sum(part.end - self._held[place].end for place, part in missing.items())
             count = self._client.poll(self._messages, min(wanted, MOST), wait_ms)
         got = self._messages[:count]
@@ -360,11 +362,11 @@ class NativeRangeReader:
         elif wanted is not None:
             yield _Run(place, broker, None, self._trouble.of_partition(code, text, message.offset, wanted, held.end))
         if held is not None and self._trouble.is_final(code) and message.offset >= held.end:
-            self._stop(place)  # once it is wanted from there, it is tried anew
+            self._stop(place)  # The fetch is retried when a plan needs this offset.
 
 
 def _named(topic_by: str) -> tuple[ffi_columns.TopicNameSource, object]:
-    """What names events' pub/sub topics, and what must be kept alive for it."""
+    """Returns where to find each event's pub/sub topic, and a buffer that the caller must keep alive."""
     if not topic_by.startswith("header:"):
         return ffi_columns.TopicNameSource(topic_by == "key", 0), None
     name = ctypes.create_string_buffer(topic_by.removeprefix("header:").encode())

@@ -1,4 +1,4 @@
-"""Kafka consumers that outlive a batch: Spark uses its Python workers again, and connections with them."""
+"""Keeps Kafka consumers open between batches. Spark reuses its Python workers, so their connections can be reused."""
 
 from collections.abc import Mapping
 from functools import cache
@@ -14,46 +14,44 @@ from totalorder.streaming.source.reading.ranges import ReadPlan
 from totalorder.streaming.source.reading.records import RangeReader
 
 MAX_READERS = 4
-"""Of one process; of more, that which was used longest ago is closed."""
+"""The maximum number of readers per process. The least recently used reader is closed first."""
 _DEFAULTS = {
-    # A fetch that waits at the end of a partition keeps the next one on its connection waiting.
+    # A fetch that waits at the end of a partition blocks the next fetch on the same connection.
     "fetch.wait.max.ms": "5",
     "fetch.queue.backoff.ms": "5",
     "fetch.error.backoff.ms": "50",
     "reconnect.backoff.max.ms": "1000",
-    # What is read ahead, all partitions together, is bounded by these two.
+    # These two settings limit the prefetched data across all partitions.
     "queued.max.messages.kbytes": "16384",
     "fetch.max.bytes": "8388608",
     "max.partition.fetch.bytes": "2097152",
     "check.crcs": "true",
-    "receive.message.max.bytes": "1000000000",  # must exceed whatever fetch.max.bytes is set to
+    "receive.message.max.bytes": "1000000000",  # This must exceed any value of fetch.max.bytes.
 }
-_DECIDED = DECIDED | {"log_level": "0"}  # what is amiss is told by the error of whoever waits in vain
+_DECIDED = DECIDED | {"log_level": "0"}  # Client errors are reported in the timeout error instead of being logged.
 _Key = tuple[str, frozenset[tuple[str, str]]]
 _readers: dict[_Key, RangeReader] = {}
 
 
 def of(plan: ReadPlan) -> RangeReader:
-    """This process's reader for the plan's connection settings, made at the first call; SettingsError for such as
-    cannot be.
-    """
+    """Returns this process's reader for the plan's connection settings. Raises SettingsError if they are invalid."""
     key = (plan.bootstrap_servers, frozenset(plan.kafka.items()))
     reader = _readers.pop(key, None)
     if reader is None:
         while len(_readers) >= MAX_READERS:
             _readers.pop(next(iter(_readers))).close()
         reader = make(client_settings(plan.bootstrap_servers, plan.kafka))
-    _readers[key] = reader  # the last is the one used last
+    _readers[key] = reader  # The most recently used reader is last.
     return reader
 
 
 def client_settings(bootstrap_servers: str, kafka: Mapping[str, str]) -> dict[str, str]:
-    """librdkafka's settings of a reader; raises SettingsError for what cannot be."""
+    """Returns the librdkafka settings for a reader. Raises SettingsError if they are invalid."""
     return {**_DEFAULTS, **consumer_settings(bootstrap_servers, kafka), **_DECIDED}
 
 
 def make(settings: Mapping[str, str]) -> RangeReader:
-    """A fast reader, or a plain one where librdkafka cannot be called directly."""
+    """Creates a native reader, or a Python reader if librdkafka cannot be called directly."""
     if is_fast():
         from totalorder.streaming.source.reading.native import NativeRangeReader
 
@@ -62,27 +60,27 @@ def make(settings: Mapping[str, str]) -> RangeReader:
 
 
 def plain(settings: Mapping[str, str]) -> RangeReader:
-    """A plain reader; SettingsError for what librdkafka refuses."""
+    """Creates a Python reader. Raises SettingsError if librdkafka rejects the settings."""
     try:
         return PythonRangeReader(settings)
     except KafkaException as error:
-        raise SettingsError(f"librdkafka refuses its settings: {error}", remedy="Change them") from error
+        raise SettingsError(f"librdkafka rejected its settings: {error}", remedy="Fix the Kafka settings") from error
 
 
 @cache
 def is_fast() -> bool:
-    """Whether librdkafka can be called directly by compiled code; where it cannot, a log line says so, once."""
+    """Returns whether compiled code can call librdkafka directly. If it cannot, logs one warning."""
     try:
         from totalorder.kafka.librdkafka import ffi_columns
 
         ffi_columns.warm()
     except (EnvironmentProblem, ImportError) as error:
-        structlog.get_logger().warning("events are read the slow way", reason=str(error))
+        structlog.get_logger().warning("using the slower Python reader for events", reason=str(error))
         return False
     return True
 
 
 def close() -> None:
-    """Ends all connections of this process."""
+    """Closes all readers of this process."""
     while _readers:
         _readers.popitem()[1].close()

@@ -1,8 +1,7 @@
-"""Small batches are read in the driver's process, while Spark writes the batch down and plans it.
+"""Reads small batches on the driver's machine while Spark logs and plans them.
 
-So what a small batch costs most, a Python worker of the source's own in the task and the way through it, falls away,
-and the reading itself costs no time. What is read is a function of the plan: should it be lost, a worker reads the
-same.
+This avoids the largest cost of a small batch, a separate Python worker for the source, and hides the time of the read
+itself. The result depends only on the plan, so if it is lost, a worker reads the same records.
 """
 
 import threading
@@ -16,15 +15,15 @@ from totalorder.streaming.source.reading.records import RangeReader
 from totalorder.streaming.source.reading.topic_ids import present_ids
 
 MAX_EVENTS = 4_000
-"""Of a batch that is small; a plain loop takes some 3 µs for each, and Spark 30 ms before it asks."""
+"""The largest batch to prefetch. The Python reader takes about 3 µs per record, and Spark needs them after 30 ms."""
 MAX_CONTROLS = 16
-"""Of them: they come with their values, of a megabyte at most."""
+"""The most control records in a prefetched batch. They include their values, of up to a megabyte each."""
 _END_S = 5.0
 
 
 @dataclass
 class _Read:
-    """One plan on its way; `chunks` or `error` are there when it is done."""
+    """A read in progress. `chunks` or `error` is valid once `done` is set."""
 
     plan: ReadPlan
     done: threading.Event = field(default_factory=threading.Event)
@@ -33,35 +32,35 @@ class _Read:
 
 
 class Prefetcher:
-    """Reads one plan at a time, in a thread of its own. Its methods are for one thread at a time."""
+    """Reads one plan at a time in a background thread. Its methods are not thread-safe."""
 
     def __init__(self) -> None:
         self._reader: RangeReader | None = None
         self._read: _Read | None = None
 
     def begin(self, plan: ReadPlan) -> None:
-        """Begins to read a plan that is small; does nothing for others, and while one that nobody took is read."""
+        """Starts reading a plan, unless the plan is too large or an earlier read is still running."""
         if not is_small(plan) or (self._read is not None and not self._read.done.is_set()):
             return
         self._read = _Read(plan)
         threading.Thread(target=self._run, args=(self._read,), name="totalorder-read-ahead", daemon=True).start()
 
     def chunks(self, plan: ReadPlan) -> list[Chunk] | None:
-        """All chunks of the plan where it is the one that was begun last, else None; waits for them.
+        """Waits for the plan's chunks and returns them, or returns None if it is not the plan that was started last.
 
-        Raises what `reading.read` raises.
+        Raises any error from `task.read`.
         """
         read = self._read
         if read is None or read.plan != plan:
             return None
-        read.done.wait()  # reading itself gives up in time
+        read.done.wait()  # The read has its own timeout.
         self._read = None
         if read.error is not None:
             raise read.error
         return read.chunks
 
     def close(self) -> None:
-        """Ends the connection; a reading that is under way is waited for, some seconds at most."""
+        """Closes the connection, after waiting a few seconds at most for a read in progress."""
         if (self._read is None or self._read.done.wait(_END_S)) and self._reader is not None:
             self._reader.close()
 
@@ -79,7 +78,7 @@ class Prefetcher:
 
 
 def is_small(plan: ReadPlan) -> bool:
-    """Whether the driver's process reads the plan."""
+    """Returns whether the plan is small enough to prefetch."""
     sizes = [(part.topic == plan.control, part.end - part.begin) for part in plan.ranges]
     controls = sum(size for is_control, size in sizes if is_control)
     return sum(size for _, size in sizes) <= MAX_EVENTS and controls <= MAX_CONTROLS

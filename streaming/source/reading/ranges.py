@@ -1,4 +1,4 @@
-"""What a task of the source is to read: exact ranges of offsets, and the slice that each offset belongs to."""
+"""The read plan of a source task: exact offset ranges, and the slice that each offset belongs to."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,9 +9,9 @@ from totalorder.streaming.checkpoint.offset_log import SliceEnd
 
 @dataclass(frozen=True, kw_only=True)
 class Range:
-    """Offsets `begin` to before `end` of one partition of the Kafka topic with this name and this id.
+    """The offsets from `begin` to `end` (exclusive) in one partition of the Kafka topic with this name and id.
 
-    `slices` ascend in number and offset, and the last one's offset is `end`.
+    `slices` are in ascending order of number and offset, and the last one ends at `end`.
     """
 
     topic: str
@@ -23,17 +23,17 @@ class Range:
 
     @property
     def source(self) -> Source:
-        """The partition that it is a range of."""
+        """The partition that the range belongs to."""
         return Source(self.topic, self.topic_id, self.partition)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReadPlan:
-    """One task's share of a batch, with all that a worker needs to know to read it.
+    """One task's share of a batch, with everything that a worker needs to read it.
 
-    `kafka` has the Java client's names. `control` is the name of the domain's control topic, whose records come with
-    their values; `topic_by` says what names an event's pub/sub topic ("topic", "key" or "header:NAME"). `cut` is the
-    batch's number among cuts; of equal record times the topic that stands earlier in `topic_order` wins.
+    `kafka` uses the Java client's setting names. `control` is the domain's control topic, whose records are read with
+    their values. `topic_by` selects the source of an event's pub/sub topic: "topic", "key" or "header:NAME". `cut` is
+    the number of the batch's cut. Between records with equal timestamps, the earlier topic in `topic_order` wins.
     """
 
     bootstrap_servers: str
@@ -44,4 +44,4 @@ class ReadPlan:
     topic_order: tuple[str, ...]
     ranges: tuple[Range, ...]
     silence_s: float
-    """After so many seconds in which nothing came of what is missing, reading gives up."""
+    """Reading fails if none of the remaining records arrive for this many seconds."""

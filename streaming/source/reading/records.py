@@ -1,4 +1,4 @@
-"""What reading brings of one partition, before it is packed, and what both ways of reading share."""
+"""The interface that both range readers implement, and the per-partition columns that they return."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple, Protocol
@@ -15,13 +15,13 @@ NONE = -1
 Place = tuple[str, int]
 """Kafka topic and partition."""
 OnQuiet = Callable[[], None]
-"""Called again and again while nothing comes of what is missing; it may take long, and may raise."""
+"""Called repeatedly while none of the remaining records arrive. It may block and may raise."""
 
 
 class Records(NamedTuple):
-    """Columns of records of one partition, in order of offset; `topic` counts in `Names`, NONE where it has no name.
+    """Records of one partition as columns, in offset order.
 
-    `control` has the value of each record of the control topic, by its place.
+    `topic` is the pub/sub topic's number in `Names`, or NONE. `control` maps each control record's row to its value.
     """
 
     offset: Ints
@@ -31,7 +31,7 @@ class Records(NamedTuple):
     control: Mapping[int, bytes]
 
     def part(self, begin: int, end: int) -> "Records":
-        """Those from one place to before another."""
+        """Returns the rows from `begin` to `end`, exclusive."""
         if end - begin == len(self.offset):
             return self
         control = {place - begin: value for place, value in self.control.items() if begin <= place < end}
@@ -40,14 +40,14 @@ class Records(NamedTuple):
 
 
 class Names:
-    """The names of pub/sub topics that keys or headers give, each with a number from 0."""
+    """Numbers the pub/sub topic names found in keys or headers, starting at 0."""
 
     def __init__(self) -> None:
         self._codes: dict[bytes, int] = {}
         self._names: list[str] = []
 
     def code(self, raw: bytes | None) -> int:
-        """The number of a name; NONE for what is absent, not UTF-8, empty or too long to name a topic."""
+        """Returns a name's number, or NONE if the name is missing, empty, too long or not UTF-8."""
         if not raw:
             return NONE
         code = self._codes.get(raw)
@@ -65,7 +65,7 @@ class Names:
         return self._codes[raw]
 
     def recoded(self, codes: Ints, counted: "Names") -> Ints:
-        """The numbers here of names that were counted elsewhere."""
+        """Converts numbers from the table `counted` to this table."""
         used, places = np.unique(codes, return_inverse=True)
         here = [NONE if code == NONE else self.code(counted[code].encode()) for code in used.tolist()]
         return np.array(here, dtype=np.int64)[places]
@@ -75,35 +75,35 @@ class Names:
 
 
 class RangeReader(Protocol):
-    """A Kafka consumer of one set of connection settings."""
+    """A Kafka consumer that reads exact offset ranges, for one set of connection settings."""
 
     def read(self, plan: ReadPlan, names: Names, on_quiet: OnQuiet) -> Iterator[tuple[int, Records]]:
-        """All committed records of the plan's ranges: the range's place in the plan, and records, never none.
+        """Yields all committed records of the plan's ranges as pairs of a range's index and some non-empty records.
 
-        Those of one range come in order of offset; ranges come in any order. Raises StateError for offsets that Kafka
-        no longer has, BrokerUnavailable when nothing comes for `silence_s`, and what `on_quiet` raises.
+        Records are in offset order within a range, and ranges come in any order. Raises StateError for offsets that
+        Kafka no longer has, BrokerUnavailable if nothing arrives for `silence_s`, and any error from `on_quiet`.
         """
 
     def forget(self, topic: str) -> None:
-        """Drops what was read ahead of a topic."""
+        """Drops the prefetched records of a topic."""
 
     def close(self) -> None:
-        """Ends the connections."""
+        """Closes the connections."""
 
 
 def by_place(plan: ReadPlan) -> dict[Place, int]:
-    """The place in the plan of each partition's range; Error where a partition has two."""
+    """Maps each partition to the index of its range in the plan. Raises Error if a partition has two ranges."""
     places = {(wanted.topic, wanted.partition): at for at, wanted in enumerate(plan.ranges)}
     if len(places) < len(plan.ranges):
-        raise Error("a task of the source is to read two ranges of one partition", remedy="Report this as a defect")
+        raise Error("Read plan has two ranges of one partition", remedy="Report this as a bug")
     return places
 
 
 def removed(wanted: Range, reason: str) -> StateError:
-    """The error for a range of which Kafka has lost the begin."""
+    """Returns the error for a range whose first records Kafka has removed."""
     return StateError(
-        f"{wanted.topic}[{wanted.partition}]: offsets {wanted.begin} to {wanted.end} were removed from Kafka "
-        f"before they were stamped ({reason})",
-        remedy="Keep records longer than the job may stand still (retention.ms, retention.bytes); "
-        'on_data_loss = "record" goes on, and gives the loss a place in the order',
+        f"Records were removed before they were stamped: {wanted.topic}[{wanted.partition}], in offsets {wanted.begin} "
+        f"to {wanted.end} ({reason})",
+        remedy="Set retention.ms and retention.bytes to cover the longest downtime of the job. "
+        'Set on_data_loss = "record" to continue and record the loss in the total order',
     )

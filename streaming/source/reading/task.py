@@ -1,4 +1,4 @@
-"""A task of the source: reads its ranges, and packs what comes into chunks."""
+"""A source task: reads its offset ranges and packs the records into chunks."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
@@ -14,24 +14,26 @@ from totalorder.streaming.source.reading.records import NONE, Names, RangeReader
 
 Ints = npt.NDArray[np.int64]
 Verify = Callable[[ReadPlan], Mapping[str, str | None]]
-"""Asks the brokers for the present ids of the plan's topics; None for one that is not there."""
+"""Fetches the current ids of the plan's topics from the brokers, with None for a topic that does not exist."""
 MAX_CHUNK_BYTES = 8_000_000
-"""Of the values of control records in one chunk, but for the last of them."""
+"""The maximum total size of the control record values in a chunk, not counting the last value."""
 
 
 class _Piece(NamedTuple):
-    """Records of the plan's range number `at`."""
+    """Records from the range with index `at` in the plan."""
 
     at: int
     records: Records
 
 
 def read(plan: ReadPlan, *, verify: Verify | None = None, reader: RangeReader | None = None) -> Iterator[Chunk]:
-    """Every committed record of the plan's ranges, each chunk verified before it is handed out; none for no records.
+    """Yields every committed record of the plan's ranges in chunks. It yields no empty chunks.
 
-    `verify` is asked behind the reading of each chunk, where none came, and while nothing comes; `reader` is one to use
-    in the place of this process's own. Raises StateError for offsets that Kafka no longer has, TopicChanged for topics
-    that are other ones than those planned; BrokerUnavailable when nothing came of what is missing for `silence_s`.
+    `verify` checks the topic ids before each chunk is yielded, after a read that found no records, and while no records
+    arrive. `reader` replaces this process's pooled reader.
+
+    Raises StateError for offsets that Kafka no longer has, TopicChanged if a topic was deleted or recreated, and
+    BrokerUnavailable if none of the remaining records arrive for `silence_s`.
     """
     reader = pool.of(plan) if reader is None else reader
     names = Names()
@@ -43,7 +45,7 @@ def read(plan: ReadPlan, *, verify: Verify | None = None, reader: RangeReader | 
 
 
 def _read(plan: ReadPlan, names: Names, verify: Verify | None, reader: RangeReader) -> Iterator[tuple[int, Records]]:
-    """What the reader brings. Offsets that Kafka has not may be those of another topic than the planned one."""
+    """Yields the reader's records. If offsets are missing, checks whether a deleted or recreated topic is the cause."""
     try:
         yield from reader.read(plan, names, _Quiet(plan, verify, reader))
     except StateError as error:
@@ -53,7 +55,7 @@ def _read(plan: ReadPlan, names: Names, verify: Verify | None, reader: RangeRead
 
 
 class _Changed(NamedTuple):
-    """A topic that is not the one that was planned, and the id that it has now."""
+    """A topic whose current id differs from the planned one."""
 
     topic: str
     planned: str
@@ -69,20 +71,20 @@ def _changed(plan: ReadPlan, found: Mapping[str, str | None]) -> _Changed | None
 
 
 def _other(changed: _Changed, reader: RangeReader) -> TopicChanged:
-    """What was read ahead of it is dropped."""
+    """Drops the topic's prefetched records and returns the error to raise."""
     reader.forget(changed.topic)
-    did = "deleted and created again" if changed.present else "deleted"
+    did = "deleted and recreated" if changed.present else "deleted"
     return TopicChanged(
-        f"topic {changed.topic} was {did} before all of it was stamped (planned was id {changed.planned}, "
-        f"now it is {changed.present})",
+        f"Topic was {did} before all of its records were stamped: {changed.topic} (planned id {changed.planned}, "
+        f"current id {changed.present})",
         remedy="Start the job again",
     )
 
 
 class _Quiet:
-    """Asks, while nothing comes, whether the topics are those that were planned: of one that is gone nothing will.
+    """Checks the topic ids while no records arrive, because a deleted topic will never send any.
 
-    Raises TopicChanged where that is told twice in a row, since a broker may not have heard yet of a topic that is new.
+    It raises TopicChanged only if two checks in a row agree, since a broker may not know about a new topic yet.
     """
 
     def __init__(self, plan: ReadPlan, verify: Verify | None, reader: RangeReader) -> None:
@@ -94,7 +96,7 @@ class _Quiet:
             return
         try:
             changed = _changed(self._plan, self._verify(self._plan))
-        except BrokerUnavailable:  # how long that is borne, the reader says
+        except BrokerUnavailable:  # The reader's timeout decides how long an outage is tolerated.
             return
         if changed is not None and changed == self._last:
             raise _other(changed, self._reader)
@@ -102,9 +104,9 @@ class _Quiet:
 
 
 def _batched(pieces: Iterator[tuple[int, Records]]) -> Iterator[list[_Piece]]:
-    """Pieces together, at most MAX_EVENTS records at a time, and not much more than MAX_CHUNK_BYTES of values.
+    """Groups pieces so that each group has at most MAX_EVENTS records and about MAX_CHUNK_BYTES of values at most.
 
-    The last come when all is read, and are none where nothing was.
+    The last group is yielded after everything has been read, and is empty if there were no records.
     """
     held: list[_Piece] = []
     events = size = 0
@@ -120,14 +122,14 @@ def _batched(pieces: Iterator[tuple[int, Records]]) -> Iterator[list[_Piece]]:
 
 
 def _cut(records: Records) -> Iterator[Records]:
-    """The records in parts that fit a chunk; of control records, each by itself."""
+    """Splits the records into parts that fit in a chunk. Each control record is a separate part."""
     step = 1 if records.control else MAX_EVENTS
     for begin in range(0, len(records.offset), step):
         yield records.part(begin, begin + step) if len(records.offset) > step else records
 
 
 def _packed(plan: ReadPlan, pieces: list[_Piece], names: Names) -> Chunk:
-    pieces = sorted(pieces, key=lambda piece: piece.at)  # those of one range stay in order
+    pieces = sorted(pieces, key=lambda piece: piece.at)  # The stable sort keeps each range in offset order.
     used = sorted({at for at, _ in pieces})
     number = {at: source for source, at in enumerate(used)}
     counts = [len(records.offset) for _, records in pieces]
@@ -162,7 +164,7 @@ def _slices(wanted: Range, records: Records) -> Ints:
 
 
 def _used_names(codes: Ints, names: Names) -> tuple[Ints, tuple[str, ...]]:
-    """The codes anew for the names that this chunk has, in the order in which these were met."""
+    """Renumbers the codes for only the names in this chunk, in the order in which they were first seen."""
     used, places = np.unique(codes, return_inverse=True)
     nameless = int(len(used) > 0 and used[0] == NONE)
     return places - nameless, tuple(names[code] for code in used[nameless:].tolist())

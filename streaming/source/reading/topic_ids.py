@@ -1,4 +1,4 @@
-"""Kafka's ids of topics, asked by a worker behind its reading: on a connection that lives as long as its process."""
+"""Fetches topic ids for a worker after it has read a batch. The connection lasts as long as the worker's process."""
 
 from collections.abc import Mapping
 
@@ -10,8 +10,9 @@ _kept: dict[_Key, MetadataClient] = {}
 
 
 def present_ids(plan: ReadPlan) -> Mapping[str, str | None]:
-    """The ids that the plan's topics have now: another than the planned one where any broker that leads some of the
-    topic tells another, None where it is gone. Raises BrokerUnavailable.
+    """Returns the current ids of the plan's topics, with None for a deleted topic. Can raise BrokerUnavailable.
+
+    If any leader of a topic's partitions reports an id that differs from the planned one, that id is returned.
     """
     wanted = {part.topic: part.topic_id for part in plan.ranges}
     told = _questions(plan).told_ids(wanted)
@@ -19,7 +20,7 @@ def present_ids(plan: ReadPlan) -> Mapping[str, str | None]:
 
 
 def _questions(plan: ReadPlan) -> MetadataClient:
-    """One domain's connections: a worker that is given another domain's batch ends those of the one before."""
+    """Returns the cached client. A plan with different connection settings replaces it and closes the old one."""
     key = (plan.bootstrap_servers, frozenset(plan.kafka.items()))
     if key not in _kept:
         while _kept:

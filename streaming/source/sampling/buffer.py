@@ -1,4 +1,4 @@
-"""What the looker has seen and no batch has taken yet: looks, each as the partitions that had advanced and how far."""
+"""Buffers the offset samples that no batch has taken yet. Each sample stores only the partitions that advanced."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
@@ -10,16 +10,21 @@ from totalorder.streaming.checkpoint.offset_log import MAX_ADVANCES, MAX_LOOKS, 
 from totalorder.streaming.source.reading.chunk import Ints
 
 _NEVER = 2**62
-"""No end of a partition is as high."""
+"""An offset that no partition reaches."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PendingSamples:
-    """What waits behind a batch's end: looks as columns, oldest first, clipped to what lies behind it.
+    """The samples after the end of a batch, in columnar form, oldest first, and clipped to the offsets after that end.
 
-    `topics` has the count of partitions of each topic, by its number, ascending; a place counts them flat. `begins` are
-    the offsets where the next batch begins, by place. Look k has `sizes[k]` advances, at least one; of each, `places`
-    has the partition, ascending within the look, `ends` its end there, and `counts` how much that is more than before.
+    Attributes:
+        topics: The partition count of each topic, by topic number in ascending order. A place is an index into the
+            resulting list of all partitions.
+        begins: The offset at which the next batch starts, by place.
+        sizes: The number of advances in each sample, which is at least one.
+        places: The partition of each advance, ascending within a sample.
+        ends: The partition's end offset after each advance.
+        counts: The number of offsets that each advance adds.
     """
 
     topics: dict[int, int]
@@ -35,7 +40,7 @@ class PendingSamples:
         return places_of(self.topics)
 
     def without(self, numbers: Collection[int]) -> "PendingSamples":
-        """The same without what waits of the topics with these numbers; their places stay."""
+        """Returns a copy without the advances of these topics. The places of all partitions stay the same."""
         if not numbers:
             return self
         number_of = np.repeat(list(self.topics), list(self.topics.values()))
@@ -47,7 +52,7 @@ class PendingSamples:
         )
 
     def ends_after(self, looks: int) -> Ints:
-        """The ends by place that the first so many looks leave."""
+        """Returns the end offsets, by place, after the given number of samples."""
         advances = int(self.sizes[:looks].sum())
         result = self.begins.copy()
         np.maximum.at(result, self.places[:advances], self.ends[:advances])
@@ -56,10 +61,10 @@ class PendingSamples:
 
 @dataclass(frozen=True, kw_only=True)
 class _Look:
-    """The places (in the log's own numbering, ascending) that had advanced, and their ends.
+    """A buffered sample: the partitions that advanced (by buffer index, ascending) and their end offsets.
 
-    `after_ms` is when the look made before it began, `began_ms` and `ended_ms` are its own; of looks that were merged
-    `after_ms` is the first one's. None where no look was made before.
+    `after_ms` is the start time of the previous sample, or None if there was none. `ended_ms` is the end time of this
+    sample. A merged sample keeps the `after_ms` of its first part.
     """
 
     places: Ints
@@ -69,18 +74,18 @@ class _Look:
 
     @property
     def period_ms(self) -> float:
-        """Two events of this slice, or of it and a slice beside it, keep their order when they are further apart."""
+        """Events in this or an adjacent slice keep their real-time order if they are further apart than this."""
         return 0.0 if self.after_ms is None else self.ended_ms - self.after_ms
 
     def merged(self, later: "_Look") -> "_Look":
-        """One look in the place of this and the next one."""
+        """Merges this sample with the next one."""
         places = np.concatenate((later.places, self.places))
         kept, first = np.unique(places, return_index=True)
         ends = np.concatenate((later.ends, self.ends))[first]
         return _Look(places=kept, ends=ends, after_ms=self.after_ms, ended_ms=later.ended_ms)
 
     def behind(self, base: Ints) -> "_Look | None":
-        """What of it lies behind `base`; None for nothing."""
+        """Returns the part of the sample after the offsets `base`, or None if nothing is left."""
         open_ = self.ends > base[self.places]
         if open_.all():
             return self
@@ -90,16 +95,18 @@ class _Look:
 
 
 class SampleBuffer:
-    """The looks that no batch has taken, thinned out when there are too many. Not for several threads at once.
+    """Holds the samples that no batch has taken, and merges them when there are too many. It is not thread-safe.
 
-    Sources (topic number, partition) are numbered in the order in which they become known; each begins at its start, as
-    if all looks before had seen it there. Behind a restart, `taken` says first how far batches went. A look that
-    advances nothing is not kept, but the time of the next one counts from it. When full, every second look goes into
-    the next, and from then on so many are made one, until half of the room is free: slices grow evenly, and
-    `longest_period_ms` says how far.
+    Partitions, identified by (topic number, partition), are indexed in the order in which they are added. Each starts
+    at its start offset, as if all earlier samples had seen it there. After a restart, call `taken` first to set how far
+    the batches have got. A sample in which nothing advanced is not stored, but it shortens the next sample's period.
 
-    The promise: what is published more than `longest_period_ms` after another event was acknowledged is in a later
-    slice. It holds from the first look that had both partitions; what that one brings is a backlog, in time's order.
+    When the buffer is full, it merges the samples in pairs. It then merges new samples at the same ratio until it is
+    half empty. Slices therefore grow evenly, and `longest_period_ms` reports their size.
+
+    The guarantee: an event that is published more than `longest_period_ms` after another was acknowledged is in a later
+    slice. This holds from the first sample that covers both partitions. The records that this first sample finds are a
+    backlog and are ordered by timestamp.
     """
 
     def __init__(self, *, max_looks: int = MAX_LOOKS, max_advances: int = MAX_ADVANCES) -> None:
@@ -116,53 +123,53 @@ class SampleBuffer:
 
     @property
     def sources(self) -> list[tuple[int, int]]:
-        """(topic number, partition), in the order of the ends that `add` takes; the retired too."""
+        """The (topic number, partition) pairs, including retired ones, in the order that `add` expects."""
         return list(zip(self._numbers.tolist(), self._partitions.tolist(), strict=True))
 
     @property
     def width(self) -> int:
-        """How many sources there are, with the retired."""
+        """The number of partitions, including retired ones."""
         return len(self._numbers)
 
     @property
     def longest_period_ms(self) -> float:
-        """Of the looks that wait."""
+        """The longest period of any buffered sample."""
         return max((look.period_ms for look in self._looks), default=0.0)
 
     def __len__(self) -> int:
         return len(self._looks)
 
     def know(self, sources: Sequence[tuple[int, int]], starts: Sequence[int]) -> None:
-        """More sources, each with the offset from which the domain reads it; a topic's partitions in order."""
+        """Adds partitions with their start offsets. The partitions of a topic must be added in order."""
         for number, partition in sources:
             assert number not in self._retired, f"topic number {number} was retired"
-            assert partition == self._topics.get(number, 0), f"partition {partition} of topic {number} is out of turn"
+            assert partition == self._topics.get(number, 0), f"partition {partition} of topic {number} is out of order"
             self._topics[number] = partition + 1
         self._numbers = np.append(self._numbers, [number for number, _ in sources]).astype(np.int64)
         self._partitions = np.append(self._partitions, [partition for _, partition in sources]).astype(np.int64)
         more = np.array(starts, dtype=np.int64)
-        assert len(more) == len(sources), f"{len(sources)} sources with {len(more)} starts"
+        assert len(more) == len(sources), f"got {len(more)} start offsets for {len(sources)} partitions"
         self._starts, self._base, self._last = (
             np.concatenate((known, more)) for known in (self._starts, self._base, self._last)
         )
 
     def seen(self, number: int) -> dict[int, int]:
-        """How far each partition of a topic that is not retired was seen to go, or to begin."""
+        """Returns the last seen end offset, or else the start offset, of each partition of an active topic."""
         places = np.flatnonzero(self._numbers == number)
         return dict(zip(self._partitions[places].tolist(), self._last[places].tolist(), strict=True))
 
     def retire(self, number: int) -> None:
-        """The topic is over: what of it waits is forgotten, and batches that are planned from now on have it not."""
+        """Drops the topic's pending advances and leaves it out of all batches that are planned from now on."""
         self._retired.add(number)
         over = self._numbers == number
         self._base[over] = self._last[over] = _NEVER
         self._forget_taken()
 
     def add(self, ends: Ints, *, began_ms: float, ended_ms: float) -> bool:
-        """A look: the ends of the first so many sources, read between two times of a clock that never goes back.
+        """Adds a sample of the first `len(ends)` partitions, taken between two readings of a monotonic clock.
 
-        -1 stands for no answer. That and an end that is lower than before count as no advance. False when nothing
-        advanced.
+        An end offset of -1 means no response. Neither that nor a lower end offset than before counts as an advance.
+        Returns False if no partition advanced.
         """
         after_ms, self._began_ms = self._began_ms, began_ms
         last = self._last[: len(ends)]
@@ -191,7 +198,7 @@ class SampleBuffer:
         return len(self._looks) > share * self._max_looks or self._advances > share * room
 
     def _thin_out(self) -> None:
-        """Every second look goes into the next; an odd one at the end stays as it is, until more come."""
+        """Merges the samples in pairs. An unpaired last sample stays as it is until more arrive."""
         odd = self._looks[len(self._looks) // 2 * 2 :]
         pairs = zip(self._looks[::2], self._looks[1::2], strict=False)
         self._looks = [one.merged(other) for one, other in pairs] + odd
@@ -200,7 +207,7 @@ class SampleBuffer:
         self._stride *= 2
 
     def taken(self, end: BatchEnd) -> float:
-        """A batch goes to `end`: forgets what lies before it, and gives the longest period in ms of what it took."""
+        """Drops the offsets before `end`, which a batch has taken. Returns the longest period of those samples (ms)."""
         place = self._places(end.shape)
         known = np.flatnonzero(place >= 0)
         self._base[known] = np.maximum(self._base[known], end.flat[place[known]])
@@ -211,16 +218,16 @@ class SampleBuffer:
         return period_ms
 
     def _forget_taken(self) -> float:
-        """Looks are clipped to what lies behind the base; gives the longest period in ms of those that were."""
+        """Clips the samples to the offsets after the base. Returns the longest period of a clipped sample (ms)."""
         rests = [(look, look.behind(self._base)) for look in self._looks]
         self._looks = [rest for _, rest in rests if rest is not None]
         self._advances = sum(len(look.places) for look in self._looks)
         return max((look.period_ms for look, rest in rests if rest is not look), default=0.0)
 
     def since(self, begin: BatchEnd) -> PendingSamples:
-        """What waits behind `begin`. A source that it has not begins at its start.
+        """Returns the samples after `begin`. A partition that is not in `begin` starts at its start offset.
 
-        What was taken already, and lies behind `begin` all the same, comes as one look before the others.
+        Offsets after `begin` that were already marked as taken are returned as one sample, before the others.
         """
         shape = self._shape(begin)
         place_of = self._places(shape)
@@ -240,12 +247,12 @@ class SampleBuffer:
         )
 
     def _shape(self, begin: BatchEnd) -> dict[int, int]:
-        """Partitions of each topic that is not retired, known here or from `begin`."""
+        """Returns the partition count of each active topic that is in the buffer or in `begin`."""
         numbers = (begin.shape.keys() | self._topics.keys()) - self._retired
         return {number: max(begin.shape.get(number, 0), self._topics.get(number, 0)) for number in sorted(numbers)}
 
     def _places(self, shape: dict[int, int]) -> Ints:
-        """The place in `shape` of each source; -1 for those that it has not."""
+        """Returns the place in `shape` of each of the buffer's partitions, or -1 if it is not there."""
         if not shape:
             return np.full(len(self._numbers), -1)
         numbers = np.array(list(shape), dtype=np.int64)
@@ -255,7 +262,7 @@ class SampleBuffer:
         return np.where(known, (np.cumsum(partitions) - partitions)[topic] + self._partitions, -1)
 
     def _starts_by_place(self, place_of: Ints, shape: dict[int, int]) -> Ints:
-        """0 where no source is known."""
+        """Returns the start offsets by place, with 0 for partitions that the buffer does not know."""
         result = np.zeros(sum(shape.values()), dtype=np.int64)
         known = place_of >= 0
         result[place_of[known]] = self._starts[known]
@@ -267,7 +274,7 @@ def _none() -> Ints:
 
 
 def _counts(begins: Ints, place: Ints, ends: Ints) -> Ints:
-    """How far each advance, oldest first, goes beyond the one of the same place before it."""
+    """Returns how many offsets each advance adds to the previous one in its partition. Advances are oldest first."""
     by_place = np.argsort(place, kind="stable")
     place, ends = place[by_place], ends[by_place]
     before = np.concatenate((ends[:1], ends[:-1]))

@@ -1,17 +1,17 @@
-"""How often the brokers are asked, and how it went in the last minute: pure, time is an argument."""
+"""Chooses the interval between offset samples and keeps sampling statistics. Pure: callers pass in the time."""
 
 from collections import deque
 from dataclasses import dataclass
 from threading import Lock
 
 BUSY_SHARE, IDLE_SHARE = 0.10, 0.02
-"""Of a core, for the looker's thread: when records come, and when none do."""
+"""The fraction of a core that the sampler's thread may use while records arrive, and while idle."""
 WALL_SHARE = 1 / 3
-"""Of the time, in which a look may be under way: as far as it is not the network, that is the brokers' work."""
+"""The fraction of the time that a sample may be in flight. Apart from network latency, that time is broker load."""
 QUIET_S = 1.0
-"""When nothing moved for so long, looks come less often."""
+"""Sampling slows down when no offset has advanced for this long."""
 IDLE_S, IDLE_WALL_SHARE = 0.010, 1 / 10
-"""The period that idle looks grow to, where they cost no more than IDLE_SHARE at it; and the share of the time then."""
+"""While idle, the interval grows to at least IDLE_S, and a sample may be in flight for this fraction of the time."""
 _GROWTH = 1.25
 _MEMORY = 1 / 16
 _FORGETTING = 1.05
@@ -19,7 +19,7 @@ _MINUTE_S = 60
 
 
 class SampleInterval:
-    """Seconds from the begin of a look to that of the next."""
+    """Adapts the time between the starts of consecutive samples to their cost and to the traffic."""
 
     def __init__(self, least_s: float) -> None:
         self._least_s = least_s
@@ -28,9 +28,9 @@ class SampleInterval:
         self.period_s = least_s
 
     def after(self, now_s: float, *, moved: bool, cost_s: float, took_s: float) -> float:
-        """The period after a look that cost `cost_s` of processor time; `moved`: whether an end did.
+        """Returns the interval after a sample that used `cost_s` of CPU time. `moved` is true if an offset advanced.
 
-        `took_s`: how long it took. Of that the shortest counts, for a while: the others waited for a processor.
+        `took_s` is the sample's duration. The recent minimum is used, because slower samples were waiting for a CPU.
         """
         self._cost_s += _MEMORY * (cost_s - self._cost_s)
         self._took_s = min(took_s, _FORGETTING * self._took_s) if self._took_s else took_s
@@ -47,10 +47,17 @@ class SampleInterval:
 
 @dataclass(frozen=True, kw_only=True)
 class SampleStatistics:
-    """Of the looker: `looks`, and those with silent places, since its start; the rest of the last minute.
+    """The sampler's statistics.
 
-    `silent_places` are those of the last look. `longest_period_ms` is from the begin of a look to that of the next one;
-    with `longest_ms`, how long a look took, it is how far apart two records must be for the looks to order them.
+    Samples order two records correctly if the records are more than `longest_period_ms + longest_ms` apart.
+
+    Attributes:
+        looks: The number of samples since the sampler started.
+        silent_looks: How many of those samples left out unresponsive partitions.
+        silent_places: The number of unresponsive partitions in the latest sample.
+        longest_period_ms: The longest time between the starts of consecutive samples in the last minute.
+        longest_ms: The longest duration of a sample in the last minute.
+        processor_share: The fraction of a core that sampling used in the last minute.
     """
 
     looks: int
@@ -70,7 +77,7 @@ class _Second:
 
 
 class Minute:
-    """Largest values and sums by the second; may be used in several threads."""
+    """Keeps per-second maxima and sums for the last minute. It is thread-safe."""
 
     def __init__(self) -> None:
         self._lock = Lock()
@@ -79,7 +86,7 @@ class Minute:
         self._began_s: float | None = None
 
     def add_look(self, began_s: float, ended_s: float, silent: int) -> float:
-        """A look that counts; returns the seconds since the begin of the look before."""
+        """Records a successful sample and returns the seconds since the previous sample started."""
         with self._lock:
             period_s = 0.0 if self._began_s is None else began_s - self._began_s
             second = self._second(ended_s)
@@ -90,7 +97,7 @@ class Minute:
             return period_s
 
     def add_cost(self, now_s: float, cost_s: float) -> None:
-        """Processor time that was spent."""
+        """Records CPU time that the sampler used."""
         with self._lock:
             self._second(now_s).cost_s += cost_s
 
@@ -101,7 +108,7 @@ class Minute:
         return self._seconds[-1]
 
     def figures(self, now_s: float) -> SampleStatistics:
-        """As of now: a look that is still awaited counts with its age."""
+        """Returns the current statistics. The time since the latest sample started counts as a period too."""
         with self._lock:
             seconds = [second for second in self._seconds if second.number > now_s - _MINUTE_S]
             waiting_s = 0.0 if self._began_s is None else now_s - self._began_s

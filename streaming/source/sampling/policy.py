@@ -1,7 +1,8 @@
-"""What a look is: pure decisions on ends that brokers told, or did not tell, and on who is to be asked for which.
+"""Pure rules for offset sampling: which broker to query for each partition, and when the responses form a sample.
 
-A look is whole or none. Brokers are patiently waited for, for a bounded time; then looks come with the last ends of
-what they lead, and name it, since order by looks does not hold for it meanwhile.
+A sample normally needs a response for every partition. The sampler waits a limited time for an unresponsive broker.
+After that, samples use the last known end offsets of that broker's partitions and list them as `silent`, because the
+real-time order guarantee does not hold for them until the broker responds again.
 """
 
 from collections.abc import Sequence
@@ -20,19 +21,23 @@ from totalorder.sequencer.wire.stamps import Source
 Ints = npt.NDArray[np.int64]
 
 FALL_S = 2.0
-"""For so long the brokers may contradict themselves about an end that was higher before."""
+"""How long brokers may report an end offset that is lower than an earlier one before it counts as data loss."""
 
 MOMENT_S = 0.1
-"""For so long a look waits for a broker that was silent and can be asked again."""
+"""How long a sample waits for a broker that has been unresponsive and can now be queried again."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class OffsetSample:
-    """The ends of `sources`, by place: all records before them are committed or aborted, and were so at `ended_s`.
+    """The end offsets of all partitions. Every record before them was committed or aborted by `ended_s`.
 
-    `ends` is not to be changed; it is the same object as in the look before when nothing moved, and -1 where no end is
-    known yet. All were asked for and told between `began_s` and `ended_s` (monotonic time), but for those of the places
-    in `silent`, which are older.
+    Attributes:
+        sources: The sampled partitions.
+        ends: The end offset of each partition, or -1 if none is known yet. The array is read-only. If nothing advanced,
+            it is the same object as in the previous sample.
+        began_s: The monotonic time before the requests were sent.
+        ended_s: The monotonic time after the responses arrived.
+        silent: The indexes of the partitions without a response, whose end offsets are from an earlier sample.
     """
 
     sources: tuple[Source, ...]
@@ -43,14 +48,14 @@ class OffsetSample:
 
 
 class Routes(NamedTuple):
-    """Places by the broker that leads them. `gone`: Kafka has no such topic, or another one of this name."""
+    """Partition indexes grouped by leader. `gone` lists the partitions whose topic was deleted or recreated."""
 
     led: dict[Address, list[int]]
     gone: list[int]
 
 
 def routes(sources: Sequence[Source], cluster: Cluster) -> Routes:
-    """A place that has no leader now, or whose partition the broker does not know yet, is in neither."""
+    """Groups partitions by leader. A partition that has no leader, or is not yet in the metadata, is left out."""
     led: dict[Address, list[int]] = {}
     gone = []
     for place, (name, topic_id, partition) in enumerate(sources):
@@ -64,10 +69,10 @@ def routes(sources: Sequence[Source], cluster: Cluster) -> Routes:
 
 
 class Ends:
-    """Takes what brokers answered in one attempt, and judges whether it makes a look."""
+    """Collects the brokers' responses to one sampling attempt and decides whether they form a sample."""
 
     def __init__(self, *, patience_s: float) -> None:
-        """For `patience_s` a place that is lacking holds looks back."""
+        """`patience_s` is how long a partition without a response may delay samples."""
         self._patience_s = patience_s
         self.sources: tuple[Source, ...] = ()
         self._resize(0)
@@ -84,9 +89,9 @@ class Ends:
         self.begin(0.0)
 
     def watch(self, sources: Sequence[Source], known: Sequence[int] | None = None) -> None:
-        """Other sources from now on; what is known of those that stay is kept.
+        """Replaces the set of partitions, and keeps the state of those that remain.
 
-        `known`: ends that were seen before, in another process, say; -1 for none.
+        `known` has end offsets that were seen earlier, for example by another process, with -1 for none.
         """
         before = {source: place for place, source in enumerate(self.sources)}
         ends, epochs, lacking = self._ends, self._epochs, self._lacking_since
@@ -108,7 +113,7 @@ class Ends:
     # --- one attempt --------------------------------------------------------------------------------------------------
 
     def begin(self, now_s: float) -> None:
-        """Nothing is answered yet."""
+        """Starts an attempt."""
         self._began_s = now_s
         self._next: Ints | None = None
         self._next_epochs: Ints | None = None
@@ -117,12 +122,12 @@ class Ends:
         self._count = 0
 
     def take(self, places: Ints, offsets: Offsets) -> None:
-        """What the leader of these places answered; what is an error, or older than what is known, does not count.
+        """Records the leader's response for these partitions. Retriable errors and stale offsets count as no response.
 
-        Raises Error for what a broker refuses.
+        Raises Error if the broker returned a non-retriable error.
         """
         if any(places is known and offsets is equal for known, equal in self._standing):
-            self._note_good(places, offsets)  # as in the look before: the most frequent case
+            self._note_good(places, offsets)  # The common case: the response is the same as in the previous sample.
             return
         fell = offsets.offset < self._ends[places]
         stale = (offsets.epoch >= 0) & (offsets.epoch < self._epochs[places])
@@ -162,17 +167,17 @@ class Ends:
                 raise refused(self.sources[place].topic, kind)
 
     def waits_until_s(self, places: Ints, took_s: float) -> float:
-        """Until when the attempt is to wait for the leader of these places, which it asked.
+        """Returns the deadline for the response from the leader of these partitions.
 
-        One that was silent for long is given a moment only, until it is known that its last answer, which came too
-        late, took it less (`took_s`) than one is patient.
+        A broker that has been unresponsive for long gets only `MOMENT_S`. It gets the full timeout again once a late
+        response shows that its response time, `took_s`, is within that timeout.
         """
         until_s = np.minimum(self._lacking_since[places], self._began_s) + self._patience_s
         moment_s = self._patience_s if took_s <= self._patience_s else min(self._patience_s, MOMENT_S)
         return float(np.where(until_s > self._began_s, until_s, self._began_s + moment_s).max(initial=0.0))
 
     def judge(self, now_s: float) -> OffsetSample | None:
-        """The look that the attempt made, or None: something is lacking that is still waited for."""
+        """Returns the attempt's sample, or None if a response is missing and its timeout has not expired."""
         silent: frozenset[int] = frozenset()
         if self._in_trouble or self._count < len(self.sources):
             lacking = self._note_lacking()
@@ -200,9 +205,9 @@ class Ends:
     # --- ids ----------------------------------------------------------------------------------------------------------
 
     def confirm(self, gone: Sequence[int], asked_s: float) -> None:
-        """The brokers were asked at `asked_s` which topics have which ids: all but `gone` have those of the sources.
+        """Applies metadata requested at `asked_s`, in which all partitions except `gone` have the expected topic id.
 
-        Raises StateError for ends that fell before, and are of the same topic still.
+        Raises StateError if an end offset had decreased before that and the topic was not recreated.
         """
         self._gone[:] = False
         self._gone[list(gone)] = True
@@ -210,9 +215,9 @@ class Ends:
         if len(fallen):
             topic, topic_id, partition = self.sources[fallen[0]]
             raise StateError(
-                f"Kafka has fewer records in partition {partition} of topic {topic} than it had before: what was "
-                f"before offset {self._ends[fallen[0]]} has been cut off, and the topic's id {topic_id} is the same",
-                remedy="Records were lost: a replica that lagged became leader (unclean.leader.election.enable), or a "
-                "broker lost its disk. What was stamped cannot be told from what comes in its place: begin a new "
-                "domain.",
+                f"Partition was truncated: {topic}[{partition}] now ends before offset {self._ends[fallen[0]]}, which "
+                f"it had already reached, and the topic still has id {topic_id}",
+                remedy="Kafka lost records, because an out-of-sync replica became leader "
+                "(unclean.leader.election.enable) or a broker lost its disk. New records will reuse offsets that may "
+                "already be stamped, so start a new domain",
             )

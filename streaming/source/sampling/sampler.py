@@ -1,8 +1,8 @@
-"""The thread that looks: it asks every leader for the ends of its partitions, again and again.
+"""The sampler thread, which repeatedly requests the end offsets of all partitions from their leaders.
 
-It lives in the driver's source process, whose main thread mostly sleeps; it takes some per cent of one core. Whatever
-may block (finding leaders, connecting) is done by threads of their own, so that one broker never keeps the others from
-being asked.
+It runs in the source's process on the driver's machine, whose main thread is mostly idle, and uses a few percent of one
+core. Calls that can block, such as finding leaders and connecting, run in separate threads, so that one slow broker
+never delays the requests to the others.
 """
 
 import math
@@ -28,21 +28,21 @@ T = TypeVar("T")
 LOOK_MS, LOOK_PATIENCE_MS, LOOK_WARN_MS = 5, 1_000, 500
 _CONNECT_S = 5.0
 _ANSWER_S = 10.0
-"""A broker that has not answered for so long is connected to anew."""
+"""The sampler reconnects to a broker that has not responded for this long."""
 _STOP_S = 10.0
 _SLICE_S = 0.05
-"""Of waiting, so that a stop is noticed."""
+"""The longest single wait, so that the thread notices a stop request."""
 _TROUBLE_S = 0.01
-"""The least period while something is lacking."""
+"""The minimum interval between attempts while a response is missing."""
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 1.0
 _LONGEST_THROTTLE_S = 1.0
-"""A broker whose quota is used up says for how long it will not read from us."""
+"""Caps the pause that a broker can request when the client has exceeded its quota."""
 _SAY_AGAIN_S = 10.0
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _Route:
-    """What one broker is asked for."""
+    """The partitions that one broker leads, and the request for their end offsets."""
 
     address: Address
     places: Ints
@@ -50,10 +50,10 @@ class _Route:
 
 
 class _Errand(Generic[T]):
-    """A call in a thread of its own, which nobody waits for."""
+    """Runs a call in a background thread that is never joined."""
 
     def __init__(self, call: Callable[[], T], *, unwanted: Callable[[T], None] = lambda _: None) -> None:
-        """`unwanted` takes what comes after `abandon`."""
+        """`unwanted` disposes of the result if the call is abandoned."""
         self.began_s = time.monotonic()
         self._call, self._unwanted = call, unwanted
         self._lock = Lock()
@@ -93,7 +93,7 @@ class _Errand(Generic[T]):
 
 
 class _Backoff:
-    """When something may be tried again."""
+    """Exponential backoff between retries."""
 
     def __init__(self) -> None:
         self._pause_s = _FIRST_PAUSE_S
@@ -108,7 +108,7 @@ class _Backoff:
 
 
 class OffsetSampler:
-    """Looks at the ends of what it is told to watch, and hands each look out."""
+    """Samples the end offsets of a set of partitions in a background thread, and passes each sample to a callback."""
 
     def __init__(
         self,
@@ -120,11 +120,11 @@ class OffsetSampler:
         look_patience_ms: float = LOOK_PATIENCE_MS,
         look_warn_ms: float = LOOK_WARN_MS,
     ) -> None:
-        """Connects when it is started. Raises SettingsError.
+        """Creates the sampler, which connects only when it is started. Raises SettingsError for invalid settings.
 
-        `on_look` is called in the looker's thread, for each look in turn, and should be quick. `look_ms`: the least
-        time between begins of looks. `look_patience_ms`: for so long a broker that does not answer holds looks back.
-        Of longer periods than `look_warn_ms` the log has a word, every ten seconds at most.
+        `on_look` is called with each sample, in order, in the sampler's thread, and should return quickly. `look_ms` is
+        the minimum time between the starts of samples. `look_patience_ms` is how long an unresponsive broker may delay
+        samples. Intervals longer than `look_warn_ms` are logged, at most once every ten seconds.
         """
         self._connector = Connector(bootstrap_servers, kafka)
         self._questions = MetadataClient(bootstrap_servers, kafka, timeout_s=_CONNECT_S)
@@ -148,41 +148,41 @@ class OffsetSampler:
         self._trouble = ""
         self._thread = Thread(target=self._run, name="totalorder-looker", daemon=True)
 
-    # --- in other threads ---------------------------------------------------------------------------------------------
+    # --- called from other threads ------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begins to look."""
+        """Starts sampling."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Ends the thread and its connections; may be called twice."""
+        """Stops the thread and closes its connections. It is safe to call this more than once."""
         self._stopping.set()
         if self._thread.is_alive():
             self._thread.join(_STOP_S)
 
     def watch(self, sources: Sequence[Source], known: Sequence[int] | None = None) -> None:
-        """From the next look on these are looked at; what is known of those that were watched before is kept.
+        """Sets the partitions to sample from now on, and keeps the state of those that were already sampled.
 
-        `known`: for each an end that was seen before (of a batch that is in Spark's log, say), or -1: one that is less
-        now is an error. Looks say which sources they are of.
+        `known` has an earlier end offset for each partition, for example from a batch in Spark's log, or -1. A lower
+        end offset is an error. Each sample lists the partitions that it covers.
         """
-        assert known is None or len(known) == len(sources), "an end for each source"
+        assert known is None or len(known) == len(sources), "known must have one end offset per partition"
         with self._lock:
             self._watched = (tuple(sources), None if known is None else tuple(known))
 
     def newest(self) -> OffsetSample | None:
-        """The last look; None before the first. Raises the Error that ended the looker."""
+        """Returns the latest sample, or None before the first. Raises the sampler's error if it has failed."""
         if self._failure is not None:
             raise self._failure
         return self._newest
 
     @property
     def failure(self) -> Error | None:
-        """What ended the looker."""
+        """The error that stopped the sampler, if any."""
         return self._failure
 
     def figures(self) -> SampleStatistics:
-        """How it went."""
+        """Returns the sampling statistics."""
         return self._minute.figures(time.monotonic())
 
     # --- the thread ---------------------------------------------------------------------------------------------------
@@ -194,8 +194,8 @@ class OffsetSampler:
         except Error as error:
             self._failure = error
         except Exception as error:
-            structlog.get_logger().exception("the looker failed")
-            self._failure = Error(f"The looker failed: {type(error).__name__}: {error}")
+            structlog.get_logger().exception("the offset sampler failed")
+            self._failure = Error(f"The offset sampler failed: {type(error).__name__}: {error}")
         finally:
             self._close()
 
@@ -204,7 +204,7 @@ class OffsetSampler:
             opening.abandon()
         for wire in self._wires.values():
             wire.close()
-        _Errand(self._questions.close)  # a question that is under way is waited for
+        _Errand(self._questions.close)  # Closing blocks until a request in flight has finished.
 
     def _step(self) -> None:
         began_s, spent_s = time.monotonic(), time.thread_time()
@@ -231,11 +231,11 @@ class OffsetSampler:
         since_s = self._minute.add_look(look.began_s, look.ended_s, len(look.silent))
         took_s = max(since_s, look.ended_s - look.began_s)
         if look.silent:
-            self._warn("looks go on without what no broker tells of", look.ended_s, partitions=len(look.silent))
+            self._warn("offset samples omit unresponsive partitions", look.ended_s, partitions=len(look.silent))
         elif was_silent:
-            structlog.get_logger().info("looks are whole again")
+            structlog.get_logger().info("offset samples are complete again")
         elif took_s > self._warn_s:
-            self._warn("looks are far apart", look.ended_s, longest_ms=round(took_s * 1000))
+            self._warn("offset samples are far apart", look.ended_s, longest_ms=round(took_s * 1000))
         if self._is_mending and not look.silent:
             self._is_mending = False
             for backoff in (self._scout_backoff, *self._backoffs.values()):
@@ -249,7 +249,7 @@ class OffsetSampler:
                 more["reason"], self._trouble = self._trouble, ""
             structlog.get_logger().warning(what, **more)
 
-    # --- asking -------------------------------------------------------------------------------------------------------
+    # --- requests -----------------------------------------------------------------------------------------------------
 
     def _attempt(self, now_s: float) -> OffsetSample | None:
         self._ends.begin(now_s)
@@ -261,7 +261,7 @@ class OffsetSampler:
         return None if self._stopping.is_set() else self._ends.judge(time.monotonic())
 
     def _ask(self, route: _Route, now_s: float) -> BrokerConnection | None:
-        """The wire on which the route was asked just now."""
+        """Sends the route's request and returns the connection, or None if it could not be sent."""
         wire = self._wires.get(route.address)
         if wire is None:
             return None
@@ -275,11 +275,11 @@ class OffsetSampler:
         return wire
 
     def _is_late_answer_over(self, wire: BrokerConnection, now_s: float) -> bool:
-        """An answer that came too late for its look is dropped: it may be older than this look."""
+        """Discards a late response, which may predate the current sample. Returns whether one has arrived."""
         if wire.receive() is not None:
             return True
         if now_s - wire.asked_s > _ANSWER_S:
-            raise wire.lost(f"not within {_ANSWER_S:g} s")
+            raise wire.lost(f"timed out after {_ANSWER_S:g} s")
         return False
 
     def _receive(self, wires: list[BrokerConnection], until_s: float) -> dict[BrokerConnection, bytes | Error]:
@@ -325,7 +325,7 @@ class OffsetSampler:
         self._scouting = _Errand(lambda: self._questions.cluster(names))
 
     def _mend(self, now_s: float) -> None:
-        """Something is lacking: asks who leads, and connects."""
+        """Refreshes the leaders and opens missing connections, after an attempt that lacked a response."""
         self._is_mending = True
         if self._scouting is None and now_s >= self._scout_backoff.next_s:
             self._scout_backoff.tried(now_s)
@@ -387,7 +387,7 @@ class OffsetSampler:
             self._expires_s = min(wire.expires_s for wire in self._wires.values())
 
     def _bear(self, error: SettingsError) -> None:
-        """A broker that is just starting refuses logins that it will take a moment later."""
+        """Tolerates a rejected login once any connection has succeeded, because a starting broker rejects logins."""
         if not self._has_connected:
             raise error
         self._trouble = error.what
