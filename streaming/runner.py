@@ -652,7 +652,7 @@ class Sequencer:
         return None if self.broker_is_away else f"{batch}, {status.where}"
 
     def may_end(self, status: Status) -> bool:
-        """See `watchdog.MonitoredJob`. On a cluster, tasks run on other machines, where their activity is not visible."""
+        """See `watchdog.MonitoredJob`. On a cluster, tasks run on other machines and cannot be observed."""
         assert self._spark is not None or not status.stages
         master = self._spark.sparkContext.master if self._spark is not None else None
         return not status.stages or is_local(master or self.settings.master)

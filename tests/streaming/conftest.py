@@ -7,5 +7,5 @@ from pyspark.sql import SparkSession
 
 @pytest.fixture(scope="session")
 def spark() -> SparkSession:
-    """The one session of the run; leave it running."""
+    """The session that the whole test run shares. Tests must not stop it."""
     return shared_session()

@@ -1,4 +1,4 @@
-"""What our Python daemon does with Spark's workers."""
+"""Tests how totalorder's Python daemon runs Spark's workers."""
 
 import socket
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""A checkpoint made anew from a real broker's log, wherever the job that wrote there was killed."""
+"""Tests rebuilding a checkpoint from a real broker, after the job was killed at any point."""
 
 import random
 import subprocess
@@ -57,9 +57,9 @@ OWNER = "lost"
 
 
 class Job:
-    """What the lost job did: cuts, answers and stamps on the broker, of events of one topic with keys.
+    """Simulates the lost job: writes cuts, responses and stamps for the keyed events of one topic.
 
-    `cut` publishes events and requests, and the cut that takes them; `stamp` writes what its batch gives, or a part.
+    `cut` publishes events and the cut that covers them and any requests. `stamp` writes all or part of its batch.
     """
 
     def __init__(self, admin: KafkaAdminClient, producer: KafkaProducer, settings: Settings) -> None:
@@ -78,7 +78,7 @@ class Job:
         self.config = EngineConfig(identity=OWNER, **fixed)
         self.states = [initial_state(replace(self.config, shard=shard)) for shard in range(settings.shards)]
         self.starts: dict[Source, int] = {}
-        """Where the domain begins, if not at 0."""
+        """The start offsets of the partitions that do not start at 0."""
         self.signatures: Signatures | None = None
         self._encoder = CutEncoder()
         self.cuts: list[Cut] = []
@@ -90,7 +90,7 @@ class Job:
         return 1 if topic == self.names.control else 2
 
     def _send(self, topic: str, value: bytes | None, partition: int, **more: object) -> tuple[int, int]:
-        """Offset and time."""
+        """Writes a record and returns its offset and timestamp."""
         sent = self._producer.send(topic, value=value, partition=partition, **more).get(30)
         return sent.offset, sent.timestamp
 
@@ -107,7 +107,7 @@ class Job:
         self.request(encode_request(request))
 
     def publish(self, keys: str) -> None:
-        """An event for each character; "-" names no topic."""
+        """Publishes one event per character. "-" stands for an event without a pub/sub topic."""
         (topic,) = self.settings.topics
         for at, key in enumerate(keys):
             value = b"%d" % at
@@ -119,7 +119,7 @@ class Job:
             )
 
     def cut(self, keys: str = "", *, number: int | None = None, looks: Sequence[Sequence[tuple[int, int]]] = ()) -> Cut:
-        """Publishes events, and the cut that takes all that was published and is in no cut yet."""
+        """Publishes events, and then a cut that covers every record that is not in a cut yet."""
         self.publish(keys)
         before = dict(zip(self.cuts[-1].sources, self.cuts[-1].ends.tolist(), strict=True)) if self.cuts else {}
         begins = [before.get(source, self.starts.get(source, 0)) for source in self.sources]
@@ -144,7 +144,7 @@ class Job:
         self._send(topic, record.value, partition, headers=list(record.headers))
 
     def stamp(self, cut: Cut, *, answers: slice = slice(None), partitions: Sequence[int] = (0, 1)) -> list[State]:
-        """The states after it."""
+        """Writes the batch's output and returns the resulting states."""
         self.time_ms += 1000
         batch = Batch.of(self.time_ms, self.rows, cut=cut.cut, topic_order=cut.topic_order)
         results = [step(state, batch, self.starts, signatures=self.signatures) for state in self.states]
@@ -159,7 +159,7 @@ class Job:
         return [state for state, _ in results]
 
     def run(self, keys: str) -> None:
-        """A whole batch."""
+        """Runs a whole batch."""
         cut = self.cut(keys)
         self.states = self.stamp(cut)
         self.over(cut)
@@ -169,14 +169,14 @@ class Job:
         self.rows.clear()
 
     def ends_of(self, topic: str) -> dict[TopicPartition, int]:
-        """Where a topic ends."""
+        """Returns the end offsets of a topic."""
         with kafka_clients.consumer(self.settings.bootstrap_servers) as consumer:
             partitions = consumer.partitions_for_topic(topic)
             ends: dict[TopicPartition, int] = consumer.end_offsets([TopicPartition(topic, at) for at in partitions])
             return ends
 
     def tell(self, *, is_last: bool = True, keys: Sequence[str] = (), **more: object) -> SnapshotMark:
-        """A snapshot behind the last batch, asked for at rest; with `is_last` nothing was written behind that."""
+        """Writes a snapshot that was requested while idle. `is_last` means that nothing was written after it."""
         for state in self.states:
             for part in encode_parts(state, 500):
                 self._wire(self.names.state, part, 0)
@@ -199,7 +199,7 @@ class Job:
         return mark
 
     def expire(self) -> None:
-        """Retention removes all that there is on stamps and cuts."""
+        """Simulates retention removing all records from the stamps and cuts topics."""
         for topic in (self.names.stamps, self.names.cuts):
             self._admin.delete_records(self.ends_of(topic))
 
@@ -219,11 +219,11 @@ def begun(
     unique_name: Callable[[str], str],
     tmp_path: Path,
 ) -> Job:
-    """It has claimed the domain, and planned nothing."""
+    """A job that has claimed the domain and planned no batch."""
     settings = make_settings(
         domain=unique_name("recover"),
         bootstrap_servers=broker.bootstrap_servers,
-        topics=(new_topic("all", partitions=2, retention_ms="-1"),),  # its events are old
+        topics=(new_topic("all", partitions=2, retention_ms="-1"),),  # The events are old.
         topic_by="key",
         stamps_partitions=2,
         shards=2,
@@ -235,7 +235,7 @@ def begun(
 
 @pytest.fixture
 def job(begun: Job) -> Job:
-    """Two batches of it are over."""
+    """A job that has finished two batches."""
     begun.subscribe("r", 1, "ab")
     begun.run("abgab-")
     begun.subscribe("s", 1, "bg", lease_s=100)
@@ -245,7 +245,7 @@ def job(begun: Job) -> Job:
 
 
 def recovered(settings: Settings) -> tuple[DomainRecord, list[State]]:
-    """The record, and the states that the first batch will have."""
+    """Returns the recovered domain record and the initial states of the first batch."""
     store = LocalStore(Path(settings.checkpoint_dir))
     record = read_checkpoint(store, "here").record
     assert record is not None
@@ -260,7 +260,7 @@ def recovered(settings: Settings) -> tuple[DomainRecord, list[State]]:
 
 
 def assert_recovered(job: Job, states: list[State], end: Cut, report: Report) -> None:
-    """What was recovered is `states`, and goes on behind `end`; nothing is missing on the broker any more."""
+    """Checks that recovery produced `states`, resumes after `end`, and left nothing missing on the broker."""
     record, found = recovered(job.settings)
     expected = []
     for state in states:
@@ -293,11 +293,11 @@ def test_of_a_cut_of_which_nothing_is_written_it_is_planned_anew(job: Job) -> No
 @pytest.mark.parametrize(
     ("answers", "partitions"),
     [
-        (slice(None), [1]),  # some of the stamps
-        (slice(1), [1]),  # and some of the answers
-        (slice(0), [0, 1]),  # no answers, which the job sends first, but need not be there first
+        (slice(None), [1]),  # Some of the stamps.
+        (slice(1), [1]),  # Some of the stamps and some of the responses.
+        (slice(0), [0, 1]),  # No responses. The job sends them first, but they can arrive last.
         (slice(2), [0, 1]),
-        (slice(2), []),  # answers alone, which do not tell the batch's time
+        (slice(2), []),  # Only responses, which do not reveal the batch's time.
     ],
 )
 def test_the_last_batch_is_completed(job: Job, answers: slice, partitions: list[int]) -> None:
@@ -328,7 +328,7 @@ def test_a_check_tells_and_writes_nothing_and_what_was_recovered_can_be_lost_aga
 
 @pytest.mark.parametrize("check", [True, False])
 def test_settings_that_leave_out_what_the_domain_reads_are_refused(job: Job, check: bool) -> None:
-    """The job would refuse the checkpoint that was made with them."""
+    """The job would refuse a checkpoint that was built with these settings."""
     job.run("ab")
     (topic,) = job.settings.topics
     others = job.settings.model_copy(update={"topics": ("other", "another")})
@@ -340,7 +340,7 @@ def test_settings_that_leave_out_what_the_domain_reads_are_refused(job: Job, che
 
 
 def test_topics_that_have_left_are_not_read_again(job: Job) -> None:
-    """Of a topic that was retired, and of one that the last cut has no longer."""
+    """Covers a retired topic, and a topic that is no longer in the last cut."""
     (topic,) = job.settings.topics
     source = job.sources[-1]
     job.request(encode_request(Retire(id="x", nonce="n", topic=topic, topic_id="former", seen={0: 3})))
@@ -362,7 +362,7 @@ def test_topics_that_have_left_are_not_read_again(job: Job) -> None:
 
 
 def test_what_the_last_batch_passed_over_is_not_read(job: Job, kafka_admin: KafkaAdminClient) -> None:
-    """Kafka has it no longer; the batch is on one stamps partition, and has nothing but the requests that say so."""
+    """The records have expired. The batch is on one stamps partition and contains only the skip requests."""
     (topic,) = job.settings.topics
     job.publish("ab")
     lost = list(job.rows)
@@ -377,7 +377,7 @@ def test_what_the_last_batch_passed_over_is_not_read(job: Job, kafka_admin: Kafk
 
 
 def test_of_two_contents_of_a_cut_the_one_that_ran_counts(job: Job) -> None:
-    """A process died behind its cut; the next one planned anew. Then a loser's cut came last."""
+    """A process died after publishing its cut, and the next one planned again. A losing process's cut came last."""
     job.cut("ab")
     ran = job.cut("ga")
     expected = job.stamp(ran, partitions=[0])
@@ -387,7 +387,7 @@ def test_of_two_contents_of_a_cut_the_one_that_ran_counts(job: Job) -> None:
 
 
 def test_of_two_contents_that_end_alike_and_give_what_is_there_the_last_one_counts(job: Job) -> None:
-    """Audits go by that one. The first has a before b, in a slice of its own."""
+    """Audits use the last version. The first version has a before b, in a separate slice."""
     job.subscribe("t", 1, "g")
     job.cut("ab", looks=[[(1, 1)]])
     ran = job.cut()
@@ -442,7 +442,7 @@ def test_a_domain_that_slept_longer_than_stamps_are_kept_is_recovered_from_its_s
 
 @pytest.mark.parametrize("is_last", [True, False])
 def test_stamps_that_are_gone_behind_a_snapshot_are_missed(job: Job, is_last: bool) -> None:
-    """By their offsets alone, since nothing else is there."""
+    """Recovery can detect this only from the offsets, because no records are left."""
     job.tell(is_last=is_last)
     job.run("b")
     job.expire()
@@ -480,7 +480,7 @@ def test_an_older_snapshot_stands_in_for_one_that_is_of_no_use(job: Job) -> None
 
 
 def test_of_marks_the_newest_are_held_however_many_there_are(job: Job) -> None:
-    """Who may write there must not fill a recovery's memory with marks."""
+    """A client with write access to the state topic must not be able to exhaust recovery's memory with marks."""
     told = [job.tell(keys=[str(number)]) for number in range(5)]
     assert log_reader.marks(job.settings, 3) == told[:1:-1]
 
@@ -503,13 +503,13 @@ def test_a_domain_of_before_snapshots_is_recovered_from_its_first_batch(job: Job
 def test_where_the_domain_began_is_in_its_first_cut_whatever_came_behind_it(
     begun: Job, kafka_admin: KafkaAdminClient
 ) -> None:
-    """Another process planned that cut first, and died; partitions that come later begin at 0."""
+    """Another process planned that cut first and died. Partitions that are added later start at 0."""
     begun.publish("abgab")
     for row in begun.rows:
         if row.kafka_topic != begun.names.control:
             begun.starts[Source(row.kafka_topic, row.topic_id, row.partition)] = row.offset + 1
     begun.rows = [row for row in begun.rows if row.kafka_topic == begun.names.control]
-    begun.cut("a")  # nobody runs it
+    begun.cut("a")  # This cut is never run.
     begun.subscribe("r", 1, "ab")
     begun.run("ab")
     (topic,) = begun.settings.topics
@@ -524,7 +524,7 @@ def test_where_the_domain_began_is_in_its_first_cut_whatever_came_behind_it(
 
 
 def test_without_its_first_cut_nobody_knows_where_the_domain_began(job: Job, kafka_admin: KafkaAdminClient) -> None:
-    job._encoder = CutEncoder()  # a process that begins writes a key cut
+    job._encoder = CutEncoder()  # A new process starts with a key cut.
     job.run("ab")
     kafka_admin.delete_records({TopicPartition(job.names.cuts, 0): 2})
     with pytest.raises(StateError, match="does not begin with cut 1 any more"):
@@ -534,7 +534,7 @@ def test_without_its_first_cut_nobody_knows_where_the_domain_began(job: Job, kaf
 def test_stamps_that_are_gone_as_a_whole_are_missed_where_cuts_and_grants_do_not_tell(
     begun: Job, kafka_admin: KafkaAdminClient
 ) -> None:
-    """Nobody has subscribed, and cuts have outlived stamps: that is no domain of which nothing was stamped yet."""
+    """There are no subscriptions, and the cuts outlived the stamps. The domain must not be mistaken for a new one."""
     begun.run("ab")
     begun.run("ba")
     kafka_admin.delete_records({at: end for at, end in begun.ends_of(begun.names.stamps).items() if at.partition == 1})
@@ -631,7 +631,7 @@ def test_stamps_partitions_are_split_behind_a_batch_that_is_made_whole_first(
     assert [end for _, end in sorted(job.ends_of(job.names.stamps).items())] == [3, 3, 0, 0, 0, 0]
     assert len(job.ends_of(job.names.positions)) == 2, "ids are looked for where they were"
     again = with_more(job, checkpoint_dir=str(tmp_path / "again"))
-    reshard(again, settle_s=SETTLE_S)  # as when the first was killed before it had written its checkpoint
+    reshard(again, settle_s=SETTLE_S)  # As if the first run was killed before it wrote its checkpoint.
     for record, states in (recovered(job.settings), recovered(again)):
         assert record.fixed["stamps_partitions"] == 6
         found = {at: one for state in states for at, one in state.hot.digests.items()}
@@ -685,7 +685,7 @@ def test_what_a_tenant_asked_before_the_job_had_its_key_stays_refused(begun: Job
 
 @pytest.mark.parametrize("command", ["recover", "reshard"])
 def test_a_key_that_was_taken_out_signs_for_the_past_alone(begun: Job, tmp_path: Path, command: str) -> None:
-    """The job dies before grants have its rejection, and no stamp shows it."""
+    """The job dies before it writes the rejection to the grants topic, and no stamp reveals the rejection."""
     settings, old, new = begun.settings, "o" * 32, "n" * 32
     for key, id_ in ((old, "early"), (new, "late")):
         begun.signatures = Signatures(keys=(key,), domain=settings.domain)

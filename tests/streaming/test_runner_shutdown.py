@@ -1,4 +1,4 @@
-"""How a job ends that could not start, or whose Java is gone: the cause is told, whatever else fails on the way out."""
+"""Tests that a job that cannot start, or whose JVM exits, reports the real cause even if its shutdown fails too."""
 
 import errno
 from collections.abc import Callable
@@ -18,7 +18,7 @@ from totalorder.streaming.spark.worker_errors import explained
 
 
 class OfJava(Py4JError):  # type: ignore[misc]
-    """An error whose message is asked of Java, as py4j's are."""
+    """An error that gets its message from the JVM, as py4j's errors do."""
 
     java_runs = True
 
@@ -30,7 +30,7 @@ class OfJava(Py4JError):  # type: ignore[misc]
 
 @pytest.fixture
 def sequencer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sequencer:
-    """A job that cannot start, and whose Java ends with its clean-up."""
+    """A job that cannot start, and whose JVM exits during its clean-up."""
 
     class Failing(Sequencer):
         def _prepare(self) -> None:
@@ -78,7 +78,7 @@ def test_a_full_disk_is_told_by_whoever_meets_it(tmp_path: Path) -> None:
 
 
 class NoWorker(Py4JError):  # type: ignore[misc]
-    """As the warming of Spark's workers ends with on a busy machine."""
+    """The error that warming up Spark's workers raises on a busy machine."""
 
     def __str__(self) -> str:
         return "org.apache.spark.SparkException: Python worker failed to connect back."
@@ -86,7 +86,7 @@ class NoWorker(Py4JError):  # type: ignore[misc]
 
 @pytest.fixture
 def begin(sequencer: Sequencer, monkeypatch: pytest.MonkeyPatch) -> Callable[[type[Exception]], None]:
-    """Has the job begin a query, which ends with an error."""
+    """Returns a function that makes the job start a query that fails with the given error."""
 
     def run(error: type[Exception]) -> None:
         monkeypatch.setattr(runner, "start_query", lambda *_, **__: _raise(error))

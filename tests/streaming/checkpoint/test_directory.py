@@ -1,4 +1,4 @@
-"""The record beside the checkpoint, what is read from Spark's logs, and the lock."""
+"""Tests the domain record, the reading of Spark's logs, and the checkpoint lock."""
 
 import errno
 import json
@@ -74,7 +74,7 @@ def test_of_a_name_one_topic_at_most_is_read() -> None:
 
 
 def test_a_topic_is_not_retired_by_its_id_under_another_name() -> None:
-    """It would be read no longer, and no answer on grants would say so of it."""
+    """Otherwise the job would stop reading the topic without a response on the grants topic that reports it."""
     assert RECORD.retiring({KafkaTopic("b", "id-a"), KafkaTopic("a", "id-b")}) == RECORD
     assert RECORD.retiring({KafkaTopic("a", "id-a")}) == RECORD.leaving({"id-a"}, "retired")
 
@@ -131,7 +131,7 @@ def test_a_record_of_another_version_is_refused() -> None:
 
 
 def planned(offset: int, topic: int = 1) -> str:
-    """What Spark's log has of a batch that ends at this offset of the first partition of topic a."""
+    """Returns Spark's log entry for a batch that ends at this offset in the first partition of topic a."""
     return json.dumps(BatchEnd(cut=3, order=0, ends={0: (2,), topic: (offset, 7)}).encode())
 
 
@@ -183,10 +183,10 @@ OPERATOR = """v2
 
 def test_a_checkpoint_that_was_moved_has_its_schema_where_it_is_now(store: FileStore, tmp_path: Path) -> None:
     name = "query/state/0/_metadata/v2/0"
-    settle(store, "/is/query")  # of a new one nothing is there
+    settle(store, "/is/query")  # A new checkpoint has no files yet.
     store.write(name, OPERATOR)
     if isinstance(store, LocalStore):
-        (tmp_path / name).with_name(".0.crc").touch()  # by a Spark that wrote through Hadoop's check sums
+        (tmp_path / name).with_name(".0.crc").touch()  # Spark writes this file if it uses Hadoop's checksums.
     settle(store, "/is/query")
     settled = store.read(name)
     assert settled == OPERATOR.replace("file:/was/", "file:/is/")
@@ -226,7 +226,7 @@ def test_a_damaged_log_of_offsets_is_refused(tmp_path: Path, lines: tuple[str, .
 
 @pytest.mark.parametrize("lines", [(), ("{half",), ("7",)])
 def test_a_damaged_log_of_finished_batches_is_refused(tmp_path: Path, lines: tuple[str, ...]) -> None:
-    """Spark alone would say that its query failed, and that starting again is safe."""
+    """Without this check, the error would only say that the query failed and that it is safe to restart."""
     store = LocalStore(tmp_path)
     store.write("domain.json", RECORD.encode())
     log(tmp_path, "offsets", 0, TIMED, planned(1))
@@ -255,12 +255,12 @@ def test_a_plan_without_a_record_is_seen(tmp_path: Path) -> None:
 
 def test_one_driver_at_a_time(tmp_path: Path) -> None:
     with CheckpointLock(tmp_path, wait_s=0), pytest.raises(StateError, match="in use by another sequencer"):
-        CheckpointLock(tmp_path, wait_s=60)  # the holder lives, so nothing is waited for
+        CheckpointLock(tmp_path, wait_s=60)  # The holder is alive, so this fails without waiting.
     CheckpointLock(tmp_path, wait_s=0).release()
 
 
 def test_the_lock_lives_on_in_a_child_that_inherits_it(tmp_path: Path) -> None:
-    """As Spark's Java does when Python is killed first."""
+    """The child stands for Spark's JVM, which keeps the lock if Python is killed first."""
     script = """
 import sys, subprocess, pathlib
 from totalorder.streaming.checkpoint.directory import CheckpointLock

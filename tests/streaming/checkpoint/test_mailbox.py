@@ -1,4 +1,4 @@
-"""What the driver and the source's process tell each other."""
+"""Tests the messages between the driver and the source's process."""
 
 from totalorder.config import make_settings
 from totalorder.streaming.checkpoint.domain_record import DomainRecord

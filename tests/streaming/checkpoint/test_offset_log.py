@@ -1,4 +1,4 @@
-"""A batch's end in Spark's log: there and back, refused when damaged, and taken apart into slices."""
+"""Tests a batch's entry in Spark's log: round trips, rejection of damaged entries, and division into slices."""
 
 import json
 import random
@@ -25,7 +25,7 @@ Ends = dict[int, tuple[int, ...]]
 
 @st.composite
 def batches(draw: st.DrawFn) -> tuple[BatchEnd, BatchEnd, dict[tuple[int, int], int]]:
-    """A begin, an end, and starts of what is new in the end; topics come, grow and go."""
+    """Draws a start, an end and the start offsets of new partitions. Topics can appear, grow and disappear."""
     rng = random.Random(draw(st.integers(0, 2**32)))
     numbers = sorted(rng.sample(range(12), rng.randint(1, 5)))
     begins: Ends = {
@@ -57,7 +57,7 @@ def batches(draw: st.DrawFn) -> tuple[BatchEnd, BatchEnd, dict[tuple[int, int], 
 
 
 def naive_spans(begin: BatchEnd, end: BatchEnd, starts: dict[tuple[int, int], int]) -> list[Span]:
-    """Offset by offset: its slice is the first look that has it."""
+    """A reference implementation: assigns each offset to the first sample that includes it."""
     spans = []
     for place, (number, partition) in enumerate(end.places):
         known = begin.ends.get(number, ())

@@ -1,4 +1,4 @@
-"""What is read off the ends of stamps and grants, on a real broker."""
+"""Tests reading the end of the stamps and grants topics on a real broker."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -23,7 +23,7 @@ PARTITIONS = 3
 
 
 class Domain:
-    """The topics of a domain, and three batches of it: events alone, a request alone, events alone."""
+    """A domain's topics with three batches: only events, only a request, and only events again."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings

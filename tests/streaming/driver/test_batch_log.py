@@ -1,4 +1,4 @@
-"""The log of batches: few lines however many batches, none lost, each of them for who asks for that."""
+"""Tests the batch log: summaries are few and cover every batch, and verbose mode logs each batch."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from totalorder.streaming.query.progress import BatchProgress
 
 
 class Clock:
-    """Seconds, as far as it is told."""
+    """A fake clock in seconds."""
 
     at_s = 1_000.0
 
@@ -47,7 +47,7 @@ def batch(
 
 
 def run(*, verbose: bool, **more: int) -> list[dict[str, Any]]:
-    """Five batches a second for a minute."""
+    """Logs five batches per second for a minute."""
     clock = Clock()
     with capture_logs() as logs:
         log = BatchLog(structlog.get_logger(), verbose=verbose, now_s=clock)
@@ -106,7 +106,7 @@ def test_each_batch_for_who_asks_for_it() -> None:
 
 
 def test_unsigned_requests_are_told_once() -> None:
-    """Who writes them may write any number; each batch's own line has their count."""
+    """A client can write any number of them. In verbose mode, each batch's line still has the count."""
     (warning,) = [line for line in run(verbose=True, unsigned=2) if line["log_level"] == "warning"]
     assert warning["event"] == "control records refused that no key of control_key_file has signed"
     assert "control_key" in warning["remedy"]
@@ -137,7 +137,7 @@ def test_the_longest_look_of_the_batches_is_told() -> None:
 
 @pytest.mark.parametrize("verbose", [False, True])
 def test_partitions_that_looks_go_without_are_told_where_there_are_any(verbose: bool) -> None:
-    """The promise of looks does not hold for them meanwhile."""
+    """The real-time order guarantee does not hold for these partitions while they are unresponsive."""
     with capture_logs() as logs:
         log = BatchLog(structlog.get_logger(), verbose=verbose)
         for silent in (0, 3, 2):

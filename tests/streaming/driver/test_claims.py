@@ -1,4 +1,4 @@
-"""Of several sequencers with checkpoints of their own one holds the domain, however their starts interleave."""
+"""Tests that exactly one of several checkpoints gets the domain, however their sequencers' starts interleave."""
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -27,7 +27,7 @@ ANOTHERS = "belongs to another checkpoint than .*: to the one whose domain.json 
 
 
 class Starts:
-    """Starts of sequencers of one domain up to the point at which Spark would begin."""
+    """Starts sequencers of one domain, up to the point where Spark would start."""
 
     def __init__(self, servers: str, domain: str, topic: str, root: Path) -> None:
         self.given: dict[str, object] = {
@@ -43,7 +43,7 @@ class Starts:
         return make_settings(**self.given | more, checkpoint_dir=str(self.root / name))
 
     def start(self, name: str) -> DomainRecord:
-        """Its record; or raises why it may not run."""
+        """Returns the sequencer's domain record, or raises the reason why it may not run."""
         sequencer = Sequencer(self.settings(name))
         try:
             sequencer._prepare()
@@ -65,7 +65,7 @@ class Starts:
         return [claim_in(record.value) for record in records(self.settings("x").bootstrap_servers, self.control)]
 
     def send(self, *values: bytes) -> None:
-        """To control, which is made where it is not there."""
+        """Writes to the control topic, creating it if necessary."""
         with kafka_clients.producer(self.settings("x").bootstrap_servers) as producer:
             for value in values:
                 producer.send(self.control, value=value, partition=0).get(30)
@@ -79,12 +79,12 @@ def starts(
 
 
 class Killed(BaseException):
-    """Nothing of the program runs after it."""
+    """Simulates a kill: no `except Exception` handler catches it."""
 
 
 @contextmanager
 def before_claiming(monkeypatch: pytest.MonkeyPatch, happens: Callable[[], object]) -> Iterator[None]:
-    """When the next start has looked at everything and is about to write its claim."""
+    """Calls `happens` when the next start has passed its checks and is about to write its claim."""
     real = claims.hold
 
     def hold(settings: Settings, record: DomainRecord) -> object:
@@ -166,7 +166,7 @@ def test_one_that_was_killed_behind_its_claim_goes_on_with_it(starts: Starts) ->
     begun = starts.start("killed")
     path = starts.root / "killed" / RECORD
     content = json.loads(path.read_text(encoding="utf-8"))
-    del content["claim"]  # as before the claim's offset was noted, and in a record of an older program
+    del content["claim"]  # The field is absent before the claim's offset is saved, and in older records.
     path.write_text(json.dumps(content), encoding="utf-8")
     starts.refused("other", begun)
     assert starts.start("killed") == begun

@@ -1,4 +1,4 @@
-"""The decision whether the job may run: every rule, and every problem at once."""
+"""Tests each preflight check, and that all problems are reported together."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -55,7 +55,7 @@ def events() -> dict[str, TopicFacts]:
 
 
 def begun(given: Settings, **more: object) -> CheckpointFacts:
-    """A checkpoint of the domain that has read 5 records of each partition, and plans to read 7."""
+    """Returns a checkpoint that has read 5 records of each partition and plans to read up to 7."""
     own_ids = {name: facts.topic_id for name, facts in own(given).items()}
     topics = [EventTopic(name=name, topic_id=facts.topic_id) for name, facts in events().items()]
     record = DomainRecord.begin(given, topics=topics, own_ids=own_ids)
@@ -71,7 +71,7 @@ def begun(given: Settings, **more: object) -> CheckpointFacts:
 
 
 def wrote(batch: int, read: int = 5, answered: tuple[int, int] = (0, -1)) -> OutputTail:
-    """Stamps of batches up to this one, of which each took a millisecond; `read` records of each event partition."""
+    """Returns the output of batches up to `batch`, one millisecond apart, that read `read` records per partition."""
     tails = {part: Tail(batch=batch, time_ms=1000 + batch, digest="d") for part in range(4)}
     return OutputTail(tails=tails, next_offsets=dict.fromkeys(SOURCES[:3], read), answered=answered)
 
@@ -247,7 +247,7 @@ def test_a_topic_that_is_gone_is_let_go(again: bool) -> None:
 
 
 def test_what_was_stamped_of_a_topic_that_is_gone_is_not_asked_for() -> None:
-    """Later batches have it not, so that no plan goes as far as stamps do."""
+    """Later batches omit the topic, so no planned batch reaches the offsets that its stamps have."""
     given, topics = settings(), {**own(settings(), latest=9), **events()}
     checkpoint = begun(given, planned_offsets=dict.fromkeys(SOURCES[1:], 7), next_offsets=dict.fromkeys(SOURCES[1:], 5))
     assert "an old copy" in problems(given, topics, checkpoint, wrote(3))
@@ -285,7 +285,7 @@ def test_retention_is_borne_where_that_was_asked_for_but_not_that_of_control(nam
 
 
 def test_what_is_lost_goes_from_where_the_next_batch_begins() -> None:
-    """Of topics that are read, and only what the record does not know yet."""
+    """Only active topics count, and only losses that are not yet in the domain record."""
     given = settings()
     checkpoint = begun(given)
     assert checkpoint.record is not None
@@ -379,7 +379,7 @@ def test_sparks_part_of_the_checkpoint_is_missing(batch: int) -> None:
 
 
 def recovered(given: Settings, batch: int, **more: object) -> CheckpointFacts:
-    """A checkpoint that was made anew behind a batch, and reads on from 5."""
+    """Returns a checkpoint that was recovered after `batch` and continues at offset 5."""
     checkpoint = begun(given, **more)
     assert checkpoint.record is not None
     begin = BatchEnd(cut=9, order=0, ends={0: (5,), 1: (5,), 2: (5, 5)})
@@ -400,7 +400,7 @@ def test_a_recovered_checkpoint_begins_behind_what_is_stamped_and_no_earlier() -
 
 PLANNED: dict[str, object] = {"next_offsets": READ}
 COMMITTED: dict[str, object] = {**PLANNED, "planned": 2, "planned_offsets": READ, "planned_ms": 1003}
-"""The checkpoint with a batch that was not finished, and without one; its numbers are one less than on stamps."""
+"""The checkpoint with and without an unfinished batch. Its batch numbers are one lower than those of the stamps."""
 
 
 @pytest.mark.parametrize(
@@ -408,13 +408,13 @@ COMMITTED: dict[str, object] = {**PLANNED, "planned": 2, "planned_offsets": READ
     [
         (COMMITTED, NOTHING),
         (COMMITTED, wrote(3, read=5)),
-        (COMMITTED, wrote(2, read=4)),  # Spark counts batches without a record too
+        (COMMITTED, wrote(2, read=4)),  # Spark also counts batches without records.
         (COMMITTED, wrote(3, read=5, answered=(3, 4))),
         (PLANNED, wrote(3, read=5)),
-        (PLANNED, wrote(3, read=5, answered=(4, 6))),  # its answers are there, and none of its stamps
+        (PLANNED, wrote(3, read=5, answered=(4, 6))),  # The batch wrote its responses but no stamps.
         (PLANNED, wrote(4, read=7)),
         (PLANNED, wrote(4, read=7, answered=(4, 6))),
-        (PLANNED, wrote(4, read=5, answered=(4, 6))),  # it has control records alone
+        (PLANNED, wrote(4, read=5, answered=(4, 6))),  # The batch has only control records.
     ],
 )
 def test_what_was_written_comes_from_the_batches_that_were_planned(
@@ -431,12 +431,12 @@ def test_what_was_written_comes_from_the_batches_that_were_planned(
         (COMMITTED, wrote(9, read=6)),
         (COMMITTED, wrote(3, read=6)),
         (COMMITTED, wrote(3, read=5, answered=(3, 5))),
-        (COMMITTED, wrote(3, read=5, answered=(4, 5))),  # of the lost batch only its answers are there
+        (COMMITTED, wrote(3, read=5, answered=(4, 5))),  # Only the responses of the lost batch were written.
         (PLANNED, wrote(5, read=7)),
         (PLANNED, wrote(4, read=8)),
         (PLANNED, wrote(4, read=5, answered=(4, 7))),
         (PLANNED, wrote(0, answered=(4, 7))),
-        (COMMITTED, OutputTail(answered=(3, 5))),  # stamps have expired
+        (COMMITTED, OutputTail(answered=(3, 5))),  # The stamps have expired.
     ],
 )
 def test_a_checkpoint_that_is_behind_what_was_written(checkpoint: dict[str, object], written: OutputTail) -> None:
@@ -448,7 +448,7 @@ def test_a_checkpoint_that_is_behind_what_was_written(checkpoint: dict[str, obje
 
 @pytest.mark.parametrize("written", [wrote(4, read=6), wrote(4, read=5, answered=(4, 5))])
 def test_a_checkpoint_that_would_run_a_batch_again_otherwise(written: OutputTail) -> None:
-    """As an old copy does that was started once."""
+    """This happens with an old copy of the checkpoint that has been started once."""
     given = settings()
     checkpoint = begun(given, next_offsets=READ, planned_ms=2000)
     said = problems(given, {**own(given, latest=9), **events()}, checkpoint, written)
@@ -462,7 +462,7 @@ def test_a_domain_that_another_checkpoint_claimed() -> None:
     says = "identity another, by the claim at offset 2 of d.control; give that checkpoint"
     assert says in problems(given, topics, claim=anothers)
     begun_too = begun(given, committed=-1, planned=-1, next_offsets={}, planned_offsets={}, planned_ms=0)
-    said = problems(given, topics, begun_too, wrote(9), anothers)  # which the other one wrote
+    said = problems(given, topics, begun_too, wrote(9), anothers)  # The other checkpoint wrote these stamps.
     assert says in said
     assert "1 problem" in said
     assert begun_too.record is not None

@@ -1,4 +1,4 @@
-"""The driver asks for snapshots, marks those that are whole, and removes what is of no use any more."""
+"""Tests that the driver requests snapshots, marks the complete ones and deletes the obsolete ones."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -34,12 +34,12 @@ pytestmark = pytest.mark.broker
 
 
 class Driver:
-    """A driver whose Spark is played by the test: `planned` writes Spark's log, `over` tells of a finished batch."""
+    """A driver with the test in the role of Spark: `planned` writes Spark's log, and `over` finishes a batch."""
 
     def __init__(
         self, broker: LocalBroker, domain: str, root: Path, *, login: str = "", kafka: dict[str, str] | None = None
     ) -> None:
-        """By the plain port, or that of a `login` with these settings."""
+        """Connects to the plaintext port, or to the port of `login` with the given settings."""
         self.now_s, self._plain = 1_000.0, broker.bootstrap_servers
         self.settings = make_settings(
             domain=domain,
@@ -73,7 +73,7 @@ class Driver:
         self.made.note(BatchProgress(planned=number, figures=figures, durations_ms={}, looks={}))
 
     def asks(self) -> list[int]:
-        """Where it asked, the first claim left out."""
+        """Returns the offsets of the snapshot requests, which are all claims but the first."""
         found = records(self._plain, self.names.control)
         return [record.offset for record in found if claim_in(record.value) is not None][1:]
 
@@ -85,7 +85,7 @@ class Driver:
         return list(records(self._plain, self.names.state))
 
     def part(self) -> None:
-        """As a worker writes it, for the driver to pass over."""
+        """Writes a snapshot part as a worker would. The driver must skip it."""
         writer.write(self.settings, self.names.state, b"x", [("kind", b"part"), ("version", b"1")])
 
 
@@ -221,7 +221,7 @@ def test_topics_are_trimmed_up_to_an_offset(driver: Driver, kafka_admin: KafkaAd
 def test_where_it_may_not_write_it_says_so_and_asks_for_nothing(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a batch that has to would never end."""
+    """Otherwise the batch that writes the snapshot would never finish."""
 
     def refuse(settings: object, topic: str, *_: object) -> int:
         assert topic == driver.names.state
@@ -238,11 +238,11 @@ def test_where_it_may_not_write_it_says_so_and_asks_for_nothing(
     assert driver.made.is_due
 
 
-# --- by ACLs ----------------------------------------------------------------------------------------------------------
+# --- with ACLs --------------------------------------------------------------------------------------------------------
 
 
 class Acls:
-    """What `USER` may do with topics of a domain: what docs/operations/security.md gives to the sequencer."""
+    """The ACLs of `USER` on a domain's topics: those that docs/operations/security.md gives the sequencer."""
 
     def __init__(self, admin: KafkaAdminClient, names: DomainTopics) -> None:
         self._admin = admin
@@ -276,7 +276,7 @@ def strict() -> Iterator[SecureBroker]:
 def restricted(
     strict: SecureBroker, unique_name: Callable[[str], str], tmp_path: Path
 ) -> Iterator[tuple[Driver, Acls]]:
-    """A driver that may do what the table in docs/operations/security.md says."""
+    """A driver with the permissions from the table in docs/operations/security.md."""
     domain = unique_name("acls")
     with kafka_clients.admin(strict.bootstrap_servers) as admin:
         acls = Acls(admin, DomainTopics(domain=domain))
@@ -284,7 +284,7 @@ def restricted(
 
 
 def snapshot(driver: Driver) -> list[Any]:
-    """Sees to one; the log."""
+    """Takes one snapshot and returns the log."""
     with capture_logs() as logs:
         driver.over(0)
         driver.see_to_it()
@@ -321,7 +321,7 @@ def test_who_may_not_delete_from_state_by_acls_is_told_so_and_the_snapshot_is_th
 
 
 def test_who_may_not_read_state_by_acls_recovers_nothing_without_it(restricted: tuple[Driver, Acls]) -> None:
-    """A snapshot that cannot be seen must not count as one that is not there."""
+    """Recovery must not treat a snapshot that it may not read as if it did not exist."""
     driver, acls = restricted
     assert snapshot(driver) == []
     acls.deny(ACLOperation.READ, driver.names.state)

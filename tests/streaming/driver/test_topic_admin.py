@@ -1,4 +1,4 @@
-"""Connecting to the broker."""
+"""Tests how the admin client connects to the broker."""
 
 import pytest
 from structlog.testing import capture_logs

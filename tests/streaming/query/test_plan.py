@@ -1,4 +1,4 @@
-"""What the query does around the engine: real Spark."""
+"""Tests the parts of the query around the engine, on real Spark."""
 
 import pytest
 from pyspark.sql import SparkSession

@@ -1,4 +1,4 @@
-"""The stateful group without Spark around it: frames, state, records, errors."""
+"""Tests the stateful processor without Spark: input frames, state, output records and errors."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -31,7 +31,7 @@ CONTROL = "d.control"
 
 
 class Value:
-    """A ValueState that keeps what is written, by grouping key, and notes what is read."""
+    """A fake ValueState that stores values by grouping key and records the reads."""
 
     def __init__(self) -> None:
         self.kept: dict[str, bytearray] = {}
@@ -50,7 +50,7 @@ class Value:
 
 
 class Handle:
-    """Hands out the value of the state's parts, to a worker that remembers none of them."""
+    """A fake handle that provides the state variable to a worker with an empty cache."""
 
     def __init__(self) -> None:
         self.parts = self._statefulProcessorApiClient = Value()
@@ -90,7 +90,7 @@ def processor(
 
 
 def frame(rows: Sequence[Row], time_ms: int = 1000) -> pd.DataFrame:
-    """Rows as the source hands them over."""
+    """Encodes rows as the source would."""
     return frame_of([chunk_of(rows)], time_ms)
 
 
@@ -101,7 +101,7 @@ def run(made: ShardProcessor, frames: list[pd.DataFrame], key: int = 10) -> pd.D
 
 
 def contents(output: pd.DataFrame) -> tuple[list[Answer], list[tuple[int, int, str]]]:
-    """Answers, and (partition, batch, digest) of the stamped batches of an output."""
+    """Returns the responses in an output, and the (partition, batch, digest) of its stamped batches."""
     answers: list[Answer] = []
     batches: list[tuple[int, int, str]] = []
     assemblers = {partition: StampsAssembler(domain=DOMAIN, partition=partition) for partition in range(8)}
@@ -188,7 +188,7 @@ def test_a_batch_of_claims_alone_writes_nothing_and_is_no_batch() -> None:
 
 
 def seed_frame(states: Sequence[State]) -> pd.DataFrame:
-    """The rows that a recovered checkpoint's first batch brings to every shard."""
+    """Returns the rows that the first batch of a recovered checkpoint carries to every shard."""
     rows = [
         encode_seed(
             InitialState(shard=state.cold.config.shard, hot=encode_hot(state.hot), cold=encode_cold(state.cold))
@@ -231,7 +231,7 @@ def test_a_job_whose_domain_was_taken_over_stops_before_it_stamps() -> None:
 
 
 def figures(output: pd.DataFrame) -> dict[str, Any]:
-    """Read as Spark hands them on: the greatest text of the column."""
+    """Reads the batch statistics as the query does, by taking the maximum of the column."""
     found: dict[str, Any] = json.loads(output["figures"].max())
     return found
 
@@ -282,12 +282,12 @@ def test_lost_state_is_never_taken_for_a_beginning() -> None:
 
 
 def tails_of(output: pd.DataFrame, time_ms: int = 1000) -> dict[int, Tail]:
-    """What stamps end with after this output."""
+    """Returns the tails of the stamps partitions after this output."""
     return {part: Tail(batch=batch, time_ms=time_ms, digest=digest) for part, batch, digest in contents(output)[1]}
 
 
 class Stopped:
-    """A domain of two batches whose second one was written and perhaps not committed."""
+    """A domain with two batches. The second was written, but may not have been committed."""
 
     def __init__(self) -> None:
         self.handle = Handle()
@@ -303,14 +303,14 @@ class Stopped:
 
 @pytest.mark.parametrize("reached", [(), (0,), (1,), (0, 1)])
 def test_a_batch_that_was_written_and_not_committed_runs_again(reached: tuple[int, ...]) -> None:
-    """Whichever partitions the first attempt reached."""
+    """This must work no matter which partitions the first attempt wrote to."""
     stopped = Stopped()
     tails = {part: (stopped.second if part in reached else stopped.first)[part] for part in (0, 1)}
     assert contents(stopped.again(tails, events(3, first=3))) == stopped.records
 
 
 def test_a_claim_alone_behind_a_restart_is_no_batch_that_runs_again() -> None:
-    """A sequencer that came too late to claim the domain writes one; it must not end the other's job."""
+    """A sequencer that loses the race for the domain writes such a claim. It must not stop the winner's job."""
     handle = Handle()
     _, batches = contents(run(processor(handle), [frame(events(3), 1000)]))
     tails = {part: Tail(batch=batch, time_ms=1000, digest=digest) for part, batch, digest in batches}
@@ -320,7 +320,7 @@ def test_a_claim_alone_behind_a_restart_is_no_batch_that_runs_again() -> None:
 
 
 def told(output: pd.DataFrame) -> tuple[list[State], pd.DataFrame]:
-    """The states that an output tells, whole ones, and the output without them."""
+    """Splits an output into the complete snapshot states and the remaining records."""
     states = []
     for row in output[output.topic == "d.state"].to_dict("records"):
         headers = {header["key"]: header["value"].decode() for header in row["headers"]}
@@ -409,7 +409,7 @@ def test_a_worker_reads_the_cold_state_once_for_each_change_of_it() -> None:
     request_row = Row(CONTROL, 0, 0, 905, control=request("s", ["t0", "t1"]))
     run(made, [frame([*events(3, first=12), request_row])])
     run(made, [frame(events(3, first=15))])
-    # The second batch brings a topic, the fifth a subscription.
+    # The second batch adds a topic, and the fifth adds a subscription.
     assert handle.parts.read == ["hot", "cold", "hot", "cold", "hot", "cold", "hot", "hot", "hot", "cold"]
 
 

@@ -1,4 +1,4 @@
-"""Reading a query's progress: each batch once, in order, with its figures."""
+"""Tests that a query's progress yields each batch once, in order, with its statistics."""
 
 import json
 from dataclasses import dataclass, field
@@ -17,7 +17,7 @@ TRIGGERS = count()
 
 @dataclass
 class Finished:
-    """As Java has one; `told` counts how often it was brought over."""
+    """A fake progress entry in the JVM. `told` counts how often it was transferred to Python."""
 
     batch_id: int
     figures: str | None
@@ -44,7 +44,7 @@ class Finished:
 
 
 class Query:
-    """What Spark keeps of a query: its last batches."""
+    """A fake query that keeps its most recent batches, as Spark does."""
 
     def __init__(self, *kept: Finished) -> None:
         self.kept = list(kept)
@@ -85,7 +85,7 @@ def test_each_batch_comes_once_and_in_order() -> None:
 
 
 def test_batches_of_some_seconds_are_all_seen_and_brought_over_once() -> None:
-    """While the driver looks at topics it reads nothing, and then it must hear of each batch what that has retired."""
+    """The driver reads no progress while it checks topics. Afterwards it must learn what each batch retired."""
     query = Query()
     reader = ProgressReader(cast(StreamingQuery, query), dict)
     query.finish(*range(50))

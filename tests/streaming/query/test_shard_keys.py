@@ -1,4 +1,4 @@
-"""Group keys of shards: each in a shuffle partition of its own, by Spark's own hash."""
+"""Tests against Spark's own hash that each shard's grouping key gets its own shuffle partition."""
 
 import pytest
 from pyspark.sql import SparkSession

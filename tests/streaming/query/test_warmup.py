@@ -1,4 +1,4 @@
-"""What is said of a wait for Python workers: that the kernel is compiled, where it is, and else what it is."""
+"""Tests that the log message for slow Python workers mentions compiling only if the kernel is not cached."""
 
 import os
 import subprocess
@@ -31,7 +31,7 @@ def test_a_kernel_is_kept_where_an_earlier_process_compiled_it(tmp_path: Path) -
 
 
 class SlowSpark:
-    """Workers that do not answer before the word on a long wait has been said."""
+    """A fake session whose workers respond only after the message about the long wait has been logged."""
 
     def __init__(self, logs: list[Any]) -> None:
         self._logs = logs

@@ -1,4 +1,4 @@
-"""Sources without Spark, on the shared broker."""
+"""Fixtures for running the source on the shared broker, without Spark."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path

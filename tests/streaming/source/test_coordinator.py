@@ -1,4 +1,4 @@
-"""The source's part in the driver on a real broker: offsets, topics that come and go, shares, public cuts."""
+"""Tests the coordinator on a real broker: offsets, created and deleted topics, read plans and published cuts."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -66,7 +66,7 @@ def test_batches_follow_each_other_and_their_cuts_are_public(
     publish(producer, b, 2)
     second = next_end(cutter, first)
     assert cutter.shares(first, first) == []
-    again = driver.cutter()  # a process that was killed behind Spark's log
+    again = driver.cutter()  # The first process was killed after Spark logged the batch.
     assert counted(again.shares(first, second)) == counted(cutter.shares(first, second))
     cuts = read_cuts(driver.settings)
     assert sorted(cuts) == [1, 2]
@@ -119,7 +119,7 @@ def test_topics_and_partitions_join(
         begin, end = end, next_end(cutter, end)
     assert counted(cutter.shares(begin, end))[b, 1] <= 2
     kafka_admin.create_partitions({a: 3})
-    with kafka_clients.producer(broker.bootstrap_servers) as fresh:  # the other does not know the partition yet
+    with kafka_clients.producer(broker.bootstrap_servers) as fresh:  # The other lacks the new partition.
         publish(fresh, a, 1, partition=2)
     while end.ends[1] != (0, 0, 1):
         begin, end = end, cutter.end_after(end, 1000, WAIT_S)
@@ -136,7 +136,7 @@ def test_more_partitions_than_a_domain_may_have_are_refused_at_the_start_and_lat
     driver = drive([a])
     monkeypatch.setattr(cutter_module, "MAX_PLACES", 3)
     cutter = driver.cutter()
-    begin = cutter.beginning()  # two, and control's
+    begin = cutter.beginning()  # There are two event partitions and the control partition.
     assert cutter.end_after(begin, 1000, 0.0) is begin
     kafka_admin.create_partitions({a: 3})
     too_many = "have 4 partitions, and may have 3"
@@ -159,7 +159,7 @@ def test_a_topic_is_retired_with_the_key_of_the_start(
     broker: LocalBroker,
     tmp_path: Path,
 ) -> None:
-    """Another key in the file holds for the job from its next start on, for all of it at once."""
+    """A new key in the file takes effect at the job's next start, in all of its processes at once."""
     a, b = new_topic("a"), new_topic("b")
     keys = tmp_path / "keys"
     keys.write_text("k" * 32)
@@ -269,7 +269,7 @@ def test_a_batch_that_was_planned_runs_without_what_is_gone(
     kafka_admin.delete_topics([a])
     driver.record = driver.record.leaving({driver.record.topic_ids[a]}, "gone")
     driver.handover.tell(driver.record)
-    again = driver.cutter()  # the process that finds the batch in Spark's log
+    again = driver.cutter()  # This process finds the batch in Spark's log.
     assert counted(again.shares(begin, end)) == {(b, 0): 2}
     publish(producer, b, 1)
     after = next_end(again, end)
@@ -285,7 +285,7 @@ def test_what_was_planned_of_a_topic_that_is_made_again_is_never_read_as_its_own
     broker: LocalBroker,
     refilled: int,
 ) -> None:
-    """The new one may end before what was planned of the old one begins, or behind it."""
+    """The new topic can end before or after the planned start offset of the old one."""
     a = new_topic("a")
     driver = drive([a], broker_timeout_s=3)
     cutter = driver.cutter()
@@ -319,13 +319,13 @@ def test_records_that_were_removed_before_a_batch_had_them_are_told(
         driver.cutter().end_after(begin, 1000, 0.0)
 
 
-# --- what is gone before it was read ----------------------------------------------------------------------------------
+# --- records that expire before they are read -------------------------------------------------------------------------
 
 
 def lost_world(
     driver: Driver, producer: KafkaProducer, admin: KafkaAdminClient, a: str, b: str
 ) -> tuple[BatchEnd, Source]:
-    """Three events of a are in batches; four more are gone, and the record says so; two of a and one of b wait."""
+    """Batches have three events of a. Four more are recorded as lost. Two events of a and one of b are pending."""
     cutter = driver.cutter()
     publish(producer, a, 3)
     end = cutter.beginning()
@@ -362,7 +362,7 @@ def test_a_batch_of_its_own_passes_over_what_is_lost_and_tells_control(
         found = counted(process.shares(end, behind))
         assert found.items() <= {(a, 0): 2, (b, 0): 1}.items()
         assert all(list(task.read(plan, verify=present_ids)) for plan in process.shares(end, behind))
-    again = next_end(driver.cutter(), begin)  # one that was killed in between says it once more
+    again = next_end(driver.cutter(), begin)  # After a kill, the new process reports the loss again.
     assert again.ends == {0: (2,), 1: (7,), 2: (0,)}
 
 
@@ -381,7 +381,7 @@ def test_what_a_batch_takes_of_it_is_not_read(
 def test_a_partition_that_begins_behind_what_is_lost_is_whole(
     drive: Callable[..., Driver], new_topic: NewTopic, producer: KafkaProducer, kafka_admin: KafkaAdminClient
 ) -> None:
-    """And one that begins further is not: the driver has to be told first."""
+    """A partition that starts even later is rejected, because the driver has to record that loss first."""
     a, b = new_topic("a"), new_topic("b")
     driver = drive([a, b])
     begin, _ = lost_world(driver, producer, kafka_admin, a, b)

@@ -1,4 +1,4 @@
-"""Batches planned while a broker lags: it may not have heard of a topic yet, or still tell one that is gone."""
+"""Tests planning while a broker's metadata lags: it may lack a new topic, or still list a deleted one."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -29,7 +29,7 @@ def settings(tmp_path: Path, unique_name: Callable[[str], str], brokers: FakeBro
 
 @pytest.fixture
 def brokers() -> Iterator[FakeBrokers]:
-    """Two of them, each of which leads a partition of `orders`, that has three events."""
+    """Two brokers that each lead one partition of `orders`, with three events."""
     made = FakeBrokers(2)
     made.ids["orders"] = NOW
     made.leaders = {("orders", 0): 0, ("orders", 1): 1}
@@ -39,7 +39,7 @@ def brokers() -> Iterator[FakeBrokers]:
 
 
 class Nowhere:
-    """Where cuts go: these brokers take no records, and what they tell of topics is what is tested."""
+    """A publisher that discards cuts. The fake brokers accept no records, and only their metadata matters here."""
 
     def __init__(self, *_: object) -> None: ...
 
@@ -70,12 +70,12 @@ def cutter(
 
 
 def orders(end: BatchEnd) -> tuple[int, ...]:
-    """How far a batch goes in the partitions of `orders`."""
+    """Returns the batch's end offsets in the partitions of `orders`."""
     return end.ends[1]
 
 
 def told(brokers: FakeBrokers, **ids: UUID) -> dict[str, UUID]:
-    """What a broker tells that has these ids, and lacks `orders` where it is not given."""
+    """Returns the topic ids that a broker reports. `orders` is absent unless it is given."""
     return {name: id_ for name, id_ in brokers.ids.items() if name != "orders"} | ids
 
 
@@ -108,7 +108,7 @@ def test_a_broker_that_lags_while_a_batch_is_planned(
         return waiting
 
     monkeypatch.setattr(cutter, "_awaited", lagging)
-    for _ in range(3):  # whichever is asked first
+    for _ in range(3):  # The result must not depend on which broker is queried first.
         end = cutter.end_after(begin, 100, WAIT_S)
         assert end.cut == 1
         brokers.stale = {1: told(brokers, **ids)}
@@ -135,7 +135,7 @@ def test_brokers_that_all_tell_otherwise_for_a_while_are_believed(
 def test_a_topic_that_was_thought_to_be_gone_comes_again(
     cutter: SourceCoordinator, brokers: FakeBrokers, handover: SourceMailbox
 ) -> None:
-    """As long as the record does not say that it is gone, nothing of it is lost."""
+    """None of the topic's records are dropped until the domain record marks it as deleted."""
     begin = cutter.beginning()
     wait_until(lambda: orders(cutter.end_after(begin, 100, WAIT_S)) == (1, 2), "all that there is")
     brokers.ids, there = told(brokers), brokers.ids
@@ -147,7 +147,7 @@ def test_a_topic_that_was_thought_to_be_gone_comes_again(
 
 
 class Unheard(Nowhere):
-    """As a broker that does not acknowledge a cut in time."""
+    """A publisher whose broker does not acknowledge a cut in time."""
 
     def await_acknowledged(self, timeout_s: float) -> None:
         raise BrokerUnavailable("the cut is not acknowledged", remedy="wait")
@@ -164,7 +164,7 @@ def test_nothing_is_read_before_the_cut_is_acknowledged(cutter: SourceCoordinato
 def test_without_control_there_is_no_domain(
     cutter: SourceCoordinator, brokers: FakeBrokers, settings: Settings
 ) -> None:
-    """Event topics may go; requests that are not read would be lost."""
+    """The job can continue without an event topic, but unread control requests would be lost."""
     begin, control = cutter.beginning(), settings.own_topics.control
     wait_until(lambda: orders(cutter.end_after(begin, 100, WAIT_S)) == (1, 2), "all that there is")
     brokers.ids = {name: id_ for name, id_ in brokers.ids.items() if name != control}

@@ -1,4 +1,4 @@
-"""The source as pyspark calls it: what it hands over in the place of a share to read, and that it is the same batch."""
+"""Tests the source as pyspark calls it. Rows that it passes directly must give the same batch as a worker's read."""
 
 import io
 import json
@@ -49,7 +49,7 @@ def producer(broker: LocalBroker) -> Iterator[KafkaProducer]:
 
 
 class Source:
-    """A reader as the driver's process has it."""
+    """A stream reader, as it runs on the driver's machine."""
 
     def __init__(self, driver: Driver) -> None:
         self.settings = SourceSettings.of(driver.settings, str(driver.handover.folder))
@@ -127,7 +127,7 @@ def test_a_small_batch_is_handed_over_and_is_the_same_when_it_runs_again(
     found = [chunk for row in rows for chunk in chunks_of(row, first.settings)]
     assert 0 < len(offsets(found)) <= 9
     assert offsets(read_by_a_worker(first, partitions)) == offsets(found), "where Spark has lost the rows"
-    again = source(driver)  # of which Spark asks for partitions only, with what its log has
+    again = source(driver)  # Spark only requests partitions from this one, with offsets from its log.
     partitions, rows = again.rows(start, end)
     assert (rows is None) == (shards > 1), "a plan goes to the one task that stamps, and not to several"
     for row in rows or ():
@@ -138,7 +138,7 @@ def test_a_small_batch_is_handed_over_and_is_the_same_when_it_runs_again(
 
 
 def whole_rows(found: list[Chunk]) -> list[list[Any]]:
-    """All that the engine is given of each record."""
+    """Returns every field that the engine receives for each record."""
     rows = []
     for chunk in found:
         columns = (chunk.source, chunk.offset, chunk.timestamp_ms, chunk.crc, chunk.slice, chunk.topic)
@@ -148,7 +148,7 @@ def whole_rows(found: list[Chunk]) -> list[list[Any]]:
 
 
 def read_cold() -> None:
-    """In a process of its own, which is given the settings and what Spark's log has; prints each batch's rows."""
+    """Runs in a new process with the settings and Spark's log entries, and prints the rows of each batch."""
     settings, ends = SourceSettings.decode(sys.argv[1]), json.loads(sys.argv[2])
     for start, end in ends:
         reader = CutReader(settings)
@@ -161,7 +161,7 @@ def read_cold() -> None:
 def test_the_same_log_of_sparks_gives_the_same_rows_from_a_cold_worker(
     drive: Callable[..., Driver], source: Callable[[Driver], Source], new_topic: NewTopic, producer: KafkaProducer
 ) -> None:
-    """With slices, times and names, of batches that warm processes took up in the driver or a worker, one by one."""
+    """Compares slices, timestamps and names with those that warm processes read in the driver or in a worker."""
     a = new_topic("a", partitions=2)
     made = source(drive([a], topic_by="key"))
     ends, began_ms = [made.reader.initialOffset()], int(time.time() * 1000) - 10_000

@@ -1,4 +1,4 @@
-"""Where batches end, on a simulated log: against a planner that counts one by one, and by what people are promised."""
+"""Tests the planner on a simulated log, against a record-by-record reference and against its guarantees."""
 
 import random
 from collections.abc import Callable, Sequence
@@ -20,7 +20,7 @@ Place = tuple[int, int]
 
 @dataclass
 class SimLog:
-    """Partitions with the timestamps of their records; answers as Kafka does, by place in `sources`."""
+    """Partitions with record timestamps. It answers lookups as Kafka does, by index into `sources`."""
 
     records: dict[Place, list[int]] = field(default_factory=dict)
     sources: list[Place] = field(default_factory=list)
@@ -36,7 +36,7 @@ class SimLog:
         return next((offset for offset, t in enumerate(self.records[place]) if t >= time_ms), -1)
 
     def running(self, now_ms: int) -> dict[Place, list[int]]:
-        """The largest timestamp so far, not below -1, as Kafka tells negative ones not apart, nor later than now."""
+        """Returns running maxima, clamped to between -1 (Kafka does not distinguish negative times) and now."""
         return {
             place: [min(largest, now_ms) for largest in accumulate(times, max, initial=-1)][1:]
             for place, times in self.records.items()
@@ -47,7 +47,7 @@ class SimLog:
 
 
 class FastLog:
-    """The same by running maxima, for many records."""
+    """A faster simulated log for many records, which searches the running maxima."""
 
     def __init__(self, records: dict[Place, Ints]) -> None:
         self.sources = sorted(records)
@@ -66,7 +66,7 @@ class FastLog:
 def one_by_one(
     log: SimLog, waiting: PendingSamples, limit: int, now_ms: int, tie_order: list[int]
 ) -> list[tuple[Place, int]]:
-    """The twin: the first slice's records in order of running timestamp, then of ties; as many as the limit lets in."""
+    """The reference: the first slice's records by running timestamp and tie order, up to the limit."""
 
     running = log.running(now_ms)
 
@@ -80,7 +80,7 @@ def one_by_one(
 
 
 def times_of(rng: random.Random, count: int, kind: str) -> list[int]:
-    """Timestamps as producers give them."""
+    """Generates timestamps in patterns that real producers create."""
     start = NOW_MS - rng.choice([10, 5_000, 10**7, 10**9])
     steps: dict[str, Callable[[int], int]] = {
         "rising": lambda t: t + rng.randint(0, 50),
@@ -104,9 +104,9 @@ KINDS = ["rising", "coarse", "jumping", "falling", "future", "same", "zero", "no
 
 
 class Story:
-    """A log that grows, looks at it, and batches until all is taken. `taken` has (batch, slice) of each record.
+    """Grows a log, samples it and plans batches until none is left. `taken` has each record's (batch, slice).
 
-    In a wild one our clock jumps, back too, and what is remembered may be of some other batch.
+    In a wild run, the clock jumps in both directions, and the planner may get the hints of a different batch.
     """
 
     def __init__(self, seed: int, *, limit: int, remembers: bool = True, is_wild: bool = False) -> None:
@@ -201,7 +201,7 @@ class Story:
 def test_batches_are_what_counting_one_by_one_gives_and_looks_hold(
     seed: int, limit: int, remembers: bool, is_wild: bool
 ) -> None:
-    """In a slice in order of running timestamps; what an earlier look has is never behind what it has not."""
+    """A slice is taken in running timestamp order, and no record is taken before one from an earlier sample."""
     story = Story(seed, limit=limit, remembers=remembers, is_wild=is_wild)
     for _ in range(story.rng.randint(1, 4)):
         for _ in range(story.rng.choice([1, 1, 5])):
@@ -221,7 +221,7 @@ def test_batches_are_what_counting_one_by_one_gives_and_looks_hold(
 
 @given(st.integers(0, 2**32), st.integers(1, 40))
 def test_a_backlog_comes_in_the_order_of_running_timestamps(seed: int, limit: int) -> None:
-    """Exactly, over all of its batches: no event comes before one that is older by even a millisecond."""
+    """The order is exact across all batches: no event precedes one that is even a millisecond older."""
     story = Story(seed, limit=limit)
     story.grow(40)
     story.look()
@@ -248,7 +248,7 @@ def test_what_is_left_of_a_slice_is_finished_before_the_next_slice_begins() -> N
 
 
 def test_what_is_remembered_of_a_slice_that_has_grown_since_is_not_used() -> None:
-    """As when looks were thinned out: what came into the slice may be older than where the last batch ended."""
+    """This happens when samples are merged. The added records can be older than the end of the last batch."""
     log = SimLog(sources=[(0, 0), (0, 1)], records={(0, 0): [NOW_MS - 500 + o for o in range(100)], (0, 1): []})
     begin = BatchEnd(cut=0, order=-1, ends={0: (0, 0)})
     last = None
@@ -291,7 +291,7 @@ def test_what_is_remembered_holds_only_behind_its_batch_and_by_its_clock(
 def fast_story(
     records: dict[Place, Ints], limit: int, *, remembers: bool = True, most: int = 10_000
 ) -> list[PlannedBatch]:
-    """The first batches of a backlog in one look."""
+    """Plans the first batches of a backlog that is all in one sample."""
     log, looks = FastLog(records), SampleBuffer()
     looks.know(log.sources, [0] * len(log.sources))
     looks.add(log.ends(), began_ms=0, ended_ms=0)
@@ -354,7 +354,7 @@ def test_one_clock_far_ahead_is_now_and_not_later() -> None:
 
 
 def backlog(partitions: int, records: int, kind: str) -> dict[Place, Ints]:
-    """A week at an even rate, in bursts, or with seconds for clocks; partitions differ by up to a thousand times."""
+    """Generates a week of even, bursty or whole-second timestamps. Partition sizes differ by up to 1,000 times."""
     rng = np.random.default_rng(partitions)
     share = rng.pareto(1.0, partitions) + 0.01
     sizes = np.maximum(1, (records * share / share.sum()).astype(int))

@@ -1,4 +1,4 @@
-"""What may happen to a log, or to those who read it, between any two steps of the source."""
+"""Tests changes to a log, or to its readers, between any two steps of the source."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -36,7 +36,7 @@ def reader(request: pytest.FixtureRequest, broker: LocalBroker) -> Iterator[Rang
 
 
 def test_what_is_read_ahead_keeps_its_names(reader: RangeReader, broker: LocalBroker, new_topic: NewTopic) -> None:
-    """Each plan counts names anew, and what was kept from the plan before was counted by that one."""
+    """Each plan numbers the names afresh, and prefetched records have the numbers of the previous plan."""
     topic, count, step = new_topic("keys"), 6_000, 500
     producer: Any = Producer({"bootstrap.servers": broker.bootstrap_servers})
     for at in range(count):
@@ -64,7 +64,7 @@ def test_a_range_is_read_again_from_before_what_was_read_ahead(
 def test_a_topic_that_is_made_again_is_told_though_its_records_are_all_aborted(
     reader: RangeReader, broker: LocalBroker, new_topic: NewTopic, kafka_admin: KafkaAdminClient
 ) -> None:
-    """Then nothing comes of the range, and what the former topic had there would be missing without a word."""
+    """The read then returns no records, and the old topic's records in that range would be silently missing."""
     topic, world = new_topic("aborted"), World(broker.bootstrap_servers)
     world.write("none", [((topic, 0), b"v", 1)] * 9, outcome="abort")
     plan = plan_of(broker.bootstrap_servers, [whole(topic, 0, 0, 9, topic_id=str(UUID(int=1)))])
@@ -95,7 +95,7 @@ def test_a_topic_that_is_deleted_while_a_backlog_is_divided(
 def test_looks_that_were_made_one_count_as_one_in_the_figures(
     drive: Callable[..., Driver], new_topic: NewTopic
 ) -> None:
-    """A batch that takes long: the promise that the figures give must be that of its slices."""
+    """After a slow batch, the statistics must report the real width of the merged slices."""
     driver = drive([new_topic("long")])
     cutter = driver.cutter()
     begin = cutter.beginning()
@@ -114,7 +114,7 @@ def test_looks_that_were_made_one_count_as_one_in_the_figures(
 
 
 def test_values_of_control_records_count_for_what_may_be_kept(broker: LocalBroker, new_topic: NewTopic) -> None:
-    """A backlog of the largest requests, while what is wanted of another partition is late."""
+    """A backlog of maximum-size requests builds up while the records of another partition are late."""
     reader, place = NativeRangeReader(pool.client_settings(broker.bootstrap_servers, {})), (new_topic("control"), 0)
     reader._client.start(*place, 0)
     held = reader._held[place] = _Held("id", 0, 0, is_fetched=True)

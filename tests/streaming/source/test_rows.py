@@ -1,4 +1,4 @@
-"""What a row of the source holds: a chunk or a plan, and no passwords."""
+"""Tests the source's rows, which hold a chunk or a read plan and never a password."""
 
 import json
 import random

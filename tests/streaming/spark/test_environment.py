@@ -1,4 +1,4 @@
-"""Variables of another installation of Spark, Python or Java: left out on a local master, else refused by name."""
+"""Tests variables of other Spark, Python or Java installations: ignored with a local master, else validated."""
 
 import os
 import subprocess
@@ -27,7 +27,7 @@ FOREIGN = {
 
 @pytest.fixture
 def clean(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
-    """An environment without any of them, restored at the end."""
+    """Removes all of these variables from the environment, and restores them afterwards."""
     for name in installation.LEFT_OUT:
         monkeypatch.setenv(name, "")
         monkeypatch.delenv(name)
@@ -120,7 +120,7 @@ COMMANDS = {
 
 
 def command(name: str, new: Path, *flags: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Runs a command of ours to its end."""
+    """Runs a totalorder command to completion."""
     program = Path(sys.executable).with_name("totalorder")
     arguments = [str(new) if argument == "NEW" else argument for argument in COMMANDS[name]]
     return subprocess.run(

@@ -1,4 +1,4 @@
-"""Log lines of the source's process come out of the driver as they were meant."""
+"""Tests that the driver logs the lines from the source's process unchanged."""
 
 import subprocess
 import sys

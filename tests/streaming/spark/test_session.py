@@ -1,4 +1,4 @@
-"""What a session of the job begins with."""
+"""Tests the settings and the start-up of the job's Spark session."""
 
 import re
 import signal
@@ -112,7 +112,7 @@ def test_ctrl_c_while_java_starts_leaves_no_java_behind() -> None:
 
 @pytest.fixture
 def java() -> Iterator[subprocess.Popen[bytes]]:
-    """Stands for Spark's Java."""
+    """A process that stands in for Spark's JVM."""
     process = subprocess.Popen(["sleep", "600"])
     yield process
     process.kill()

@@ -1,4 +1,4 @@
-"""The client that does not wait, against pyspark's own, before a stand-in for Java that answers in turn."""
+"""Tests the pipelined client against pyspark's own, with a fake JVM that responds in request order."""
 
 import contextlib
 import socket
@@ -34,9 +34,9 @@ Step = tuple[str, Any]
 
 
 class Java:
-    """A state server: a value for each key, all requests noted; refuses those that `refuses` picks by their number.
+    """A fake state server that stores a value per key, records all requests and rejects those that `refuses` picks.
 
-    With the first of these, which it leaves without an answer if it is `mute`, its thread ends; the connection stays.
+    Its thread exits at the first rejection, without a response if it is `mute`. The connection stays open.
     """
 
     def __init__(self, path: str, refuses: Callable[[int], bool], *, mute: bool) -> None:
@@ -59,7 +59,7 @@ class Java:
     def _serve(self) -> None:
         connection, _ = self._listener.accept()
         self._listener.close()
-        # A client that has failed leaves without having read all answers.
+        # A client that has failed disconnects without reading all responses.
         with connection, connection.makefile("rb") as requests, contextlib.suppress(ConnectionError):
             while head := requests.read(8):
                 version, length = struct.unpack("!ii", head)
@@ -90,7 +90,7 @@ class Java:
 def connected(
     kind: type[StatefulProcessorApiClient], refuses: Callable[[int], bool] = lambda _: False, *, mute: bool = False
 ) -> Iterator[Any]:
-    """A client and the Java that it talks to."""
+    """Provides a client and the fake JVM that it is connected to."""
     with tempfile.TemporaryDirectory() as folder:
         path = str(Path(folder) / "s")
         java = Java(path, refuses, mute=mute)
@@ -104,7 +104,7 @@ def connected(
 
 
 def done(client: StatefulProcessorApiClient, steps: list[Step]) -> list[Any]:
-    """What the calls of one batch return, to its end."""
+    """Makes all the calls of one batch and returns their results."""
     value: Any = ValueStateClient(client, VALUE)
     client.get_value_state("part", VALUE, None)
     client.set_handle_state(HandleState.INITIALIZED)

@@ -1,4 +1,4 @@
-"""Whole frames against what pyspark's own serializer makes row by row."""
+"""Tests the whole-frame serializer against pyspark's own row-by-row serializer."""
 
 import io
 from typing import Any
@@ -35,7 +35,7 @@ def serializer_of() -> Any:
 
 
 def loaded(way: Any, batches: list[pa.RecordBatch]) -> Loaded:
-    """Everything that a serializer yields from a stream of Arrow batches, the frames of a key put together."""
+    """Returns everything that a serializer yields from the Arrow batches, with each key's frames concatenated."""
     serializer = serializer_of()
     stream = io.BytesIO()
     with pa.ipc.new_stream(stream, batches[0].schema) as writer:
@@ -68,7 +68,7 @@ def batch_of(rows: list[tuple[int, int, bytes, str]]) -> pa.RecordBatch:
 @settings(max_examples=60, deadline=None)
 @given(st.lists(ROWS, min_size=1, max_size=4))
 def test_the_same_rows_in_the_same_order(parts: list[list[tuple[int, int, bytes, str]]]) -> None:
-    """Keys are sorted, as Spark sorts them, and may go on from one Arrow batch into the next."""
+    """The keys are sorted, as in Spark, and a key can continue from one Arrow batch into the next."""
     ordered = sorted((row for part in parts for row in part), key=lambda row: row[0])
     sizes = iter([len(part) for part in parts])
     batches, done = [], 0
@@ -115,7 +115,7 @@ RECORDS = st.lists(
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(RECORDS, max_size=3), max_size=3))
 def test_the_same_bytes_are_written(groups: list[list[list[Any]]]) -> None:
-    """Groups of frames, some of them empty, as the processor makes them."""
+    """The input is groups of frames, some of them empty, as the processor produces them."""
     frames = [[pd.DataFrame(rows, columns=OUTPUT.names) for rows in group] for group in groups]
     assert written(dump_stream, frames) == written(DUMPED, frames)
 

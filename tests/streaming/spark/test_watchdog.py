@@ -1,4 +1,4 @@
-"""A job that stands still is told with growing pauses, and ends after a bound; one that moves goes on."""
+"""Tests that a stalled job is logged at growing intervals and ended at the timeout, and that a busy one is not."""
 
 import os
 import signal
@@ -23,7 +23,7 @@ from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
 
 
 class Clock:
-    """A time that a test sets."""
+    """A fake clock."""
 
     now_s = 1000.0
 
@@ -32,7 +32,7 @@ class Clock:
 
 
 def seen(bound_s: float, sights: list[JobObservation]) -> tuple[list[tuple[str, float]], list[int]]:
-    """One sight a second: what is said and for how long it stood, and at which seconds it must end."""
+    """Makes one observation per second. Returns the log events with stall lengths, and the seconds of the errors."""
     clock, ends = Clock(), []
     with capture_logs() as logs:
         standstill = StallDetector(structlog.get_logger(), bound_s, clock)
@@ -68,7 +68,7 @@ def test_what_has_nothing_to_do_stands_nowhere() -> None:
 
 
 def test_a_time_in_which_nobody_looked_does_not_count() -> None:
-    """The machine was asleep, and all of the job with it."""
+    """The whole machine was suspended, including the job."""
     clock = Clock()
     with capture_logs():
         standstill = StallDetector(structlog.get_logger(), 20, clock)
@@ -105,7 +105,7 @@ def test_the_error_says_what_where_and_what_to_do() -> None:
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 40)), max_size=12), st.integers(5, 60))
 def test_it_ends_exactly_where_one_mark_lasts_for_the_bound(marks: list[tuple[int, int]], bound_s: int) -> None:
-    """Twin: the seconds one after the other, each compared with all before it. Mark 0 is rest."""
+    """The reference compares each second with all earlier ones. Mark 0 means that the job is idle."""
     seconds = [mark for mark, lasts in marks for _ in range(lasts)]
     sights = [JobObservation(where="a task", mark=mark) if mark else REST for mark in seconds]
     expected = []
@@ -138,7 +138,7 @@ def test_where_a_batch_is(status: Status, where: str | None) -> None:
     assert status.where == where
 
 
-# A process that has a daemon, which has a worker, as Spark's Java has them.
+# A process with a daemon that has a worker, like Spark's JVM.
 _WORKER = "import sys\nwhile sys.stdin.readline(): print('.', flush=True)"
 _DAEMON = f"import subprocess, sys; raise SystemExit(subprocess.call([sys.executable, '-c', {_WORKER!r}]))"
 _JAVA = f"import subprocess, sys; raise SystemExit(subprocess.call([sys.executable, '-c', {_DAEMON!r}, 'daemon']))"
@@ -146,7 +146,7 @@ _JAVA = f"import subprocess, sys; raise SystemExit(subprocess.call([sys.executab
 
 @pytest.fixture
 def family() -> Iterator[subprocess.Popen[str]]:
-    """The eldest of three processes; what is written to it the youngest answers."""
+    """Starts three nested processes and returns the outermost. The innermost responds to its input."""
     with subprocess.Popen(
         [sys.executable, "-c", _JAVA],
         stdin=subprocess.PIPE,
@@ -156,7 +156,7 @@ def family() -> Iterator[subprocess.Popen[str]]:
         start_new_session=True,
     ) as java:
         yield java
-        with suppress(ProcessLookupError):  # all are gone
+        with suppress(ProcessLookupError):  # All of them have exited.
             os.killpg(java.pid, signal.SIGKILL)
 
 
@@ -168,7 +168,7 @@ def speak(java: subprocess.Popen[str]) -> None:
 
 
 def test_a_session_that_is_just_taken_down_says_nothing_of_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its parts go one after the other, in another thread; who asks goes on."""
+    """Another thread shuts down the session's parts one by one. The polling thread must survive that."""
     monkeypatch.setattr(SparkContext, "_active_spark_context", object())
     assert ask(cast(StreamingQuery, object())) == Status()
 
@@ -199,7 +199,7 @@ def test_of_a_process_that_is_gone_nothing_is_told() -> None:
 
 
 class Job:
-    """A job as its watch sees it, that waits for a worker."""
+    """A fake job for the watchdog, which is waiting for a worker."""
 
     def __init__(self) -> None:
         self.abandoned: list[Error] = []

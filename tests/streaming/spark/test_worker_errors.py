@@ -1,4 +1,4 @@
-"""Errors on their way from a worker through Spark's messages."""
+"""Tests how errors travel from a worker to the driver in Spark's messages."""
 
 import re
 from pathlib import Path
@@ -132,7 +132,7 @@ def test_only_what_may_pass_is_tried_again() -> None:
 
 
 class OfQuery(Exception):
-    """A query's failure as pyspark tells it: the trace is the cause's."""
+    """A query failure as pyspark raises it, with the stack trace on its cause."""
 
     def __init__(self, trace: str) -> None:
         super().__init__(SPARK.format("(no cause message)"))

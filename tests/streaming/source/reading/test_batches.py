@@ -1,4 +1,4 @@
-"""From chunks to the engine's batch: however a batch is cut into chunks, and in whatever order they come."""
+"""Tests that chunks combine into the same batch, however the batch is split and in whatever order they arrive."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ def batch(parts: list[list[Row]], topic_by: str = "key") -> Batch:
 
 
 def rows_of(found: Batch) -> list[Row]:
-    """The batch as rows again, in order of place."""
+    """Converts the batch back to rows, sorted by their location in Kafka."""
     names = [*found.topics, ""]
     return [
         Row(

@@ -1,4 +1,4 @@
-"""Packing and unpacking of columns, and what is refused."""
+"""Tests the encoding and decoding of chunks, and the rejection of invalid ones."""
 
 import json
 import struct
@@ -22,7 +22,7 @@ def ints(values: Any) -> Any:
 
 @st.composite
 def made(draw: st.DrawFn) -> Chunk:
-    """Chunks of any kind, small and of a size at which columns are packed narrowly."""
+    """Draws arbitrary chunks, both small ones and ones large enough to use narrow column types."""
     rows = draw(st.one_of(st.integers(0, 20), st.just(600)))
     names, count = draw(st.lists(TEXTS, max_size=4)), draw(st.integers(1, 3))
     sources = [Source(draw(TEXTS), draw(TEXTS), draw(st.integers(0, 2**31 - 1))) for _ in range(count)]
@@ -61,7 +61,7 @@ def test_what_was_packed_comes_back(chunk: Chunk) -> None:
 
 @given(made(), st.data())
 def test_damage_is_told_or_harmless(chunk: Chunk, data: st.DataObject) -> None:
-    """Whatever comes back from other bytes has the form that it must have; all else is a StateError."""
+    """Decoding damaged bytes must either return a well-formed chunk or raise StateError."""
     packed = bytearray(encode(chunk))
     for _ in range(data.draw(st.integers(1, 3))):
         packed[data.draw(st.integers(0, len(packed) - 1))] = data.draw(st.integers(0, 255))

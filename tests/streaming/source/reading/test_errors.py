@@ -1,4 +1,4 @@
-"""What a client said is kept for whoever waits in vain, and the reason is not lost to a mere count of brokers."""
+"""Tests that a timeout error includes the client's last error, and that a count of brokers does not replace it."""
 
 from confluent_kafka import KafkaError
 

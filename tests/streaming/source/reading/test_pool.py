@@ -1,4 +1,4 @@
-"""Which way of reading is taken."""
+"""Tests the choice between the native reader and the Python reader."""
 
 from collections.abc import Iterator
 
@@ -31,7 +31,7 @@ def test_the_installed_library_can_be_called() -> None:
 
 
 def test_another_library_is_read_the_plain_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that is not the library that confluent-kafka has loaded; a log line says so once."""
+    """The library is not the one that confluent-kafka loaded. The fallback is logged once."""
     ffi.library.cache_clear()
     monkeypatch.setattr(confluent_kafka, "libversion", lambda: ("2.0.0", 0x020000FF))
     try:

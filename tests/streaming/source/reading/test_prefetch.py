@@ -1,4 +1,4 @@
-"""Small batches read in the driver's process on a real broker: the same rows as a worker reads, or the same error."""
+"""Tests on a real broker that prefetching a small batch gives the same rows, or the same error, as a worker."""
 
 from collections.abc import Callable, Iterator
 

@@ -1,4 +1,4 @@
-"""Exact ranges read from a real broker: every committed record once, in order, whatever the way of reading."""
+"""Tests on a real broker that both readers return every committed record of a range once and in order."""
 
 import random
 import time
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.broker
 KINDS: list[Callable[[dict[str, str]], RangeReader]] = [PythonRangeReader, NativeRangeReader]
 PARTITIONS = 3
 NOW_MS = int(time.time() * 1000) - 10_000_000
-"""Not so long ago that the broker would remove such records: retention goes by their times."""
+"""A time that is recent enough for retention, which uses record timestamps, to keep the records."""
 
 
 def make(kind: Callable[[dict[str, str]], RangeReader], servers: str) -> RangeReader:
@@ -44,7 +44,7 @@ def warm(broker: LocalBroker) -> Iterator[list[RangeReader]]:
 
 @pytest.fixture(scope="module")
 def written(broker: LocalBroker, kafka_admin: object, _unique: Iterator[int]) -> World:
-    """Two topics of three partitions with runs of records by all codecs, and transactions of both kinds."""
+    """Two topics of three partitions, with records in every codec and with committed and aborted transactions."""
     chance = random.Random(17)
     world = World(broker.bootstrap_servers)
     topics = [f"mixed-{next(_unique)}" for _ in range(2)]
@@ -72,7 +72,7 @@ def test_the_world_has_what_is_to_be_read(written: World) -> None:
 
 @st.composite
 def stories(draw: st.DrawFn, world: World) -> list[ReadPlan]:
-    """Plans one after the other: most partitions are read on, some from anywhere, some not at all."""
+    """Draws a series of plans. Most partitions continue where they ended, some jump, and some are left out."""
     at = dict.fromkeys(sorted(world.ends), 0)
     plans = []
     for _ in range(draw(st.integers(1, 6))):
@@ -95,7 +95,7 @@ def stories(draw: st.DrawFn, world: World) -> list[ReadPlan]:
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(data=st.data())
 def test_any_ranges_in_any_order(written: World, warm: list[RangeReader], data: st.DataObject) -> None:
-    """Warm readers, which have read anything before, give what the log has; both give equal rows."""
+    """Both readers return exactly the records in the log, regardless of what they read before."""
     for plan in data.draw(stories(written)):
         for each in warm:
             assert rows_of(chunks(plan, each)) == written.expected(plan), type(each).__name__

@@ -1,4 +1,4 @@
-"""What a log may hold besides plain records, and what may happen to it while it is read; each read both ways."""
+"""Tests both readers with unusual log contents, and with logs that change while they are read."""
 
 import random
 import time
@@ -32,9 +32,9 @@ Kind = Callable[[dict[str, str]], RangeReader]
 KINDS: list[Kind] = [PythonRangeReader, NativeRangeReader]
 NewTopic = Callable[..., str]
 NOW_MS = int(time.time() * 1000) - 10_000_000
-"""Not so long ago that the broker would remove such records: retention goes by their times."""
+"""A time that is recent enough for retention, which uses record timestamps, to keep the records."""
 LONG_S = 1_000.0
-"""Longer than a test may take: what ends, ended for another reason."""
+"""A timeout longer than any test, so that it can never be the reason why a read ends."""
 
 
 @pytest.fixture(params=KINDS)
@@ -174,7 +174,7 @@ def test_topic_by_header(reader: RangeReader, broker: LocalBroker, new_topic: Ne
 def test_a_header_whose_name_is_not_utf8_is_read_or_named(
     reader: RangeReader, broker: LocalBroker, new_topic: NewTopic
 ) -> None:
-    """Behind so many that Python has compiled the way there: it then looks less closely at what C returns."""
+    """The header follows enough records for Python to specialize the call, which then checks C results less."""
     topic, count = new_topic("headers"), 100
     with kafka_clients.producer(broker.bootstrap_servers) as producer:
         for odd in (*[()] * count, ((NotUtf8("name"), b""),)):
@@ -280,7 +280,7 @@ def test_a_backlog_is_read_ahead_and_what_is_not_asked_for_is_let_go(
 def test_what_is_kept_is_bounded(
     world: World, broker: LocalBroker, new_topic: NewTopic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One partition has a backlog, of the other one record is wanted, which comes late."""
+    """One partition has a backlog. The plan needs one record from the other, and that record arrives late."""
     monkeypatch.setattr(native, "MAX_KEPT", 3_000)
     topic = new_topic("kept", partitions=2)
     world.write("none", rows(topic, 60_000))
@@ -296,7 +296,7 @@ def test_what_is_kept_is_bounded(
 def test_a_topic_that_was_created_again(
     world: World, reader: RangeReader, new_topic: NewTopic, kafka_admin: KafkaAdminClient
 ) -> None:
-    """What was read ahead under the old id is not taken for the new one's, though the offsets are the same."""
+    """Records prefetched under the old topic id must not be used for the new topic, even at the same offsets."""
     topic = new_topic("again")
     world.write("none", rows(topic, 4_000))
     plan = plan_of(world.servers, [whole(topic, 0, 0, 10, topic_id="old")])
@@ -351,7 +351,7 @@ def test_one_reader_for_the_same_settings(broker: LocalBroker) -> None:
         pool.close()
 
 
-# --- with a broker of its own -----------------------------------------------------------------------------------------
+# --- with a dedicated broker ------------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -420,7 +420,7 @@ def test_gaps_of_compaction(kind: Kind, own_broker: LocalBroker, unique_name: An
     def offsets() -> list[int]:
         return [row.offset for row in rows_of(chunks(plan, reader))]
 
-    # All but the last segment, of 230 records: as long as another one is left, the log may change while it is read.
+    # Wait for all segments but the last (230 records). Until then, the log can change while it is read.
     wait_until(lambda: len(offsets()) < 300, "the log is compacted", bound_s=60)
     kept = offsets()
     assert kept[-1] == count - 1

@@ -1,4 +1,4 @@
-"""Many partitions that are read a little at a time: what is paused goes on, at once and from where it was."""
+"""Tests small reads from many partitions: a paused partition must resume promptly and at the right offset."""
 
 import random
 import time
@@ -15,7 +15,7 @@ from totalorder.streaming.source.reading.ranges import ReadPlan
 NewTopic = Callable[..., str]
 NOW_MS = int(time.time() * 1000) - 10_000_000
 SILENCE_S = 20.0
-"""What is never fetched again is told of before the test's own time is over."""
+"""Short enough that a partition that is never fetched again raises an error before the test times out."""
 
 
 def reader_of(broker: LocalBroker) -> NativeRangeReader:
@@ -23,7 +23,7 @@ def reader_of(broker: LocalBroker) -> NativeRangeReader:
 
 
 class Noting:
-    """A client of librdkafka's, and which of its calls were made: name and partitions."""
+    """Wraps a librdkafka client and records the name and the partitions of each call."""
 
     def __init__(self, reader: NativeRangeReader) -> None:
         self.calls: list[tuple[str, list[Place]]] = []
@@ -39,19 +39,19 @@ class Noting:
         return noted
 
     def taken(self, name: str) -> list[list[Place]]:
-        """The partitions of each call of the name."""
+        """Returns the partitions of each call with this name."""
         return [places for called, places in self.calls if called == name]
 
 
 class Live:
-    """Partitions that are written to as they are read; `behind` has where batches ended."""
+    """Partitions that receive writes while they are read. `behind` holds the offsets that batches have reached."""
 
     def __init__(self, world: World, places: list[Place], chance: random.Random) -> None:
         self.world, self.places, self.chance = world, places, chance
         self.behind = dict.fromkeys(places, 0)
 
     def plan(self, most: int) -> ReadPlan:
-        """Writes to some partitions, and plans all that nobody has read: now and then as aborted or committed."""
+        """Writes to some partitions, sometimes in committed or aborted transactions, and plans all unread records."""
         chosen = self.chance.sample(self.places, self.chance.randint(1, most))
         count = self.chance.choice([len(chosen), 3 * len(chosen)])
         rows = [(self.chance.choice(chosen), self.chance.randbytes(9), NOW_MS) for _ in range(count)]
@@ -83,7 +83,7 @@ def readers(broker: LocalBroker) -> Iterator[list[NativeRangeReader]]:
 
 @pytest.mark.broker
 def test_each_batch_brings_what_came_whoever_read_the_one_before(live: Live, readers: list[NativeRangeReader]) -> None:
-    """As workers do: one has most batches, another some, and then finds its partitions further than it left them."""
+    """As with Spark's workers, one reader gets most batches and finds that another has advanced its partitions."""
     for _ in range(60):
         plan = live.plan(60)
         reader = live.chance.choice([readers[0], readers[0], readers[0], readers[1]])
@@ -126,7 +126,7 @@ def test_a_partition_that_was_paused_is_read_from_anywhere(live: Live, readers: 
 def test_what_no_plan_had_for_long_is_let_go_and_read_again_when_it_is_wanted(
     live: Live, readers: list[NativeRangeReader]
 ) -> None:
-    """Topics come and go for as long as a worker lives."""
+    """Topics are created and deleted throughout a worker's life."""
     world, reader, (gone, kept) = live.world, readers[0], (live.places[0], live.places[-1])
 
     def come_and_be_read(*places: Place) -> None:
@@ -149,7 +149,7 @@ def test_what_no_plan_had_for_long_is_let_go_and_read_again_when_it_is_wanted(
 
 
 def test_of_each_broker_one_partition_is_started_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each broker has a thread that fetches from it, and sleeps unless it is woken up."""
+    """librdkafka has one fetcher thread per broker, which sleeps until it is woken."""
     reader = NativeRangeReader({"bootstrap.servers": "127.0.0.1:1", "log_level": "0"})
     calls: list[tuple[str, object]] = []
     for name in ("start", "stop", "resume"):

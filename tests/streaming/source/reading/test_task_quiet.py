@@ -1,4 +1,4 @@
-"""What a worker asks and says while nothing comes of what it is to read; both ways of reading."""
+"""Tests the topic id checks and the errors of both readers while the requested records do not arrive."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -20,7 +20,7 @@ from totalorder.streaming.source.reading.topic_ids import present_ids
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]
 LONG_S = 1_000.0
-"""Longer than a test may take: what ends, ended for another reason."""
+"""A timeout longer than any test, so that it can never be the reason why a read ends."""
 
 
 @pytest.fixture(params=[PythonRangeReader, NativeRangeReader])
@@ -43,7 +43,7 @@ def ids_of(admin: KafkaAdminClient, topic: str) -> str:
 def test_a_topic_that_is_deleted_while_it_is_read_is_told_long_before_silence_is_over(
     world: World, reader: RangeReader, new_topic: NewTopic, kafka_admin: KafkaAdminClient, again: bool
 ) -> None:
-    """Made again, it is empty, and its offsets are told to be out of range."""
+    """A recreated topic is empty, so the broker reports the planned offsets as out of range."""
     topic, other = new_topic("gone"), new_topic("beside")
     world.write("none", [((topic, 0), b"v", 1)] * 3)
     topic_id = ids_of(kafka_admin, topic)
@@ -54,7 +54,7 @@ def test_a_topic_that_is_deleted_while_it_is_read_is_told_long_before_silence_is
     def deleting(plan: ReadPlan) -> dict[str, str | None]:
         nonlocal asked
         asked += 1
-        if asked == 1:  # the reader has what there is, and waits for one record more of each
+        if asked == 1:  # The reader has all existing records and waits for one more per partition.
             kafka_admin.delete_topics([topic])
             if again:
                 kafka_admin.create_topics({topic: {"num_partitions": 1}})
@@ -68,7 +68,7 @@ def test_a_topic_that_is_deleted_while_it_is_read_is_told_long_before_silence_is
 
 
 def test_what_one_answer_says_is_asked_again(world: World, reader: RangeReader, new_topic: NewTopic) -> None:
-    """By turns a broker that lags does not know the topic, and another one does; then the record comes."""
+    """A lagging broker that does not know the topic alternates with one that does. Then the record arrives."""
     topic = new_topic("lags")
     plan = plan_of(world.servers, [whole(topic, 0, 0, 1)], silence_s=LONG_S)
     asked = 0
@@ -105,7 +105,7 @@ def test_brokers_that_do_not_answer_are_silent_as_long_as_the_plan_bears(
 def test_what_comes_while_it_is_asked_is_taken(
     world: World, reader: RangeReader, new_topic: NewTopic, count: int, silence_s: float
 ) -> None:
-    """Though the question took longer than silence is borne, or several did that had an answer each."""
+    """This holds even if one check, or several successful ones together, took longer than the read timeout."""
     topic, began_s = new_topic("late"), time.monotonic()
     plan = plan_of(world.servers, [whole(topic, 0, 0, count)], silence_s=silence_s)
 

@@ -1,4 +1,4 @@
-"""Reading from a broker that asks for a login, for TLS, and for both; settings in Java's names."""
+"""Tests reading from a broker that requires SASL, TLS or both, with the Java client's setting names."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -83,7 +83,7 @@ def test_what_fits_reads(kind: Callable[[dict[str, str]], RangeReader], secure: 
 
 
 def test_scram_reads_looks_and_writes(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:
-    """The looker's questions go by kafka-python, the rest by librdkafka."""
+    """The sampler's requests use kafka-python, and everything else uses librdkafka."""
     secure.add_scram_user("bob", "s3cret word")
     given = scram("s3cret word")
     asked = MetadataClient(secure.login, given, timeout_s=30)
@@ -99,7 +99,7 @@ def test_scram_reads_looks_and_writes(kind: Callable[[dict[str, str]], RangeRead
 
 
 def test_a_key_store_is_read(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:
-    """The broker asks for no client's certificate: what can be seen is that the file opens by its password alone."""
+    """The broker requires no client certificate, so this only checks that the file needs its password to open."""
     settings = {"security.protocol": "SSL", "ssl.truststore.location": str(secure.certificate)}
     settings |= {"ssl.keystore.location": str(secure.data_dir / "broker.p12")}
     assert read(kind, secure.tls, settings | {"ssl.keystore.password": "changeit"}, LONG_S) == 1

@@ -1,4 +1,4 @@
-"""The log of looks against a twin that keeps every look whole, and the promise that it makes."""
+"""Tests the sample buffer against a reference that stores every sample in full, and tests its guarantee."""
 
 import random
 from collections.abc import Callable
@@ -28,7 +28,7 @@ def look(log: SampleBuffer, *ends: int, at_ms: float = 0.0) -> bool:
 
 
 def slices(waiting: PendingSamples) -> list[dict[Place, int]]:
-    """Of each look, where it ends in what had advanced."""
+    """Returns, for each sample, the end offsets of the partitions that advanced."""
     result, first = [], 0
     for size in waiting.sizes.tolist():
         rows = range(first, first + size)
@@ -40,7 +40,7 @@ def slices(waiting: PendingSamples) -> list[dict[Place, int]]:
 
 
 class WholeLooks:
-    """The twin: every look with all its ends; what waits is told by walking over them."""
+    """The reference implementation: stores all end offsets of every sample and scans them for pending records."""
 
     def __init__(self) -> None:
         self.starts: dict[Place, int] = {}
@@ -59,7 +59,7 @@ class WholeLooks:
         return result
 
     def most(self, place: Place) -> int:
-        """How far any look, or batch, has come."""
+        """Returns the highest offset that any sample or batch has reached."""
         ends = (ends.get(place, 0) for ends in (self.starts, self.taken, *self.looks))
         return max(ends)
 
@@ -72,7 +72,7 @@ def batch_end(cut: int, ends: dict[Place, int]) -> BatchEnd:
 
 
 class Story:
-    """The same happens to log and twin, in an order that the seed gives."""
+    """Applies the same seeded random operations to the buffer and to the reference."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -104,7 +104,7 @@ class Story:
         self.twin.looks.append(seen)
 
     def take(self) -> None:
-        """A batch takes some whole slices, or a part of the first one."""
+        """Simulates a batch that takes some whole slices, or part of the first slice."""
         waiting = self.twin.since(self.begins)
         if not waiting:
             return
@@ -146,7 +146,7 @@ class Story:
             assert self.log.seen(number) == most
 
     def compare_without(self, waiting: PendingSamples) -> None:
-        """As if some topics had never advanced."""
+        """Checks that `without` gives the same result as if those topics had never advanced."""
         gone = {number for number in range(9) if self.rng.random() < 0.3}
         rest = [{p: e for p, e in news.items() if p[0] not in gone} for news in slices(waiting)]
         found = waiting.without(gone)
@@ -283,7 +283,7 @@ def test_more_partitions_than_advances_still_leave_one_look() -> None:
 def test_what_is_published_later_than_the_longest_period_after_another_is_in_a_later_slice(
     seed: int, room: int
 ) -> None:
-    """Each partition of a look is seen at its own moment of the look; an event is acknowledged when it is published."""
+    """A sample reads each partition at a different moment. An event is acknowledged as soon as it is published."""
     rng = random.Random(seed)
     log = a_log(*((0, p) for p in range(3)), max_looks=room)
     look(log, 0, 0, 0, at_ms=-1)

@@ -1,4 +1,4 @@
-"""What makes a look, who is asked for what, and how often: the pure part, beside a dumb twin."""
+"""Tests the pure sampling rules (routing, completeness and intervals), partly against a simple reference."""
 
 import math
 import random
@@ -49,7 +49,7 @@ def looked(ends: Ends, now_s: float, *answers: tuple[list[int], Offsets]) -> Off
     return ends.judge(now_s + 0.001)
 
 
-# --- who is asked for what --------------------------------------------------------------------------------------------
+# --- routing ----------------------------------------------------------------------------------------------------------
 
 
 def test_partitions_go_to_their_leaders() -> None:
@@ -63,7 +63,7 @@ def test_partitions_go_to_their_leaders() -> None:
     )
     asked = [*sources(6), *sources(1, "other"), *sources(1, "absent"), *sources(1, "torn")]
     found = routes(asked, cluster)
-    # 3 has no leader, 4 one that nobody knows, 5 is not known yet, 6 has another id, 7 is not there, 8 cannot be told.
+    # 3 has no leader, 4 an unknown one. 5 is not known yet, 6 has another id, 7 is missing, and 8 has an error.
     assert found.led == {LEADERS[1]: [0, 2], LEADERS[2]: [1]}
     assert found.gone == [6, 7]
 
@@ -90,7 +90,7 @@ def test_each_place_is_asked_of_one_broker_at_most(seed: int) -> None:
         assert leading == ([LEADERS[leader]] if is_there and leader in LEADERS else [])
 
 
-# --- what makes a look ------------------------------------------------------------------------------------------------
+# --- complete samples -------------------------------------------------------------------------------------------------
 
 
 def test_a_look_where_nothing_moved_has_the_same_ends() -> None:
@@ -108,7 +108,7 @@ def test_a_look_where_nothing_moved_has_the_same_ends() -> None:
     assert seen[0] is seen[1] is seen[2]
     assert seen[3] is not None
     assert seen[3].tolist() == [5, 7]
-    assert seen[4] is None  # 7 fell to 6
+    assert seen[4] is None  # The end offset fell from 7 to 6.
     with pytest.raises(ValueError, match="read-only"):
         seen[0][0] = 1
 
@@ -159,7 +159,7 @@ def test_places_that_are_gone_hold_nothing_back() -> None:
     look = looked(ends, 1.0, ([0], told([3])))
     assert look is not None
     assert look.silent == {1}
-    ends.confirm([], 2.0)  # a broker had not heard yet of it
+    ends.confirm([], 2.0)  # One broker did not know about the topic yet.
     assert looked(ends, 1.0 + PATIENCE_S / 2, ([0], told([3]))) is None
 
 
@@ -170,7 +170,7 @@ def test_an_end_that_falls_is_an_error_only_when_it_stays_so_and_the_id_too() ->
     assert looked(ends, 2.0, ([0], told([4]))) is None
     ends.confirm([], 2.0 + FALL_S - 0.1)
     ends.confirm([0], 2.0 + FALL_S)
-    assert looked(ends, 3.0, ([0], told([5]))) is not None  # it has risen again
+    assert looked(ends, 3.0, ([0], told([5]))) is not None  # The end offset has risen again.
     ends.confirm([], 9.0)
     looked(ends, 10.0, ([0], told([4])))
     looked(ends, 11.0, ([0], told([3])))
@@ -190,7 +190,7 @@ def test_what_former_leaders_say_and_errors_are_no_fall() -> None:
     assert look is not None
     assert not look.silent
     look = looked(ends, 7.0 + PATIENCE_S, ([0, 1], told([6, 7], epochs=[7, 6])))
-    assert look is None  # an answer without an epoch has not made the known one less
+    assert look is None  # A response without an epoch has not lowered the known epoch.
 
 
 def test_what_does_not_pass_is_an_error() -> None:
@@ -204,7 +204,7 @@ def test_what_does_not_pass_is_an_error() -> None:
 
 @given(SEEDS)
 def test_looks_are_those_of_a_dumb_twin(seed: int) -> None:
-    """Attempts with answers, errors, falls, stale leaders and silence; the twin has a few words for each place."""
+    """Runs attempts with responses, errors, falling offsets, stale leaders and timeouts against a simple model."""
     chance = random.Random(seed)
     count = chance.randrange(1, 7)
     cut = chance.randrange(count + 1)
@@ -251,7 +251,7 @@ def test_looks_are_those_of_a_dumb_twin(seed: int) -> None:
             assert look.silent == set(range(count)) - good.keys()
 
 
-# --- how often --------------------------------------------------------------------------------------------------------
+# --- intervals --------------------------------------------------------------------------------------------------------
 
 
 def test_the_period_is_the_least_while_records_come_and_grows_when_none_do() -> None:
@@ -299,7 +299,7 @@ def test_figures_are_of_the_last_minute() -> None:
     assert figures.longest_period_ms == pytest.approx(3000)
     assert figures.longest_ms == pytest.approx(200)
     assert figures.processor_share == pytest.approx(0.5 / 4)
-    assert minute.figures(110.0).longest_period_ms == pytest.approx(7000)  # no look since
+    assert minute.figures(110.0).longest_period_ms == pytest.approx(7000)  # There has been no sample since.
     for second in range(104, 200):
         minute.add_look(float(second), second + 0.01, 0)
     figures = minute.figures(199.5)

@@ -1,4 +1,4 @@
-"""The looker on a real broker: its looks are what kafka-python's own client tells, and faults of brokers are borne."""
+"""Tests the sampler on a real broker: it agrees with kafka-python's client, and it tolerates broker faults."""
 
 import random
 import time
@@ -45,7 +45,7 @@ def questions(broker: LocalBroker) -> Iterator[MetadataClient]:
 def looking(
     servers: str, sources: list[Source], kafka: Mapping[str, str] | None = None, **settings: Any
 ) -> Iterator[Any]:
-    """A looker that watches these, with its looks as `looks`."""
+    """Runs a sampler on these partitions and collects its samples in `looks`."""
     looks: list[OffsetSample] = []
     options: dict[str, Any] = {"on_look": looks.append, "look_patience_ms": PATIENCE_MS} | settings
     looker = OffsetSampler(servers, kafka or {}, **options)
@@ -89,7 +89,7 @@ def ends_become(looker: OffsetSampler, ends: list[int]) -> None:
     wait_until(is_so, f"a look with ends {ends[:20]}")
 
 
-# --- ends -------------------------------------------------------------------------------------------------------------
+# --- end offsets ------------------------------------------------------------------------------------------------------
 
 
 def test_looks_are_what_kafka_pythons_admin_tells(
@@ -115,7 +115,7 @@ def test_looks_are_what_kafka_pythons_admin_tells(
 def test_what_is_published_after_an_acknowledgement_and_a_look_is_not_in_the_looks_before(
     broker: LocalBroker, questions: MetadataClient, new_topic: Callable[..., str]
 ) -> None:
-    """The guarantee of looks: a child that comes a look after its parent's acknowledgement is in none before it."""
+    """The guarantee: an effect sent one sample after its cause was acknowledged is never in an earlier sample."""
     parents, children = sources = sources_of(questions, new_topic("parents"), new_topic("children"))
     with (
         looking(broker.bootstrap_servers, sources) as (looker, looks),
@@ -124,7 +124,7 @@ def test_what_is_published_after_an_acknowledgement_and_a_look_is_not_in_the_loo
         ends_become(looker, [0, 0])
         for _ in range(20):
             producer.send(parents.topic, b"x").get(timeout=30)
-            begun = len(looks) + 2  # the look that begins after the acknowledgement, at the latest
+            begun = len(looks) + 2  # This sample is certain to start after the acknowledgement.
             wait_until(lambda: len(looks) >= begun, "two looks more")  # noqa: B023
             producer.send(children.topic, b"x").get(timeout=30)
         ends_become(looker, [20, 20])
@@ -169,7 +169,7 @@ def test_a_thousand_partitions(
         assert questions.ends([(source.topic, source.partition) for source in sources]).tolist() == ends
 
 
-# --- what is watched --------------------------------------------------------------------------------------------------
+# --- the set of sampled partitions ------------------------------------------------------------------------------------
 
 
 def test_partitions_that_grow_and_sources_that_change(
@@ -221,7 +221,7 @@ def test_a_deleted_topic_is_silent_and_a_recreated_one_another_source(
 def test_an_end_that_falls_is_an_error(
     broker: LocalBroker, questions: MetadataClient, new_topic: Callable[..., str]
 ) -> None:
-    """Offset 7 was seen by the job that ran before."""
+    """An earlier run of the job saw offset 7."""
     topic = new_topic("cut-short")
     publish(broker.bootstrap_servers, {(topic, 0): 3})
     with looking(broker.bootstrap_servers, []) as (looker, looks):
@@ -246,7 +246,7 @@ def test_an_error_of_who_takes_the_looks_ends_them(
             looker.newest()
 
 
-# --- questions --------------------------------------------------------------------------------------------------------
+# --- metadata and offset requests -------------------------------------------------------------------------------------
 
 
 def test_topics_are_told_as_kafka_python_tells_them(
@@ -276,7 +276,7 @@ def test_offsets_for_times(broker: LocalBroker, questions: MetadataClient, new_t
 def test_offsets_for_times_are_those_of_a_plain_search_whatever_times_a_log_has(
     broker: LocalBroker, questions: MetadataClient, new_topic: Callable[..., str]
 ) -> None:
-    """Backlogs are divided by them. Times rise, fall, jump and stand still, in several segments and by every codec."""
+    """These lookups split backlogs. Timestamps rise, fall, jump and repeat, across segments and in every codec."""
     chance, now_ms = random.Random(2), int(time.time() * 1000)
     any_time = {"retention_ms": "-1", "message_timestamp_after_max_ms": str(2**62)}
     topic = new_topic("times", segment_bytes=str(1 << 20), **any_time)
@@ -306,7 +306,7 @@ def test_questions_to_nobody_end() -> None:
     asked.close()
 
 
-# --- brokers that are away --------------------------------------------------------------------------------------------
+# --- unreachable brokers ----------------------------------------------------------------------------------------------
 
 
 def with_topic(own: LocalBroker, partitions: int = 2) -> list[Source]:
@@ -328,7 +328,7 @@ def test_a_frozen_broker_holds_looks_back_for_a_while_and_is_silent_then(own: Lo
         with frozen(own):
             wait_until(lambda: looks[-1].silent == {0, 1}, "a look without the broker")
             assert looks[-1].ends.tolist() == [3, 0]
-            # The last silence: a broker that is slow to let the looker in has been silent before.
+            # Use the last outage. A broker that accepts the connection slowly causes an earlier one.
             *_, (whole, first) = (pair for pair in pairwise(looks) if pair[1].silent and not pair[0].silent)
             assert first.ended_s - whole.ended_s >= PATIENCE_MS / 1000
             assert looker.figures().longest_ms >= PATIENCE_MS * 0.9
@@ -345,7 +345,7 @@ def test_a_stop_while_the_broker_is_frozen_is_quick(own: LocalBroker) -> None:
     with looking(own.bootstrap_servers, sources, look_patience_ms=60_000) as (looker, looks):
         ends_become(looker, [0, 0])
         with frozen(own):
-            seen = len(looks) + 1  # one may have been under way
+            seen = len(looks) + 1  # One sample may have been in flight.
             wait_until(lambda: looker.figures().longest_period_ms > 500, "a look that waits")
             assert len(looks) <= seen
             begun_s = time.monotonic()

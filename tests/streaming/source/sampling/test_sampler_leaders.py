@@ -1,4 +1,4 @@
-"""Several leaders: each is asked for its own, one that is away keeps no other back, one that has moved is found."""
+"""Tests sampling with several leaders: routing, an unreachable leader, and leadership that moves."""
 
 import time
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ SOURCES = [Source("orders", str(ID), partition) for partition in range(4)]
 
 @pytest.fixture
 def brokers() -> Iterator[FakeBrokers]:
-    """Two of them: one leads the even partitions of `orders`, the other one the odd."""
+    """Two brokers. One leads the even partitions of `orders`, and the other leads the odd ones."""
     made = FakeBrokers(2)
     made.ids["orders"] = ID
     for source in SOURCES:
@@ -85,7 +85,7 @@ def test_one_that_is_silent_holds_looks_back_and_does_not_hold_the_others_for_ev
         seen = len(looks)
         advance(brokers, 9, 6, 7, 8)
         comes(looks, [9, 2, 7, 4], {1, 3})
-        # Once it is known to be silent nobody waits for it, or these would take a minute.
+        # The sampler stops waiting for a broker that it knows is down. Otherwise this would take a minute.
         wait_until(lambda: len(looks) > seen + 15, "more looks without it")
         brokers.thaw(1)
         comes(looks, [9, 6, 7, 8])
@@ -122,7 +122,7 @@ def test_a_long_look_is_told_and_so_are_those_without_a_broker_and_their_end(bro
 
 
 def test_one_that_is_slow_and_was_silent_is_waited_for_again(brokers: FakeBrokers) -> None:
-    """Each of its answers takes longer than the moment that a silent one is given, and less than one is patient."""
+    """Each response takes longer than `MOMENT_S`, but less than `look_patience_ms`."""
     never = Event()
 
     def slowly(number: int, key: int, answer: bytes) -> bytes:
@@ -148,7 +148,7 @@ def test_a_connection_is_made_anew_before_its_login_ends(brokers: FakeBrokers) -
         before = dict(looker._wires)
         first, old = min(before.items())
         old.expires_s = looker._expires_s = 0.0
-        wait_until(lambda: looker._wires.get(first, old) is not old, "another connection")  # there is none for a moment
+        wait_until(lambda: looker._wires.get(first, old) is not old, "another connection")  # Briefly there is none.
         assert looker._wires[max(before)] is before[max(before)]
         advance(brokers, 5, 6, 7, 8)
         comes(looks, [5, 6, 7, 8])
@@ -157,7 +157,7 @@ def test_a_connection_is_made_anew_before_its_login_ends(brokers: FakeBrokers) -
 
 
 def test_an_answer_that_came_too_late_is_dropped(brokers: FakeBrokers) -> None:
-    """It says how far a partition was when it was asked, which may be less than when this look began."""
+    """A late response has the end offset from the time of its request, which may predate the current sample."""
     with looking(brokers) as (_, looks):
         advance(brokers, 1, 1, 1, 1)
         comes(looks, [1, 1, 1, 1])
@@ -192,7 +192,7 @@ def test_a_leader_that_moved_is_found(brokers: FakeBrokers) -> None:
 
 
 def test_what_a_leader_of_former_days_says_does_not_count(brokers: FakeBrokers) -> None:
-    """Its end is lower than the new leader's, and nothing was lost."""
+    """The former leader reports a lower end offset than the new one, although no records were lost."""
     brokers.epochs |= dict.fromkeys(brokers.leaders, 7)
     with looking(brokers) as (looker, looks):
         advance(brokers, 1, 2, 3, 4)
@@ -317,7 +317,7 @@ def test_questions_go_to_leaders_and_to_those_that_answer(brokers: FakeBrokers) 
 
 
 def test_an_id_counts_only_where_the_leaders_tell_it_too(brokers: FakeBrokers) -> None:
-    """A broker that lags behind still tells the old id, when the leader of the new topic has given its records."""
+    """A lagging broker still reports the old id after the leader of the new topic has returned its records."""
     plan = plan_of(brokers.bootstrap_servers, [whole("orders", 1, 0, 9, topic_id=str(ID))])
     assert present_ids(plan) == {"orders": str(ID)}
     for stale in (0, 1):
