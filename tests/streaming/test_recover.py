@@ -332,7 +332,7 @@ def test_settings_that_leave_out_what_the_domain_reads_are_refused(job: Job, che
     job.run("ab")
     (topic,) = job.settings.topics
     others = job.settings.model_copy(update={"topics": ("other", "another")})
-    with pytest.raises(StateError, match=f"reads {topic}, which the settings leave out.*--topics"):
+    with pytest.raises(StateError, match=f"missing from the settings: .* also reads {topic}.*--topics"):
         recover(others, check=check, settle_s=SETTLE_S)
     assert not (Path(job.settings.checkpoint_dir) / RECORD).exists()
     more = job.settings.model_copy(update={"topics": (topic, "another")})
@@ -399,7 +399,7 @@ def test_what_is_not_its_events_any_more_is_refused(job: Job) -> None:
     cut = job.cut("abg")
     job.rows[:] = [row._replace(crc=5) for row in job.rows]
     job.stamp(cut, partitions=[0])
-    with pytest.raises(StateError, match="batch 3 was begun, and what is there of it does not come out again"):
+    with pytest.raises(StateError, match="batch 3 was partly written, and replaying .* gives a different result"):
         recover(job.settings, settle_s=SETTLE_S)
     assert not (Path(job.settings.checkpoint_dir) / RECORD).exists()
 
@@ -475,7 +475,7 @@ def test_an_older_snapshot_stands_in_for_one_that_is_of_no_use(job: Job) -> None
     job.states = states
     report = recover(job.settings, settle_s=SETTLE_S, say=told.append)
     assert report.snapshot == 2
-    assert len([text for text in told if "the snapshot of batch 3 is left out" in text]) == 2
+    assert len([text for text in told if "skipping the snapshot of batch 3" in text]) == 2
     assert_recovered(job, states, job.cuts[-1], report)
 
 
@@ -488,7 +488,7 @@ def test_of_marks_the_newest_are_held_however_many_there_are(job: Job) -> None:
 def test_a_snapshot_that_ends_elsewhere_than_its_cut_is_refused(job: Job) -> None:
     ends = dict(zip(job.cuts[-1].sources, job.cuts[-1].ends.tolist(), strict=True))
     job.tell(ends={source: end + (source.partition == 1) for source, end in ends.items()})
-    with pytest.raises(StateError, match="ends otherwise on Kafka than its snapshot says"):
+    with pytest.raises(StateError, match="ends differently in Kafka and the snapshot"):
         recover(job.settings, check=True)
 
 
@@ -527,7 +527,7 @@ def test_without_its_first_cut_nobody_knows_where_the_domain_began(job: Job, kaf
     job._encoder = CutEncoder()  # A new process starts with a key cut.
     job.run("ab")
     kafka_admin.delete_records({TopicPartition(job.names.cuts, 0): 2})
-    with pytest.raises(StateError, match="does not begin with cut 1 any more"):
+    with pytest.raises(StateError, match="no longer starts with cut 1"):
         recover(job.settings, settle_s=SETTLE_S)
 
 
@@ -546,7 +546,7 @@ def test_stamps_that_are_gone_as_a_whole_are_missed_where_cuts_and_grants_do_not
 
 
 def test_a_claim_of_which_nothing_came_is_no_past(begun: Job) -> None:
-    with pytest.raises(StateError, match=r"has no cuts: nothing of domain .* was ever stamped"):
+    with pytest.raises(StateError, match=r"has no cuts\. Either domain .* never stamped anything"):
         recover(begun.settings, check=True)
 
 
@@ -555,13 +555,13 @@ def test_a_directory_that_holds_a_checkpoint_and_other_settings_are_refused(job:
     for name, value in (("min_subscriptions", 2), ("keyframe_every", 5), ("topic_by", "topic")):
         with pytest.raises(StateError, match=name):
             recover(job.settings.model_copy(update={name: value}), check=True)
-    with pytest.raises(PreflightFailed, match="has 2 partitions and must have 3"):
+    with pytest.raises(PreflightFailed, match=r"partition count: .* has 2 and must have 3"):
         recover(job.settings.model_copy(update={"stamps_partitions": 3}), check=True)
     assert sum(claim_in(found.value) is not None for found in records(
         job.settings.bootstrap_servers, job.names.control
     )) == 1  # fmt: skip
     recover(job.settings, settle_s=SETTLE_S)
-    with pytest.raises(PreflightFailed, match="holds a checkpoint"):
+    with pytest.raises(PreflightFailed, match="already has a checkpoint"):
         recover(job.settings, settle_s=SETTLE_S)
 
 
@@ -579,7 +579,7 @@ def test_a_checkpoint_behind_a_uri_is_made_by_spark(job: Job, tmp_path: Path) ->
 
     refused = recovering("nowhere://bucket/state")
     assert refused.returncode == 2, refused.stderr
-    assert "checkpoint_dir nowhere://bucket/state is nothing that Spark reaches: No FileSystem" in refused.stderr
+    assert "Spark cannot access checkpoint_dir nowhere://bucket/state: No FileSystem" in refused.stderr
     assert "Traceback" not in refused.stderr
     made = recovering((tmp_path / "state").as_uri())
     assert made.returncode == 0, made.stderr
@@ -588,7 +588,7 @@ def test_a_checkpoint_behind_a_uri_is_made_by_spark(job: Job, tmp_path: Path) ->
     assert [state.hot.g for state in states] == [state.hot.g for state in job.states]
     again = recovering((tmp_path / "state").as_uri())
     assert again.returncode == 1
-    assert "holds a checkpoint" in again.stderr
+    assert "already has a checkpoint" in again.stderr
 
 
 def test_a_second_writer_is_no_past(job: Job) -> None:
@@ -654,7 +654,7 @@ def test_a_reshard_that_is_refused_or_only_checked_leaves_the_old_checkpoint_its
         ("reshard --stamps-partitions 4", 2, "takes no default"),
         ("reshard --stamps-partitions 2 --shards 1 --check", 0, "Its 2 stamps partitions stay"),
         ("reshard --shards 1", 2, "takes no default"),
-        ("recover --stamps-partitions 4", 1, "has 2 partitions and must have 4"),
+        ("recover --stamps-partitions 4", 1, "stamps has 2 and must have 4"),
         ("reshard --stamps-partitions 4 --shards 3 --check", 0, "Its 2 stamps partitions would be split into 4"),
     ],
 )
@@ -709,7 +709,7 @@ def test_a_key_that_was_taken_out_signs_for_the_past_alone(begun: Job, tmp_path:
 @pytest.mark.parametrize(
     ("present", "former", "said"),
     [
-        (None, "o" * 32, "former keys are given, and no present ones"),
+        (None, "o" * 32, "Former keys were given without current keys"),
         ("n" * 32, "short", "former_key_file .* not 32 to 512"),
         ("n" * 32, "", "former_key_file .* has no key"),
     ],

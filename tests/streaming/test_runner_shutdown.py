@@ -45,7 +45,7 @@ def sequencer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sequencer:
 
 
 def test_a_start_that_fails_is_explained_before_java_is_ended(sequencer: Sequencer) -> None:
-    with capture_logs() as logs, pytest.raises(Error, match=r"Java's memory was full: .*OutOfMemoryError"):
+    with capture_logs() as logs, pytest.raises(Error, match=r"JVM ran out of memory: .*OutOfMemoryError"):
         sequencer.start()
     assert [line["event"] for line in logs] == ["while stopping", "sequencer stopped"]
     assert sequencer.wait(0) is True
@@ -59,7 +59,7 @@ def test_a_start_that_fails_after_a_stop_was_asked_for_is_a_stop(sequencer: Sequ
         "event": "stopped before it was ready",
         "log_level": "warning",
         "domain": sequencer.settings.domain,
-        "reason": "Java's memory was full: java.lang.OutOfMemoryError: Java heap space",
+        "reason": "Spark's JVM ran out of memory: java.lang.OutOfMemoryError: Java heap space",
     }
     assert sequencer.wait(0) is True
 
@@ -74,7 +74,7 @@ def test_a_clean_up_that_fails_hides_neither_a_cause_nor_what_comes_behind_it(se
 
 def test_a_full_disk_is_told_by_whoever_meets_it(tmp_path: Path) -> None:
     told = explained(OSError(errno.ENOSPC, "No space left on device", "x"), "the sequencer", (str(tmp_path),))
-    assert told.what.startswith("a disk is full: [Errno 28] No space left on device: 'x'; free now: ")
+    assert told.what.startswith("Disk is full: [Errno 28] No space left on device: 'x'; free now: ")
 
 
 class NoWorker(Py4JError):  # type: ignore[misc]
@@ -107,7 +107,7 @@ def _raise(error: type[Exception]) -> None:
 def test_a_query_that_cannot_be_started_is_explained_before_it_is_stopped(
     begin: Callable[[type[Exception]], None],
 ) -> None:
-    with pytest.raises(Error, match="Java's memory was full"):
+    with pytest.raises(Error, match="JVM ran out of memory"):
         begin(OfJava)
 
 

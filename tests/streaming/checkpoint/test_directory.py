@@ -116,11 +116,11 @@ def test_a_damaged_record_is_refused(text: str) -> None:
 
 def test_a_record_that_is_no_text_is_refused(tmp_path: Path) -> None:
     (tmp_path / "domain.json").write_bytes(b"\xff{}")
-    with pytest.raises(StateError, match=r"here/domain.json cannot be read.*Restore"):
+    with pytest.raises(StateError, match=r"Cannot read checkpoint file here/domain.json.*Restore"):
         read_checkpoint(LocalStore(tmp_path), "here")
     (tmp_path / "domain.json").unlink()
     (tmp_path / "domain.json").mkdir()
-    with pytest.raises(StateError, match=r"here/domain.json cannot be read.*Restore"):
+    with pytest.raises(StateError, match=r"Cannot read checkpoint file here/domain.json.*Restore"):
         read_checkpoint(LocalStore(tmp_path), "here")
 
 
@@ -231,7 +231,7 @@ def test_a_damaged_log_of_finished_batches_is_refused(tmp_path: Path, lines: tup
     store.write("domain.json", RECORD.encode())
     log(tmp_path, "offsets", 0, TIMED, planned(1))
     log(tmp_path, "commits", 0, *lines)
-    with pytest.raises(StateError, match=r"here/query/commits/0 is damaged, .* `totalorder recover`"):
+    with pytest.raises(StateError, match=r"is damaged: here/query/commits/0 .* `totalorder recover`"):
         read_checkpoint(store, "here")
     log(tmp_path, "commits", 0, '{"nextBatchWatermarkMs":0}')
     assert read_checkpoint(store, "here").committed == 0
@@ -243,7 +243,7 @@ def test_a_damaged_plan_of_the_next_batch_is_refused(tmp_path: Path) -> None:
     log(tmp_path, "offsets", 0, TIMED, planned(1))
     log(tmp_path, "commits", 0, "{}")
     log(tmp_path, "offsets", 1)
-    with pytest.raises(StateError, match=r"query/offsets/1 is damaged, and batch 1 was planned"):
+    with pytest.raises(StateError, match=r"is damaged: .*query/offsets/1 \(offsets of batch 1\)"):
         read_checkpoint(store, "here")
 
 

@@ -137,15 +137,15 @@ MANY = MAX_LOOKS + 1
         ({"ends": {"0": [2**70]}, "looks": []}, "offset"),
         ({"ends": {"0": [True]}, "looks": []}, "integer"),
         ({"ends": {"0": [None]}, "looks": []}, "integer"),
-        ({"ends": {"-1": [5]}, "looks": []}, "topic's number"),
-        ({"ends": {"00": [5]}, "looks": []}, "topic's number"),
-        ({"ends": {"٣": [5]}, "looks": []}, "topic's number"),
-        ({"ends": {"": [5]}, "looks": []}, "topic's number"),
+        ({"ends": {"-1": [5]}, "looks": []}, "invalid topic number"),
+        ({"ends": {"00": [5]}, "looks": []}, "invalid topic number"),
+        ({"ends": {"٣": [5]}, "looks": []}, "invalid topic number"),
+        ({"ends": {"": [5]}, "looks": []}, "invalid topic number"),
         ({"ends": {"9" * 10: [5]}, "looks": []}, "numbers"),
-        ({"ends": {"9" * 5000: [5]}, "looks": []}, "topic's number"),
-        ({"ends": {7: [5]}, "looks": []}, "topic's number"),
+        ({"ends": {"9" * 5000: [5]}, "looks": []}, "invalid topic number"),
+        ({"ends": {7: [5]}, "looks": []}, "invalid topic number"),
         ({"ends": {"0": [0] * 100_001}, "looks": []}, "partitions"),
-        ({"looks": {}}, "no list"),
+        ({"looks": {}}, "must be a list"),
         ({"looks": ["01"]}, "list"),
         ({"looks": [[0, 1], []]}, "empty"),
         ({"looks": [[0, 1, 2]]}, "without a count"),
@@ -153,12 +153,12 @@ MANY = MAX_LOOKS + 1
         ({"looks": [[0, -1]]}, "count"),
         ({"looks": [[0, 2**80]]}, "count"),
         ({"looks": [[0, 1.5]]}, "integer"),
-        ({"looks": [[3, 1]]}, "no partition"),
-        ({"looks": [[-1, 1]]}, "no partition"),
+        ({"looks": [[3, 1]]}, "unknown partition"),
+        ({"looks": [[-1, 1]]}, "unknown partition"),
         ({"looks": [[2, 1, 0, 1]]}, "ascend"),
         ({"looks": [[0, 1, 0, 1]]}, "ascend"),
-        ({"looks": [[0, 3], [0, 3]]}, "more than the ends"),
-        ({"looks": [[0, MAX_OFFSET]] * MAX_LOOKS}, "more than the ends"),
+        ({"looks": [[0, 3], [0, 3]]}, "exceed the end offsets"),
+        ({"looks": [[0, MAX_OFFSET]] * MAX_LOOKS}, "exceed the end offsets"),
         ({"ends": {"0": [MANY]}, "looks": [[0, 1]] * MANY}, "too many"),
         (
             {"ends": {"0": [9] * 50}, "looks": [[p for i in range(50) for p in (i, 1)]] * (MAX_ADVANCES // 50 + 2)},
@@ -168,7 +168,7 @@ MANY = MAX_LOOKS + 1
 )
 def test_what_is_damaged_is_refused_with_its_place_and_reason(change: dict[str, Any], said: str) -> None:
     BatchEnd.decode(GOOD, "offset 7")
-    with pytest.raises(StateError, match=r"^offset 7 (is damaged|has version)") as refused:
+    with pytest.raises(StateError, match=r"^(Checkpoint file is damaged|Unsupported checkpoint version): offset 7") as refused:
         BatchEnd.decode({**GOOD, **change}, "offset 7")
     assert said in str(refused.value)
     assert len(str(refused.value)) < 500
@@ -176,7 +176,7 @@ def test_what_is_damaged_is_refused_with_its_place_and_reason(change: dict[str, 
 
 @pytest.mark.parametrize("content", [None, [], "x", 7, {}, {k: v for k, v in GOOD.items() if k != "looks"}])
 def test_what_is_no_batch_end_at_all_is_refused(content: Any) -> None:
-    with pytest.raises(StateError, match="offset 7 is damaged"):
+    with pytest.raises(StateError, match="is damaged: offset 7"):
         BatchEnd.decode(content, "offset 7")
 
 
@@ -185,14 +185,14 @@ def test_an_impossible_end_cannot_be_made() -> None:
         BatchEnd(cut=1, order=-1, ends={4: (1,), 0: (1,)})
     with pytest.raises(StateError, match="length"):
         BatchEnd(cut=1, order=-1, ends={0: (9,)}, looks=SampleColumns(sizes=(1,), places=(0, 0), counts=(1, 1)))
-    with pytest.raises(StateError, match="without a look"):
+    with pytest.raises(StateError, match="without a sample"):
         BatchEnd(cut=1, order=-1, ends={0: (9,)}, looks=SampleColumns(places=(0,), counts=(1,)))
 
 
 @pytest.mark.parametrize(
     ("end", "said"),
     [
-        (BatchEnd(cut=9, order=-1, ends={0: (5, 5)}), "one does not follow the other"),
+        (BatchEnd(cut=9, order=-1, ends={0: (5, 5)}), "not consecutive"),
         (BatchEnd(cut=8, order=-1, ends={0: (5,)}), "lost partitions"),
         (BatchEnd(cut=8, order=-1, ends={0: (5, 4)}), "partition 1 of topic number 0 at 4"),
         (

@@ -109,5 +109,5 @@ def test_aborted_records_and_markers_at_the_end(domain: Domain) -> None:
 def test_what_the_sequencer_cannot_have_written(domain: Domain) -> None:
     stamped = replace(domain.effects[0].stamps[0], partition=1).sealed()
     domain.producer.produce(domain.topics.stamps, encode_stamps(stamped)[0].value, partition=0)
-    with pytest.raises(WireError, match=r"stamps.0. has a stamp of written-.*.1. at 0"):
+    with pytest.raises(WireError, match=r"stamps.0. has a stamp for written-.*.1. at offset 0"):
         domain.read()

@@ -108,7 +108,7 @@ def test_each_batch_for_who_asks_for_it() -> None:
 def test_unsigned_requests_are_told_once() -> None:
     """A client can write any number of them. In verbose mode, each batch's line still has the count."""
     (warning,) = [line for line in run(verbose=True, unsigned=2) if line["log_level"] == "warning"]
-    assert warning["event"] == "control records refused that no key of control_key_file has signed"
+    assert warning["event"] == "unsigned control records rejected"
     assert "control_key" in warning["remedy"]
     assert [line["unsigned"] for line in run(verbose=True, unsigned=2) if line["event"] == "batch"] == [2] * 300
 

@@ -23,7 +23,7 @@ from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = pytest.mark.broker
-ANOTHERS = "belongs to another checkpoint than .*: to the one whose domain.json has the identity"
+ANOTHERS = "belongs to another checkpoint: .* by the checkpoint with identity"
 
 
 class Starts:
@@ -192,7 +192,7 @@ def test_one_whose_domain_was_taken_over_does_not_start(starts: Starts) -> None:
     starts.send(encode_claim(Claim(incarnation=3, owner="nobody")))
     assert starts.start("holder") == holder
     starts.send(encode_claim(Claim(incarnation=2, owner="recovered")))
-    with pytest.raises(PreflightFailed, match="taken over by the checkpoint with the identity recovered"):
+    with pytest.raises(PreflightFailed, match="taken over: the checkpoint with identity recovered"):
         starts.start("holder")
 
 
@@ -208,7 +208,7 @@ def test_topics_that_another_made_in_the_same_moment_will_do_where_they_are_alik
         topics.create(wanted)
 
     monkeypatch.setattr(TopicAdmin, "create", create)
-    with pytest.raises(PreflightFailed, match=r"1 problem:\n.*stamps has 3 partitions and must have 2"):
+    with pytest.raises(PreflightFailed, match=r"1 problem:\n.*partition count: .*stamps has 3 and must have 2"):
         starts.start("first")
     assert starts.files("first") == [LOCK]
     assert starts.claims() == []

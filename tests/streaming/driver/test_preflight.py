@@ -128,8 +128,8 @@ def test_starts_become_concrete(starting: str) -> None:
 def test_all_problems_at_once() -> None:
     said = problems(settings(), {"a": topic("id-a", cleanup_policy="compact,delete")})
     assert "2 problems" in said
-    assert "topic a has cleanup.policy=compact,delete" in said
-    assert "topic b does not exist" in said
+    assert "compacted: a has cleanup.policy=compact,delete" in said
+    assert "Topic does not exist: b" in said
 
 
 def test_unfit_topics_are_left_out_unless_none_is_left() -> None:
@@ -141,13 +141,13 @@ def test_unfit_topics_are_left_out_unless_none_is_left() -> None:
     assert names == ("a",)
     assert "cleanup.policy=compact" in unfit["b"][0]
     assert [first.name for first in preflight.first_topics(given, facts)] == ["a"]
-    assert "topic b has cleanup.policy=compact" in problems(settings(topics=("b",)), {"b": compacted})
+    assert "compacted: b has cleanup.policy=compact" in problems(settings(topics=("b",)), {"b": compacted})
 
 
 def test_a_topic_that_is_read_and_became_compacted_is_refused() -> None:
     given = settings()
     topics = {**own(given), **events(), "a": topic("id-a", latest=10, cleanup_policy="compact")}
-    assert "topic a has cleanup.policy=compact" in problems(given, topics, begun(given))
+    assert "compacted: a has cleanup.policy=compact" in problems(given, topics, begun(given))
 
 
 @pytest.mark.parametrize(
@@ -157,9 +157,9 @@ def test_a_topic_that_is_read_and_became_compacted_is_refused() -> None:
         ("d.grants", {"cleanup.policy": "delete"}, "must have compact"),
         ("d.receipts", {"cleanup.policy": "compact"}, "must have delete"),
         ("d.cuts", {"cleanup.policy": "compact"}, "must have delete"),
-        ("d.control", {"retention.ms": "604800000"}, "must keep everything"),
+        ("d.control", {"retention.ms": "604800000"}, "Retention must be unlimited"),
         ("d.control", {"cleanup.policy": "compact"}, "must have delete"),
-        ("d.state", {"retention.bytes": "1000"}, "must keep everything"),
+        ("d.state", {"retention.bytes": "1000"}, "Retention must be unlimited"),
         ("d.state", {"cleanup.policy": "compact"}, "must have delete"),
     ],
 )
@@ -173,12 +173,12 @@ def test_own_topics_with_other_settings(name: str, changed: dict[str, str], says
 def test_own_topics_with_other_partitions() -> None:
     given = settings()
     topics = {**own(settings(stamps_partitions=2)), **events()}
-    assert "d.stamps has 2 partitions and must have 4" in problems(given, topics)
+    assert "partition count: d.stamps has 2 and must have 4" in problems(given, topics)
 
 
 def test_a_lost_checkpoint_never_restarts_the_clocks() -> None:
     given = settings()
-    assert "clocks would start at 1" in problems(given, {**own(given, latest=7), **events()}, written=wrote(3))
+    assert "sequence numbers would restart at 1" in problems(given, {**own(given, latest=7), **events()}, written=wrote(3))
 
 
 def test_a_checkpoint_of_something_else() -> None:
@@ -189,7 +189,7 @@ def test_a_checkpoint_of_something_else() -> None:
 def test_a_checkpoint_of_another_domain() -> None:
     other = settings(domain="e")
     said = problems(settings(), {**own(settings()), **events()}, begun(other))
-    assert "domain is 'd' and the checkpoint was made with 'e'" in said
+    assert "domain is 'd', but the checkpoint has 'e'" in said
     assert "1 problem" in said
 
 
@@ -200,13 +200,13 @@ def test_a_checkpoint_of_another_domain() -> None:
 def test_fixed_settings(name: str, value: object) -> None:
     was = settings()
     said = problems(settings(**{name: value}), {**own(was), **events()}, begun(was))
-    assert f"{name} is {value!r} and the checkpoint was made with" in said
+    assert f"{name} is {value!r}, but the checkpoint has" in said
 
 
 def test_a_recreated_topic_even_one_grown_past_its_old_end() -> None:
     given = settings(on_topic_deleted="stop")
     topics = {**own(given), **events(), "a": topic("another", latest=500)}
-    assert "topic a was deleted and created again" in problems(given, topics, begun(given))
+    assert "Topic was deleted and recreated: a has id" in problems(given, topics, begun(given))
 
 
 def test_own_topics_lost_or_recreated() -> None:
@@ -215,17 +215,17 @@ def test_own_topics_lost_or_recreated() -> None:
     del topics["d.stamps"]
     topics["d.grants"] = replace(topics["d.grants"], topic_id="another")
     said = problems(given, topics, begun(given))
-    assert "topic d.stamps of the checkpoint does not exist any more" in said
-    assert "topic d.grants was deleted and created again" in said
+    assert "Topic was deleted: the checkpoint needs d.stamps." in said
+    assert "Topic was deleted and recreated: d.grants has id" in said
 
 
 def test_a_topic_taken_out_of_the_settings_or_deleted() -> None:
     given = settings()
     topics = {**own(given), **events()}
-    assert "topic b was taken out" in problems(settings(topics=("a",)), topics, begun(given))
+    assert "removed from the settings: the domain still reads b." in problems(settings(topics=("a",)), topics, begun(given))
     del topics["b"]
     stopping = settings(on_topic_deleted="stop")
-    assert "topic b of the checkpoint does not exist" in problems(stopping, topics, begun(stopping))
+    assert "Topic was deleted: the checkpoint needs b." in problems(stopping, topics, begun(stopping))
 
 
 @pytest.mark.parametrize("again", [False, True])
@@ -270,7 +270,7 @@ def test_a_topic_that_was_retired_may_be_there_and_not_be_selected() -> None:
 def test_retention_passed_the_checkpoint() -> None:
     given = settings()
     topics = {**own(given), **events(), "a": topic("id-a", earliest=8, latest=10)}
-    assert "topic a, partition 0: offsets 5 to 7 were removed" in problems(given, topics, begun(given))
+    assert "removed before they were stamped: a[0], offsets 5 to 7" in problems(given, topics, begun(given))
     topics["a"] = topic("id-a", earliest=5, latest=10)
     assert problems(given, topics, begun(given)) == ""
 
@@ -323,7 +323,7 @@ def test_a_planned_batch_that_takes_what_is_lost_is_planned_anew(begins: int) ->
     assert not anew(wrote(2), planned=2)
     for half_written in (wrote(3, read=6), wrote(2, answered=(3, 0))):
         if takes:
-            with pytest.raises(StateError, match=rf"a\[0\]: offsets {begins} to 8 .* half written.*totalorder recover"):
+            with pytest.raises(StateError, match=rf"partly written .* a\[0\], offsets {begins} to 8.*totalorder recover"):
                 anew(half_written)
         else:
             assert not anew(half_written)
@@ -339,20 +339,20 @@ def test_retention_before_the_first_batch_counts_from_the_start() -> None:
     topics = {**own(given), **events(), "a": topic("id-a", earliest=3, latest=10)}
     assert problems(given, topics, checkpoint) == ""
     topics["a"] = topic("id-a", earliest=4, latest=10)
-    assert "offsets 3 to 3 were removed" in problems(given, topics, checkpoint)
+    assert "removed before they were stamped: a[0], offsets 3 to 3" in problems(given, topics, checkpoint)
 
 
 def test_a_topic_that_was_cut_short() -> None:
     given = settings()
     topics = {**own(given), **events(), "a": topic("id-a", latest=4)}
-    assert "ends at offset 4, and 5 were already read" in problems(given, topics, begun(given))
+    assert "ends at offset 4, but the job has already read up to 5" in problems(given, topics, begun(given))
 
 
 def test_control_is_watched_like_events() -> None:
     given = settings()
     topics = {**own(given, latest=9), **events()}
     topics["d.control"] = replace(topics["d.control"], earliest={0: 6})
-    assert "topic d.control, partition 0: offsets 0 to 5 were removed" in problems(given, topics, begun(given))
+    assert "before they were stamped: d.control[0], offsets 0 to 5" in problems(given, topics, begun(given))
 
 
 def test_a_new_topic_must_be_whole() -> None:
@@ -362,7 +362,7 @@ def test_a_new_topic_must_be_whole() -> None:
     preflight.check(given, facts)
     names, unfit = preflight.fit(given, facts)
     assert names == ()
-    assert "topic c is new to the domain, and its partition 0 begins at offset 2" in unfit["c"][0]
+    assert "New topic has already lost records: c[0] starts at offset 2" in unfit["c"][0]
     facts = replace(facts, topics={**topics, "c": topic("id-c", latest=9)})
     assert preflight.fit(given, facts) == (("c",), {})
     assert list(preflight.vet_new("c", topic("id-c", cleanup_policy="compact")))
@@ -373,7 +373,7 @@ def test_sparks_part_of_the_checkpoint_is_missing(batch: int) -> None:
     given = settings()
     checkpoint = begun(given, committed=-1, planned=-1, next_offsets={}, planned_offsets={}, planned_ms=0)
     topics = {**own(given, latest=9), **events()}
-    assert "Spark's part of the checkpoint" in problems(given, topics, checkpoint, wrote(batch))
+    assert "Spark's checkpoint files are missing" in problems(given, topics, checkpoint, wrote(batch))
     assert "totalorder recover" in problems(given, topics, checkpoint, wrote(batch))
     assert problems(given, topics, checkpoint) == ""
 
@@ -392,7 +392,7 @@ def test_a_recovered_checkpoint_begins_behind_what_is_stamped_and_no_earlier() -
     topics = {**own(given, latest=9), **events()}
     fresh = {"committed": -1, "planned": -1, "next_offsets": READ, "planned_offsets": READ, "planned_ms": 0}
     assert problems(given, topics, recovered(given, 40, **fresh), wrote(40)) == ""
-    assert "Spark's part of the checkpoint" in problems(given, topics, recovered(given, 40, **fresh), wrote(41))
+    assert "Spark's checkpoint files are missing" in problems(given, topics, recovered(given, 40, **fresh), wrote(41))
     assert problems(given, topics, recovered(given, 40), wrote(44)) == "", "Spark counts from 0 again"
     assert "ends before it" in problems(given, topics, recovered(given, 40), wrote(45))
     assert "totalorder recover" in problems(given, topics, recovered(given, 40), wrote(45))
@@ -443,7 +443,7 @@ def test_a_checkpoint_that_is_behind_what_was_written(checkpoint: dict[str, obje
     given = settings()
     said = problems(given, {**own(given, latest=9), **events()}, begun(given, **checkpoint), written)
     assert "1 problem" in said
-    assert "/ckpt ends before it: it is an old copy" in said
+    assert "/ckpt ends before it. It is an old copy" in said
 
 
 @pytest.mark.parametrize("written", [wrote(4, read=6), wrote(4, read=5, answered=(4, 5))])
@@ -452,14 +452,14 @@ def test_a_checkpoint_that_would_run_a_batch_again_otherwise(written: OutputTail
     given = settings()
     checkpoint = begun(given, next_offsets=READ, planned_ms=2000)
     said = problems(given, {**own(given, latest=9), **events()}, checkpoint, written)
-    assert "batch 4 is on d.stamps with the time 1004, and the checkpoint /ckpt would run it again with 2000" in said
+    assert "batch 4 has time 1004 on d.stamps, but /ckpt would replay it with time 2000" in said
 
 
 def test_a_domain_that_another_checkpoint_claimed() -> None:
     given = settings()
     topics = {**own(given, latest=0), **events()}
     anothers = FirstClaim(owner="another", offset=2)
-    says = "identity another, by the claim at offset 2 of d.control; give that checkpoint"
+    says = "offset 2 of d.control by the checkpoint with identity another in its domain.json, not by /ckpt. Use that"
     assert says in problems(given, topics, claim=anothers)
     begun_too = begun(given, committed=-1, planned=-1, next_offsets={}, planned_offsets={}, planned_ms=0)
     said = problems(given, topics, begun_too, wrote(9), anothers)  # The other checkpoint wrote these stamps.
@@ -474,12 +474,12 @@ def test_the_topic_that_was_probably_meant_is_named() -> None:
     facts = Facts(topics=events(), checkpoint=NEW, written=NOTHING, claim=None, there=("a", "b", "orders", "d.stamps"))
     with pytest.raises(PreflightFailed) as failed:
         preflight.check(settings(topics=("a", "ordres")), facts)
-    assert "topic ordres does not exist. Did you mean 'orders'? Create it, or take it out of topics" in str(
+    assert "Topic does not exist: ordres. Did you mean 'orders'? Create it, or remove it from the topics" in str(
         failed.value
     )
     with pytest.raises(PreflightFailed) as failed:
         preflight.check(settings(topics=("a", "xyz")), facts)
-    assert "topic xyz does not exist. Create it, or take it out of topics" in str(failed.value)
+    assert "Topic does not exist: xyz. Create it, or remove it from the topics" in str(failed.value)
 
 
 def test_topics_of_other_domains_are_no_events() -> None:

@@ -306,7 +306,7 @@ def test_who_may_not_write_state_by_acls_is_told_so_and_asks_for_nothing(restric
     acls.deny(ACLOperation.WRITE, driver.names.state)
     (line,) = snapshot(driver)
     assert (line["event"], line["topic"]) == ("no snapshot", driver.names.state)
-    assert "Allow the sequencer to read and write there" in line["remedy"]
+    assert "Allow the sequencer to read and write this topic" in line["remedy"]
     assert driver.asks() == []
 
 

@@ -208,7 +208,7 @@ def test_a_recovered_checkpoint_goes_on_with_the_states_that_its_first_batch_bri
         _, effects = step(state, Batch.of(2000, events(20, first=30)), {})
         _, batches = contents(run(made, [frame(events(20, first=30), 2000)], 10 + shard))
         assert batches == [(stamped.partition, 2, stamped.digest) for stamped in effects.stamps]
-        with pytest.raises(WorkerFailure, match="or has one"):
+        with pytest.raises(WorkerFailure, match="exactly one initial state and no existing state"):
             run(made, [seed_frame(states)], 10 + shard)
         with pytest.raises(WorkerFailure, match="given 0 states"):
             run(processor(Handle(), recovered=True, shards=2), [seed_frame(states[1 - shard :][:1])], 10 + shard)
@@ -277,7 +277,7 @@ def test_an_unroutable_event_can_be_an_error() -> None:
 
 
 def test_lost_state_is_never_taken_for_a_beginning() -> None:
-    with pytest.raises(WorkerFailure, match=r"StateError.*stands at batch 0, and stamps have batch 9"):
+    with pytest.raises(WorkerFailure, match=r"StateError.*is at batch 0, but the stamps topic has batch 9"):
         run(processor(Handle(), tails={1: Tail(batch=9, time_ms=1, digest="d")}), [frame(events(3))])
 
 
@@ -365,14 +365,14 @@ def test_a_batch_that_is_on_stamps_is_never_written_with_other_content(
 ) -> None:
     stopped = Stopped()
     tails = {part: stopped.second[part] for part in reached}
-    with pytest.raises(WorkerFailure, match=r"StateError.*batch 2 of stamps partition . has the digest .* an old copy"):
+    with pytest.raises(WorkerFailure, match=r"StateError.*batch 2 of stamps partition . has digest .* an old copy"):
         stopped.again(tails, events(3 + more, first=3), time_ms)
     assert stopped.handle.parts.kept == stopped.before
 
 
 def test_a_shard_sees_another_content_also_where_only_another_shard_had_written() -> None:
     rows, elsewhere = [frame(events(3), 1001)], {1: Tail(batch=1, time_ms=1000, digest="d")}
-    with pytest.raises(WorkerFailure, match=r"batch 1 of stamps partition 1 .* 1000, and by this checkpoint"):
+    with pytest.raises(WorkerFailure, match=r"batch 1 of stamps partition 1 .* 1000, but the checkpoint gives"):
         run(processor(Handle(), shards=2, tails=elsewhere), rows, key=10)
 
 
@@ -380,7 +380,7 @@ def test_stamps_that_do_not_continue_the_state_are_an_error() -> None:
     handle = Handle()
     (tail, *_) = tails_of(run(processor(handle), [frame(events(3))])).values()
     foreign = {0: Tail(batch=tail.batch, time_ms=tail.time_ms, digest="f" * 32)}
-    with pytest.raises(WorkerFailure, match=r"batch 1 of stamps partition 0 has the digest ffff"):
+    with pytest.raises(WorkerFailure, match=r"batch 1 of stamps partition 0 has digest ffff"):
         run(processor(handle, tails=foreign), [frame(events(3, first=3))])
 
 
@@ -421,7 +421,7 @@ def test_a_cold_state_of_another_moment_is_an_error() -> None:
     run(made, [frame(events(3, first=1))])
     assert handle.parts.kept["cold"] != former
     handle.parts.kept["cold"] = former
-    with pytest.raises(WorkerFailure, match=r"the cold state is missing, or of another"):
+    with pytest.raises(WorkerFailure, match=r"the cold state is missing, or its parts are from different"):
         run(made, [frame(events(3, first=4))])
 
 

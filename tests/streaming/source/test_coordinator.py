@@ -139,7 +139,7 @@ def test_more_partitions_than_a_domain_may_have_are_refused_at_the_start_and_lat
     begin = cutter.beginning()  # There are two event partitions and the control partition.
     assert cutter.end_after(begin, 1000, 0.0) is begin
     kafka_admin.create_partitions({a: 3})
-    too_many = "have 4 partitions, and may have 3"
+    too_many = "Too many partitions: the domain's topics have 4, and the limit is 3"
 
     def go_on() -> None:
         while cutter.end_after(begin, 1000, 0.1) is begin:
@@ -200,8 +200,8 @@ def test_a_topic_that_is_deleted_is_told_before_anything_is_planned_where_that_i
         with kafka_clients.producer(broker.bootstrap_servers) as fresh:
             publish(fresh, a, 9)
     publish(producer, b, 1)
-    words = "deleted and created again" if again else "deleted"
-    with pytest.raises(StateError, match=f"topic {a} was {words} while the job ran"):
+    words = "deleted and recreated" if again else "deleted"
+    with pytest.raises(StateError, match=f"Topic was {words} while the job was running: {a}"):
         cutter.end_after(end, 1000, WAIT_S)
 
 
@@ -301,7 +301,7 @@ def test_what_was_planned_of_a_topic_that_is_made_again_is_never_read_as_its_own
     kafka_admin.wait_for_topics([a])
     with kafka_clients.producer(broker.bootstrap_servers) as fresh:
         publish(fresh, a, refilled)
-    with pytest.raises(TopicChanged, match=f"topic {a} was deleted and created again"):
+    with pytest.raises(TopicChanged, match=f"Topic was deleted and recreated .*: {a}"):
         list(task.read(plan, verify=present_ids))
 
 
@@ -315,7 +315,7 @@ def test_records_that_were_removed_before_a_batch_had_them_are_told(
     publish(producer, a, 5)
     begin = driver.cutter().beginning()
     kafka_admin.delete_records({TopicPartition(a, 0): 2})
-    with pytest.raises(StateError, match=f"partition 0 of topic {a} begins at offset 2 by now: 0 to 1 were removed"):
+    with pytest.raises(StateError, match=rf"removed before they were stamped: {a}\[0\], offsets 0 to 1\."):
         driver.cutter().end_after(begin, 1000, 0.0)
 
 
@@ -386,6 +386,6 @@ def test_a_partition_that_begins_behind_what_is_lost_is_whole(
     driver = drive([a, b])
     begin, _ = lost_world(driver, producer, kafka_admin, a, b)
     kafka_admin.delete_records({TopicPartition(a, 0): 8})
-    told = rf"partition 0 of topic {a} begins at offset 8 .*: 7 to 7 were .*on_data_loss"
+    told = rf"removed before they were stamped: {a}\[0\], offsets 7 to 7\..*on_data_loss"
     with pytest.raises(StateError, match=told):
         driver.cutter().end_after(begin, 1000, WAIT_S)

@@ -124,8 +124,8 @@ def test_brokers_that_all_tell_otherwise_for_a_while_are_believed(
     cutter._settings = replace(cutter._settings, retires_deleted=not stops)
     brokers.ids = told(brokers, **ids)
     if stops:
-        did = "deleted and created again" if ids else "deleted"
-        with pytest.raises(StateError, match=f"topic orders was {did} while the job ran"):
+        did = "deleted and recreated" if ids else "deleted"
+        with pytest.raises(StateError, match=f"Topic was {did} while the job was running: orders"):
             cutter.end_after(begin, 100, WAIT_S)
     else:
         assert cutter.end_after(begin, 100, 0.1) is begin, "nothing waits of what is there"
@@ -168,5 +168,5 @@ def test_without_control_there_is_no_domain(
     begin, control = cutter.beginning(), settings.own_topics.control
     wait_until(lambda: orders(cutter.end_after(begin, 100, WAIT_S)) == (1, 2), "all that there is")
     brokers.ids = {name: id_ for name, id_ in brokers.ids.items() if name != control}
-    with pytest.raises(StateError, match=f"topic {control} was deleted while the job ran"):
+    with pytest.raises(StateError, match=f"Topic was deleted while the job was running: {control}"):
         cutter.end_after(begin, 100, WAIT_S)

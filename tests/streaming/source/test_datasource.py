@@ -253,7 +253,7 @@ def test_who_stamps_asks_for_topics_ids_behind_its_own_reading(
     made = source(drive([a]))
     publish(producer, a, 3)
     plan = made.settings.plan(cut=1, topic_order=(), ranges=[whole(a, 0, 0, 3, topic_id="former")])
-    with pytest.raises(StateError, match=f"topic {a} was deleted and created again"):
+    with pytest.raises(StateError, match=f"Topic was deleted and recreated .*: {a}"):
         list(chunks_of(encode_plan(plan), made.settings))
 
 

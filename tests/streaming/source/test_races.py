@@ -68,7 +68,7 @@ def test_a_topic_that_is_made_again_is_told_though_its_records_are_all_aborted(
     topic, world = new_topic("aborted"), World(broker.bootstrap_servers)
     world.write("none", [((topic, 0), b"v", 1)] * 9, outcome="abort")
     plan = plan_of(broker.bootstrap_servers, [whole(topic, 0, 0, 9, topic_id=str(UUID(int=1)))])
-    with pytest.raises(StateError, match=f"topic {topic} was deleted and created again"):
+    with pytest.raises(StateError, match=f"Topic was deleted and recreated .*: {topic}"):
         chunks(plan, reader, present_ids)
 
 
@@ -88,7 +88,7 @@ def test_a_topic_that_is_deleted_while_a_backlog_is_divided(
         return waiting
 
     monkeypatch.setattr(cutter, "_awaited", deleting)
-    with pytest.raises(StateError, match=f"topic {topic} was deleted while the job ran"):
+    with pytest.raises(StateError, match=f"Topic was deleted while the job was running: {topic}"):
         cutter.end_after(begin, 3, 30.0)
 
 

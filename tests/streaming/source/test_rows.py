@@ -52,7 +52,7 @@ def test_a_seed_comes_back_and_nothing_else_is_one(shard: int, hot: bytes, cold:
     data = encode_seed(InitialState(shard, hot, cold))
     assert seed_in(data) == InitialState(shard, hot, cold)
     assert hot.startswith(data[:5]) or seed_in(hot) is None
-    with pytest.raises(StateError, match="cut short"):
+    with pytest.raises(StateError, match="is truncated"):
         seed_in(data[: 5 + len(hot) // 2])
 
 
@@ -81,7 +81,7 @@ def damaged() -> dict[str, bytes]:
 
 @pytest.mark.parametrize("name", damaged())
 def test_damaged_plans_are_refused(name: str) -> None:
-    with pytest.raises(StateError, match="cannot be read"):
+    with pytest.raises(StateError, match="Cannot decode a"):
         decode_plan(damaged()[name], SETTINGS)
-    with pytest.raises(StateError, match="cannot be read"):
+    with pytest.raises(StateError, match="Cannot decode a"):
         list(chunks_of(damaged()[name], SETTINGS))

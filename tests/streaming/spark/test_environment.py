@@ -87,13 +87,13 @@ def test_a_cluster_keeps_what_can_be(clean: pytest.MonkeyPatch, tmp_path: Path) 
     ("name", "value", "says"),
     [
         ("SPARK_HOME", "/nonexistent", r"there is no bin/spark-submit"),
-        ("SPARK_HOME", "OLD", r"its Spark is 3\.5\.1, and pyspark is 4\.2"),
+        ("SPARK_HOME", "OLD", r"it has Spark 3\.5\.1, but pyspark is 4\.2"),
         ("SPARK_CONF_DIR", "/nonexistent", "no such directory"),
         ("PYSPARK_SUBMIT_ARGS", "--version", "does not end with pyspark-shell"),
         ("PYSPARK_SUBMIT_ARGS", "'", "No closing quotation"),
         ("PYSPARK_PYTHON", "/nonexistent/python", "no such program"),
-        ("PYSPARK_PYTHON", "PYTHON", r"it is Python 2\.7, and the driver is 3"),
-        ("PYSPARK_PYTHON", "/bin/false", "that does not run"),
+        ("PYSPARK_PYTHON", "PYTHON", r"it is Python 2\.7, but the driver uses 3"),
+        ("PYSPARK_PYTHON", "/bin/false", "of an unknown version"),
     ],
 )
 def test_on_a_cluster_what_cannot_be_is_named(
@@ -146,7 +146,7 @@ def test_another_pyspark_on_the_path_is_named_before_anything_is_made(
     found = command(name, tmp_path / "new", PYTHONPATH=str(other.parent))
     assert found.returncode == 1
     assert f"the pyspark in {other} {told}" in found.stderr
-    assert f"PYTHONPATH leads there: take {other.parent} out of it" in found.stderr
+    assert f"PYTHONPATH selects that version: remove {other.parent} from it" in found.stderr
     assert "Traceback" not in found.stderr
     assert not (tmp_path / "new").exists()
 
@@ -194,7 +194,7 @@ def test_a_session_starts_in_any_environment_and_a_java_that_is_gone_can_be_stop
         env=os.environ | FOREIGN | {"SPARK_CONF_DIR": str(conf)},
     )
     assert found.stdout.splitlines() == ["10", "stopped None"], found.stderr
-    assert "left out of the environment" in found.stderr
+    assert "ignoring environment variables" in found.stderr
     assert "while stopping Spark" in found.stderr
 
 
@@ -203,5 +203,5 @@ def test_a_java_that_does_not_start_is_told_in_its_own_words() -> None:
     found = subprocess.run(
         [sys.executable, "-c", IN_A_SESSION, "-javaagent:/nonexistent.jar"], capture_output=True, text=True, timeout=300
     )
-    assert "EnvironmentProblem: Spark's Java did not start:" in found.stderr
+    assert "EnvironmentProblem: Spark's JVM did not start:" in found.stderr
     assert "Error opening zip file or JAR manifest missing : /nonexistent.jar" in found.stderr

@@ -13,7 +13,7 @@ SAYS = """
 import structlog
 from totalorder.streaming.spark.log_forwarding import log_through_java
 log_through_java()
-structlog.get_logger().warning("looks are far apart", longest_ms=7, why="größe")
+structlog.get_logger().warning("samples are far apart", longest_ms=7, why="größe")
 """
 
 
@@ -22,7 +22,7 @@ def test_a_line_comes_through() -> None:
     assert said.stdout == ""
     with capture_logs() as logs:
         assert relayed(said.stderr, structlog.get_logger())
-    assert logs == [{"event": "looks are far apart", "log_level": "warning", "longest_ms": 7, "why": "größe"}]
+    assert logs == [{"event": "samples are far apart", "log_level": "warning", "longest_ms": 7, "why": "größe"}]
 
 
 @pytest.mark.parametrize(

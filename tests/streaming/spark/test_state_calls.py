@@ -197,7 +197,7 @@ def test_java_that_is_gone_without_a_word_is_not_waited_for_for_ever(
         pytest.raises(WorkerFailure) as caught,
     ):
         done(client, WHOLE_BATCH)
-    assert "has not answered for 0.2 s" in error_from(str(caught.value)).what
+    assert "did not respond within 0.2 s" in error_from(str(caught.value)).what
 
 
 def test_it_waits_twice_a_batch() -> None:

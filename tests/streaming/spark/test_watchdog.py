@@ -98,7 +98,7 @@ def test_the_error_says_what_where_and_what_to_do() -> None:
         clock.now_s += 4
         error = standstill.see(STANDING)
     assert isinstance(error, Error)
-    assert error.what == "the job stood still for 8 s in a task: Python worker 7 is stopped"
+    assert error.what == "The job stalled for 8 s in a task: Python worker 7 is stopped"
     assert "standstill_timeout_s" in str(error)
     assert (standstill.lasts_s, standstill.take_longest_s(), standstill.take_longest_s()) == (8, 8, 0)
 
@@ -124,14 +124,14 @@ def test_it_ends_exactly_where_one_mark_lasts_for_the_bound(marks: list[tuple[in
         (Status(), None),
         (Status(message="Waiting for next trigger", is_active=False), None),
         (Status(message="Waiting for data to arrive", is_active=True), None),
-        (Status(message="Getting offsets from CutStream", is_active=True), "its planning"),
-        (Status(message="Writing offsets to log", is_active=True), "its planning"),
+        (Status(message="Getting offsets from CutStream", is_active=True), "while choosing its offsets"),
+        (Status(message="Writing offsets to log", is_active=True), "while choosing its offsets"),
         (
             Status(message="Processing new data", is_active=True, stages=((4, 0),)),
-            "a task, which reads, stamps and writes",
+            "while a task reads, stamps and writes",
         ),
-        (Status(message="Processing new data", is_active=True), "its plan or its commit"),
-        (Status(message="Initializing sources", is_active=True), "the start of the query"),
+        (Status(message="Processing new data", is_active=True), "during query planning or the commit"),
+        (Status(message="Initializing sources", is_active=True), "during query start-up"),
     ],
 )
 def test_where_a_batch_is(status: Status, where: str | None) -> None:
@@ -209,7 +209,7 @@ class Job:
         return Status(message="Processing new data", is_active=True, stages=((1, 0),))
 
     def step(self, status: Status) -> str | None:
-        return None if self.is_resting else status.where or "the start of Spark"
+        return None if self.is_resting else status.where or "Spark start-up"
 
     def may_end(self, status: Status) -> bool:
         return True
@@ -254,7 +254,7 @@ def test_what_is_stopped_is_killed_then_java_then_the_job_is_given_up(
     family: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     speak(family)
-    job, verdict = Job(), Error("it stood still")
+    job, verdict = Job(), Error("it stalled")
     watch = watchdog_of(job, family, monkeypatch, owns_java=True)
     daemon, worker = procfs.below(family.pid)
     os.kill(worker.pid, signal.SIGSTOP)
@@ -269,7 +269,7 @@ def test_what_is_stopped_is_killed_then_java_then_the_job_is_given_up(
         assert family.wait(30)
         watch._end(verdict)
     assert job.abandoned == [verdict]
-    assert {line["event"] for line in logs} <= {"Java is killed"}
+    assert {line["event"] for line in logs} <= {"killing the JVM"}
 
 
 def test_a_java_that_does_not_answer_is_named_and_killed_if_it_is_the_jobs_own(
@@ -283,11 +283,11 @@ def test_a_java_that_does_not_answer_is_named_and_killed_if_it_is_the_jobs_own(
         sight = watch.sight()
         assert (sight.where, sight.waits_for) == (
             "a call to Spark",
-            f"Spark's Java, process {family.pid}, does not answer",
+            f"Spark's JVM, process {family.pid}, does not respond",
         )
         assert watch.sight() == sight
         with capture_logs():
-            watch._end(Error("it stood still"))
+            watch._end(Error("it stalled"))
         assert len(job.abandoned) == (not owns_java)
     assert family.wait(30) == -signal.SIGKILL
 

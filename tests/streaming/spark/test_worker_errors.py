@@ -73,7 +73,7 @@ def test_a_job_tells_an_assertion_of_ours_as_a_defect() -> None:
     found = explained(failed.value, "the sequencer")
     assert isinstance(found, Defect)
     assert "does not hold: out of turn" in str(found)
-    assert "starting again goes on with it" in str(found)
+    assert "will run again after a restart" in str(found)
     assert type(explained(AssertionError("of theirs"), "the sequencer")) is Error
 
 
@@ -90,7 +90,7 @@ def test_a_full_disk_is_told_before_what_it_leads_to(word: str, tmp_path: Path) 
     text = SPARK.format(f"{word}java.io.IOException: No space left on device")
     found = error_from(text, (str(tmp_path), "/no/such"))
     assert type(found) is Error
-    assert re.fullmatch(rf"a disk is full: .*; free now: [\d.,]+ MB under {tmp_path}", found.what)
+    assert re.fullmatch(rf"Disk is full: .*; free now: [\d.,]+ MB under {tmp_path}", found.what)
     assert not is_passing(text)
 
 
@@ -98,14 +98,14 @@ def test_a_state_that_cannot_be_written_is_not_a_damaged_one(tmp_path: Path, mon
     text = SPARK.format("[CANNOT_WRITE_STATE_STORE.CANNOT_COMMIT] Error writing state store files")
     disks = (str(tmp_path), "/no/such")
     assert type(found := error_from(text, disks)) is Error
-    assert "the Spark query failed" in found.what
+    assert "The Spark query failed" in found.what
     monkeypatch.setattr("totalorder.streaming.spark.worker_errors._FULL_BYTES", 1 << 62)
-    assert error_from(text, disks).what.startswith("a disk is full")
+    assert error_from(text, disks).what.startswith("Disk is full")
 
 
 def test_a_full_disk_may_be_told_by_the_trace_alone() -> None:
     failure = OfQuery("org.apache.spark.SparkException: x\nCaused by: java.io.IOException: No space left on device\n")
-    assert error_from(words_of(failure)).what == "a disk is full: No space left on device"
+    assert error_from(words_of(failure)).what == "Disk is full: No space left on device"
 
 
 @pytest.mark.parametrize("name", ["Timeout", "Disconnect", "NotLeaderOrFollower", "NotEnoughReplicasAfterAppend"])
@@ -155,14 +155,14 @@ READ = "\tat java.base/java.io.DataInputStream.readInt(DataInputStream.java:386)
 def test_a_process_of_the_source_that_was_killed_is_borne(trace: str) -> None:
     text = words_of(OfQuery(trace))
     assert is_passing(text)
-    assert error_from(text).what == "the Python process of the source has ended without a word"
+    assert error_from(text).what == "The source's Python process exited unexpectedly"
     assert not is_passing(f"{text} KAFKA_DATA_LOSS")
 
 
 def test_a_worker_that_was_killed_is_borne() -> None:
     text = SPARK.format("org.apache.spark.SparkException: Python worker exited unexpectedly (crashed)")
     assert is_passing(text)
-    assert error_from(text).what == "a Python worker of Spark has ended without a word"
+    assert error_from(text).what == "A Spark Python worker exited unexpectedly"
     assert not is_passing(f"{text} KAFKA_DATA_LOSS")
     assert not is_passing(SPARK.format(str(WorkerFailure(Error("Python worker exited unexpectedly (crashed)")))))
 

@@ -104,22 +104,22 @@ def small() -> Chunk:
     [
         ({"source": ints([0, 0, 2])}, "column source"),
         ({"source": ints([-1, 0, 1])}, "column source"),
-        ({"offset": ints([5, 5, 2])}, "do not ascend"),
-        ({"offset": ints([9, 5, 2])}, "do not ascend"),
+        ({"offset": ints([5, 5, 2])}, "not ascending"),
+        ({"offset": ints([9, 5, 2])}, "not ascending"),
         ({"offset": ints([-1, 5, 2])}, "column offset"),
         ({"crc": ints([0, 2**32, 5])}, "column crc"),
         ({"slice": ints([0, -1, 1])}, "column slice"),
         ({"topic": ints([-2, 0, 1])}, "column topic"),
         ({"topic": ints([-1, 0, 2])}, "column topic"),
-        ({"control": {3: b""}}, "stands at no row"),
-        ({"cut": -1}, "out of its range"),
-        ({"cut": "x"}, "other things"),
-        ({"names": ("x", 5)}, "other things"),
-        ({"topic_order": (None,)}, "other things"),
-        ({"sources": (("a", "id-a", 0), ("b", 5, 4))}, "other things"),
-        ({"sources": (("a", "id-a", 0), ("b", "id-b", -4))}, "out of its range"),
-        ({"sources": (("a", "id-a", 0), ("b", "id-b", True))}, "other things"),
-        ({"control": {0: bytes(1_000_002)}}, "a control record has 1000002 bytes"),
+        ({"control": {3: b""}}, "a row that does not exist"),
+        ({"cut": -1}, "out of range"),
+        ({"cut": "x"}, "wrong type"),
+        ({"names": ("x", 5)}, "wrong type"),
+        ({"topic_order": (None,)}, "wrong type"),
+        ({"sources": (("a", "id-a", 0), ("b", 5, 4))}, "wrong type"),
+        ({"sources": (("a", "id-a", 0), ("b", "id-b", -4))}, "out of range"),
+        ({"sources": (("a", "id-a", 0), ("b", "id-b", True))}, "wrong type"),
+        ({"control": {0: bytes(1_000_002)}}, "invalid control record size 1000002"),
     ],
 )
 def test_what_makes_no_sense_is_refused(change: dict[str, Any], reason: str) -> None:
@@ -132,7 +132,7 @@ def test_what_is_none_is_refused() -> None:
     packed = encode(small())
     version = struct.pack("<4sH", b"TOCH", 2) + packed[6:]
     for data in (b"", b"TOCH", b"XXXX" + packed[4:], version, packed[:-1], packed + b"x"):
-        with pytest.raises(StateError, match="what a task of the source has packed cannot be read"):
+        with pytest.raises(StateError, match="Cannot decode a chunk from the source"):
             decode(data)
     for text in (b"[" * 5_000, b"{}", b"3", json.dumps({"columns": [["<i8", "x"]] * 6}).encode()):
         with pytest.raises(StateError):

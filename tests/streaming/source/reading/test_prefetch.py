@@ -79,7 +79,7 @@ class TestOnABroker:
         world.write("none", [((topic, 0), b"v", 1_000)] * 5)
         wrong = plan_of(broker.bootstrap_servers, [whole(topic, 0, 0, 5, topic_id="former")])
         ahead.begin(wrong)
-        with pytest.raises(StateError, match=f"topic {topic} was deleted and created again"):
+        with pytest.raises(StateError, match=f"Topic was deleted and recreated .*: {topic}"):
             ahead.chunks(wrong)
         world.write("none", [((other, 0), b"v", 1_000)] * 2)
         plan = self.plan(broker, kafka_admin, other, 0, 2)

@@ -182,7 +182,7 @@ def test_a_header_whose_name_is_not_utf8_is_read_or_named(
         producer.flush(60)
     plan = plan_of(broker.bootstrap_servers, [whole(topic, 0, 0, count + 1)], topic_by="header:kind")
     if isinstance(reader, PythonRangeReader):
-        with pytest.raises(StateError, match=rf"{topic}\[0\]@{count} has a header whose name is not UTF-8"):
+        with pytest.raises(StateError, match=rf"header name that is not UTF-8: {topic}\[0\]@{count}"):
             chunks(plan, reader)
     else:
         assert [row.name for row in rows_of(chunks(plan, reader))] == ["orders"] * (count + 1)
@@ -213,7 +213,7 @@ def test_what_was_removed_is_told(
     world.write("none", rows(topic, 20) + rows(topic, 20, partition=1))
     kafka_admin.delete_records({TopicPartition(topic, 1): 10})
     plan = plan_of(world.servers, [whole(topic, 0, 0, 20), whole(topic, 1, 5, 15)], silence_s=LONG_S)
-    with pytest.raises(StateError, match=rf"{topic}\[1\]: offsets 5 to 15 were removed from Kafka before they were"):
+    with pytest.raises(StateError, match=rf"removed before they were stamped: {topic}\[1\], in offsets 5 to 15"):
         chunks(plan, reader)
     plan = plan_of(world.servers, [whole(topic, 0, 0, 20), whole(topic, 1, 10, 20)])
     assert rows_of(chunks(plan, reader)) == world.expected(plan)
@@ -310,7 +310,7 @@ def test_a_topic_that_was_created_again(
     plan = plan_of(world.servers, [whole(topic, 0, 10, 20, topic_id="new")])
     assert rows_of(chunks(plan, reader, lambda _: {topic: "new"})) == world.expected(plan)
     stale = plan_of(world.servers, [whole(topic, 0, 10, 20, topic_id="old")])
-    with pytest.raises(StateError, match=rf"{topic} was deleted and created again .*id old, now it is new"):
+    with pytest.raises(StateError, match=rf"deleted and recreated .*: {topic} .planned id old, current id new"):
         chunks(stale, reader, lambda _: {topic: "new"})
     with pytest.raises(StateError, match=rf"{topic} was deleted before"):
         chunks(stale, reader, lambda _: {topic: None})
@@ -335,7 +335,7 @@ def test_topics_and_partitions_that_come_later(
 def test_settings_that_cannot_be(kind: Kind, broker: LocalBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "is_fast", lambda: kind is NativeRangeReader)
     plan = plan_of(broker.bootstrap_servers, [], kafka={"fetch.min.bytes": "many"})
-    with pytest.raises(SettingsError, match=r"librdkafka refuses its settings: .*fetch\.min\.bytes"):
+    with pytest.raises(SettingsError, match=r"librdkafka rejected its settings: .*fetch\.min\.bytes"):
         pool.of(plan)
 
 
@@ -392,7 +392,7 @@ def test_a_silent_broker_is_told_of_and_forgiven(kind: Kind, own_broker: LocalBr
     first = plan_of(own_broker.bootstrap_servers, [whole(topic, 0, 0, 3)])
     assert rows_of(chunks(first, reader)) == world.expected(first)
     plan = plan_of(own_broker.bootstrap_servers, [whole(topic, 0, 3, 9)], silence_s=0.5)
-    said = rf"sent nothing for 0\.5 s of what is missing: {topic}\[0\] 3 to 9"
+    said = rf"sent no records for 0\.5 s\. Still missing: {topic}\[0\] 3 to 9"
     with frozen(own_broker), pytest.raises(BrokerUnavailable, match=said):
         chunks(plan, reader)
     own_broker.kill()

@@ -60,8 +60,8 @@ def test_a_topic_that_is_deleted_while_it_is_read_is_told_long_before_silence_is
                 kafka_admin.create_topics({topic: {"num_partitions": 1}})
         return dict(present_ids(plan))
 
-    did = "deleted and created again" if again else "deleted"
-    with pytest.raises(StateError, match=f"topic {topic} was {did} before all of it was stamped .planned was id"):
+    did = "deleted and recreated" if again else "deleted"
+    with pytest.raises(StateError, match=f"Topic was {did} before all of its records were stamped: {topic} .planned id"):
         chunks(plan, reader, deleting)
     kept = plan_of(world.servers, [whole(other, 0, 0, 0, topic_id=ranges[1].topic_id)], silence_s=LONG_S)
     assert chunks(kept, reader, present_ids) == []
@@ -96,7 +96,7 @@ def test_brokers_that_do_not_answer_are_silent_as_long_as_the_plan_bears(
         asked += 1
         raise BrokerUnavailable("no answer")
 
-    with pytest.raises(BrokerUnavailable, match=rf"sent nothing for 2 s of what is missing: {topic}\[0\] 0 to 1"):
+    with pytest.raises(BrokerUnavailable, match=rf"sent no records for 2 s\. Still missing: {topic}\[0\] 0 to 1"):
         chunks(plan, reader, away)
     assert 1 <= asked <= 4
 

@@ -104,7 +104,7 @@ def test_a_key_store_is_read(kind: Callable[[dict[str, str]], RangeReader], secu
     settings |= {"ssl.keystore.location": str(secure.data_dir / "broker.p12")}
     assert read(kind, secure.tls, settings | {"ssl.keystore.password": "changeit"}, LONG_S) == 1
     if kind is NativeRangeReader:
-        with pytest.raises(SettingsError, match="librdkafka refuses its settings: "):
+        with pytest.raises(SettingsError, match="librdkafka rejected its settings: "):
             read(kind, secure.tls, settings | {"ssl.keystore.password": "wrong"}, LONG_S)
 
 
@@ -114,5 +114,5 @@ def test_a_wrong_password_is_told_at_once(kind: Callable[[dict[str, str]], Range
 
 
 def test_a_certificate_that_nobody_trusts(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:
-    with pytest.raises(BrokerUnavailable, match=r"sent nothing .*secured\[0\] 0 to 1; last it was said: .*SSL"):
+    with pytest.raises(BrokerUnavailable, match=r"sent no records .*secured\[0\] 0 to 1; last it was said: .*SSL"):
         read(kind, secure.tls, {"security.protocol": "SSL"}, 3.0)

@@ -229,7 +229,7 @@ def test_an_end_that_falls_is_an_error(
         ends_become(looker, [3])
         looker.watch(sources_of(questions, topic), [7])
         wait_until(lambda: looker.failure is not None, "an error")
-        with pytest.raises(StateError, match=rf"partition 0 of topic {topic} .* offset 7 has been cut off"):
+        with pytest.raises(StateError, match=rf"truncated: {topic}\[0\] now ends before offset 7,"):
             looker.newest()
         assert {look.ends[0] for look in looks} <= {3, 7}
 

@@ -109,14 +109,14 @@ def test_a_long_look_is_told_and_so_are_those_without_a_broker_and_their_end(bro
         advance(brokers, 1, 2, 3, 4)
         comes(looks, [1, 2, 3, 4])
         brokers.mangle = slowly_once
-        wait_until(lambda: bool(told("looks are far apart")), "a warning of a long look")
+        wait_until(lambda: bool(told("offset samples are far apart")), "a warning of a long look")
         brokers.freeze(1)
         advance(brokers, 5, 6, 7, 8)
         comes(looks, [5, 2, 7, 4], {1, 3})
         brokers.thaw(1)
         comes(looks, [5, 6, 7, 8])
-        wait_until(lambda: bool(told("looks are whole again")), "a word that all is well")
-    far, without = told("looks are far apart")[0], told("looks go on without what no broker tells of")[0]
+        wait_until(lambda: bool(told("offset samples are complete again")), "a word that all is well")
+    far, without = told("offset samples are far apart")[0], told("offset samples omit unresponsive partitions")[0]
     assert (far["log_level"], far["longest_ms"] > warn_ms) == ("warning", True)
     assert (without["log_level"], without["partitions"]) == ("warning", 2)
 
