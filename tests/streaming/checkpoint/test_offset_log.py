@@ -168,7 +168,9 @@ MANY = MAX_LOOKS + 1
 )
 def test_what_is_damaged_is_refused_with_its_place_and_reason(change: dict[str, Any], said: str) -> None:
     BatchEnd.decode(GOOD, "offset 7")
-    with pytest.raises(StateError, match=r"^(Checkpoint file is damaged|Unsupported checkpoint version): offset 7") as refused:
+    with pytest.raises(
+        StateError, match=r"^(Checkpoint file is damaged|Unsupported checkpoint version): offset 7"
+    ) as refused:
         BatchEnd.decode({**GOOD, **change}, "offset 7")
     assert said in str(refused.value)
     assert len(str(refused.value)) < 500

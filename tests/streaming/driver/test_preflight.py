@@ -178,7 +178,9 @@ def test_own_topics_with_other_partitions() -> None:
 
 def test_a_lost_checkpoint_never_restarts_the_clocks() -> None:
     given = settings()
-    assert "sequence numbers would restart at 1" in problems(given, {**own(given, latest=7), **events()}, written=wrote(3))
+    assert "sequence numbers would restart at 1" in problems(
+        given, {**own(given, latest=7), **events()}, written=wrote(3)
+    )
 
 
 def test_a_checkpoint_of_something_else() -> None:
@@ -222,7 +224,9 @@ def test_own_topics_lost_or_recreated() -> None:
 def test_a_topic_taken_out_of_the_settings_or_deleted() -> None:
     given = settings()
     topics = {**own(given), **events()}
-    assert "removed from the settings: the domain still reads b." in problems(settings(topics=("a",)), topics, begun(given))
+    assert "removed from the settings: the domain still reads b." in problems(
+        settings(topics=("a",)), topics, begun(given)
+    )
     del topics["b"]
     stopping = settings(on_topic_deleted="stop")
     assert "Topic was deleted: the checkpoint needs b." in problems(stopping, topics, begun(stopping))
@@ -323,7 +327,9 @@ def test_a_planned_batch_that_takes_what_is_lost_is_planned_anew(begins: int) ->
     assert not anew(wrote(2), planned=2)
     for half_written in (wrote(3, read=6), wrote(2, answered=(3, 0))):
         if takes:
-            with pytest.raises(StateError, match=rf"partly written .* a\[0\], offsets {begins} to 8.*totalorder recover"):
+            with pytest.raises(
+                StateError, match=rf"partly written .* a\[0\], offsets {begins} to 8.*totalorder recover"
+            ):
                 anew(half_written)
         else:
             assert not anew(half_written)

@@ -38,7 +38,9 @@ def test_another_library_is_read_the_plain_way(monkeypatch: pytest.MonkeyPatch) 
         with capture_logs() as logs:
             made = [pool.make(SETTINGS) for _ in range(2)]
         assert [type(each) for each in made] == [PythonRangeReader, PythonRangeReader]
-        assert [(line["log_level"], line["event"]) for line in logs] == [("warning", "using the slower Python reader for events")]
+        assert [(line["log_level"], line["event"]) for line in logs] == [
+            ("warning", "using the slower Python reader for events")
+        ]
         for each in made:
             each.close()
     finally:

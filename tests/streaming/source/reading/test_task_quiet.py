@@ -61,7 +61,9 @@ def test_a_topic_that_is_deleted_while_it_is_read_is_told_long_before_silence_is
         return dict(present_ids(plan))
 
     did = "deleted and recreated" if again else "deleted"
-    with pytest.raises(StateError, match=f"Topic was {did} before all of its records were stamped: {topic} .planned id"):
+    with pytest.raises(
+        StateError, match=f"Topic was {did} before all of its records were stamped: {topic} .planned id"
+    ):
         chunks(plan, reader, deleting)
     kept = plan_of(world.servers, [whole(other, 0, 0, 0, topic_id=ranges[1].topic_id)], silence_s=LONG_S)
     assert chunks(kept, reader, present_ids) == []

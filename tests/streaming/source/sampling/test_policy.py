@@ -174,7 +174,7 @@ def test_an_end_that_falls_is_an_error_only_when_it_stays_so_and_the_id_too() ->
     ends.confirm([], 9.0)
     looked(ends, 10.0, ([0], told([4])))
     looked(ends, 11.0, ([0], told([3])))
-    with pytest.raises(StateError, match="truncated: .* ends before offset 5,"):
+    with pytest.raises(StateError, match=r"truncated: .* ends before offset 5,"):
         ends.confirm([], 10.0 + FALL_S)
 
 
