@@ -45,7 +45,7 @@ from totalorder.text import few
 
 SETTLE_S = 5.0
 """How long the domain's topics must receive no writes before recovery treats them as complete."""
-_SAY_EVERY_S = 5.0
+_REPORT_EVERY_S = 5.0
 _LOCK_S = 5.0
 _MOST_NAMED = 10
 _MOST_SNAPSHOTS = 4
@@ -248,11 +248,11 @@ class _Recovery:
             self._require_cuts(newest)
         with contextlib.ExitStack() as stack:
             first = known.get(FIRST_INCARNATION)
-            made, log, snapshot = self._past(stack, ranges, marks, first.owner if first else record.identity)
+            made, log, snapshot = self._replay_history(stack, ranges, marks, first.owner if first else record.identity)
             answered = log_reader.answers_since(settings, ranges, made.batch)
             self._require_same_topics(answered.topic_by)
-            completing = LastBatchRepair(settings, self._topics, made, answered, self._say)
-            last = completing.last(log, self._newest(newest, ranges, made, snapshot))
+            repair = LastBatchRepair(settings, self._topics, made, answered, self._say)
+            last = repair.last(log, self._newest(newest, ranges, made, snapshot))
             self._require_selected(last.cut, made)
             begin = checkpoint_writer.beginning(settings, made, last)
         if not check:
@@ -279,7 +279,7 @@ class _Recovery:
 
     # --- replaying the history ----------------------------------------------------------------------------------------
 
-    def _past(
+    def _replay_history(
         self, stack: contextlib.ExitStack, ranges: Ranges, marks: Sequence[SnapshotMark], identity: str
     ) -> tuple[Recovery, StampsLog, Snapshot | None]:
         """Replays the history up to the last batch that every stamps partition has.
@@ -292,7 +292,7 @@ class _Recovery:
         control = partial(self._control, stack, log_reader.verdicts(self._settings, ranges))
         for mark in marks:
             try:
-                return self._behind(control, ranges, mark)
+                return self._from_snapshot(control, ranges, mark)
             except BrokerUnavailable:
                 raise
             except Error as error:
@@ -305,14 +305,14 @@ class _Recovery:
         except Error as error:
             raise refused or error from None
 
-    def _behind(
+    def _from_snapshot(
         self, control: Callable[[int], ControlLog], ranges: Ranges, mark: SnapshotMark
     ) -> tuple[Recovery, StampsLog, Snapshot]:
         settings, names = self._settings, self._settings.own_topics
         snapshot = log_reader.snapshot(settings, mark)
         self._say(f"starting from the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
-        (goes_on,) = (offset for source, offset in mark.ends.items() if source.topic == names.control)
-        made = Recovery.behind(snapshot, self._config(""), control(goes_on), self._keys)
+        (control_offset,) = (offset for source, offset in mark.ends.items() if source.topic == names.control)
+        made = Recovery.behind(snapshot, self._config(""), control(control_offset), self._keys)
         log = StampsLog(settings.domain, settings.stamps_partitions, behind=snapshot)
         require_all(settings.domain, self._stamps_in(ranges), behind=mark)
         self._absorb(made, log, log_reader.behind(ranges, mark, names.stamps))
@@ -339,11 +339,11 @@ class _Recovery:
 
     def _absorb(self, made: Recovery, log: StampsLog, ranges: Ranges) -> None:
         """Applies every batch that all stamps partitions have. The remaining records stay in `log`."""
-        said_s = time.monotonic()
+        reported_s = time.monotonic()
         for batch in log_reader.batches(self._settings, ranges, log):
             made.absorb(batch)
-            if time.monotonic() > said_s + _SAY_EVERY_S:
-                said_s = time.monotonic()
+            if time.monotonic() > reported_s + _REPORT_EVERY_S:
+                reported_s = time.monotonic()
                 self._say(f"replayed batch {made.batch:,}, global sequence number {batch[0].g:,}")
 
     def _config(self, identity: str) -> EngineConfig:

@@ -61,7 +61,7 @@ _READY_TIMEOUT_S = 120.0
 _REVIVALS_S = 300.0
 """How long the job keeps restarting a query that fails with transient errors and completes no batch."""
 _REVIVAL_PAUSE_S = 1.0
-_AWAY_POLL_S = 2.0
+_OUTAGE_POLL_S = 2.0
 _FORMER_DRIVER_S = 60.0
 """How long to wait for the JVM of a killed driver to exit."""
 
@@ -122,7 +122,7 @@ class Sequencer:
         self._lock: CheckpointLock | None = None
         self._topics: TopicAdmin | None = None
         self._signatures: Signatures | None = None
-        self._handover: SourceMailbox | None = None
+        self._mailbox: SourceMailbox | None = None
         self._query: StreamingQuery | None = None
         self._progress: ProgressReader | None = None
         self._watcher: threading.Thread | None = None
@@ -131,13 +131,13 @@ class Sequencer:
         self._ready = False
         self._revivals = RetryDeadline(_REVIVALS_S, apart_s=_REVIVALS_S)
         self._broker = BrokerMonitor(self._log)
-        self._standstill = StallDetector(self._log, settings.standstill_timeout_s)
+        self._stall_detector = StallDetector(self._log, settings.standstill_timeout_s)
         owns_java = spark is None and not is_submitted()
-        self._watchdog = Watchdog(self, self._standstill, self._log, owns_java=owns_java)
+        self._watchdog = Watchdog(self, self._stall_detector, self._log, owns_java=owns_java)
         self._on_abandoned = on_abandoned
         self._step: str | None = None
         self._newest: int | None = None
-        self._batches = BatchLog(self._log, verbose=settings.verbose, stood_s=self._standstill.take_longest_s)
+        self._batches = BatchLog(self._log, verbose=settings.verbose, stood_s=self._stall_detector.take_longest_s)
 
     def __enter__(self) -> "Sequencer":
         self.start()
@@ -164,12 +164,12 @@ class Sequencer:
                 self._begin_query()
         except BaseException as error:
             # Translate the error before stopping the JVM, which has to supply the cause.
-            told = self._told(error) if isinstance(error, Exception) else error
+            failure = self._explained(error) if isinstance(error, Exception) else error
             self._release()
             self._done.set()
-            if not self._stopping.is_set() or not isinstance(told, Error) or told is self._watchdog.verdict:
-                raise told from (error.__cause__ if told is error else error)
-            self._log.warning("stopped before it was ready", reason=told.what)
+            if not self._stopping.is_set() or not isinstance(failure, Error) or failure is self._watchdog.verdict:
+                raise failure from (error.__cause__ if failure is error else error)
+            self._log.warning("stopped before it was ready", reason=failure.what)
             return
         self._watcher = threading.Thread(target=self._watch, name="totalorder-watch", daemon=True)
         self._watcher.start()
@@ -208,7 +208,7 @@ class Sequencer:
     @property
     def stands_still_s(self) -> float:
         """The duration of the current stall in seconds once it has been logged, otherwise 0."""
-        return self._standstill.lasts_s
+        return self._stall_detector.lasts_s
 
     def request_stop(self) -> None:
         """Requests a stop and returns immediately. Signal handlers can call this."""
@@ -263,23 +263,25 @@ class Sequencer:
         """Runs the checks, creates the domain's topics and writes its record. Returns it and the stamps tails."""
         settings = self.settings
         checkpoint = read_checkpoint(self._store, settings.checkpoint_dir)
-        record, facts = checkpoint.record, self._vetted_facts(topics, checkpoint)
+        record, facts = checkpoint.record, self._checked_facts(topics, checkpoint)
         if record is None:
             facts = self._with_own_topics(topics, facts)
         fit, unfit = preflight.fit(settings, facts)
-        self._say_unfit({name: (facts.topics[name].topic_id, problems) for name, problems in unfit.items()})
+        self._log_rejected({name: (facts.topics[name].topic_id, problems) for name, problems in unfit.items()})
         if record is None:
             record = self._begin_domain(facts)
         else:
             self._require_same_verdicts(record, facts)
             record = self._claimed(record, facts)
             topics.create(own for own in preflight.missing_own(settings, facts) if own.name not in record.topic_ids)
-            record = self._without_gone(record, topics, {name: topic.topic_id for name, topic in facts.topics.items()})
+            record = self._without_deleted(
+                record, topics, {name: topic.topic_id for name, topic in facts.topics.items()}
+            )
             record = self._without_lost(record, facts.topics, checkpoint, facts.written)
             record = self._admit(record, {name: facts.topics[name].topic_id for name in fit})
         return record, facts.written.tails
 
-    def _vetted_facts(self, topics: TopicAdmin, checkpoint: CheckpointFacts) -> Facts:
+    def _checked_facts(self, topics: TopicAdmin, checkpoint: CheckpointFacts) -> Facts:
         """Collects the current facts. Raises PreflightFailed if they do not allow the job to run."""
         settings, record = self.settings, checkpoint.record
         names = settings.own_topics.own() | set(settings.topics) | topics.selected_ids().keys()
@@ -324,7 +326,7 @@ class Sequencer:
             return facts
         topics.create(missing)
         self._log.info("topics created", topics=[topic.name for topic in missing])
-        return self._vetted_facts(topics, facts.checkpoint)
+        return self._checked_facts(topics, facts.checkpoint)
 
     def _begin_domain(self, facts: Facts) -> DomainRecord:
         settings = self.settings
@@ -354,7 +356,7 @@ class Sequencer:
         self._store.write(RECORD, record.encode())
         return record
 
-    def _without_gone(self, record: DomainRecord, topics: TopicAdmin, present: Mapping[str, str]) -> DomainRecord:
+    def _without_deleted(self, record: DomainRecord, topics: TopicAdmin, present: Mapping[str, str]) -> DomainRecord:
         """Marks deleted topics in the record and saves it if it changed. `present` maps topic names to ids.
 
         Raises StateError if a topic was deleted and `on_topic_deleted` is "stop".
@@ -402,7 +404,7 @@ class Sequencer:
             self._log.info("topics admitted", topics=_few(new))
         return admitted
 
-    def _say_unfit(self, topics: Mapping[str, tuple[str, list[str]]]) -> None:
+    def _log_rejected(self, topics: Mapping[str, tuple[str, list[str]]]) -> None:
         """Logs each rejected topic once. `topics` maps a topic's name to its id and its problems."""
         for name, (topic_id, problems) in topics.items():
             if topic_id not in self._refused:
@@ -412,32 +414,32 @@ class Sequencer:
     def _begin_query(self) -> None:
         """Starts the query and waits until it is ready, unless a stop was requested."""
         self._query, self._ready = None, False
-        self._remove_handover()
+        self._remove_mailbox()
         try:
             if not self._stopping.is_set():
                 self._start_query(self._session())
         except (PySparkException, Py4JError) as error:
-            told, text = self._told(error), text_of(error)
+            failure, text = self._explained(error), text_of(error)
             self._attempt(self._stop_query)
-            self._revive_or_raise(told, text)
+            self._revive_or_raise(failure, text)
 
     def _start_query(self, spark: SparkSession) -> None:
         if self._stopping.is_set():
             return
-        self._handover = SourceMailbox.make()
-        self._handover.tell(self._record)
-        self._handover.give_seeds(read_seeds(self._store, self._record, self.settings.checkpoint_dir))
+        self._mailbox = SourceMailbox.make()
+        self._mailbox.tell(self._record)
+        self._mailbox.give_seeds(read_seeds(self._store, self._record, self.settings.checkpoint_dir))
         with self._within("query start-up"):
             self._query = start_query(
                 spark,
                 self.settings,
                 self._record,
-                handover=self._handover,
+                handover=self._mailbox,
                 tails=self._tails,
                 signatures=self._signatures,
                 checkpoint=self._query_checkpoint(),
             )
-        self._progress = ProgressReader(self._query, self._handover.looks)
+        self._progress = ProgressReader(self._query, self._mailbox.looks)
         self._await_ready(self._query)
 
     def _query_checkpoint(self) -> str:
@@ -447,13 +449,13 @@ class Sequencer:
     def _await_ready(self, query: StreamingQuery) -> None:
         """Waits until the query is ready or has ended, a stop is requested, or the timeout expires."""
         deadline = time.monotonic() + _READY_TIMEOUT_S
-        while not self._look_if_ready(query) and query.isActive and not self._stopping.wait(_READY_POLL_S):
+        while not self._check_ready(query) and query.isActive and not self._stopping.wait(_READY_POLL_S):
             self._watchdog.require_movement()
             if time.monotonic() > deadline:
                 self._log.warning("the first batch is slow", waited_s=_READY_TIMEOUT_S)
                 return
 
-    def _look_if_ready(self, query: StreamingQuery) -> bool:
+    def _check_ready(self, query: StreamingQuery) -> bool:
         """Returns whether the first trigger has finished and a Python worker has responded.
 
         In a new domain the first trigger runs an empty batch, which also warms up Spark.
@@ -463,32 +465,34 @@ class Sequencer:
                 await_worker(self._session(), query)
             self._ready = True
             topics = _few(self._record.event_topics)
-            word = "the first batch takes a few more seconds, or up to a minute on a busy machine"
-            self._log.info(READY, topics=topics, checkpoint=self.settings.checkpoint_dir, then=word)
+            hint = "the first batch takes a few more seconds, or up to a minute on a busy machine"
+            self._log.info(READY, topics=topics, checkpoint=self.settings.checkpoint_dir, then=hint)
         return self._ready
 
     def _is_first_trigger_over(self, query: StreamingQuery) -> bool:
         """Returns whether the first trigger has finished, with or without a batch."""
-        assert self._handover is not None
-        return query.lastProgress is not None or self._handover.is_first_trigger_over
+        assert self._mailbox is not None
+        return query.lastProgress is not None or self._mailbox.is_first_trigger_over
 
     # --- while it runs ------------------------------------------------------------------------------------------------
 
     def _watch(self) -> None:
-        look_at = time.monotonic() + self.settings.topic_poll_s
+        check_at = time.monotonic() + self.settings.topic_poll_s
         try:
             while not self._stopping.wait(_ALIVE_POLL_S):
                 self._watchdog.require_movement()
                 self._report()
                 if not self._is_running():
                     self._begin_query()
-                elif time.monotonic() >= look_at or self._is_told_of_changes():
+                elif time.monotonic() >= check_at or self._source_reported_changes():
                     answered = self._broker.answers(self._look)
-                    look_at = time.monotonic() + min(self.settings.topic_poll_s, math.inf if answered else _AWAY_POLL_S)
+                    check_at = time.monotonic() + min(
+                        self.settings.topic_poll_s, math.inf if answered else _OUTAGE_POLL_S
+                    )
                 elif self._snapshots.is_due:
-                    self._broker.answers(self._see_to_snapshots)
+                    self._broker.answers(self._handle_snapshots)
         except Exception as error:
-            self._fail(self._told(error))
+            self._fail(self._explained(error))
         finally:
             try:
                 self._release()
@@ -496,12 +500,12 @@ class Sequencer:
                 self._failure = self._failure or self._watchdog.verdict  # The shutdown itself may have stalled.
                 self._done.set()
 
-    def _see_to_snapshots(self) -> None:
+    def _handle_snapshots(self) -> None:
         assert self._topics is not None
         self._snapshots.see_to_it(self._record, self._store, self._topics)
 
-    def _is_told_of_changes(self) -> bool:
-        return self._handover is not None and self._handover.take_topics_changed()
+    def _source_reported_changes(self) -> bool:
+        return self._mailbox is not None and self._mailbox.take_topics_changed()
 
     def _is_running(self) -> bool:
         """Returns False if the query has ended and a restart may help. Raises the query's error if it would not.
@@ -514,13 +518,13 @@ class Sequencer:
         if query is None:
             return False
         if query.isActive:
-            self._look_if_ready(query)
+            self._check_ready(query)
             return True
         failure = query.exception()
         text = words_of(failure) if failure is not None else "the query ended without an error"
         # A topic change may be the cause. A batch replayed without that topic must match the stamps already written.
         before = self._record
-        if not self._broker.answers(self._take_stock):
+        if not self._broker.answers(self._refresh_before_restart):
             return True
         if self._record != before:
             self._log.warning("starting the query again", reason="a topic was deleted or events were lost")
@@ -539,21 +543,21 @@ class Sequencer:
         say_trace(self._log, text)
         raise error
 
-    def _take_stock(self) -> None:
+    def _refresh_before_restart(self) -> None:
         """Checks for deleted topics and lost events, and rereads the stamps tails, before the query restarts."""
         assert self._topics is not None
-        self._take_leave()
+        self._record_deleted_topics()
         written = read_written(self.settings, preflight.written_partitions(self.settings))
         self._tails = written.tails
         if self.settings.on_data_loss == "record":
             checkpoint = read_checkpoint(self._store, self.settings.checkpoint_dir)
             found = self._topics.facts(self._record.event_topics)
-            self._hand_over(self._without_lost(self._record, found, checkpoint, written))
+            self._use_record(self._without_lost(self._record, found, checkpoint, written))
 
     def _look(self) -> None:
         """Records deleted topics, logs newly compacted ones, and validates and admits new ones."""
         assert self._topics is not None
-        self._take_leave()
+        self._record_deleted_topics()
         self._warn_of_compaction(self._topics)
         known = self._record.known_ids | self._refused
         new = {
@@ -561,33 +565,33 @@ class Sequencer:
             for name, topic_id in self._topics.selected_ids().items()
             if name not in self._record.event_topics and topic_id not in known
         }
-        admitted = self._vetted(self._topics, new)
+        admitted = self._admissible(self._topics, new)
         if admitted:
-            self._hand_over(self._admit(self._record, admitted))
+            self._use_record(self._admit(self._record, admitted))
 
-    def _take_leave(self) -> None:
+    def _record_deleted_topics(self) -> None:
         """Records deleted event topics. Raises StateError if one of the domain's own topics was deleted."""
         assert self._topics is not None
         present = self._topics.ids(self._record.topic_ids)
         for name, topic_id in self._record.own_ids.items():
             if present.get(name) != topic_id:
                 raise changed(name, is_there=name in present, is_own=True)
-        self._hand_over(self._without_gone(self._record, self._topics, present))
+        self._use_record(self._without_deleted(self._record, self._topics, present))
 
-    def _hand_over(self, record: DomainRecord) -> None:
+    def _use_record(self, record: DomainRecord) -> None:
         """Switches to a record that has already been saved, and passes it to the source."""
         if record != self._record:
             self._record = record
-            if self._handover is not None:
-                self._handover.tell(record)
+            if self._mailbox is not None:
+                self._mailbox.tell(record)
 
     def _note_retired(self, retired: Sequence[Mapping[str, Any]]) -> None:
         """Logs the topics that a batch retired, and marks them in the record."""
         if not retired:
             return
         for topic in retired:
-            say = self._log.error if topic["lost"] else self._log.info
-            say(
+            log = self._log.error if topic["lost"] else self._log.info
+            log(
                 "topic retired",
                 topic=topic["topic"],
                 id=topic["topic_id"],
@@ -597,7 +601,7 @@ class Sequencer:
         record = self._record.retiring({KafkaTopic(topic["topic"], topic["topic_id"]) for topic in retired})
         if record != self._record:
             self._store.write(RECORD, record.encode())
-            self._hand_over(record)
+            self._use_record(record)
 
     def _note_skipped(self, skipped: Sequence[Mapping[str, Any]]) -> None:
         """Logs the losses that a batch recorded in the total order."""
@@ -614,18 +618,18 @@ class Sequencer:
             )
         self._compacted = compacted
 
-    def _vetted(self, topics: TopicAdmin, new: dict[str, str]) -> dict[str, str]:
+    def _admissible(self, topics: TopicAdmin, new: dict[str, str]) -> dict[str, str]:
         """Returns the new topics that can be admitted. The job logs each of the others once and ignores it."""
         found = topics.facts(new) if new else {}
         problems = {name: (facts.topic_id, list(preflight.vet_new(name, facts))) for name, facts in found.items()}
-        self._say_unfit({name: (topic_id, texts) for name, (topic_id, texts) in problems.items() if texts})
+        self._log_rejected({name: (topic_id, texts) for name, (topic_id, texts) in problems.items() if texts})
         return {name: topic_id for name, (topic_id, texts) in problems.items() if not texts}
 
     def _fail(self, error: Error) -> None:
         if not self._stopping.is_set():
             self._failure = error
 
-    def _told(self, error: Exception) -> Error:
+    def _explained(self, error: Exception) -> Error:
         """Converts an exception to a totalorder error. If the watchdog ended the job, the stall is the real cause."""
         return self._watchdog.verdict or explained(error, "the sequencer", self._disks)
 
@@ -704,12 +708,12 @@ class Sequencer:
         query.stop()
         self._query = None
         self._report()
-        self._remove_handover()
+        self._remove_mailbox()
 
-    def _remove_handover(self) -> None:
-        if self._handover is not None:
-            self._handover.remove()
-            self._handover = None
+    def _remove_mailbox(self) -> None:
+        if self._mailbox is not None:
+            self._mailbox.remove()
+            self._mailbox = None
 
     def _release(self) -> None:
         with self._within("the shutdown"):
@@ -719,7 +723,7 @@ class Sequencer:
     def _end(self) -> None:
         for step in (
             self._stop_query,
-            self._remove_handover,
+            self._remove_mailbox,
             self._batches.say,
             self._stop_spark,
             self._close_topics,

@@ -51,8 +51,8 @@ class EventTopic:
         found = dict(self.lost)
         for source, (begin, end) in lost.items():
             if source.kafka_topic == (self.name, self.topic_id):
-                first, behind = self.lost.get(source.partition, (begin, begin))
-                found[source.partition] = (first if behind == begin else begin, end)
+                first, lost_end = self.lost.get(source.partition, (begin, begin))
+                found[source.partition] = (first if lost_end == begin else begin, end)
         return replace(self, lost=found)
 
 

@@ -29,9 +29,9 @@ class BatchLog:
         self._stood_s = stood_s
         self._verbose = verbose
         self._now_s = now_s
-        self._said_s: float | None = None
+        self._logged_s: float | None = None
         self._gathered: list[BatchProgress] = []
-        self._told_of_unsigned = False
+        self._warned_of_unsigned = False
 
     def add(self, batch: BatchProgress) -> None:
         """Records a finished batch."""
@@ -39,7 +39,7 @@ class BatchLog:
 
     def say_if_due(self) -> None:
         """Logs the collected batches if a summary is due."""
-        if self._verbose or self._said_s is None or self._now_s() - self._said_s >= PERIOD_S:
+        if self._verbose or self._logged_s is None or self._now_s() - self._logged_s >= PERIOD_S:
             self.say()
 
     def say(self) -> None:
@@ -47,7 +47,7 @@ class BatchLog:
         batches, self._gathered = self._gathered, []
         if not batches:
             return
-        self._said_s = self._now_s()
+        self._logged_s = self._now_s()
         self._warn_of_unroutable(batches)
         self._warn_of_late(batches)
         self._warn_of_unsigned(batches)
@@ -71,8 +71,8 @@ class BatchLog:
 
     def _warn_of_unsigned(self, batches: list[BatchProgress]) -> None:
         """Warns only once, because a client can write any number of unsigned records. They are all still counted."""
-        if not self._told_of_unsigned and sum(batch.figures["unsigned"] for batch in batches):
-            self._told_of_unsigned = True
+        if not self._warned_of_unsigned and sum(batch.figures["unsigned"] for batch in batches):
+            self._warned_of_unsigned = True
             self._log.warning(
                 "unsigned control records rejected",
                 remedy="Give each subscriber a control_key from control_key_file, or find out which client writes to "
@@ -80,7 +80,7 @@ class BatchLog:
             )
 
 
-def _of_looks(batches: list[BatchProgress]) -> dict[str, int]:
+def _sampling_fields(batches: list[BatchProgress]) -> dict[str, int]:
     """Returns the log fields for offset sampling.
 
     `look_ms` is the duration of the slowest sample in the last minute. `silent` is present if samples had to leave out
@@ -101,7 +101,7 @@ def _one(batch: BatchProgress) -> dict[str, Any]:
         "add_batch_ms": durations_ms.get("addBatch"),
         "log_ms": durations_ms.get("walCommit", 0) + durations_ms.get("commitOffsets", 0),
         "events_per_s": round(1000 * figures["events"] / max(1, durations_ms.get("triggerExecution", 0))),
-        **_of_looks([batch]),
+        **_sampling_fields([batch]),
         "looks_share": round(float(batch.looks.get("share", 0)), 3),
     }
 
@@ -116,7 +116,7 @@ def _several(batches: list[BatchProgress]) -> dict[str, Any]:
         "g": _range(batches[0].figures["g_first"], batches[-1].figures["g_last"]),
         "trigger_ms": round(median(triggers_ms)),
         "longest_ms": max(triggers_ms),
-        **_of_looks(batches),
+        **_sampling_fields(batches),
     }
 
 

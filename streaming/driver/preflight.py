@@ -267,10 +267,10 @@ def _own_topics(settings: Settings, topics: Mapping[str, TopicFacts]) -> Iterato
             yield f"Wrong cleanup policy: {wanted.name} has cleanup.policy={policy} and must have {right}"
     for name in (settings.own_topics.control, settings.own_topics.state):
         if (topic := topics.get(name)) is not None:
-            yield from _keeps_for_ever(name, topic)
+            yield from _unlimited_retention(name, topic)
 
 
-def _keeps_for_ever(name: str, topic: TopicFacts) -> Iterator[str]:
+def _unlimited_retention(name: str, topic: TopicFacts) -> Iterator[str]:
     for key in ("retention.ms", "retention.bytes"):
         value = topic.configs.get(key, "-1")
         if value != "-1":
@@ -316,7 +316,7 @@ def _later_start(settings: Settings, facts: Facts, record: DomainRecord) -> Iter
         return
     yield from _recorded_topics(settings, facts, record)
     yield from _offsets(settings, facts, record)
-    yield from _behind(settings, facts, record)
+    yield from _checkpoint_covers_output(settings, facts, record)
 
 
 def _recorded_topics(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
@@ -364,8 +364,8 @@ def _offsets(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator
 
 def _needed(record: DomainRecord, next_offsets: Mapping[Source, int], source: Source) -> int:
     """Returns the first offset that is neither stamped nor recorded as lost."""
-    _, told = record.lost.get(source, (0, 0))
-    return max(next_offsets.get(source, record.starts.get(source, 0)), told)
+    _, lost_end = record.lost.get(source, (0, 0))
+    return max(next_offsets.get(source, record.starts.get(source, 0)), lost_end)
 
 
 def _remedy(settings: Settings, name: str) -> str:
@@ -421,7 +421,7 @@ def control_of(settings: Settings, record: DomainRecord) -> Source:
     return Source(name, record.own_ids.get(name, ""), 0)
 
 
-def _behind(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
+def _checkpoint_covers_output(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
     """Checks that everything on the stamps and grants topics comes from a batch that this checkpoint planned.
 
     Otherwise Spark would plan a different batch in place of one that subscribers already have. The check must therefore
@@ -442,10 +442,10 @@ def _behind(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[
             f"Restore the newest copy, or {_RECOVER}"
         )
     else:
-        yield from _planned_otherwise(settings, facts, record)
+        yield from _replay_matches(settings, facts, record)
 
 
-def _planned_otherwise(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
+def _replay_matches(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
     """Checks that a stamped but uncommitted batch, which will run again, has the same time as the planned batch."""
     stamped, checkpoint, control = facts.written.stamped, facts.checkpoint, control_of(settings, record)
     runs_again = facts.written.without(record.ids_left).stamps_are_past(checkpoint.next_offsets, record.starts, control)

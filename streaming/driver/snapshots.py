@@ -25,12 +25,12 @@ from totalorder.streaming.query.progress import BatchProgress
 FIRST_S, EVERY_S = 60.0, 600.0
 """Seconds until the first snapshot, and between later ones. No snapshot is taken if there was no new batch."""
 _PROBE = (("kind", b"probe"), ("version", b"1"))
-_AGAIN_S = 2.0
+_RETRY_S = 2.0
 """Seconds to wait before retrying when Kafka is unreachable."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Asked:
+class _Request:
     """A pending request: its offset on the control topic, and the end offsets of state and stamps just before it."""
 
     at: int
@@ -50,30 +50,30 @@ class Snapshots:
     ) -> None:
         self._settings, self._log, self._keys, self._now_s = settings, log, keys, now_s
         self._next_s = now_s() + FIRST_S
-        self._asked: _Asked | None = None
-        self._told: BatchProgress | None = None
+        self._request: _Request | None = None
+        self._snapshot_batch: BatchProgress | None = None
         self._newest = self._marked = 0
 
     def note(self, batch: BatchProgress) -> None:
         """Records a finished batch."""
         self._newest, asked_at = batch.figures["batch"], batch.figures["asked_at"]
-        if self._asked is not None and asked_at is not None and asked_at >= self._asked.at:
-            self._told, self._next_s = batch, self._now_s()
+        if self._request is not None and asked_at is not None and asked_at >= self._request.at:
+            self._snapshot_batch, self._next_s = batch, self._now_s()
 
     @property
     def is_due(self) -> bool:
         """Whether it is time to request a snapshot or to mark one complete."""
-        return self._now_s() >= self._next_s and (self._told is not None or self._newest > self._marked)
+        return self._now_s() >= self._next_s and (self._snapshot_batch is not None or self._newest > self._marked)
 
     def see_to_it(self, record: DomainRecord, store: FileStore, topics: TopicAdmin) -> None:
         """Requests or marks a snapshot. If this raises BrokerUnavailable, the step becomes due again shortly."""
-        self._next_s = self._now_s() + _AGAIN_S
+        self._next_s = self._now_s() + _RETRY_S
         try:
-            self._see_to_it(record, store, topics)
+            self._request_or_mark(record, store, topics)
         except BrokerUnavailable:
             raise
         except Error as error:
-            self._told = self._asked = None
+            self._snapshot_batch = self._request = None
             self._log.warning(
                 "no snapshot",
                 topic=self._settings.own_topics.state,
@@ -82,32 +82,32 @@ class Snapshots:
             )
         self._next_s = self._now_s() + EVERY_S
 
-    def _see_to_it(self, record: DomainRecord, store: FileStore, topics: TopicAdmin) -> None:
-        if self._told is not None and self._asked is not None:
-            self._mark(self._told, self._asked, record, store, topics)
-            self._told = self._asked = None
+    def _request_or_mark(self, record: DomainRecord, store: FileStore, topics: TopicAdmin) -> None:
+        if self._snapshot_batch is not None and self._request is not None:
+            self._mark(self._snapshot_batch, self._request, record, store, topics)
+            self._snapshot_batch = self._request = None
         else:
-            self._asked = self._ask(record)
+            self._request = self._request_snapshot(record)
 
-    def _ask(self, record: DomainRecord) -> _Asked:
+    def _request_snapshot(self, record: DomainRecord) -> _Request:
         """Requests a snapshot. It first tests write access to the state topic, which the workers will need."""
         writer.write(self._settings, self._settings.own_topics.state, b"", _PROBE)
         state_end, stamps_ends = self._ends()
-        return _Asked(at=claims.repeat(self._settings, record), state_end=state_end, stamps_ends=stamps_ends)
+        return _Request(at=claims.repeat(self._settings, record), state_end=state_end, stamps_ends=stamps_ends)
 
     def _mark(
-        self, told: BatchProgress, asked: _Asked, record: DomainRecord, store: FileStore, topics: TopicAdmin
+        self, written: BatchProgress, request: _Request, record: DomainRecord, store: FileStore, topics: TopicAdmin
     ) -> None:
         try:
-            mark = self._mark_of(told, asked, record, store)
+            mark = self._mark_of(written, request, record, store)
         except StateError as error:  # The driver was late, and Spark has already deleted the batch from its log.
-            self._log.warning("snapshot left out", batch=told.figures["batch"], reason=error.what)
+            self._log.warning("snapshot left out", batch=written.figures["batch"], reason=error.what)
             return
         topic, wire = self._settings.own_topics.state, encode_mark(mark)
         writer.write(self._settings, topic, wire.value, wire.headers)
         self._marked = mark.batch
         try:
-            topics.trim(topic, asked.state_end)
+            topics.trim(topic, request.state_end)
         except BrokerUnavailable:
             raise
         except Error as error:
@@ -118,22 +118,24 @@ class Snapshots:
                 remedy="Allow the sequencer to delete records from this topic, or it will keep growing",
             )
 
-    def _mark_of(self, told: BatchProgress, asked: _Asked, record: DomainRecord, store: FileStore) -> SnapshotMark:
+    def _mark_of(
+        self, written: BatchProgress, request: _Request, record: DomainRecord, store: FileStore
+    ) -> SnapshotMark:
         settings = self._settings
-        end = planned_end(store, record, told.planned, settings.checkpoint_dir)
+        end = planned_end(store, record, written.planned, settings.checkpoint_dir)
         _, stamps_ends = self._ends()
         # A batch is planned before it writes, so these end offsets are this batch's only if no later one is planned.
-        is_last = newest_planned(store) == told.planned
+        is_last = newest_planned(store) == written.planned
         return SnapshotMark(
             domain=settings.domain,
             incarnation=record.incarnation,
-            batch=told.figures["batch"],
+            batch=written.figures["batch"],
             shards=settings.shards,
             cut=end.cut,
             ends=offsets_at(record, end),
             starts=record.starts,
             topic_order=record.orders[end.order] if end.order >= 0 else (),
-            stamps_begins=asked.stamps_ends,
+            stamps_begins=request.stamps_ends,
             stamps_ends=stamps_ends if is_last else None,
             keys=self._keys,
         )

@@ -30,7 +30,7 @@ class TopicAdmin:
         """Connects to Kafka. Raises BrokerUnavailable if no broker responds within `broker_timeout_s`."""
         self._settings = settings
         self._timeout_ms = int(settings.broker_timeout_s * 1000)
-        with when_long(lambda: _say_absent(settings)):
+        with when_long(lambda: _log_waiting(settings)):
             self._admin: KafkaAdminClient = kafka_clients.admin(
                 settings.bootstrap_servers,
                 settings.kafka,
@@ -59,9 +59,9 @@ class TopicAdmin:
     def gone(self, topic_ids: Mapping[str, str]) -> set[str]:
         """Returns the names of the topics whose given ids no broker knows, after retrying briefly."""
         settings = self._settings
-        asking = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
-        with contextlib.closing(asking):
-            return asking.gone(topic_ids)
+        client = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
+        with contextlib.closing(client):
+            return client.gone(topic_ids)
 
     def policies(self, names: Iterable[str]) -> dict[str, str]:
         """Cleanup policies of topics that exist."""
@@ -167,7 +167,7 @@ def _ids(described: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     return {name: topic["topic_id"] for name, topic in described.items()}
 
 
-def _say_absent(settings: Settings) -> None:
+def _log_waiting(settings: Settings) -> None:
     """Logs that the job is waiting for a broker, which may still be starting."""
     structlog.get_logger().warning(
         "no broker yet", bootstrap_servers=settings.bootstrap_servers, waiting_up_to_s=settings.broker_timeout_s

@@ -130,7 +130,7 @@ class ShardProcessor(StatefulProcessor):
         ]
         seeds = [seed for value, _ in values if (seed := seed_in(value)) is not None]
         if seeds:
-            self._plant([seed for seed in seeds if seed.shard == shard], config, parts)
+            self._save_initial_state([seed for seed in seeds if seed.shard == shard], config, parts)
             return _nothing()
         batch = received(values, config, self._topics.control, self._plan.source)
         if batch is None:
@@ -158,7 +158,7 @@ class ShardProcessor(StatefulProcessor):
             )
         self._save(after, parts, cold_changed=effects.cold_changed or state.hot.batch == 0)
 
-    def _plant(self, seeds: Sequence[InitialState], config: EngineConfig, parts: "StateParts") -> None:
+    def _save_initial_state(self, seeds: Sequence[InitialState], config: EngineConfig, parts: "StateParts") -> None:
         """Saves the initial state of a recovered checkpoint."""
         if len(seeds) != 1 or parts.hot() is not None:
             raise StateError(
@@ -284,14 +284,17 @@ def received(
     return to_batch(chunks, time_ms=rows[0][1], control_topic=control_topic, topic_by=config.topic_by)
 
 
-def to_records(effects: Effects, topics: DomainTopics, told: State | None = None) -> pd.DataFrame:
+def to_records(effects: Effects, topics: DomainTopics, snapshot_state: State | None = None) -> pd.DataFrame:
     """Returns a step's Kafka records in the order they are sent: responses, stamps, then the snapshot, if any."""
     records: list[_Record] = [
         (topics.grants, 0, answer_key(answer), encode_answer(answer), []) for answer in effects.answers
     ]
     for stamped in effects.stamps:
         records += [_record(topics.stamps, stamped.partition, record) for record in encode_stamps(stamped)]
-    records += [_record(topics.state, 0, record) for record in (encode_parts(told) if told is not None else ())]
+    records += [
+        _record(topics.state, 0, record)
+        for record in (encode_parts(snapshot_state) if snapshot_state is not None else ())
+    ]
     return pd.DataFrame(records, columns=["topic", "partition", "key", "value", "headers"])
 
 
@@ -306,9 +309,13 @@ def _figures(state: State, after: State, effects: Effects) -> str:
     """Returns the batch statistics for the driver as JSON. `is_batch` is false if the step only wrote a snapshot."""
     g = {"g_first": state.hot.g + 1, "g_last": after.hot.g}
     skipped = [loss for loss in _of_topics(effects, Skipped) if loss["lost"]]
-    told = {"unroutable_at": _coordinates(effects), "retired": _of_topics(effects, Retired), "skipped": skipped}
+    details = {
+        "unroutable_at": _coordinates(effects),
+        "retired": _of_topics(effects, Retired),
+        "skipped": skipped,
+    }
     snapshot = {"is_batch": after is not state, "asked_at": effects.asked_at}
-    return json.dumps({"batch": after.hot.batch, **g, **_counts(effects), **told, **snapshot})
+    return json.dumps({"batch": after.hot.batch, **g, **_counts(effects), **details, **snapshot})
 
 
 def _counts(effects: Effects) -> dict[str, int]:

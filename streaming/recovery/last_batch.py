@@ -154,24 +154,24 @@ class LastBatchRepair:
 
         chunks = read([wanted for wanted in ranges if wanted.topic == control])
         # Former keys do not apply: the job read the events of a skip that it rejected. If they expired, reading fails.
-        passed = _passed_over(chunks, self._made.keys.present if self._made.keys else None)
+        skipped = _skipped_offsets(chunks, self._made.keys.present if self._made.keys else None)
         events = [wanted for wanted in ranges if wanted.topic != control]
-        chunks += read([wanted for wanted in events if wanted.end > passed.get(wanted.source, 0)])
+        chunks += read([wanted for wanted in events if wanted.end > skipped.get(wanted.source, 0)])
         if not chunks:
             return None
         return to_batch(chunks, time_ms=time_ms, control_topic=control, topic_by=settings.topic_by)
 
 
-def _passed_over(chunks: Sequence[Chunk], signatures: Signatures | None) -> dict[Source, int]:
+def _skipped_offsets(chunks: Sequence[Chunk], signatures: Signatures | None) -> dict[Source, int]:
     """Returns, for each event partition, the offset below which skip requests declare all events lost.
 
     A batch that skips offsets of a partition reads nothing else from that partition.
     """
-    passed: dict[Source, int] = {}
+    skipped: dict[Source, int] = {}
     for skip in skips_in((value for chunk in chunks for value in chunk.control.values()), signatures):
         source = Source(skip.topic, skip.topic_id, skip.partition)
-        passed[source] = max(skip.end, passed.get(source, 0))
-    return passed
+        skipped[source] = max(skip.end, skipped.get(source, 0))
+    return skipped
 
 
 def write(settings: Settings, last: LastBatch) -> None:

@@ -47,7 +47,7 @@ from totalorder.streaming.source.sampling.sampler import OffsetSampler
 from totalorder.streaming.source.settings import SourceSettings
 
 _MINUTE_S = 60.0
-_SAY_LOOKS_S = 1.0
+_REPORT_EVERY_S = 1.0
 _SHARED_FROM = 20_000
 """A batch with fewer events than this is read by a single task, regardless of `reading_tasks`."""
 
@@ -57,8 +57,8 @@ class SourceCoordinator:
 
     def __init__(self, settings: SourceSettings) -> None:
         self._settings = settings
-        self._handover = SourceMailbox(settings.folder)
-        self._version = self._handover.version()
+        self._mailbox = SourceMailbox(settings.folder)
+        self._version = self._mailbox.version()
         signatures = read_signatures(settings.control_key_file, settings.domain)
         self._signer = signatures.signer(RETIRE) if signatures else None
         """Like the driver, this uses the keys that are in the file now. Changes take effect at the next start."""
@@ -66,12 +66,10 @@ class SourceCoordinator:
         """The topics that were deleted from Kafka but are still active in the domain record."""
         self._announced: set[int] = set()
         """The inactive topics that have been handled. Deleted ones were reported on the control topic."""
-        self._told_lost: dict[tuple[int, int], tuple[tuple[int, int], int]] = {}
+        self._reported_losses: dict[tuple[int, int], tuple[tuple[int, int], int]] = {}
         """For each partition, the lost range reported on the control topic and the offset after that report."""
         self._take_record()
-        self._questions = MetadataClient(
-            settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s
-        )
+        self._metadata = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
         cuts = DomainTopics(domain=settings.domain).cuts
         self._publisher, self._encoder = Publisher(settings.bootstrap_servers, settings.kafka, cuts), CutEncoder()
         self._watched: list[tuple[int, int]] = []
@@ -79,28 +77,28 @@ class SourceCoordinator:
         self._placed: tuple[tuple[Source, ...], Ints] = ((), np.zeros(0, dtype=np.int64))
         """The partitions of the latest sample, and the index of each in the sample buffer."""
         self._published: BatchEnd | None = None
-        self._ahead = Prefetcher()
+        self._prefetcher = Prefetcher()
         self._planned: PlannedBatch | None = None
-        self._looks = SampleBuffer()
+        self._samples = SampleBuffer()
         self._seen = threading.Condition()
         """Guards the sample buffer. Only calls from Spark change its set of partitions."""
         self._periods: deque[tuple[float, float]] = deque()
         """For each batch of the last minute, its time and the longest period of its samples in ms."""
-        self._looker = OffsetSampler(
+        self._sampler = OffsetSampler(
             settings.bootstrap_servers,
             settings.kafka,
             look_ms=settings.look_ms,
             look_warn_ms=settings.look_warn_ms,
             look_patience_ms=settings.look_patience_ms,
-            on_look=self._on_look,
+            on_look=self._on_sample,
         )
-        self._is_looking = False
+        self._is_sampling = False
         self._grows_s = 0.0
-        self._said_looks_s = -math.inf
-        self._has_said_first_trigger = False
+        self._reported_s = -math.inf
+        self._reported_first_trigger = False
 
     def _take_record(self) -> None:
-        self._record = self._handover.record()
+        self._record = self._mailbox.record()
         self._topics = self._record.numbered()
         self._read = {number: topic for number, topic in enumerate(self._topics) if topic.state == "read"}
         self._gone &= self._read.keys()
@@ -123,7 +121,7 @@ class SourceCoordinator:
 
     def seeds(self) -> list[bytes]:
         """Returns the rows with the initial states for the first batch of a recovered checkpoint."""
-        return self._handover.seeds()
+        return self._mailbox.seeds()
 
     def beginning(self) -> BatchEnd:
         """Returns the start offsets of the domain, or of a recovered checkpoint."""
@@ -158,9 +156,9 @@ class SourceCoordinator:
 
     def _end_after(self, begin: BatchEnd, most: int, wait_s: float) -> BatchEnd | None:
         """Like `end_after`, but returns None if the check after the last sample finds another deleted topic."""
-        self._look_on(begin)
+        self._keep_sampling(begin)
         if lost := self._open_losses(begin):
-            return self._pass_over(begin, lost, wait_s)
+            return self._skip_losses(begin, lost, wait_s)
         waiting = self._awaited(begin, wait_s)
         if not len(waiting.sizes):
             return begin
@@ -170,7 +168,7 @@ class SourceCoordinator:
             waiting,
             limit=most,
             order=len(self._record.orders) - 1,
-            times=_Times(self._questions, self._topics, waiting),
+            times=_Times(self._metadata, self._topics, waiting),
             now_ms=time.time_ns() // 1_000_000,
             tie_order=self._tie_order(),
             last=self._planned,
@@ -182,14 +180,14 @@ class SourceCoordinator:
         self._publish(begin, end)
         if self._planned.taken <= MAX_EVENTS:
             for wanted in self._plans(begin, end):
-                self._ahead.begin(wanted)
-        self._say_looks()
+                self._prefetcher.begin(wanted)
+        self._report_statistics()
         return end
 
     def _open_losses(self, begin: BatchEnd) -> dict[tuple[int, int], tuple[int, int]]:
         """Returns the lost offset ranges that no batch has skipped yet, by partition."""
         open_ = {source: bounds for source, bounds in self._lost.items() if self._reached(source, begin) < bounds[1]}
-        known = {source for source in self._looks.sources if source[0] in self._present} if open_ else set()
+        known = {source for source in self._samples.sources if source[0] in self._present} if open_ else set()
         return {source: bounds for source, bounds in open_.items() if source in known}
 
     def _reached(self, source: tuple[int, int], begin: BatchEnd) -> int:
@@ -198,19 +196,19 @@ class SourceCoordinator:
         ends = begin.ends.get(number, ())
         return ends[partition] if partition < len(ends) else self._starts.get(source, 0)
 
-    def _pass_over(self, begin: BatchEnd, lost: Mapping[tuple[int, int], tuple[int, int]], wait_s: float) -> BatchEnd:
+    def _skip_losses(self, begin: BatchEnd, lost: Mapping[tuple[int, int], tuple[int, int]], wait_s: float) -> BatchEnd:
         """Returns the end of a batch that skips the lost offsets and reads only the control topic, which reports them.
 
         Returns `begin` while those reports cannot be read yet.
         """
-        told_to = max(self._told_to(source, bounds) for source, bounds in lost.items())
-        (control,) = self._questions.ends([(self._topics[CONTROL].name, 0)]).tolist()
+        reported_to = max(self._report_loss(source, bounds) for source, bounds in lost.items())
+        (control,) = self._metadata.ends([(self._topics[CONTROL].name, 0)]).tolist()
         with self._seen:
-            if control < told_to:  # Another client has an open transaction on the control topic.
+            if control < reported_to:  # Another client has an open transaction on the control topic.
                 self._seen.wait(wait_s)
                 return begin
-            self._note_period(self._looks.taken(begin))
-            waiting = self._looks.since(begin)
+            self._note_period(self._samples.taken(begin))
+            waiting = self._samples.since(begin)
         ends, place_of = waiting.begins.copy(), {source: place for place, source in enumerate(waiting.sources)}
         for source, (_, end) in {**lost, (CONTROL, 0): (0, control)}.items():
             ends[place_of[source]] = max(ends[place_of[source]], end)
@@ -218,27 +216,27 @@ class SourceCoordinator:
         self._publish(begin, end)
         return end
 
-    def _told_to(self, source: tuple[int, int], bounds: tuple[int, int]) -> int:
+    def _report_loss(self, source: tuple[int, int], bounds: tuple[int, int]) -> int:
         """Reports a partition's loss on the control topic, once. Returns the offset after the report."""
         number, partition = source
-        if self._told_lost.get(source, ((0, 0), 0))[0] != bounds:
-            topic, (first, behind) = self._topics[number], bounds
+        if self._reported_losses.get(source, ((0, 0), 0))[0] != bounds:
+            topic, (first, lost_end) = self._topics[number], bounds
             request = Skip(
                 **self._sender(),
                 topic=topic.name,
                 topic_id=topic.topic_id,
                 partition=partition,
                 begin=first,
-                end=behind,
+                end=lost_end,
             )
-            self._told_lost[source] = bounds, self._tell(request)
-        return self._told_lost[source][1]
+            self._reported_losses[source] = bounds, self._write_request(request)
+        return self._reported_losses[source][1]
 
-    def _say_looks(self) -> None:
+    def _report_statistics(self) -> None:
         """Passes the sampling statistics to the driver, at most once per second."""
-        if time.monotonic() >= self._said_looks_s + _SAY_LOOKS_S:
-            self._said_looks_s = time.monotonic()
-            self._handover.say_looks(self.figures())
+        if time.monotonic() >= self._reported_s + _REPORT_EVERY_S:
+            self._reported_s = time.monotonic()
+            self._mailbox.say_looks(self.figures())
 
     def _tie_order(self) -> list[int]:
         """Returns the numbers of the topics in the current `topic_order`, in that order."""
@@ -257,15 +255,15 @@ class SourceCoordinator:
         and LimitExceeded if the topics have more partitions than a domain allows.
         """
         names = [topic.name for topic in self._read.values()]
-        found, until_s = self._questions.topics(names), time.monotonic() + self._settings.broker_timeout_s
+        found, until_s = self._metadata.topics(names), time.monotonic() + self._settings.broker_timeout_s
         while missed := self._missed(found) - self._gone:
-            gone = self._questions.gone({self._read[number].name: self._read[number].topic_id for number in missed})
+            gone = self._metadata.gone({self._read[number].name: self._read[number].topic_id for number in missed})
             for number in missed:
                 if self._read[number].name in gone:
-                    self._let_go(number, found)
+                    self._mark_deleted(number, found)
             if not gone:
-                self._bear_disagreement(min(missed), until_s)
-                found = self._questions.cluster(names).topics
+                self._tolerate_disagreement(min(missed), until_s)
+                found = self._metadata.cluster(names).topics
         self._gone &= self._missed(found)
         partitions = sum(len(found[topic.name].leaders) for topic in self._present.values())
         if partitions > MAX_PLACES:
@@ -280,14 +278,14 @@ class SourceCoordinator:
         ids = {name: topic.topic_id for name, topic in found.items()}
         return {number for number, topic in self._read.items() if ids.get(topic.name) != topic.topic_id}
 
-    def _let_go(self, number: int, found: Mapping[str, TopicMetadata]) -> None:
+    def _mark_deleted(self, number: int, found: Mapping[str, TopicMetadata]) -> None:
         topic = self._read[number]
         if number == CONTROL or not self._settings.retires_deleted:
             raise changed(topic.name, is_there=topic.name in found, is_own=number == CONTROL)
         self._gone.add(number)
-        self._handover.say_topics_changed()
+        self._mailbox.say_topics_changed()
 
-    def _bear_disagreement(self, number: int, until_s: float) -> None:
+    def _tolerate_disagreement(self, number: int, until_s: float) -> None:
         if time.monotonic() > until_s:
             raise BrokerUnavailable(
                 f"Kafka brokers disagree about a topic id: {self._read[number].name} on "
@@ -297,9 +295,9 @@ class SourceCoordinator:
 
     # --- offset samples -----------------------------------------------------------------------------------------------
 
-    def _look_on(self, begin: BatchEnd) -> None:
+    def _keep_sampling(self, begin: BatchEnd) -> None:
         """Keeps the sampler running and adds new topics and partitions. Raises the sampler's error if it failed."""
-        version = self._handover.version()
+        version = self._mailbox.version()
         if version != self._version:
             self._version = version
             self._take_record()
@@ -307,15 +305,15 @@ class SourceCoordinator:
         self._announce(begin)
         if time.monotonic() >= self._grows_s:
             self._grow(begin)
-        if not self._is_looking:
-            self._looker.start()
-            self._is_looking = True
-        self._looker.newest()
+        if not self._is_sampling:
+            self._sampler.start()
+            self._is_sampling = True
+        self._sampler.newest()
 
     def _grow(self, begin: BatchEnd) -> None:
         """Adds new partitions to the sampler, including any that earlier batches had but a broker does not list."""
         found = self._admitted()
-        known = dict(self._looks.sources)  # This keeps the last partition of each topic.
+        known = dict(self._samples.sources)  # This keeps the last partition of each topic.
         new = [
             (number, partition)
             for number, topic in self._present.items()
@@ -325,12 +323,12 @@ class SourceCoordinator:
         ]
         self._require_whole(new, begin)
         with self._seen:
-            self._looks.know(new, [self._starts.get(source, 0) for source in new])
-            self._note_period(self._looks.taken(begin))
-            sources = [source for source in self._looks.sources if source[0] in self._read]
+            self._samples.know(new, [self._starts.get(source, 0) for source in new])
+            self._note_period(self._samples.taken(begin))
+            sources = [source for source in self._samples.sources if source[0] in self._read]
         if sources != self._watched:
             self._watched = sources
-            self._looker.watch(self._named(sources), self._had(sources, begin))
+            self._sampler.watch(self._named(sources), self._had(sources, begin))
         self._grows_s = time.monotonic() + self._settings.topic_poll_s
 
     def _announce(self, begin: BatchEnd) -> None:
@@ -340,18 +338,18 @@ class SourceCoordinator:
                 continue
             self._announced.add(number)
             with self._seen:
-                seen = self._looks.seen(number)
-                self._looks.retire(number)
+                seen = self._samples.seen(number)
+                self._samples.retire(number)
             if topic.state == "gone":
                 had = dict(enumerate(begin.ends.get(number, ())))
                 ends = {part: max(had.get(part, 0), seen.get(part, 0)) for part in {*had, *seen}}
                 ends = {part: end for part, end in ends.items() if end > 0}
-                self._tell(Retire(**self._sender(), topic=topic.name, topic_id=topic.topic_id, seen=ends))
+                self._write_request(Retire(**self._sender(), topic=topic.name, topic_id=topic.topic_id, seen=ends))
 
     def _sender(self) -> dict[str, str]:
         return {"id": "sequencer", "nonce": secrets.token_hex(8)}
 
-    def _tell(self, request: Retire | Skip) -> int:
+    def _write_request(self, request: Retire | Skip) -> int:
         """Writes a request to the control topic and returns the offset after it."""
         settings = self._settings
         publisher = Publisher(settings.bootstrap_servers, settings.kafka, DomainTopics(domain=settings.domain).control)
@@ -365,7 +363,7 @@ class SourceCoordinator:
     def _require_whole(self, new: Sequence[tuple[int, int]], begin: BatchEnd) -> None:
         """Raises StateError if Kafka has removed records that no batch has read."""
         asked = [(self._topics[number].name, partition) for number, partition in new]
-        earliest = self._questions.earliest(asked).tolist() if asked else []
+        earliest = self._metadata.earliest(asked).tolist() if asked else []
         for (number, partition), offset in zip(new, earliest, strict=True):
             source = number, partition
             begins = max(self._reached(source, begin), self._lost.get(source, (0, 0))[1])
@@ -385,27 +383,27 @@ class SourceCoordinator:
         """Returns the offset that batches have reached in each partition, or -1. No end offset can be lower."""
         return [(*begin.ends.get(number, ())[partition : partition + 1], -1)[0] for number, partition in sources]
 
-    def _on_look(self, look: OffsetSample) -> None:
+    def _on_sample(self, look: OffsetSample) -> None:
         """Adds a sample to the buffer. This runs in the sampler's thread."""
         with self._seen:
-            if self._looks.add(self._ends_of(look), began_ms=look.began_s * 1000, ended_ms=look.ended_s * 1000):
+            if self._samples.add(self._ends_of(look), began_ms=look.began_s * 1000, ended_ms=look.ended_s * 1000):
                 self._seen.notify()
 
     def _ends_of(self, look: OffsetSample) -> Ints:
         """Returns the sample's end offsets in the buffer's order, with -1 for partitions that it does not cover."""
         if look.sources is not self._placed[0]:
-            place_of = {source: place for place, source in enumerate(self._named(self._looks.sources))}
+            place_of = {source: place for place, source in enumerate(self._named(self._samples.sources))}
             self._placed = look.sources, np.array([place_of[source] for source in look.sources], dtype=np.int64)
-        ends = np.full(self._looks.width, -1, dtype=np.int64)
+        ends = np.full(self._samples.width, -1, dtype=np.int64)
         ends[self._placed[1]] = look.ends
         return ends
 
     def _awaited(self, begin: BatchEnd, wait_s: float) -> PendingSamples:
         """Returns the pending samples after `begin`, waiting up to `wait_s` for one to arrive."""
         with self._seen:
-            self._note_period(self._looks.taken(begin))
-            self._seen.wait_for(lambda: len(self._looks) > 0, wait_s)
-            waiting = self._looks.since(begin).without(self._gone)
+            self._note_period(self._samples.taken(begin))
+            self._seen.wait_for(lambda: len(self._samples) > 0, wait_s)
+            waiting = self._samples.since(begin).without(self._gone)
             if self._gone and not len(waiting.sizes):  # A deleted topic's samples stay until the record is updated.
                 self._seen.wait(wait_s)
             return waiting
@@ -432,7 +430,7 @@ class SourceCoordinator:
 
     def read_ahead(self, wanted: ReadPlan) -> list[Chunk] | None:
         """Returns the prefetched chunks of the plan, or None if it was not prefetched. Raises any read error."""
-        return self._ahead.chunks(wanted)
+        return self._prefetcher.chunks(wanted)
 
     def _plans(self, begin: BatchEnd, end: BatchEnd) -> list[ReadPlan]:
         spans = [span for span in slices_of(begin, end, self._starts) if span.number in self._read]
@@ -445,17 +443,17 @@ class SourceCoordinator:
 
     def _range(self, span: Span) -> Range | None:
         """Returns the part of a partition's range to read, leaving out lost offsets and everything before them."""
-        _, behind = self._lost.get((span.number, span.partition), (0, 0))
-        if span.end <= behind:
+        _, lost_end = self._lost.get((span.number, span.partition), (0, 0))
+        if span.end <= lost_end:
             return None
         topic = self._topics[span.number]
         return Range(
             topic=topic.name,
             topic_id=topic.topic_id,
             partition=span.partition,
-            begin=max(span.begin, behind),
+            begin=max(span.begin, lost_end),
             end=span.end,
-            slices=tuple(part for part in span.slices if part.end > behind),
+            slices=tuple(part for part in span.slices if part.end > lost_end),
         )
 
     def _publish(self, begin: BatchEnd, end: BatchEnd) -> None:
@@ -480,9 +478,9 @@ class SourceCoordinator:
 
     def say_first_trigger_over(self) -> None:
         """Reports the end of the first trigger to the driver, once."""
-        if not self._has_said_first_trigger:
-            self._handover.say_first_trigger_over()
-            self._has_said_first_trigger = True
+        if not self._reported_first_trigger:
+            self._mailbox.say_first_trigger_over()
+            self._reported_first_trigger = True
 
     def figures(self) -> dict[str, Any]:
         """Returns the sampling statistics of the last minute.
@@ -491,34 +489,34 @@ class SourceCoordinator:
         were merged in a full buffer count as one long sample. `silent` counts the partitions on unresponsive brokers,
         and `share` is the fraction of a core that sampling uses.
         """
-        found = self._looker.figures()
+        found = self._sampler.figures()
         with self._seen:
-            made_one_ms = max([self._looks.longest_period_ms, *(period_ms for _, period_ms in self._periods)])
+            merged_ms = max([self._samples.longest_period_ms, *(period_ms for _, period_ms in self._periods)])
         return {
-            "longest_ms": max(found.longest_period_ms + found.longest_ms, made_one_ms),
+            "longest_ms": max(found.longest_period_ms + found.longest_ms, merged_ms),
             "silent": found.silent_places,
             "share": found.processor_share,
         }
 
     def close(self) -> None:
         """Stops the sampler and closes the connections."""
-        if self._is_looking:
-            self._looker.stop()
-        self._ahead.close()
-        self._questions.close()
+        if self._is_sampling:
+            self._sampler.stop()
+        self._prefetcher.close()
+        self._metadata.close()
         self._publisher.close()
 
 
 class _Times:
     """Implements `planner.Times` for the partitions of the pending samples."""
 
-    def __init__(self, questions: MetadataClient, topics: Sequence[EventTopic], waiting: PendingSamples) -> None:
-        self._questions = questions
+    def __init__(self, metadata: MetadataClient, topics: Sequence[EventTopic], waiting: PendingSamples) -> None:
+        self._metadata = metadata
         self._named = [(topics[number].name, partition) for number, partition in waiting.sources]
 
     def offsets_at(self, places: Sequence[int], time_ms: int) -> Ints:
         """See `planner.Times`."""
-        return self._questions.offsets_at([self._named[place] for place in places], time_ms)
+        return self._metadata.offsets_at([self._named[place] for place in places], time_ms)
 
 
 def _divided(ranges: Sequence[Range], tasks: int) -> list[list[Range]]:

@@ -79,8 +79,8 @@ class CutReader(_SimpleStreamReaderWrapper):
 
     def initialOffset(self) -> dict[str, Any]:  # noqa: N802
         """Returns the start offsets of the domain."""
-        with _told():
-            return self._cutter().beginning().encode()
+        with _worker_errors():
+            return self._coordinator().beginning().encode()
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
         """Returns the maximum number of events in a batch."""
@@ -88,33 +88,33 @@ class CutReader(_SimpleStreamReaderWrapper):
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:  # noqa: N802
         """Returns the end of the next batch, or `start` itself if there is nothing to read."""
-        with _told():
-            cutter = self._cutter()
+        with _worker_errors():
+            coordinator = self._coordinator()
             is_first, self._is_first_trigger = self._is_first_trigger, False
             wait_s = 0.0 if is_first else _IDLE_WAIT_S
             if not is_first:
-                cutter.say_first_trigger_over()
+                coordinator.say_first_trigger_over()
             begin = BatchEnd.decode(start, "the offset in Spark's log")
-            if is_first and cutter.is_beginning(begin):
+            if is_first and coordinator.is_beginning(begin):
                 return start
             most = limit.max_rows if isinstance(limit, ReadMaxRows) else self._settings.max_events
-            end = cutter.end_after(begin, most, wait_s)
+            end = coordinator.end_after(begin, most, wait_s)
             return start if end is begin else end.encode()
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:
         """Returns the tasks of a batch that is already in Spark's log. The cut is in Kafka when this returns."""
-        with _told():
+        with _worker_errors():
             self._is_first_trigger = False
             where = "the offset in Spark's log"
             begins, ends = BatchEnd.decode(start, where), BatchEnd.decode(end, where)
-            if begins == ends and (seeds := self._cutter().seeds()):
+            if begins == ends and (seeds := self._coordinator().seeds()):
                 self._rows = seeds
                 return [TaskPartition(self._settings.plan(cut=begins.cut, topic_order=(), ranges=()))]
-            plans = self._cutter().shares(begins, ends)
-            self._rows = self._handed_over(plans[0]) if len(plans) == 1 else None
+            plans = self._coordinator().shares(begins, ends)
+            self._rows = self._direct_rows(plans[0]) if len(plans) == 1 else None
             return [TaskPartition(plan) for plan in plans]
 
-    def _handed_over(self, plan: ReadPlan) -> list[bytes] | None:
+    def _direct_rows(self, plan: ReadPlan) -> list[bytes] | None:
         """Returns rows to pass directly to the task, or None if a source worker has to read the plan.
 
         The rows are the prefetched chunks if there are any. Otherwise, with a single shard, the row is the plan itself,
@@ -123,7 +123,7 @@ class CutReader(_SimpleStreamReaderWrapper):
         from totalorder.streaming.source.reading.chunk import encode
         from totalorder.streaming.source.rows import encode_plan
 
-        chunks = self._cutter().read_ahead(plan)
+        chunks = self._coordinator().read_ahead(plan)
         if chunks:
             return [encode(chunk) for chunk in chunks]
         return [encode_plan(plan)] if self._settings.shards == 1 else None
@@ -142,7 +142,7 @@ class CutReader(_SimpleStreamReaderWrapper):
         from totalorder.streaming.source.reading.topic_ids import present_ids
 
         assert isinstance(partition, TaskPartition)
-        with _told():
+        with _worker_errors():
             yield from _batches(encode(chunk) for chunk in task.read(partition.plan, verify=present_ids))
 
     def stop(self) -> None:
@@ -150,7 +150,7 @@ class CutReader(_SimpleStreamReaderWrapper):
         if self._made is not None:
             self._made.close()
 
-    def _cutter(self) -> "SourceCoordinator":
+    def _coordinator(self) -> "SourceCoordinator":
         if self._made is None:
             from totalorder.streaming.source.coordinator import SourceCoordinator
 
@@ -165,7 +165,7 @@ def _batches(rows: Iterable[bytes]) -> Iterator[pa.RecordBatch]:
 
 
 @contextmanager
-def _told() -> Iterator[None]:
+def _worker_errors() -> Iterator[None]:
     """Wraps an Error so that it survives the trip through Spark to the driver."""
     try:
         yield

@@ -120,7 +120,7 @@ def _launched(settings: Settings, inherited_fd: int | None, stopping: threading.
         gateway = _launch(conf, inherited_fd, said)
     try:
         obey()
-        with own_interrupt(), _broken_off(gateway.proc, stopping):
+        with own_interrupt(), _interruptible(gateway.proc, stopping):
             context = SparkContext(conf=conf, gateway=gateway)
             _hush_accumulators(context)
             spark = SparkSession(context)
@@ -138,7 +138,7 @@ def _hush_accumulators(context: Any) -> None:
 
 
 @contextlib.contextmanager
-def _broken_off(java: subprocess.Popen[bytes], stopping: threading.Event) -> Iterator[None]:
+def _interruptible(java: subprocess.Popen[bytes], stopping: threading.Event) -> Iterator[None]:
     """Terminates the JVM as soon as `stopping` is set, and raises StartStopped instead of the resulting error.
 
     The JVM holds no data yet. It gets SIGTERM instead of SIGKILL so that it removes its temporary directories.

@@ -48,7 +48,7 @@ class StallDetector:
         self._first_s = min(_FIRST_S, bound_s / 2)
         self._seen = REST
         self._since_s = self._seen_s = now_s()
-        self._say_at_s = self._first_s
+        self._warn_at_s = self._first_s
         self._longest_s = 0.0
         self.lasts_s = 0.0
         """The length of the stall at the latest observation, or 0 if it is too short to have been logged."""
@@ -71,8 +71,8 @@ class StallDetector:
         self.lasts_s, self._longest_s = lasts_s, max(self._longest_s, lasts_s)
         if lasts_s >= self._bound_s and sight.may_end:
             return self._error(lasts_s)
-        if lasts_s >= self._say_at_s:
-            self._say_at_s *= 2
+        if lasts_s >= self._warn_at_s:
+            self._warn_at_s *= 2
             left = {"gives_up_in_s": round(self._bound_s - lasts_s)} if sight.may_end else {}
             self._log.warning(STANDS, where=sight.where, reason=sight.waits_for, stood_s=round(lasts_s, 1), **left)
         return None
@@ -80,7 +80,7 @@ class StallDetector:
     def _moved(self) -> None:
         if self.lasts_s:
             self._log.info(GOES_ON, stood_s=round(self._now_s() - self._since_s, 1))
-        self._since_s, self._say_at_s, self.lasts_s = self._now_s(), self._first_s, 0.0
+        self._since_s, self._warn_at_s, self.lasts_s = self._now_s(), self._first_s, 0.0
 
     def _error(self, lasts_s: float) -> Error:
         return Error(

@@ -59,8 +59,8 @@ def _joined(parts: Iterable[tuple[Iterable[_T], Ints]]) -> tuple[list[_T], Ints]
         places = [table.setdefault(each, len(table)) for each in listed]
         columns.append(np.array([*places, -1], dtype=np.int64)[column])
     joined = np.concatenate(columns)
-    told = joined >= 0
-    used, joined[told] = numbered(joined[told], size=len(table))
+    known = joined >= 0
+    used, joined[known] = numbered(joined[known], size=len(table))
     every = list(table)
     return [every[place] for place in used.tolist()], joined
 

@@ -47,8 +47,8 @@ class PythonRangeReader:
 
     def __init__(self, settings: Mapping[str, str]) -> None:
         """`settings` are librdkafka settings."""
-        self._trouble = RangeErrors()
-        self._consumer = Consumer({**settings, "error_cb": self._trouble.note})
+        self._errors = RangeErrors()
+        self._consumer = Consumer({**settings, "error_cb": self._errors.note})
 
     def read(self, plan: ReadPlan, names: Names, on_quiet: OnQuiet) -> Iterator[tuple[int, Records]]:
         """See `RangeReader`."""
@@ -84,9 +84,9 @@ class PythonRangeReader:
                 place = (message.topic(), message.partition())
                 if place in missing and self._take(message, plan, names, parts[place]):
                     came.add(place)
-            self._trouble.raise_refusal(plan.bootstrap_servers)
+            self._errors.raise_refusal(plan.bootstrap_servers)
             if not came and silence.is_over():
-                raise self._trouble.silent(plan, [(parts[place].wanted, parts[place].next_offset) for place in missing])
+                raise self._errors.silent(plan, [(parts[place].wanted, parts[place].next_offset) for place in missing])
         return came
 
     def _take(self, message: Any, plan: ReadPlan, names: Names, part: _Rows) -> bool:
@@ -98,7 +98,7 @@ class PythonRangeReader:
             part.next_offset = max(part.next_offset, offset + 1)
             return True
         before = part.next_offset
-        part.next_offset = self._trouble.of_partition(error.code(), str(error.str()), offset, part.wanted, before)
+        part.next_offset = self._errors.of_partition(error.code(), str(error.str()), offset, part.wanted, before)
         return part.next_offset > before
 
     def _add(self, message: Any, plan: ReadPlan, names: Names, part: _Rows) -> None:

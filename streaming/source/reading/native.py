@@ -101,10 +101,10 @@ class NativeRangeReader:
 
     def __init__(self, settings: Mapping[str, str]) -> None:
         """`settings` are librdkafka settings."""
-        self._trouble = RangeErrors()
+        self._errors = RangeErrors()
         # With a group id, the client would look up the group coordinator, which it may not be authorized to do.
         ungrouped = {name: value for name, value in settings.items() if name != "group.id"}
-        self._client = Client(ungrouped, self._trouble.of_client)
+        self._client = Client(ungrouped, self._errors.of_client)
         self._held: dict[Place, _Held] = {}
         self._messages = np.zeros(MOST, dtype=np.uint64)
         self._columns = ffi_columns.Columns.of_size(MOST)
@@ -208,10 +208,12 @@ class NativeRangeReader:
 
     def _end(self, places: Collection[tuple[Place, Range]]) -> None:
         """Pauses the partitions whose range is complete, unless they have a backlog."""
-        over = [place for place, wanted in places if self._held[place].is_fetched and not self._goes_on(place, wanted)]
+        over = [
+            place for place, wanted in places if self._held[place].is_fetched and not self._has_backlog(place, wanted)
+        ]
         self._pause(over)
 
-    def _goes_on(self, place: Place, wanted: Range) -> bool:
+    def _has_backlog(self, place: Place, wanted: Range) -> bool:
         if self._spared or wanted.end - wanted.begin < AHEAD_FROM:
             return False
         return self._client.high_watermark(*place) >= self._held[place].end + BACKLOG
@@ -260,13 +262,13 @@ class NativeRangeReader:
             for run in self._poll(plan, names, missing, wait_ms):
                 for records in self._took(run, missing, came, names):
                     yield places[run.place], records
-            if came or self._look_behind(missing, came):
+            if came or self._skip_markers(missing, came):
                 wait_ms = _FIRST_WAIT_MS
                 silence.begin()
                 self._settle(missing, came)
             else:
                 wait_ms = min(2 * wait_ms, _LONGEST_WAIT_MS)
-                self._bear(plan, missing, silence)
+                self._check_errors(plan, missing, silence)
             self._bound_kept(missing)
 
     def _settle(self, missing: dict[Place, Range], came: Iterable[Place]) -> None:
@@ -276,15 +278,15 @@ class NativeRangeReader:
             self._held[place].begin = wanted.end
         self._end(done)
 
-    def _bear(self, plan: ReadPlan, missing: Mapping[Place, Range], silence: SilenceTimer) -> None:
+    def _check_errors(self, plan: ReadPlan, missing: Mapping[Place, Range], silence: SilenceTimer) -> None:
         """Handles an empty poll: raises if the client has reported a permanent error or the timeout has expired."""
         self._client.hear()
-        self._trouble.raise_refusal(plan.bootstrap_servers)
+        self._errors.raise_refusal(plan.bootstrap_servers)
         if silence.is_over():
             parts = [(wanted, self._held[place].end) for place, wanted in missing.items()]
-            raise self._trouble.silent(plan, parts)
+            raise self._errors.silent(plan, parts)
 
-    def _look_behind(self, missing: Mapping[Place, Range], came: set[Place]) -> bool:
+    def _skip_markers(self, missing: Mapping[Place, Range], came: set[Place]) -> bool:
         """Advances past trailing transaction markers, which take up offsets but produce no messages."""
         for place, position in zip(missing, self._client.positions(missing), strict=True):
             if position is not None and position > self._held[place].end:
@@ -358,10 +360,10 @@ class NativeRangeReader:
         code, text = message.err, message.value(_TEXT_BYTES).decode(errors="replace")
         wanted, held = missing.get(place), self._held.get(place)
         if held is None:
-            self._trouble.of_client(code, text)
+            self._errors.of_client(code, text)
         elif wanted is not None:
-            yield _Run(place, broker, None, self._trouble.of_partition(code, text, message.offset, wanted, held.end))
-        if held is not None and self._trouble.is_final(code) and message.offset >= held.end:
+            yield _Run(place, broker, None, self._errors.of_partition(code, text, message.offset, wanted, held.end))
+        if held is not None and self._errors.is_final(code) and message.offset >= held.end:
             self._stop(place)  # The fetch is retried when a plan needs this offset.
 
 

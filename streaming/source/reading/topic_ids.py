@@ -15,11 +15,11 @@ def present_ids(plan: ReadPlan) -> Mapping[str, str | None]:
     If any leader of a topic's partitions reports an id that differs from the planned one, that id is returned.
     """
     wanted = {part.topic: part.topic_id for part in plan.ranges}
-    told = _questions(plan).told_ids(wanted)
-    return {name: next(iter(told[name] - {topic_id}), topic_id) for name, topic_id in wanted.items()}
+    reported = _client(plan).told_ids(wanted)
+    return {name: next(iter(reported[name] - {topic_id}), topic_id) for name, topic_id in wanted.items()}
 
 
-def _questions(plan: ReadPlan) -> MetadataClient:
+def _client(plan: ReadPlan) -> MetadataClient:
     """Returns the cached client. A plan with different connection settings replaces it and closes the old one."""
     key = (plan.bootstrap_servers, frozenset(plan.kafka.items()))
     if key not in _kept:

@@ -60,7 +60,7 @@ class PendingSamples:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Look:
+class _Sample:
     """A buffered sample: the partitions that advanced (by buffer index, ascending) and their end offsets.
 
     `after_ms` is the start time of the previous sample, or None if there was none. `ended_ms` is the end time of this
@@ -77,21 +77,21 @@ class _Look:
         """Events in this or an adjacent slice keep their real-time order if they are further apart than this."""
         return 0.0 if self.after_ms is None else self.ended_ms - self.after_ms
 
-    def merged(self, later: "_Look") -> "_Look":
+    def merged(self, later: "_Sample") -> "_Sample":
         """Merges this sample with the next one."""
         places = np.concatenate((later.places, self.places))
         kept, first = np.unique(places, return_index=True)
         ends = np.concatenate((later.ends, self.ends))[first]
-        return _Look(places=kept, ends=ends, after_ms=self.after_ms, ended_ms=later.ended_ms)
+        return _Sample(places=kept, ends=ends, after_ms=self.after_ms, ended_ms=later.ended_ms)
 
-    def behind(self, base: Ints) -> "_Look | None":
+    def behind(self, base: Ints) -> "_Sample | None":
         """Returns the part of the sample after the offsets `base`, or None if nothing is left."""
         open_ = self.ends > base[self.places]
         if open_.all():
             return self
         if not open_.any():
             return None
-        return _Look(places=self.places[open_], ends=self.ends[open_], after_ms=self.after_ms, ended_ms=self.ended_ms)
+        return _Sample(places=self.places[open_], ends=self.ends[open_], after_ms=self.after_ms, ended_ms=self.ended_ms)
 
 
 class SampleBuffer:
@@ -115,7 +115,7 @@ class SampleBuffer:
         self._topics: dict[int, int] = {}
         self._retired: set[int] = set()
         self._numbers = self._partitions = self._starts = self._base = self._last = _none()
-        self._looks: list[_Look] = []
+        self._looks: list[_Sample] = []
         self._advances = 0
         self._stride = 1
         self._newest = 0
@@ -177,10 +177,10 @@ class SampleBuffer:
         if not len(places):
             return False
         last[places] = ends[places]
-        self._keep(_Look(places=places, ends=ends[places], after_ms=after_ms, ended_ms=ended_ms))
+        self._keep(_Sample(places=places, ends=ends[places], after_ms=after_ms, ended_ms=ended_ms))
         return True
 
-    def _keep(self, look: _Look) -> None:
+    def _keep(self, look: _Sample) -> None:
         if self._looks and self._newest < self._stride:
             before = self._looks.pop()
             self._advances -= len(before.places)

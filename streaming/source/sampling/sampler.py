@@ -37,7 +37,7 @@ _TROUBLE_S = 0.01
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 1.0
 _LONGEST_THROTTLE_S = 1.0
 """Caps the pause that a broker can request when the client has exceeded its quota."""
-_SAY_AGAIN_S = 10.0
+_LOG_AGAIN_S = 10.0
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -49,7 +49,7 @@ class _Route:
     question: OffsetsRequest
 
 
-class _Errand(Generic[T]):
+class _BackgroundCall(Generic[T]):
     """Runs a call in a background thread that is never joined."""
 
     def __init__(self, call: Callable[[], T], *, unwanted: Callable[[T], None] = lambda _: None) -> None:
@@ -127,25 +127,25 @@ class OffsetSampler:
         samples. Intervals longer than `look_warn_ms` are logged, at most once every ten seconds.
         """
         self._connector = Connector(bootstrap_servers, kafka)
-        self._questions = MetadataClient(bootstrap_servers, kafka, timeout_s=_CONNECT_S)
+        self._metadata = MetadataClient(bootstrap_servers, kafka, timeout_s=_CONNECT_S)
         self._on_look, self._warn_s = on_look, look_warn_ms / 1000
         self._ends = Ends(patience_s=look_patience_ms / 1000)
-        self._pace, self._minute = SampleInterval(look_ms / 1000), Minute()
+        self._interval, self._minute = SampleInterval(look_ms / 1000), Minute()
         self._stopping, self._lock = Event(), Lock()
         self._watched: tuple[Sequence[Source], Sequence[int] | None] | None = None
         self._newest: OffsetSample | None = None
         self._failure: Error | None = None
         self._routes: list[_Route] = []
         self._wires: dict[Address, BrokerConnection] = {}
-        self._opening: dict[Address, _Errand[BrokerConnection]] = {}
+        self._opening: dict[Address, _BackgroundCall[BrokerConnection]] = {}
         self._backoffs: dict[Address, _Backoff] = {}
-        self._scouting: _Errand[Cluster] | None = None
-        self._scout_backoff = _Backoff()
-        self._has_connected = self._is_mending = False
+        self._leader_refresh: _BackgroundCall[Cluster] | None = None
+        self._refresh_backoff = _Backoff()
+        self._has_connected = self._is_reconnecting = False
         self._expires_s = math.inf
         self._throttle_s = 0.0
-        self._said_s: dict[str, float] = {}
-        self._trouble = ""
+        self._logged_s: dict[str, float] = {}
+        self._last_error = ""
         self._thread = Thread(target=self._run, name="totalorder-looker", daemon=True)
 
     # --- called from other threads ------------------------------------------------------------------------------------
@@ -204,28 +204,28 @@ class OffsetSampler:
             opening.abandon()
         for wire in self._wires.values():
             wire.close()
-        _Errand(self._questions.close)  # Closing blocks until a request in flight has finished.
+        _BackgroundCall(self._metadata.close)  # Closing blocks until a request in flight has finished.
 
     def _step(self) -> None:
         began_s, spent_s = time.monotonic(), time.thread_time()
         self._take_watched()
-        self._take_errands(began_s)
+        self._collect_calls(began_s)
         look = self._attempt(began_s) if self._ends.sources else None
         moved = look is not None and (self._newest is None or look.ends is not self._newest.ends)
         if look is not None:
-            self._hand_out(look)
+            self._deliver(look)
         cost_s, now_s = time.thread_time() - spent_s, time.monotonic()
         self._minute.add_cost(now_s, cost_s)
         took_s = 0.0 if look is None else look.ended_s - look.began_s
-        period_s = max(self._pace.after(now_s, moved=moved, cost_s=cost_s, took_s=took_s), self._throttle_s)
+        period_s = max(self._interval.after(now_s, moved=moved, cost_s=cost_s, took_s=took_s), self._throttle_s)
         if look is None or look.silent:
-            self._mend(now_s)
+            self._reconnect(now_s)
             period_s = max(_TROUBLE_S, period_s)
         elif now_s >= self._expires_s:
             self._open_missing(now_s)
         time.sleep(max(0.0, began_s + period_s - time.monotonic()))
 
-    def _hand_out(self, look: OffsetSample) -> None:
+    def _deliver(self, look: OffsetSample) -> None:
         was_silent = self._newest is not None and bool(self._newest.silent)
         self._newest = look
         since_s = self._minute.add_look(look.began_s, look.ended_s, len(look.silent))
@@ -236,17 +236,17 @@ class OffsetSampler:
             structlog.get_logger().info("offset samples are complete again")
         elif took_s > self._warn_s:
             self._warn("offset samples are far apart", look.ended_s, longest_ms=round(took_s * 1000))
-        if self._is_mending and not look.silent:
-            self._is_mending = False
-            for backoff in (self._scout_backoff, *self._backoffs.values()):
+        if self._is_reconnecting and not look.silent:
+            self._is_reconnecting = False
+            for backoff in (self._refresh_backoff, *self._backoffs.values()):
                 backoff.reset()
         self._on_look(look)
 
     def _warn(self, what: str, now_s: float, **more: object) -> None:
-        if now_s - self._said_s.get(what, -math.inf) >= _SAY_AGAIN_S:
-            self._said_s[what] = now_s
-            if self._trouble:
-                more["reason"], self._trouble = self._trouble, ""
+        if now_s - self._logged_s.get(what, -math.inf) >= _LOG_AGAIN_S:
+            self._logged_s[what] = now_s
+            if self._last_error:
+                more["reason"], self._last_error = self._last_error, ""
             structlog.get_logger().warning(what, **more)
 
     # --- requests -----------------------------------------------------------------------------------------------------
@@ -304,7 +304,7 @@ class OffsetSampler:
 
     def _lose(self, wire: BrokerConnection, error: Error) -> None:
         self._wires.pop(wire.address).close()
-        self._trouble = error.what
+        self._last_error = error.what
 
     # --- leaders and connections --------------------------------------------------------------------------------------
 
@@ -314,22 +314,22 @@ class OffsetSampler:
         if watched is not None:
             self._ends.watch(*watched)
             self._routes = []
-            if self._scouting is not None:
-                self._scouting.abandon()
-                self._scouting = None
-            self._scout_backoff.reset()
-            self._scout()
+            if self._leader_refresh is not None:
+                self._leader_refresh.abandon()
+                self._leader_refresh = None
+            self._refresh_backoff.reset()
+            self._refresh_leaders()
 
-    def _scout(self) -> None:
+    def _refresh_leaders(self) -> None:
         names = sorted({source.topic for source in self._ends.sources})
-        self._scouting = _Errand(lambda: self._questions.cluster(names))
+        self._leader_refresh = _BackgroundCall(lambda: self._metadata.cluster(names))
 
-    def _mend(self, now_s: float) -> None:
+    def _reconnect(self, now_s: float) -> None:
         """Refreshes the leaders and opens missing connections, after an attempt that lacked a response."""
-        self._is_mending = True
-        if self._scouting is None and now_s >= self._scout_backoff.next_s:
-            self._scout_backoff.tried(now_s)
-            self._scout()
+        self._is_reconnecting = True
+        if self._leader_refresh is None and now_s >= self._refresh_backoff.next_s:
+            self._refresh_backoff.tried(now_s)
+            self._refresh_leaders()
         self._open_missing(now_s)
 
     def _open_missing(self, now_s: float) -> None:
@@ -339,22 +339,22 @@ class OffsetSampler:
             is_due = address not in self._wires or now_s >= self._wires[address].expires_s
             if is_due and address not in self._opening and now_s >= backoff.next_s:
                 backoff.tried(now_s)
-                self._opening[address] = _Errand(
+                self._opening[address] = _BackgroundCall(
                     lambda address=address: self._connector.open(address, _CONNECT_S),  # type: ignore[misc]
                     unwanted=BrokerConnection.close,
                 )
 
-    def _take_errands(self, now_s: float) -> None:
-        if self._scouting is not None and self._scouting.is_done:
-            scouting, self._scouting = self._scouting, None
+    def _collect_calls(self, now_s: float) -> None:
+        if self._leader_refresh is not None and self._leader_refresh.is_done:
+            refresh, self._leader_refresh = self._leader_refresh, None
             try:
-                self._take_leaders(scouting.result(), scouting.began_s)
+                self._take_leaders(refresh.result(), refresh.began_s)
             except (BrokerUnavailable, ResponseError) as error:
-                self._trouble = error.what
+                self._last_error = error.what
             except SettingsError as error:
-                self._bear(error)
+                self._tolerate(error)
             self._open_missing(now_s)
-        for address in [address for address, errand in self._opening.items() if errand.is_done]:
+        for address in [address for address, call in self._opening.items() if call.is_done]:
             self._take_wire(address, self._opening.pop(address))
 
     def _take_leaders(self, cluster: Cluster, asked_s: float) -> None:
@@ -373,21 +373,21 @@ class OffsetSampler:
         question = OffsetsRequest([(sources[place].topic, sources[place].partition) for place in places])
         return _Route(address=address, places=np.array(places, np.int64), question=question)
 
-    def _take_wire(self, address: Address, errand: _Errand[BrokerConnection]) -> None:
+    def _take_wire(self, address: Address, call: _BackgroundCall[BrokerConnection]) -> None:
         try:
-            wire = errand.result()
+            wire = call.result()
         except BrokerUnavailable as error:
-            self._trouble = error.what
+            self._last_error = error.what
         except SettingsError as error:
-            self._bear(error)
+            self._tolerate(error)
         else:
             if (old := self._wires.pop(address, None)) is not None:
                 old.close()
             self._wires[address], self._has_connected = wire, True
             self._expires_s = min(wire.expires_s for wire in self._wires.values())
 
-    def _bear(self, error: SettingsError) -> None:
+    def _tolerate(self, error: SettingsError) -> None:
         """Tolerates a rejected login once any connection has succeeded, because a starting broker rejects logins."""
         if not self._has_connected:
             raise error
-        self._trouble = error.what
+        self._last_error = error.what

@@ -100,12 +100,12 @@ def test_looks_that_were_made_one_count_as_one_in_the_figures(
     cutter = driver.cutter()
     begin = cutter.beginning()
     cutter.end_after(begin, 1000, 0.0)
-    cutter._looker.stop()
-    sources = tuple(cutter._named(cutter._looks.sources))
+    cutter._sampler.stop()
+    sources = tuple(cutter._named(cutter._samples.sources))
     began_s, count = time.monotonic(), 2 * MAX_LOOKS + 2
     for at in range(count):
         ends, asked_s = np.array([0, at + 1]), began_s + at
-        cutter._on_look(
+        cutter._on_sample(
             OffsetSample(sources=sources, ends=ends, began_s=asked_s, ended_s=asked_s + 0.5, silent=frozenset())
         )
     assert 2_000 <= cutter.figures()["longest_ms"] < 10_000
