@@ -494,7 +494,7 @@ def test_a_snapshot_that_ends_elsewhere_than_its_cut_is_refused(job: Job) -> Non
 
 def test_a_domain_of_before_snapshots_is_recovered_from_its_first_batch(job: Job) -> None:
     job._admin.delete_topics([job.names.state])
-    wait_until(lambda: job.names.state not in job._admin.list_topics(), "the topic is gone")
+    wait_until(lambda: job.names.state not in job._admin.list_topics(), "the topic is deleted")
     report = recover(job.settings, settle_s=SETTLE_S)
     assert report.snapshot == 0
     assert_recovered(job, job.states, job.cuts[-1], report)
@@ -629,7 +629,7 @@ def test_stamps_partitions_are_split_behind_a_batch_that_is_made_whole_first(
     digests = {at: one for state in job.stamp(job.cut("ab"), partitions=[1]) for at, one in state.hot.digests.items()}
     assert reshard(with_more(job), settle_s=SETTLE_S).missing_stamps == 1
     assert [end for _, end in sorted(job.ends_of(job.names.stamps).items())] == [3, 3, 0, 0, 0, 0]
-    assert len(job.ends_of(job.names.positions)) == 2, "ids are looked for where they were"
+    assert len(job.ends_of(job.names.positions)) == 2, "ids keep their partitions"
     again = with_more(job, checkpoint_dir=str(tmp_path / "again"))
     reshard(again, settle_s=SETTLE_S)  # As if the first run was killed before it wrote its checkpoint.
     for record, states in (recovered(job.settings), recovered(again)):

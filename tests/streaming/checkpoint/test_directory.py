@@ -194,7 +194,7 @@ def test_a_checkpoint_that_was_moved_has_its_schema_where_it_is_now(store: FileS
         assert store.names("query/state/0/_metadata/v2") == ["0"]
     before = (tmp_path / name).stat()
     settle(store, "/is/query")
-    assert (tmp_path / name).stat() == before, "nothing is written where all is in place"
+    assert (tmp_path / name).stat() == before, "nothing is rewritten if the paths are correct"
     settle(store, "s3a://bucket/is/query")
     assert store.read(name) == OPERATOR.replace("file:/was/", "s3a://bucket/is/")
 

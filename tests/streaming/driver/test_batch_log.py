@@ -65,7 +65,7 @@ def test_a_summary_each_few_seconds_holds_all_that_came() -> None:
     assert len(logs) == 60 / PERIOD_S + 1
     assert {line["event"] for line in logs} == {"batches"}
     assert sum(line["count"] for line in logs) == sum(line["events"] for line in logs) == 300
-    assert logs[0]["count"] == 1, "the first is said at once"
+    assert logs[0]["count"] == 1, "the first batch is logged immediately"
     second = logs[1]
     assert (second["newest"], second["g"]) == (26, "20..269")
     assert (second["trigger_ms"], second["longest_ms"]) == (114, 126)

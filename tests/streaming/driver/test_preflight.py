@@ -308,7 +308,7 @@ def test_what_is_lost_goes_from_where_the_next_batch_begins() -> None:
     topics["a"] = topic("another", earliest=9, latest=10)
     assert preflight.losses(record, topics, checkpoint.next_offsets) == {}
     facts = {**own(given), **events(), "a": topic("id-a", earliest=8, latest=10)}
-    assert problems(given, facts, replace(checkpoint, record=record)) == "", "what is known is no reason to stop"
+    assert problems(given, facts, replace(checkpoint, record=record)) == "", "a recorded loss does not stop the job"
 
 
 @pytest.mark.parametrize("begins", [5, 6, 7])

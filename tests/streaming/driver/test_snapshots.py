@@ -104,18 +104,18 @@ def test_it_asks_a_minute_after_the_start_and_then_each_ten_where_there_was_a_ba
     assert not driver.made.is_due
     driver.planned(1)
     driver.over(1, asked_at - 1)
-    assert not driver.made.is_due, "that was not its own"
+    assert not driver.made.is_due, "that was another request"
     driver.over(1, asked_at)
     assert driver.made.is_due
     driver.see_to_it()
     driver.now_s += EVERY_S
-    assert not driver.made.is_due, "nothing came since"
+    assert not driver.made.is_due, "there has been no batch since"
     driver.over(2)
     assert driver.made.is_due
     driver.see_to_it()
     assert len(driver.asks()) == 2
     driver.now_s += EVERY_S
-    assert driver.made.is_due, "it heard nothing, and asks again"
+    assert driver.made.is_due, "an unanswered request is repeated"
 
 
 def test_the_mark_says_where_all_stands_and_what_is_older_is_removed(driver: Driver) -> None:

@@ -92,7 +92,7 @@ def test_batches_of_some_seconds_are_all_seen_and_brought_over_once() -> None:
     assert read(reader) == list(range(50))
     query.finish(*range(50, KEPT_PROGRESS))
     assert read(reader) == list(range(50, KEPT_PROGRESS))
-    assert max(one.told for one in query.kept) <= 4, "as the last one, to read it, and where what is new ends"
+    assert max(one.told for one in query.kept) <= 4, "once as the latest, once to read it, once as the boundary"
     newest = KEPT_PROGRESS - 1, f"trigger {query.kept[-1].trigger}"
     assert len(behind(cast(StreamingQuery, query), None)) == KEPT_PROGRESS
     assert behind(cast(StreamingQuery, query), newest) == []

@@ -27,7 +27,7 @@ def test_a_kernel_is_kept_where_an_earlier_process_compiled_it(tmp_path: Path) -
         check=True,
         timeout=120,
     ).stdout
-    assert said == "False\n", "in a folder of its own nobody has compiled it"
+    assert said == "False\n", "a new cache directory has no kernel"
 
 
 class SlowSpark:
@@ -42,7 +42,7 @@ class SlowSpark:
         return self
 
     def foreach(self, _: object) -> None:
-        wait_until(lambda: bool(self._logs), "a word on the wait")
+        wait_until(lambda: bool(self._logs), "a log line about the wait")
 
 
 @pytest.mark.parametrize(("kept", "word"), [(True, warmup.STARTING), (False, warmup.COMPILING)])

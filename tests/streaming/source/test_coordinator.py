@@ -41,7 +41,7 @@ def publish(producer: KafkaProducer, topic: str, count: int, *, partition: int =
 
 def next_end(cutter: SourceCoordinator, begin: BatchEnd, most: int = 1000) -> BatchEnd:
     end = cutter.end_after(begin, most, WAIT_S)
-    assert end.cut == begin.cut + 1, "nothing came"
+    assert end.cut == begin.cut + 1, "no records arrived"
     return end
 
 
@@ -233,7 +233,7 @@ def test_a_topic_that_is_gone_is_left_out_and_told_and_what_comes_in_its_place_i
     assert end.ends == {0: end.ends[0], 1: (3, 0), 2: (1,)}
     assert counted(cutter.shares(begin, end)) == {(b, 0): 1}
     assert driver.handover.take_topics_changed()
-    assert not driver.handover.take_topics_changed(), "it is said once"
+    assert not driver.handover.take_topics_changed(), "it is reported once"
     record = driver.record.leaving({driver.record.topic_ids[a]}, "gone")
     driver.handover.tell(record.admitting(driver.ids([a])) if again else record)
     publish(producer, b, 1)

@@ -128,7 +128,7 @@ def test_brokers_that_all_tell_otherwise_for_a_while_are_believed(
         with pytest.raises(StateError, match=f"Topic was {did} while the job was running: orders"):
             cutter.end_after(begin, 100, WAIT_S)
     else:
-        assert cutter.end_after(begin, 100, 0.1) is begin, "nothing waits of what is there"
+        assert cutter.end_after(begin, 100, 0.1) is begin, "the remaining topics have nothing pending"
     assert handover.take_topics_changed() != stops
 
 

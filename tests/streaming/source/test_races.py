@@ -84,7 +84,7 @@ def test_a_topic_that_is_deleted_while_a_backlog_is_divided(
     def deleting(*given: Any) -> Any:
         waiting = awaited(*given)
         kafka_admin.delete_topics([topic])
-        wait_until(lambda: topic not in kafka_admin.list_topics(), "the topic is gone")
+        wait_until(lambda: topic not in kafka_admin.list_topics(), "the topic is deleted")
         return waiting
 
     monkeypatch.setattr(cutter, "_awaited", deleting)
@@ -122,7 +122,7 @@ def test_values_of_control_records_count_for_what_may_be_kept(broker: LocalBroke
     while held.is_fetched:
         records = Records(column + count, column, column, column + NONE, {0: b"x" * MAX_CONTROL_BYTES})
         count += 1
-        assert count * MAX_CONTROL_BYTES < 20_000_000, "it is fetched further"
+        assert count * MAX_CONTROL_BYTES < 20_000_000, "it is prefetched"
         assert list(reader._took(_Run(place, 1, records, count), {}, set(), Names())) == []
         reader._bound_kept({})
     assert len(held.kept) == count > 10

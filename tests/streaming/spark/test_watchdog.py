@@ -244,7 +244,7 @@ def test_a_job_that_works_in_this_process_moves_when_that_is_busy(
     waits = watch.sight()
     now[0] += 1
     ticks[0] += os.sysconf("SC_CLK_TCK") // 10
-    assert watch.sight() == waits, "to look takes a little too"
+    assert watch.sight() == waits, "observing uses a little CPU too"
     now[0] += 1
     ticks[0] += os.sysconf("SC_CLK_TCK") // 2
     assert (watch.sight() != waits) == works_here
@@ -263,7 +263,7 @@ def test_what_is_stopped_is_killed_then_java_then_the_job_is_given_up(
     with capture_logs() as logs:
         watch._end(verdict)
         wait_until(lambda: not (is_alive(worker.pid) and is_alive(daemon.pid)), "one of them ends")
-        assert not is_alive(worker.pid), "what waits for it ends behind it"
+        assert not is_alive(worker.pid), "the processes that wait for it exit too"
         if family.poll() is None:
             watch._end(verdict)
         assert family.wait(30)
@@ -305,7 +305,7 @@ def test_a_worker_that_works_and_a_busy_java_move(
     waits = watch.sight()
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
         monkeypatch.setattr(procfs, "cpu_ticks", lambda _, ticks=procfs.cpu_ticks: ticks(busy.pid))
-        wait_until(lambda: watch.sight().mark != waits.mark, "a busy Java moves")
+        wait_until(lambda: watch.sight().mark != waits.mark, "a busy JVM counts as progress")
         busy.kill()
 
 

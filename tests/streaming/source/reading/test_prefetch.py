@@ -58,7 +58,7 @@ class TestOnABroker:
             found = ahead.chunks(plan)
             assert found is not None
             assert rows_of(found) == world.expected(plan) == rows_of(chunks(plan, verify=present_ids))
-            assert ahead.chunks(plan) is None, "it is handed out once"
+            assert ahead.chunks(plan) is None, "the chunks are returned only once"
 
     def test_another_plan_than_the_last_is_left_to_workers(
         self, broker: LocalBroker, kafka_admin: KafkaAdminClient, new_topic: NewTopic, ahead: Prefetcher

@@ -263,13 +263,13 @@ def test_a_backlog_is_read_ahead_and_what_is_not_asked_for_is_let_go(
     for begin in range(0, 4 * step, step):
         plan = plan_of(world.servers, [whole(topic, part, begin, begin + step) for part in range(2)])
         assert rows_of(chunks(plan, reader)) == world.expected(plan)
-        assert is_ahead(0, begin + step), "a backlog is fetched further"
-        assert is_ahead(1, begin + step), "a backlog is fetched further"
+        assert is_ahead(0, begin + step), "a backlog is prefetched"
+        assert is_ahead(1, begin + step), "a backlog is prefetched"
     go_on()
     plan = plan_of(world.servers, [whole(topic, 0, 0, step), whole(other, 0, 0, 5)])
     assert rows_of(chunks(plan, reader)) == world.expected(plan)
     assert (topic, 1) not in held
-    assert not any(each.is_fetched for each in held.values()), "what came to nothing is spared"
+    assert not any(each.is_fetched for each in held.values()), "a wasted prefetch is not repeated"
     reader._spared = 0
     go_on()
     reader.release()
@@ -302,7 +302,7 @@ def test_a_topic_that_was_created_again(
     plan = plan_of(world.servers, [whole(topic, 0, 0, 10, topic_id="old")])
     assert rows_of(chunks(plan, reader, lambda _: {topic: "old"})) == world.expected(plan)
     kafka_admin.delete_topics([topic])
-    wait_until(lambda: topic not in kafka_admin.list_topics(), "the topic is gone")
+    wait_until(lambda: topic not in kafka_admin.list_topics(), "the topic is deleted")
     kafka_admin.create_topics({topic: {"num_partitions": 1}})
     kafka_admin.wait_for_topics([topic])
     world.records.clear()
@@ -344,7 +344,7 @@ def test_one_reader_for_the_same_settings(broker: LocalBroker) -> None:
     try:
         made = [pool.of(plan) for plan in plans]
         assert pool.of(plans[-1]) is made[-1]
-        assert pool.of(plans[0]) is not made[0], "no more than a few live"
+        assert pool.of(plans[0]) is not made[0], "only a few stay open"
         assert len(pool._readers) == pool.MAX_READERS
         assert isinstance(made[0], NativeRangeReader)
     finally:

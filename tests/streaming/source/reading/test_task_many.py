@@ -108,7 +108,7 @@ def test_a_batch_waits_for_one_stop_and_wakes_the_fetching_once(live: Live, read
         assert {*started, *resumed} == places
         assert [name for name, _ in noting.calls].index("start") == len(noting.taken("stop")) + len(
             noting.taken("resume")
-        ), "the start comes behind: it wakes up the one that fetches"
+        ), "the start comes last, to wake the fetcher"
         assert sorted(place for call in noting.taken("pause") for place in call) == sorted(places)
         assert not any(held.is_fetched for held in reader._held.values())
 
@@ -139,7 +139,7 @@ def test_what_no_plan_had_for_long_is_let_go_and_read_again_when_it_is_wanted(
     come_and_be_read(gone, kept)
     reader._held[gone].used_s -= FORGOTTEN_S
     come_and_be_read(kept)
-    assert reader._held.keys() == {gone, kept}, "it is looked at now and then"
+    assert reader._held.keys() == {gone, kept}, "the clean-up is periodic"
     reader._tidy_s = 0.0
     come_and_be_read(kept)
     assert (set(reader._held), set(reader._client._topics)) == ({kept}, {kept[0]})

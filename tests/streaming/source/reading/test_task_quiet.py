@@ -115,7 +115,7 @@ def test_what_comes_while_it_is_asked_is_taken(
         if len(world.records.get((topic, 0), ())) < count:
             world.write("none", [((topic, 0), b"v", 1)])
             if count == 1:
-                wait_until(lambda: time.monotonic() > began_s + 3 * silence_s, "more time than is borne")
+                wait_until(lambda: time.monotonic() > began_s + 3 * silence_s, "longer than the timeout")
         return {part.topic: part.topic_id for part in plan.ranges}
 
     assert rows_of(chunks(plan, reader, writing)) == world.expected(plan)

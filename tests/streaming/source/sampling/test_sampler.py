@@ -125,7 +125,7 @@ def test_what_is_published_after_an_acknowledgement_and_a_look_is_not_in_the_loo
         for _ in range(20):
             producer.send(parents.topic, b"x").get(timeout=30)
             begun = len(looks) + 2  # This sample is certain to start after the acknowledgement.
-            wait_until(lambda: len(looks) >= begun, "two looks more")  # noqa: B023
+            wait_until(lambda: len(looks) >= begun, "two more samples")  # noqa: B023
             producer.send(children.topic, b"x").get(timeout=30)
         ends_become(looker, [20, 20])
     for look in looks:
@@ -149,7 +149,7 @@ def test_an_open_transaction_holds_the_end(
         producer.send(topic, b"x").get(timeout=30)
         publish(servers, {(topic, 0): 3})
         seen = len(looks)
-        wait_until(lambda: len(looks) > seen + 5, "more looks")
+        wait_until(lambda: len(looks) > seen + 5, "more samples")
         assert looks[-1].ends.tolist() == [2]
         assert questions.ends([(topic, 0)]).tolist() == [2]
         producer.commit_transaction()
@@ -326,14 +326,14 @@ def test_a_frozen_broker_holds_looks_back_for_a_while_and_is_silent_then(own: Lo
         publish(own.bootstrap_servers, {("orders", 0): 3})
         ends_become(looker, [3, 0])
         with frozen(own):
-            wait_until(lambda: looks[-1].silent == {0, 1}, "a look without the broker")
+            wait_until(lambda: looks[-1].silent == {0, 1}, "a sample without the broker")
             assert looks[-1].ends.tolist() == [3, 0]
             # Use the last outage. A broker that accepts the connection slowly causes an earlier one.
             *_, (whole, first) = (pair for pair in pairwise(looks) if pair[1].silent and not pair[0].silent)
             assert first.ended_s - whole.ended_s >= PATIENCE_MS / 1000
             assert looker.figures().longest_ms >= PATIENCE_MS * 0.9
             seen = len(looks)
-            wait_until(lambda: len(looks) > seen + 3, "more looks without it")
+            wait_until(lambda: len(looks) > seen + 3, "more samples without it")
         publish(own.bootstrap_servers, {("orders", 1): 1})
         ends_become(looker, [3, 1])
         assert 0 < looker.figures().silent_looks < looker.figures().looks
@@ -346,7 +346,7 @@ def test_a_stop_while_the_broker_is_frozen_is_quick(own: LocalBroker) -> None:
         ends_become(looker, [0, 0])
         with frozen(own):
             seen = len(looks) + 1  # One sample may have been in flight.
-            wait_until(lambda: looker.figures().longest_period_ms > 500, "a look that waits")
+            wait_until(lambda: looker.figures().longest_period_ms > 500, "a sample that waits")
             assert len(looks) <= seen
             begun_s = time.monotonic()
             looker.stop()
@@ -362,7 +362,7 @@ def test_a_restarted_broker_is_looked_at_again(own: LocalBroker, end: Callable[[
         ends_become(looker, [3, 0])
         assert asked.ends([("orders", 0)]).tolist() == [3]
         end(own)
-        wait_until(lambda: looks[-1].silent == {0, 1}, "a look without the broker")
+        wait_until(lambda: looks[-1].silent == {0, 1}, "a sample without the broker")
         own.start()
         assert asked.ends([("orders", 0), ("orders", 1)]).tolist() == [3, 0]
         publish(own.bootstrap_servers, {("orders", 1): 2})
@@ -374,7 +374,7 @@ def test_a_broker_that_comes_later_is_waited_for(own: LocalBroker) -> None:
     sources = with_topic(own)
     own.stop()
     with looking(own.bootstrap_servers, sources) as (looker, looks):
-        wait_until(lambda: bool(looks), "a look without the broker")
+        wait_until(lambda: bool(looks), "a sample without the broker")
         assert looks[0].ends.tolist() == [-1, -1]
         assert looks[0].silent == {0, 1}
         own.start()
@@ -400,7 +400,7 @@ def test_a_login_that_holds_for_a_while_is_renewed() -> None:
             ends_become(looker, [0, 0])
             first = next(iter(looker._wires.values()))
             assert first.expires_s < time.monotonic() + lifetime_s
-            wait_until(lambda: looks[-1].ended_s > looks[0].ended_s + 2 * lifetime_s, "looks after the login's end")
+            wait_until(lambda: looks[-1].ended_s > looks[0].ended_s + 2 * lifetime_s, "samples after the login expires")
             assert looker._wires[first.address] is not first
             assert not any(look.silent for look in looks)
 
@@ -413,7 +413,7 @@ def test_logins_and_tls() -> None:
             publish(secure.bootstrap_servers, {("orders", 1): 2})
             ends_become(looker, [0, 2])
             with frozen(secure):
-                wait_until(lambda: looks[-1].silent == {0, 1}, "a look without the broker")
+                wait_until(lambda: looks[-1].silent == {0, 1}, "a sample without the broker")
             publish(secure.bootstrap_servers, {("orders", 0): 1})
             ends_become(looker, [1, 2])
         for settings, said in ((login("wrong") | trust, "refused the login"), (login(PASSWORD), "TLS with")):

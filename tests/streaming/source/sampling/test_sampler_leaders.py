@@ -86,7 +86,7 @@ def test_one_that_is_silent_holds_looks_back_and_does_not_hold_the_others_for_ev
         advance(brokers, 9, 6, 7, 8)
         comes(looks, [9, 2, 7, 4], {1, 3})
         # The sampler stops waiting for a broker that it knows is down. Otherwise this would take a minute.
-        wait_until(lambda: len(looks) > seen + 15, "more looks without it")
+        wait_until(lambda: len(looks) > seen + 15, "more samples without it")
         brokers.thaw(1)
         comes(looks, [9, 6, 7, 8])
     assert looker.figures().silent_looks == sum(1 for look in looks if look.silent)
@@ -109,13 +109,13 @@ def test_a_long_look_is_told_and_so_are_those_without_a_broker_and_their_end(bro
         advance(brokers, 1, 2, 3, 4)
         comes(looks, [1, 2, 3, 4])
         brokers.mangle = slowly_once
-        wait_until(lambda: bool(told("offset samples are far apart")), "a warning of a long look")
+        wait_until(lambda: bool(told("offset samples are far apart")), "a slow sample warning")
         brokers.freeze(1)
         advance(brokers, 5, 6, 7, 8)
         comes(looks, [5, 2, 7, 4], {1, 3})
         brokers.thaw(1)
         comes(looks, [5, 6, 7, 8])
-        wait_until(lambda: bool(told("offset samples are complete again")), "a word that all is well")
+        wait_until(lambda: bool(told("offset samples are complete again")), "the recovery is logged")
     far, without = told("offset samples are far apart")[0], told("offset samples omit unresponsive partitions")[0]
     assert (far["log_level"], far["longest_ms"] > warn_ms) == ("warning", True)
     assert (without["log_level"], without["partitions"]) == ("warning", 2)
@@ -293,7 +293,7 @@ def test_a_broker_that_throttles_is_asked_less_often(brokers: FakeBrokers) -> No
         comes(looks, [1, 2, 3, 4])
         brokers.throttle_ms = 200
         seen = len(looks) + 1
-        wait_until(lambda: len(looks) >= seen + 4, "more looks")
+        wait_until(lambda: len(looks) >= seen + 4, "more samples")
         begins = [look.began_s for look in looks[seen:]]
         assert min(after - before for before, after in pairwise(begins)) >= 0.2
 
