@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from totalorder.config import Settings, make_settings
 from totalorder.java import find_java
-from totalorder.streaming.spark.session import StartStopped, _broken_off, _relay, static_conf
+from totalorder.streaming.spark.session import StartStopped, _interruptible, _relay, static_conf
 
 OPTIONS = "spark.driver.extraJavaOptions"
 
@@ -123,7 +123,7 @@ def test_a_stop_ends_java_for_which_a_start_waits(java: subprocess.Popen[bytes])
     stopping = threading.Event()
 
     def start() -> None:
-        with _broken_off(java, stopping):
+        with _interruptible(java, stopping):
             stopping.set()
             raise ConnectionError(f"Java is gone: {java.wait(60)}")
 
@@ -134,14 +134,14 @@ def test_a_stop_ends_java_for_which_a_start_waits(java: subprocess.Popen[bytes])
 
 def test_a_stop_that_comes_last_is_one_too(java: subprocess.Popen[bytes]) -> None:
     stopping = threading.Event()
-    with pytest.raises(StartStopped), _broken_off(java, stopping):
+    with pytest.raises(StartStopped), _interruptible(java, stopping):
         stopping.set()
 
 
 def test_without_a_stop_java_lives_and_errors_are_what_they_are(java: subprocess.Popen[bytes]) -> None:
-    with _broken_off(java, threading.Event()):
+    with _interruptible(java, threading.Event()):
         pass
-    with pytest.raises(ConnectionError), _broken_off(java, threading.Event()):
+    with pytest.raises(ConnectionError), _interruptible(java, threading.Event()):
         raise ConnectionError
     assert java.poll() is None
 
