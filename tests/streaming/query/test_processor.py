@@ -210,7 +210,7 @@ def test_a_recovered_checkpoint_goes_on_with_the_states_that_its_first_batch_bri
         assert batches == [(stamped.partition, 2, stamped.digest) for stamped in effects.stamps]
         with pytest.raises(WorkerFailure, match="exactly one initial state and no existing state"):
             run(made, [seed_frame(states)], 10 + shard)
-        with pytest.raises(WorkerFailure, match="given 0 states"):
+        with pytest.raises(WorkerFailure, match="and it received 0"):
             run(processor(Handle(), recovered=True, shards=2), [seed_frame(states[1 - shard :][:1])], 10 + shard)
 
 

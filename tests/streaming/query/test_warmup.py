@@ -18,7 +18,7 @@ from totalorder.streaming.query import warmup
 def test_a_kernel_is_kept_where_an_earlier_process_compiled_it(tmp_path: Path) -> None:
     kernel.warm()
     assert warmup.is_kept()
-    asked = "from totalorder.streaming import warmup; print(warmup.is_kept())"
+    asked = "from totalorder.streaming.query import warmup; print(warmup.is_kept())"
     said = subprocess.run(
         [sys.executable, "-c", asked],
         env=os.environ | {"NUMBA_CACHE_DIR": str(tmp_path)},

@@ -106,7 +106,9 @@ def test_on_a_cluster_what_cannot_be_is_named(
     python.write_text("#!/bin/sh\necho 2.7\n")
     python.chmod(0o755)
     clean.setenv(name, {"OLD": str(tmp_path), "PYTHON": str(python)}.get(value, value))
-    with pytest.raises(EnvironmentProblem, match=rf"^{name}=.*{says}.*Correct {name}, or unset it"):
+    with pytest.raises(
+        EnvironmentProblem, match=rf"^Invalid environment variable {name}=.*{says}.*Correct {name}, or unset it"
+    ):
         installation.prepare(local=False)
 
 
@@ -145,7 +147,7 @@ def test_another_pyspark_on_the_path_is_named_before_anything_is_made(
     (other / "version.py").write_text(f'__version__: str = "{version}"\n')
     found = command(name, tmp_path / "new", PYTHONPATH=str(other.parent))
     assert found.returncode == 1
-    assert f"the pyspark in {other} {told}" in found.stderr
+    assert f"Unsupported pyspark: {other} {told}" in found.stderr
     assert f"PYTHONPATH selects that version: remove {other.parent} from it" in found.stderr
     assert "Traceback" not in found.stderr
     assert not (tmp_path / "new").exists()

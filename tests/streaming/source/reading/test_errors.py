@@ -22,6 +22,6 @@ def test_the_last_word_is_told() -> None:
 
 def test_that_all_are_down_is_told_only_where_no_reason_is_known() -> None:
     down = (KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
-    assert said(down).endswith("said: 1/1 brokers are down")
-    assert said((KafkaError._SSL, "bad certificate"), down).endswith("said: bad certificate")
-    assert said(down, (KafkaError._SSL, "bad certificate"), down).endswith("said: bad certificate")
+    assert said(down).endswith("last client error: 1/1 brokers are down")
+    assert said((KafkaError._SSL, "bad certificate"), down).endswith("last client error: bad certificate")
+    assert said(down, (KafkaError._SSL, "bad certificate"), down).endswith("last client error: bad certificate")

@@ -53,6 +53,6 @@ def test_a_library_of_other_versions_is_refused(monkeypatch: pytest.MonkeyPatch)
         ffi.library.cache_clear()
         with monkeypatch.context() as patched:
             patched.setattr(ffi, name, value)
-            with pytest.raises(EnvironmentProblem, match="which is not known here"):
+            with pytest.raises(EnvironmentProblem, match="Unsupported librdkafka version"):
                 ffi.library()
     ffi.library.cache_clear()

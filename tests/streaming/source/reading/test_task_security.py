@@ -114,5 +114,5 @@ def test_a_wrong_password_is_told_at_once(kind: Callable[[dict[str, str]], Range
 
 
 def test_a_certificate_that_nobody_trusts(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:
-    with pytest.raises(BrokerUnavailable, match=r"sent no records .*secured\[0\] 0 to 1; last it was said: .*SSL"):
+    with pytest.raises(BrokerUnavailable, match=r"sent no records .*secured\[0\] 0 to 1; last client error: .*SSL"):
         read(kind, secure.tls, {"security.protocol": "SSL"}, 3.0)
