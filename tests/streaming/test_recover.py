@@ -606,10 +606,10 @@ def test_a_seed_that_is_damaged_is_refused(job: Job) -> None:
     text = seed.read_text()
     for damaged in (text[:-4], "?" + text[1:], random.Random(1).choice("AB") + text[1:] + "AAAA"):
         seed.write_text(damaged)
-        with pytest.raises(StateError, match="seed-1 is damaged"):
+        with pytest.raises(StateError, match=r"is damaged: .*/seed-1"):
             recovered(job.settings)
     seed.unlink()
-    with pytest.raises(StateError, match="seed-1 is missing"):
+    with pytest.raises(StateError, match=r"is missing: .*/seed-1"):
         recovered(job.settings)
 
 

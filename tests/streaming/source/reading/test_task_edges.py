@@ -312,7 +312,7 @@ def test_a_topic_that_was_created_again(
     stale = plan_of(world.servers, [whole(topic, 0, 10, 20, topic_id="old")])
     with pytest.raises(StateError, match=rf"deleted and recreated .*: {topic} .planned id old, current id new"):
         chunks(stale, reader, lambda _: {topic: "new"})
-    with pytest.raises(StateError, match=rf"{topic} was deleted before"):
+    with pytest.raises(StateError, match=rf"Topic was deleted before .*: {topic}"):
         chunks(stale, reader, lambda _: {topic: None})
 
 

@@ -213,7 +213,7 @@ def test_an_end_that_falls_for_good_is_an_error(brokers: FakeBrokers) -> None:
         brokers.epochs["orders", 2] = 1
         brokers.ends["orders", 2] = 2
         wait_until(lambda: looker.failure is not None, "an error")
-        with pytest.raises(StateError, match="partition 2 of topic orders"):
+        with pytest.raises(StateError, match=r"truncated: orders\[2\]"):
             looker.newest()
         assert all(look.ends[2] in (-1, 0, 3) for look in looks)
 
@@ -254,7 +254,7 @@ def test_what_is_refused_for_good_is_an_error(brokers: FakeBrokers) -> None:
     brokers.errors["orders", 2] = 29
     with looking(brokers) as (looker, _):
         wait_until(lambda: looker.failure is not None, "an error")
-        with pytest.raises(Error, match="do not tell the ends of topic orders: TopicAuthorizationFailedError"):
+        with pytest.raises(Error, match="refused to return the offsets of topic orders: TopicAuthorizationFailedError"):
             looker.newest()
 
 
@@ -282,7 +282,9 @@ def test_brokers_that_are_too_old_are_an_error(brokers: FakeBrokers) -> None:
     brokers.versions[LIST_OFFSETS] = (0, 5)
     with looking(brokers) as (looker, _):
         wait_until(lambda: looker.failure is not None, "an error")
-        with pytest.raises(EnvironmentProblem, match=r"does not speak version 6 of ListOffsets \(it does 0 to 5\)"):
+        with pytest.raises(
+            EnvironmentProblem, match=r"does not support version 6 of ListOffsets \(it supports 0 to 5\)"
+        ):
             looker.newest()
     assert (0, API_VERSIONS) in brokers.asked or (1, API_VERSIONS) in brokers.asked
 
