@@ -29,7 +29,7 @@ _ANSWER_TIMEOUT_S = 60
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("publish", help="Publish each non-empty line of standard input, or of a file, as an event.")(run)
+    app.command("publish", help="Publish lines of standard input or a file as events. Empty lines are skipped.")(run)
 
 
 def run(

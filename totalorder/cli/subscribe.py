@@ -41,7 +41,7 @@ _OFFSETS = ("kafka_topic", "topic_id", "partition", "first_offset", "last_offset
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("subscribe", help="Subscribe to topics and print their events in the domain's order.")(run)
+    app.command("subscribe", help="Subscribe to topics and print their events in order.")(run)
 
 
 def run(

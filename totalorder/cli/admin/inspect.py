@@ -37,9 +37,7 @@ _MOST = 20
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command(
-        "inspect", help="Show a domain's stamps, or the sequencer's responses to subscribers. --json includes digests."
-    )(run)
+    app.command("inspect", help="Show a domain's stamps or grants. --json includes digests.")(run)
 
 
 def run(

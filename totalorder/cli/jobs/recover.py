@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from totalorder.config import Settings
     from totalorder.streaming.recover import Report
 
-_HELP = """Rebuild a lost, corrupt or outdated checkpoint from Kafka alone.
+_HELP = """Rebuild a lost, corrupt or outdated checkpoint from Kafka.
 
 Stop the sequencer first. Give its usual settings (by file, flags or environment, as for `sequence`), with an empty
 directory as checkpoint_dir. Then start the sequencer with the new checkpoint. Subscribers continue without a gap.
@@ -44,7 +44,7 @@ Run with --check first. Without it, the domain is claimed at once, which invalid
 
 Omit flags that are not listed here, such as --spark and --trigger-ms. A settings file may still contain them.
 """
-_RESHARD = """Change a domain's number of shards, or add stamps partitions, in a new checkpoint.
+_RESHARD = """Change the number of shards or stamps partitions. This writes a new checkpoint.
 
 Stop the sequencer first. Give its usual settings with an empty checkpoint_dir, and the new values of --shards and
 --stamps-partitions. An unchanged value may come from the file. Then start the sequencer with the new settings.

@@ -11,9 +11,11 @@ from totalorder.cli.options import Json, said_if_long, spark_settings
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("sql", help="Query the lineage tables: events, deliveries, subscriptions, sequencing_groups, batches.")(
-        run
-    )
+    app.command(
+        "sql",
+        help="Query the lineage tables with SQL. They include events, deliveries, subscriptions, sequencing_groups "
+        "and batches.",
+    )(run)
 
 
 def run(
