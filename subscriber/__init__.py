@@ -1,13 +1,15 @@
-"""The subscriber library: events of any topics, handed out in the one order that all subscribers share.
+"""The subscriber library: delivers the events of any set of topics in the order that all subscribers share.
 
     with Subscriber(["orders", "payments"], id="billing", domain="shop") as subscriber:
         for event in subscriber:
             handle(event)
             subscriber.ack(event)
 
-`Subscriber` is the application's side, `session` the work behind it, `transport` the seam to Kafka; the order itself is
-decided in totalorder.subscriber.delivery. Everything runs in the caller's thread; `AsyncSubscriber` is the same for
-asyncio, with a thread of its own as the caller.
+`api` has the classes that applications call. Each drives a `session`, which uses `fetch` to read stamps and events from
+Kafka and passes them to a pure state machine: `delivery` for a Subscriber, `reading` for a Reader. The machine decides
+which event comes next. `positions` saves progress, and `monitoring` produces logs, callbacks and metrics.
+
+All work happens in the caller's thread. `AsyncSubscriber` runs a Subscriber in a dedicated thread for asyncio.
 """
 
 from totalorder.subscriber import payloads

@@ -1,4 +1,4 @@
-"""Many events at once, as columns."""
+"""`EventBatch`: several events at once, accessible as columns."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -27,12 +27,17 @@ _KEY, _VALUE, _HEADERS, _TIMESTAMP_MS = (
 
 
 class EventBatch(Generic[Handed]):
-    """Events in their order, and before them what is lost (`lost`, with `on_lost="skip"` alone).
+    """Consecutive events in delivery order, as returned by `poll_batch`.
 
-    Iterating gives a Lost for each loss, then an Event for each event (with a deserializer a TypedEvent); `len` counts
-    the events. A batch is false when there is nothing in it. The columns have one value for each event: `topic`, `key`,
-    `value` are lists, `partition`, `offset`, `n`, `g`, `timestamp_ms` arrays of int64. `ack` takes the whole batch, or
-    any of its events.
+    Iterating yields a Lost for each loss, then an Event for each event (a TypedEvent if there is a deserializer). `len`
+    counts only the events. A batch is false if it has neither events nor losses. Pass `ack` the whole batch or any of
+    its events.
+
+    Each column has one value per event. `topic`, `key`, `value` and `headers` are lists; `partition`, `offset`, `n`,
+    `g` and `timestamp_ms` are NumPy arrays of int64.
+
+    Attributes:
+        lost: The losses that precede the events. Always empty unless `on_lost="skip"`.
     """
 
     def __init__(
@@ -65,7 +70,14 @@ class EventBatch(Generic[Handed]):
         return f"EventBatch(events={len(self)}, lost={len(self.lost)}, sequence={self.sequence})"
 
     def split(self, most: int) -> "tuple[EventBatch[Handed], EventBatch[Handed]]":
-        """The first `most` of what is in it, and the rest."""
+        """Split the batch in two.
+
+        Args:
+            most: The maximum number of items, losses included, in the first batch.
+
+        Returns:
+            A batch with the first items and a batch with the rest.
+        """
         lost, most = self.lost[:most], max(0, most - len(self.lost))
         head: list[Deliveries] = []
         tail: list[Deliveries] = []
@@ -96,30 +108,32 @@ class EventBatch(Generic[Handed]):
         return EventBatch(lost, parts, self.origin, self._deserializer)
 
     def with_deserializer(self, deserializer: Callable[[Event], object]) -> "EventBatch[Handed]":
-        """The same, whose events have payloads."""
+        """Return a copy of the batch whose events get their `payload` from `deserializer`."""
         return EventBatch(self.lost, self._parts, self.origin, deserializer)
 
     @property
     def sequence(self) -> int:
-        """The number of its last delivery; 0 when there is nothing in it."""
+        """The delivery number of the last item, or 0 if the batch is empty."""
         if self._parts:
             return self._parts[-1].first + len(self._parts[-1]) - 1
         return self.lost[-1].sequence if self.lost else 0
 
     @property
     def position(self) -> Position:
-        """Behind its last event: what to store beside what was made of the batch. Error with min_subscriptions = 2, and
-        for an empty batch.
+        """The position after the last item. Store it with the results of processing the batch.
+
+        Raises:
+            Error: The batch is empty, or the domain has `min_subscriptions = 2`.
         """
         if not self:
-            raise Error("an empty batch has no position", remedy="Keep the one that you have")
+            raise Error("an empty batch has no position", remedy="Keep your previous position")
         return position_of(self.origin, int(self.g[-1]) if self._parts else self.lost[-1].g)
 
     @cached_property
     def _rows(self) -> Rows:
         rows = Rows.joined([part.rows for part in self._parts])
         table = rows.table.view()
-        table.flags.writeable = False  # it is the machine's own: positions are saved by it
+        table.flags.writeable = False  # shared with the delivery machine, which computes positions from it
         return replace(rows, table=table)
 
     @property
@@ -128,29 +142,29 @@ class EventBatch(Generic[Handed]):
 
     @cached_property
     def topic(self) -> list[str]:
-        """Pub/sub topics."""
+        """The pub/sub topic of each event."""
         return [part.names[topic] for part in self._parts for topic in part.rows.topic.tolist()]
 
     @cached_property
     def partition(self) -> Ints:
-        """Kafka partitions."""
+        """The Kafka partition of each event."""
         numbers, place = np.unique(self._rows.source, return_inverse=True)
         sources = self._parts[0].sources if self._parts else []
         return np.array([sources[number].partition for number in numbers.tolist()], dtype=np.int64)[place]
 
     @property
     def offset(self) -> Ints:
-        """Offsets in their Kafka partitions."""
+        """The Kafka offset of each event."""
         return self._rows.offset
 
     @cached_property
     def key(self) -> list[bytes | None]:
-        """Keys."""
+        """The record key of each event."""
         return list(map(_KEY, self._records))
 
     @cached_property
     def value(self) -> list[bytes | None]:
-        """Values."""
+        """The record value of each event."""
         return list(map(_VALUE, self._records))
 
     @cached_property
@@ -160,21 +174,26 @@ class EventBatch(Generic[Handed]):
 
     @property
     def n(self) -> Ints:
-        """Numbers within their topics."""
+        """The topic sequence number of each event."""
         return self._rows.n
 
     @property
     def g(self) -> Ints:
-        """Positions in the order."""
+        """The global sequence number of each event."""
         return self._rows.g
 
     @cached_property
     def timestamp_ms(self) -> Ints:
-        """Kafka's timestamps, ms since 1970."""
+        """The Kafka timestamp of each event, in milliseconds since the Unix epoch."""
         return np.fromiter(map(_TIMESTAMP_MS, self._records), dtype=np.int64, count=len(self))
 
     def to_arrow(self) -> "pa.Table":
-        """The columns as an Arrow table: `timestamp` in ms UTC, `topic` by dictionary, `key` and `value` binary."""
+        """Convert the batch to an Arrow table.
+
+        Returns:
+            A table with the columns `topic` (dictionary-encoded), `partition`, `offset`, `key` and `value` (binary),
+                `g`, `n` and `timestamp` (milliseconds, UTC).
+        """
         import pyarrow as pa
 
         columns: dict[str, Any] = {

@@ -1,4 +1,4 @@
-"""What the application gets."""
+"""The items that an application receives: Event, TypedEvent and Lost."""
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
@@ -17,20 +17,31 @@ else:
 
 P = TypeVar("P")
 _AT_ONCE = 64
-"""So many events are made together, of which one alone may be asked for."""
+"""The number of Event objects built in one step. It is small because the caller may want only one."""
 _MOST_ERROR_CHARS = 1_000
-"""So much of an error's text is told: it may quote a whole payload."""
+"""Error texts are truncated to this length because they may quote a whole payload."""
 
 
 class Event(NamedTuple):
-    """One event at its place in the order.
+    """A Kafka record together with its place in the total order.
 
-    `g` is its index in the domain's one order, `n` its number within `topic`; `entries` are the clocks that its
-    timestamp writes for the subscription's other topics. `tag` is "redelivered" when a former process may have
-    delivered it without acknowledging it, else None. `sequence` counts this process's deliveries: 1, 2, 3 …
-    `topic_id` is Kafka's id of `kafka_topic`: a topic that is deleted and created again has another, and begins with
-    offset 0 once more. `position` is what to store beside what was made of the event, to go on behind it; `origin` is
-    the beginning of the order that it counts from (None with m = 2, where g is no position).
+    Attributes:
+        topic: The pub/sub topic. It equals `kafka_topic` unless the domain takes topics from keys or headers.
+        kafka_topic: The Kafka topic that holds the record.
+        topic_id: Kafka's id of `kafka_topic`. A recreated topic has a new id, and its offsets restart at 0.
+        partition: The Kafka partition.
+        offset: The Kafka offset.
+        key: The record key.
+        value: The record value.
+        headers: The record headers, as pairs of name and value.
+        timestamp_ms: The Kafka timestamp, in milliseconds since the Unix epoch.
+        n: The topic sequence number: the event's number within `topic`.
+        g: The global sequence number: the event's index in the domain's total order.
+        entries: The sequence numbers that the event's stamp records for the subscription's other topics.
+        tag: "redelivered" if a previous process may have delivered the event without acknowledging it, otherwise None.
+        sequence: The delivery number within this process, starting at 1.
+        origin: The start of the order that `position` refers to. None with `min_subscriptions = 2`, where `g` is not a
+            position.
     """
 
     topic: str
@@ -51,30 +62,34 @@ class Event(NamedTuple):
 
     @property
     def position(self) -> Position:
-        """Behind this event in the one order; Error with min_subscriptions = 2, where subscribers have no such one."""
+        """The position just after this event. Store it with your results to resume from there.
+
+        Raises:
+            Error: The domain has `min_subscriptions = 2`, so its subscribers share no positions.
+        """
         return position_of(self.origin, self.g)
 
 
 def position_of(origin: Position | None, g: int) -> Position:
-    """The position at g; Error without an order that all follow."""
+    """Return the position at `g`. Raises Error if the domain has no order that all subscribers follow."""
     if origin is None:
         raise Error(
-            "a domain with min_subscriptions = 2 has no positions: what lies before an event in its order may come "
-            "behind it",
-            remedy="Go by what is saved (ack), or give the domain min_subscriptions = 1",
+            "Positions are not available with min_subscriptions = 2: events may be delivered out of global sequence "
+            "order",
+            remedy="Rely on the progress that ack() saves, or use a domain with min_subscriptions = 1",
         )
     return origin.at(g)
 
 
 def events_of(block: Deliveries, origin: Position | None) -> Iterator[Event]:
-    """The events of a block whose handles are Kafka records; positions count from `origin`."""
+    """Yield the events of a block whose handles are Kafka records. Their positions refer to `origin`."""
     starts = range(0, len(block), _AT_ONCE)
     parts = (block.part(start, min(start + _AT_ONCE, len(block))) for start in starts)
     return chain.from_iterable(_made(part, origin) for part in parts)
 
 
 def _made(block: Deliveries, origin: Position | None) -> Iterator[Event]:
-    """By columns, so that Python runs nothing for an event but for its entries: Event(...) alone takes longer."""
+    """Build events column by column, so that only `entries` runs Python code per event. `Event(...)` is slower."""
     rows, names, through = block.rows, block.names, block.delivered_through
     topics, ns, gs = rows.table[:3].tolist()
     records = cast("list[Record]", block.handles)
@@ -101,16 +116,31 @@ def _made(block: Deliveries, origin: Position | None) -> Iterator[Event]:
 
 
 class Lost(NamedTuple):
-    """What comes in the place of events that Kafka has no longer, with `on_lost="skip"`; acknowledge it like an event.
+    """A notice that replaces events which Kafka has deleted. It is delivered only with `on_lost="skip"`.
 
-    It has no value, key or header. Lost are the offsets from `first_offset` to `last_offset`, both included.
+    Acknowledge it like an event. It has no key, value or headers. There are three kinds of loss:
 
-    Either one event that was stamped (retention or a deletion removed it before this subscriber had it): `topic` and
-    `n` are the event's. Or what was lost before it was stamped, a gap that all subscribers see at the same `g`: then
-    `n` is None, since nobody knows how many events that were (transactions leave offsets that hold none), and `topic`
-    is None where keys or headers name topics, since they may have been of any. Or stamps: then the offsets are of the
-    domain's topic of stamps, `topic` and `n` are None, and `passed_over` names the topics, partitions and offsets of
-    the events that do not come for want of their order. `tag`, `sequence`, `position` and `origin` are as in Event.
+    - A stamped event was deleted, for example by retention, before this subscriber read it. `topic` and `n` are those
+      of the event.
+    - Records were deleted before they were stamped. All subscribers see this gap at the same `g`. `n` is None because
+      the number of events is unknown (transactions leave offsets without events). `topic` is None if the domain takes
+      topics from keys or headers, because the events could belong to any topic.
+    - Stamps were deleted. The offsets refer to the domain's stamps topic, `topic` and `n` are None, and `passed_over`
+      describes the events that were skipped because their order is unknown.
+
+    Attributes:
+        topic: The pub/sub topic, if known.
+        kafka_topic: The Kafka topic that held the lost records.
+        topic_id: Kafka's id of `kafka_topic`.
+        partition: The Kafka partition.
+        first_offset: The first lost offset.
+        last_offset: The last lost offset, inclusive.
+        n: The topic sequence number, if a single stamped event was lost.
+        g: The global sequence number at which the loss is reported.
+        tag: As in Event.
+        sequence: As in Event.
+        origin: As in Event.
+        passed_over: The skipped topics, partitions and offsets if stamps were lost, otherwise None.
     """
 
     topic: str | None
@@ -128,12 +158,12 @@ class Lost(NamedTuple):
 
     @property
     def position(self) -> Position:
-        """Behind what is lost, in the one order."""
+        """The position just after the loss."""
         return position_of(self.origin, self.g)
 
     @classmethod
     def of(cls, effect: DeliverLost, origin: Position | None) -> "Lost":
-        """The notice of a DeliverLost effect."""
+        """Create the notice for a DeliverLost effect."""
         return cls(
             topic=effect.topic,
             kafka_topic=effect.source.topic,
@@ -151,48 +181,50 @@ class Lost(NamedTuple):
 
 
 class TypedEvent(Event, Generic[P]):
-    """An Event of a Subscriber or Reader that has a deserializer."""
+    """An Event with a `payload`, delivered by a Subscriber or Reader that has a deserializer."""
 
     _deserializer: Callable[[Event], P]
 
     @classmethod
     def of(cls, event: Event, deserializer: Callable[[Event], P]) -> Self:
-        """The event with this deserializer."""
+        """Attach a deserializer to an event."""
         made = cls._make(event)
         made._deserializer = deserializer
         return made
 
     @cached_property
     def payload(self) -> P:
-        """What the deserializer makes of the event, when it is first asked for.
+        """The deserialized value, computed on first access and then cached.
 
-        Raises PayloadError where it fails: then it is asked again the next time, and `value` has the bytes.
+        Raises:
+            PayloadError: The deserializer failed. The next access calls it again, and `value` still has the bytes.
         """
         try:
             return self._deserializer(self)
         except Exception as error:
             raise PayloadError(
-                f"the payload of {place(self)} cannot be read: {told(error)}",
-                remedy="`value` has its bytes; let run() try again (retry=) or put such events aside (park=)",
+                f"Cannot deserialize the payload of {place(self)}: {told(error)}",
+                remedy="The raw bytes are in `value`. With run(), use retry= to try again or park= to move such "
+                "events to a dead-letter topic",
             ) from error
 
 
 def with_payload(found: Event | Lost | None, deserializer: Callable[[Event], object]) -> Event | Lost | None:
-    """What is handed out: a TypedEvent of an event."""
+    """Convert an Event to a TypedEvent; return anything else unchanged."""
     return TypedEvent.of(found, deserializer) if isinstance(found, Event) else found
 
 
 def told(error: BaseException) -> str:
-    """An error for people: its kind and what it says, as many words as are good for a line or a record."""
-    what = error.what if isinstance(error, Error) else error  # a remedy is for whom an error is raised to
+    """Format an error's type and message, truncated to fit a log line or a record."""
+    what = error.what if isinstance(error, Error) else error  # the remedy is meant only for the caller
     words = f"{type(error).__name__}: {what}"[:_MOST_ERROR_CHARS]
-    return words.encode("utf-8", "replace").decode()  # half a character could be written nowhere
+    return words.encode("utf-8", "replace").decode()  # lone surrogates cannot be written as UTF-8
 
 
 def place(event: Event | Lost) -> str:
-    """Where an event lies, for messages."""
+    """Describe the location of an event, for messages."""
     if isinstance(event, Lost):
-        return f"what is lost of {event.kafka_topic}[{event.partition}]@{event.first_offset}, g {event.g}"
+        return f"the loss notice for {event.kafka_topic}[{event.partition}]@{event.first_offset}, g {event.g}"
     return f"{event.topic}#{event.n} ({event.kafka_topic}[{event.partition}]@{event.offset}, g {event.g})"
 
 
@@ -200,4 +232,4 @@ if TYPE_CHECKING:
     Handed = TypeVar("Handed", bound=Event | Lost, default=Event)
 else:
     Handed = TypeVar("Handed")
-"""What a Subscriber hands out: a Lost may be among it with `on_lost="skip"` alone."""
+"""The type of item that a Subscriber delivers. It includes Lost only with `on_lost="skip"`."""

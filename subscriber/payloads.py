@@ -1,6 +1,6 @@
-"""Deserializers: what `deserializer=` takes, any function that makes a payload of an event.
+"""Ready-made functions for `deserializer=`, which accepts any function from an Event to a payload.
 
-They are called where `payload` is asked for, in the thread or the loop of who asks.
+A deserializer runs on the first access to `payload`, in the thread or event loop that accesses it.
 """
 
 import json as _json
@@ -18,7 +18,14 @@ P = TypeVar("P")
 
 
 def json(event: Event) -> Any:
-    """The value as JSON, by Python's own reader; a null value is JSON's null, None."""
+    """Parse the event's value with Python's `json` module.
+
+    Args:
+        event: The event to deserialize.
+
+    Returns:
+        The parsed value, or None if the record value is null.
+    """
     return _json.loads(_text(event))
 
 
@@ -27,10 +34,19 @@ def msgspec(types: type[P]) -> Callable[[Event], P]: ...
 @overload
 def msgspec(types: Mapping[str, Any]) -> Callable[[Event], Any]: ...
 def msgspec(types: Any) -> Callable[[Event], Any]:
-    """The value as JSON of a type, which is checked: a msgspec.Struct, a dataclass, or what else msgspec knows.
+    """Create a deserializer that parses JSON and validates it against a type.
 
-    `types`: one for all topics, or a table by pub/sub topic. A null value is JSON's null: it can be read by a type that
-    has None. Raises EnvironmentProblem without the package msgspec (the extra `msgspec`).
+    A null record value is treated as JSON `null`, so the type must allow None to accept it.
+
+    Args:
+        types: One type for all topics, or a mapping from pub/sub topic to type. A type can be a `msgspec.Struct`, a
+            dataclass or anything else that msgspec supports.
+
+    Returns:
+        A function to pass as `deserializer`.
+
+    Raises:
+        EnvironmentProblem: The package msgspec (the extra `msgspec`) is not installed.
     """
     try:
         from msgspec.json import Decoder
@@ -54,11 +70,17 @@ def msgspec(types: Any) -> Callable[[Event], Any]:
 
 
 def confluent(deserializer: "Callable[[bytes | None, SerializationContext], P]") -> Callable[[Event], P]:
-    """What a deserializer of confluent-kafka makes of the value: Avro's, Protobuf's or JSON's with a schema registry.
+    """Adapt a confluent-kafka deserializer for Avro, Protobuf or JSON with a schema registry.
 
-    It asks the registry for each topic and each schema once, and blocks so long: with AsyncSubscriber, ask for
-    `payload` in a thread (asyncio.to_thread). Give confluent's SchemaRegistryClient a `timeout`: without one it waits
-    for ever. A null value is None. The extra `registry` has all that confluent's deserializers need.
+    The deserializer makes one blocking registry request for each topic and each schema. With AsyncSubscriber, access
+    `payload` in a thread (`asyncio.to_thread`). Set a `timeout` on the SchemaRegistryClient, or it may wait forever. A
+    null record value gives None. The extra `registry` installs everything that these deserializers need.
+
+    Args:
+        deserializer: The confluent-kafka deserializer for record values.
+
+    Returns:
+        A function to pass as `deserializer`.
     """
     from confluent_kafka.serialization import MessageField, SerializationContext
 
@@ -69,13 +91,13 @@ def confluent(deserializer: "Callable[[bytes | None, SerializationContext], P]")
         except Exception as error:
             if (registry := _asked_by(error)) is None:
                 raise
-            raise ConnectionError(f"the schema registry at {registry} did not answer: {told(error)}") from error
+            raise ConnectionError(f"the schema registry at {registry} did not respond: {told(error)}") from error
 
     return read
 
 
 def _asked_by(error: Exception) -> str | None:
-    """Host and port of a question by HTTP that had no answer: its own words leave them out."""
+    """Return the host and port of a failed HTTP request, which the error's own message omits."""
     url = getattr(getattr(error, "request", None), "url", None)
     return None if url is None else urlsplit(str(url)).netloc.rpartition("@")[2]
 

@@ -1,4 +1,4 @@
-"""A place in the one order, as an application stores it beside its data."""
+"""`Position`: a point in the total order that an application can store with its data."""
 
 import re
 from dataclasses import dataclass
@@ -13,15 +13,19 @@ _FORM = re.compile(r"([^/]+)/([A-Za-z0-9_-]{1,64})/(0|[1-9][0-9]{0,18})", re.ASC
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """Behind the event at `g`, before all that follows it, in every topic of the domain at once.
+    """A point in a domain's total order: just after the event at `g`, across all topics.
 
-    That one number is a consistent cut, since the domain has one order of all events: whoever has done everything
-    through it, and goes on from here, misses nothing and does nothing twice, whatever topics came and went
-    meanwhile. `log` is Kafka's id of the domain's stamps: a domain that is begun anew under its name has another, and
-    counts from 1 again. Batches that run again and jobs that are recovered change neither.
+    One number is a consistent cut because the domain orders all its events. An application that has processed
+    everything up to a position and resumes from it misses nothing and repeats nothing, even if topics were added or
+    removed in between. Positions stay valid when batches are replayed or the job is recovered.
 
-    `str` gives a short text (`shop/0b428b26-…/42`), `Position.parse` reads it. Positions of one order compare by g;
-    `<` between those of two orders is an error, `==` is false.
+    `str` gives a short text such as `shop/0b428b26-…/42`, which `Position.parse` reads. Positions in the same order
+    compare by `g`. For positions in different orders, `<` raises SettingsError and `==` is false.
+
+    Attributes:
+        domain: The name of the domain.
+        log: Kafka's id of the domain's stamps topic. A recreated domain has a new id and counts from 1 again.
+        g: The global sequence number of the last event before this position.
     """
 
     domain: str
@@ -31,14 +35,24 @@ class Position:
     def __post_init__(self) -> None:
         DomainTopics(domain=self.domain)
         if not 0 <= self.g <= MAX_COUNT:
-            raise SettingsError(f"g = {self.g} is no position", remedy=f"Positions are 0 to {MAX_COUNT}")
+            raise SettingsError(f"Invalid position: g = {self.g}", remedy=f"g must be between 0 and {MAX_COUNT}")
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Reads what `str` has given; SettingsError for anything else."""
+        """Parse the text form of a position.
+
+        Args:
+            text: The result of `str(position)`.
+
+        Returns:
+            The position.
+
+        Raises:
+            SettingsError: The text is not a position.
+        """
         found = _FORM.fullmatch(text) if isinstance(text, str) else None
         if found is None:
-            raise SettingsError(f"{text!r} is no position", remedy="Give what event.position printed: DOMAIN/LOG/G")
+            raise SettingsError(f"Invalid position: {text!r}", remedy="Use the text of event.position: DOMAIN/LOG/G")
         domain, log, g = found.groups()
         return cls(domain, log, int(g))
 
@@ -46,21 +60,28 @@ class Position:
         return f"{self.domain}/{self.log}/{self.g}"
 
     def at(self, g: int) -> Self:
-        """Another place in the same order."""
+        """Return the position at global sequence number `g` in the same order."""
         return type(self)(self.domain, self.log, g)
 
     def check_order(self, order: "Position") -> None:
-        """SettingsError unless this is a place in the order of another position."""
+        """Check that two positions belong to the same order.
+
+        Args:
+            order: Any position in the expected order.
+
+        Raises:
+            SettingsError: The positions belong to different domains, or the domain was recreated between them.
+        """
         if self.domain != order.domain:
             raise SettingsError(
-                f"the position {self} is one of domain {self.domain!r}, and not of {order.domain!r}",
-                remedy="Each domain has an order of its own: give a position of this one",
+                f"Position belongs to another domain: {self} is from domain {self.domain!r}, not {order.domain!r}",
+                remedy="Each domain has its own order. Use a position from this domain",
             )
         if self.log != order.log:
             raise SettingsError(
-                f"the position {self} is of another incarnation of domain {self.domain!r}: its stamps are "
-                f"{order.log} by now",
-                remedy="The domain was begun anew, and its events are others: begin at its start, or at the present",
+                f"Position belongs to another incarnation of domain {self.domain!r}: got {self}, but the stamps "
+                f"topic now has id {order.log}",
+                remedy="The domain was recreated and has different events. Start from its earliest event or from now",
             )
 
     def __lt__(self, other: object) -> bool:

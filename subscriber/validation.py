@@ -1,4 +1,4 @@
-"""What a Subscriber is given, looked at before anything is asked of a broker."""
+"""Validates the arguments of Subscriber and Reader before any request goes to a broker."""
 
 import inspect
 import re
@@ -13,105 +13,111 @@ from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 
 def check_name(subscriber_id: object, domain: object) -> None:
-    """Raises SettingsError for what can name no subscriber or no domain."""
+    """Raise SettingsError if the subscriber id or the domain name is invalid."""
     if not isinstance(domain, str):
-        raise SettingsError(f"domain {domain!r} is not a usable name", remedy="Give it as text")
+        raise SettingsError(f"Invalid domain name: {domain!r}", remedy="Pass a string")
     DomainTopics(domain=domain)
     if not valid_id(subscriber_id):
         raise SettingsError(
-            f"subscriber id {subscriber_id!r} is not usable", remedy="Use 1 to 128 of A-Z a-z 0-9 . _ : @ -"
+            f"Invalid subscriber id: {subscriber_id!r}", remedy="Use 1 to 128 characters from A-Z a-z 0-9 . _ : @ -"
         )
 
 
 def check_lease(lease_s: object) -> None:
-    """Raises SettingsError for a lease that the sequencer would refuse."""
+    """Raise SettingsError if the sequencer would reject the lease."""
     _check_whole("lease_s", lease_s)
     if not isinstance(lease_s, int) or not 0 <= lease_s <= MAX_LEASE_S:
-        raise SettingsError(f"lease_s = {lease_s} is not 0 (never ends) to {MAX_LEASE_S}")
+        raise SettingsError(f"lease_s = {lease_s} must be between 0 (never expires) and {MAX_LEASE_S}")
 
 
 def check_deserializer(deserializer: object) -> None:
-    """Raises SettingsError for what is no function; None is none."""
+    """Raise SettingsError unless the deserializer is callable or None."""
     if deserializer is not None and not callable(deserializer):
         raise SettingsError(
-            f"deserializer is {deserializer!r}",
-            remedy="Give a function of an Event, such as totalorder.payloads.json",
+            f"deserializer is not callable: {deserializer!r}",
+            remedy="Pass a function that takes an Event, such as totalorder.payloads.json",
         )
 
 
 def check_positions(positions: object) -> None:
-    """Raises SettingsError for what is no store; None is none."""
+    """Raise SettingsError unless the value is a PositionStore or None."""
     if positions is not None and not isinstance(positions, PositionStore):
-        raise SettingsError(f"positions is {positions!r}", remedy="Give a store, such as SqlitePositions(path)")
+        raise SettingsError(
+            f"positions is not a PositionStore: {positions!r}", remedy="Pass a store, such as SqlitePositions(path)"
+        )
 
 
 def check_callback(name: str, callback: object) -> None:
-    """Raises SettingsError for what is no function; None is none."""
+    """Raise SettingsError unless the callback is a synchronous function or None."""
     if callback is not None and not callable(callback):
-        raise SettingsError(f"{name} is {callback!r}", remedy="Give a function of what it is told")
+        raise SettingsError(f"{name} is not callable: {callback!r}", remedy="Pass a function that takes one argument")
     if inspect.iscoroutinefunction(callback):
         raise SettingsError(
-            f"{name} is `async def`, and nobody would await it",
-            remedy="Give a plain function; it may hand work to a loop by asyncio.run_coroutine_threadsafe",
+            f"{name} cannot be `async def`: callbacks are never awaited",
+            remedy="Pass a regular function. It can schedule work on a loop with asyncio.run_coroutine_threadsafe",
         )
 
 
 def check_count(name: str, value: object) -> None:
-    """Raises SettingsError for what is no whole number from 1 on."""
+    """Raise SettingsError unless the value is an integer of at least 1."""
     _check_whole(name, value)
     if not isinstance(value, int) or value < 1:
         raise SettingsError(f"{name} = {value} must be at least 1")
 
 
 def check_seconds(name: str, value: object, *, zero: bool = False) -> None:
-    """Raises SettingsError for what is no time: a number of more than 0, or with `zero` of 0 too."""
+    """Raise SettingsError unless the value is a positive number. `zero` also allows 0."""
     if not isinstance(value, int | float) or isinstance(value, bool):
-        raise SettingsError(f"{name} = {value!r} is no number", remedy="Give seconds")
+        raise SettingsError(f"{name} = {value!r} is not a number", remedy="Pass a number of seconds")
     if not (value >= 0 if zero else value > 0):
         raise SettingsError(f"{name} = {value} must be {'at least' if zero else 'more than'} 0")
 
 
 def check_timeout(timeout_s: object) -> None:
-    """Raises SettingsError for what is no time to wait: any number of seconds, of which less than 0 is 0."""
-    # A float is known at once; an abstract class takes as long as handing out an event.
+    """Raise SettingsError unless the timeout is a number. A negative timeout is allowed and means 0."""
+    # float comes first because checking an abstract class costs as much as delivering an event.
     if not isinstance(timeout_s, (float, Real)) or timeout_s != timeout_s:
-        raise SettingsError(f"timeout_s = {timeout_s!r} is no number", remedy="Give seconds")
+        raise SettingsError(f"timeout_s = {timeout_s!r} is not a number", remedy="Pass a number of seconds")
 
 
 def check_choice(name: str, value: object, *choices: str) -> None:
-    """Raises SettingsError for what is none of the choices."""
+    """Raise SettingsError unless the value is one of `choices`."""
     if value not in choices:
         raise SettingsError(f"{name} = {value!r} is unknown", remedy=f"Use {' or '.join(map(repr, choices))}")
 
 
 def checked_topics(topics: Iterable[str]) -> tuple[str, ...]:
-    """The topics sorted and once each; SettingsError when the sequencer would refuse them."""
+    """Return the topics sorted and deduplicated. Raises SettingsError if the sequencer would reject them."""
     if isinstance(topics, str) or not isinstance(topics, Iterable):
-        raise SettingsError(f"topics is {topics!r}", remedy="Give a list of names")
+        raise SettingsError(f"topics is not a list: {topics!r}", remedy="Pass a list of topic names")
     given = set(topics)
     for name in given:
         if not valid_topic(name):
-            raise SettingsError(f"{name!r} cannot name a topic", remedy="Use 1 to 255 characters")
+            raise SettingsError(f"Invalid topic name: {name!r}", remedy="Use 1 to 255 characters")
     if not 0 < len(given) <= MAX_TOPICS_PER_SUBSCRIPTION:
-        raise SettingsError(f"{len(given)} topics; a subscription holds 1 to {MAX_TOPICS_PER_SUBSCRIPTION}")
+        raise SettingsError(
+            f"Invalid number of topics: got {len(given)}, but a subscription needs 1 to {MAX_TOPICS_PER_SUBSCRIPTION}"
+        )
     return tuple(sorted(given))
 
 
 def checked_choice(who: str, topics: Iterable[str] | None, pattern: str | None) -> TopicFilter:
-    """Topics by their names or by a pattern, as somebody was given them; SettingsError for both, or neither."""
+    """Return the filter for `topics` or `pattern`. Raises SettingsError unless exactly one is given."""
     if (topics is None) == (pattern is None):
         given = "neither was" if topics is None else "both were"
-        raise SettingsError(f"{who} wants topics or a pattern, and {given} given", remedy="Give one of them")
+        raise SettingsError(
+            f"{who} needs either topics or a pattern, but {given} given", remedy="Pass exactly one of them"
+        )
     if topics is not None:
         return TopicFilter(checked_topics(topics))
     if not isinstance(pattern, str):
-        raise SettingsError(f"pattern = {pattern!r} is no regular expression", remedy="Give it as a str")
+        raise SettingsError(f"pattern = {pattern!r} is not a regular expression", remedy="Pass a string")
     try:
         return TopicFilter(pattern=pattern)
     except re.error as error:
-        raise SettingsError(f"pattern = {pattern!r} is no regular expression: {error}") from None
+        raise SettingsError(f"pattern = {pattern!r} is not a regular expression: {error}") from None
 
 
 def _check_whole(name: str, value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool):
-        raise SettingsError(f"{name} = {value!r} is no whole number")
+        raise SettingsError(f"{name} = {value!r} is not an integer")

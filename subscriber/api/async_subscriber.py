@@ -24,13 +24,13 @@ from totalorder.subscriber.validation import check_count, check_timeout
 P = ParamSpec("P")
 T = TypeVar("T")
 _SLICE_S = 0.1
-"""The thread waits for events no longer than this at a time: so long other calls may wait for it."""
+"""The longest that the worker thread waits for events at a time, and so the longest that it delays other calls."""
 
 
 def _with_arguments_of(
     _: Callable[P, Subscriber[Any]],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
-    """To readers, editors and checkers of types, what follows takes the same arguments."""
+    """Give the decorated method the signature of Subscriber, for documentation, editors and type checkers."""
 
     def told(init: Any) -> Any:
         init.__signature__ = inspect.signature(Subscriber.__init__)
@@ -40,28 +40,36 @@ def _with_arguments_of(
 
 
 class AsyncSubscriber(Generic[Handed]):
-    """A Subscriber for asyncio: the same arguments, the same order, the same promises and errors; see there.
+    """A Subscriber for asyncio, with the same arguments, order, guarantees and errors.
 
         async with AsyncSubscriber(["orders", "payments"], id="billing", domain="shop") as subscriber:
             async for event in subscriber:
                 await handle(event)
                 await subscriber.ack(event)
 
-    Nothing is asked of Kafka before `async with`, or `await start()`, and nothing blocks the loop: one thread of its
-    own has the Subscriber, and does one call after another. One task takes events at a time (two would have them in an
-    order that nobody knows: the second one is told so by an Error); all other calls may come from any task of the loop,
-    also meanwhile. They are done in the order in which they came, and wait a tenth of a second at most for one that
-    waits for events. Events that are ready follow each other for a millisecond without the thread, and with
-    `save_interval_s` so do their acknowledgements.
+    It does not contact Kafka before `async with` or `await start()`, and it never blocks the event loop. A dedicated
+    thread owns the Subscriber and runs one call at a time. That thread ends with the subscriber and does not keep the
+    process alive.
 
-    Callbacks (`on_granted`, `on_change`, `on_stalled`) are called by that thread, while the task that takes events
-    waits: hand over to the loop by its `call_soon_threadsafe`, and never wait there for a call of this subscriber,
-    which that same thread would have to make.
+    Only one task may wait for events at a time, because their order across tasks would be undefined; a second task gets
+    an Error. Any task of the loop may make other calls, even during that wait. They run in order of arrival, and a
+    waiting poll delays them by at most 0.1 s. Buffered events bypass the thread for up to a millisecond at a time. With
+    `save_interval_s`, so do their acknowledgements.
 
-    Cancellation loses nothing. What came for a call that was cancelled, the next one gets, in order. Any other call
-    that was cancelled is done nevertheless. A task that is cancelled within `async with` leaves it as soon as `close`
-    is done: at once, or, while no broker answers, within `outage_timeout_s`. The thread ends with the subscriber, and
-    holds no process back.
+    The callbacks `on_granted`, `on_change` and `on_stalled` run in the dedicated thread while the polling task waits.
+    Use `loop.call_soon_threadsafe` to pass work to the loop. A callback must never wait for a call on this subscriber:
+    that would deadlock.
+
+    Cancellation loses nothing. If a poll is cancelled, the next poll returns its events, in order. Any other cancelled
+    call still completes. A task that is cancelled inside `async with` leaves the block when `close` finishes:
+    immediately, or within `outage_timeout_s` if no broker responds.
+
+    Args:
+        *arguments: As for Subscriber.
+        **settings: As for Subscriber, except that `positions` is not supported.
+
+    Raises:
+        SettingsError: `positions` was given. `start` validates the other arguments.
     """
 
     @_with_arguments_of(Subscriber)
@@ -69,8 +77,8 @@ class AsyncSubscriber(Generic[Handed]):
         inspect.signature(Subscriber).bind(*arguments, **settings)
         if settings.get("positions") is not None:
             raise SettingsError(
-                "an AsyncSubscriber keeps no positions in a database: the transaction would be another thread's",
-                remedy="Use a Subscriber, in a thread (asyncio.to_thread)",
+                "AsyncSubscriber does not support positions=: the transaction would belong to another thread",
+                remedy="Run a Subscriber in a thread (asyncio.to_thread)",
             )
         self._make = partial(Subscriber[Handed], *arguments, **settings)
         self._clock: Callable[[], float] = settings.get("clock", time.monotonic)
@@ -81,11 +89,11 @@ class AsyncSubscriber(Generic[Handed]):
         self._subscriber: Subscriber[Handed] | None = None
         self._closed = self._stopped = self._held = self._taking = False
         self._slice: asyncio.Future[EventBatch[Handed]] | None = None
-        """What the thread takes at the moment, or took for a call that was cancelled."""
+        """The poll that the thread is running, or has finished for a cancelled call."""
         self._kept: deque[EventBatch[Handed]] = deque()
-        """What was taken, and not asked for yet."""
+        """Events taken from the Subscriber and not yet returned to the application."""
         self._acknowledged_g = 0
-        """As of the thread's last call. To ask the machine for it changes the machine: no other thread may."""
+        """Cached after each call in the thread. Reading it from the machine mutates it, so no other thread may."""
 
     def __repr__(self) -> str:
         subscriber: Subscriber[Handed] | None = getattr(self, "_subscriber", None)
@@ -93,17 +101,25 @@ class AsyncSubscriber(Generic[Handed]):
             return "<AsyncSubscriber: not started>"
         return subscriber._shown("AsyncSubscriber", stopped=self.stopped)
 
-    # --- begin and end ------------------------------------------------------------------------------------------------
+    # --- start and shutdown -------------------------------------------------------------------------------------------
 
     async def start(self) -> Self:
-        """Subscribes; `async with` does it. Raises what making a Subscriber raises, and is of no more use then."""
+        """Subscribe. `async with` calls this for you.
+
+        Returns:
+            This subscriber.
+
+        Raises:
+            Error: It was already started, or the Subscriber constructor failed. In the second case the instance cannot
+                be reused.
+        """
         if self._owner is not None:
-            raise Error("this AsyncSubscriber was started already", remedy="Make a new one")
+            raise Error("this AsyncSubscriber was already started", remedy="Create a new one")
         self._owner, self._loop = WorkerThread(self._name), asyncio.get_running_loop()
         try:
             await asyncio.shield(self._owner.submit(partial(self._noting, self._begin)))
         except BaseException:
-            # It may be in the middle of it, and must not hold the id of a subscription that nobody has.
+            # The thread may still be subscribing. It must not keep the id for a subscription that nobody uses.
             self._closed = True
             self._owner.submit(self._end)
             self._owner.finish()
@@ -118,9 +134,9 @@ class AsyncSubscriber(Generic[Handed]):
             self._subscriber.close()
 
     async def close(self) -> None:
-        """Sends the receipts, saves the acknowledged position and lets go of Kafka; again: nothing.
+        """Send receipts, save the acknowledged position and disconnect from Kafka.
 
-        The subscription itself goes on.
+        The subscription stays active. Calling it again has no effect.
         """
         if self._closed or self._owner is None:
             return
@@ -142,9 +158,10 @@ class AsyncSubscriber(Generic[Handed]):
                 raise
 
     def stop(self, *, drain: bool = False) -> None:
-        """Ends `async for` after the event at hand; may be called from a signal handler or another thread.
+        """End `async for` after the current event. Safe to call from a signal handler or another thread.
 
-        `drain`: as Subscriber.stop.
+        Args:
+            drain: As in `Subscriber.stop`.
         """
         if drain:
             self._started.stop(drain=True)
@@ -161,16 +178,16 @@ class AsyncSubscriber(Generic[Handed]):
         return self._open_owner().submit(partial(self._noting, work))
 
     def _open_owner(self) -> WorkerThread:
-        """Raises unless it was started in this loop, and is not closed."""
+        """Return the worker thread. Raises unless the subscriber was started in this loop and is still open."""
         owner = self._owner if self._started else None
         if owner is None or self._closed:
             raise SubscriptionEnded(
-                "this AsyncSubscriber is closed", remedy="Make a new one; it goes on after the last ack"
+                "this AsyncSubscriber is closed", remedy="Create a new one; it resumes after the last ack"
             )
-        if self._loop is not asyncio.get_running_loop():  # what is under way would be lost to another one
+        if self._loop is not asyncio.get_running_loop():  # another loop would lose the calls in progress
             raise Error(
                 "this AsyncSubscriber was started in another event loop",
-                remedy="close() it, and make a new one here, which goes on after the last ack",
+                remedy="Call close() and create a new one in this loop; it resumes after the last ack",
             )
         return owner
 
@@ -186,12 +203,12 @@ class AsyncSubscriber(Generic[Handed]):
     # --- events -------------------------------------------------------------------------------------------------------
 
     async def poll(self, timeout_s: float = 0.0) -> Handed | None:
-        """As Subscriber.poll."""
+        """Return the next event, or None on timeout. See `Subscriber.poll`."""
         check_timeout(timeout_s)
         return self._at_once() or next(iter(await self._take(1, timeout_s)), None)
 
     async def poll_batch(self, max_events: int = 1_000, timeout_s: float = 0.0) -> EventBatch[Handed]:
-        """As Subscriber.poll_batch."""
+        """Return the next events as a batch. See `Subscriber.poll_batch`."""
         check_count("max_events", max_events)
         check_timeout(timeout_s)
         return await self._take(max_events, timeout_s)
@@ -200,7 +217,7 @@ class AsyncSubscriber(Generic[Handed]):
         return self
 
     async def __anext__(self) -> Handed:
-        """The next event, however long it takes; ends after `stop`, `close` or `unsubscribe`."""
+        """Wait for the next event without a timeout. Iteration ends after `stop`, `close` or `unsubscribe`."""
         if not self._closed and not self.stopped:
             event = await self.poll(math.inf)
             if event is not None:
@@ -209,12 +226,12 @@ class AsyncSubscriber(Generic[Handed]):
 
     @property
     def _is_free(self) -> bool:
-        """Whether what waits for nothing may be done here: a way to the thread and back takes as long as 20 events."""
+        """Whether a non-blocking call may bypass the thread. A round trip to it costs as much as 20 events."""
         is_open = self._owner is not None and not self._closed and self._owner.is_idle
         return is_open and self._loop is asyncio.get_running_loop()
 
     def _at_once(self) -> Handed | None:
-        """The next event, for a millisecond behind one that the thread gave: then other tasks have their turn."""
+        """Return a buffered event directly, for up to 1 ms after the thread's last one. Then other tasks get to run."""
         if self._taking or self._kept or self._slice is not None or not self._is_free:
             return None
         return self._started._poll_at_once()
@@ -222,8 +239,8 @@ class AsyncSubscriber(Generic[Handed]):
     async def _take(self, most: int, timeout_s: float) -> EventBatch[Handed]:
         if self._taking:
             raise Error(
-                "two tasks wait for events of one AsyncSubscriber at once",
-                remedy="Let one task take them: between two nobody knows their order. Other calls come from any",
+                "Concurrent polls: two tasks are waiting for events from one AsyncSubscriber",
+                remedy="Poll from one task only, so that the order is defined. Any task may make the other calls",
             )
         self._taking = True
         try:
@@ -232,7 +249,7 @@ class AsyncSubscriber(Generic[Handed]):
             self._taking = False
 
     async def _taken(self, most: int, deadline: float) -> EventBatch[Handed]:
-        """A batch that a call left behind that was cancelled goes first; `_slice` and `_kept` are what it leaves."""
+        """Return the next batch, starting with any events that a cancelled call left in `_slice` or `_kept`."""
         subscriber = self._started
         self._open_owner()
         while not self._closed:
@@ -247,13 +264,13 @@ class AsyncSubscriber(Generic[Handed]):
                 self._kept.append(taken)
                 continue
             if self._kept and self._held and (subscriber.finished or subscriber.stopped):
-                await asyncio.sleep(min(remaining, _SLICE_S))  # the thread waits for nothing any more
+                await asyncio.sleep(min(remaining, _SLICE_S))  # the thread no longer blocks, so avoid a busy loop
             if remaining <= 0 or self.finished or self.stopped:
                 break
         return EventBatch((), ())
 
     async def _next_slice(self, most: int, timeout_s: float) -> EventBatch[Handed]:
-        """Cancelled, it leaves what the thread gives for the next call, be it events or an error."""
+        """Poll once in the thread. If cancelled, leave the result (events or an error) for the next call."""
         if self._slice is None:
             self._slice = self._submit(partial(self._started.poll_batch, most, timeout_s))
         if not self._slice.done():
@@ -262,7 +279,7 @@ class AsyncSubscriber(Generic[Handed]):
         return done.result()
 
     async def ack(self, event: Event | Lost | EventBatch[Handed]) -> None:
-        """As Subscriber.ack."""
+        """Acknowledge an event or batch and everything delivered before it. See `Subscriber.ack`."""
         if self._saves_each or not isinstance(event, Event) or not self._is_free:
             await self._do(lambda: self._started.ack(event))
         else:
@@ -277,7 +294,16 @@ class AsyncSubscriber(Generic[Handed]):
         park: str | None = None,
         signals: bool = True,
     ) -> None:
-        """As Subscriber.run, with a handler that is awaited; cancelled, it leaves the event at hand unacknowledged."""
+        """Await `handler` for each event and acknowledge the event afterwards. See `Subscriber.run`.
+
+        If the call is cancelled, the current event stays unacknowledged.
+
+        Args:
+            handler: An `async def` function that takes an event.
+            retry: How to retry an event whose handler fails. None disables retries.
+            park: The dead-letter topic for events that still fail.
+            signals: Whether SIGTERM and SIGINT stop the loop gracefully.
+        """
         await run_async(self, handler, FailurePolicy(retry=retry, park=park), signals=signals)
 
     async def _rest(self, timeout_s: float) -> None:
@@ -298,14 +324,14 @@ class AsyncSubscriber(Generic[Handed]):
     # --- the subscription ---------------------------------------------------------------------------------------------
 
     async def subscribe(self, topics: Iterable[str] | None = None, *, pattern: str | None = None) -> None:
-        """As Subscriber.subscribe."""
+        """Replace the subscribed topics. See `Subscriber.subscribe`."""
         await self._do(lambda: self._started.subscribe(topics, pattern=pattern))
 
     async def unsubscribe(self, topics: Iterable[str] | None = None, *, drain: bool = True) -> None:
-        """As Subscriber.unsubscribe."""
+        """End the subscription, or remove some topics from it. See `Subscriber.unsubscribe`."""
         ending = self._submit(lambda: self._started.unsubscribe(topics, drain=drain))
         if not drain:
-            ending.add_done_callback(self._give_up_kept)  # also where the call is cancelled
+            ending.add_done_callback(self._give_up_kept)  # runs even if this call is cancelled
         await asyncio.shield(ending)
 
     def _give_up_kept(self, ending: "asyncio.Future[None]") -> None:
@@ -315,44 +341,44 @@ class AsyncSubscriber(Generic[Handed]):
                 self._slice = None
 
     def pause(self) -> None:
-        """Delivers nothing until `resume`; the lease is still renewed while events are asked for."""
+        """Suspend delivery until `resume`. Keep polling, because polls renew the lease."""
         self._started.pause()
         self._held = True
 
     def resume(self) -> None:
-        """Ends `pause`."""
+        """Resume delivery after `pause`."""
         self._started.resume()
         self._held = False
 
     async def save(self) -> None:
-        """Writes the acknowledged position to Kafka now."""
+        """Write the acknowledged position to Kafka now."""
         await self._do(lambda: self._started.save())
 
     async def metrics(self) -> Metrics:
-        """Figures for monitoring."""
+        """Return a snapshot of the subscriber's metrics."""
         return await self._do(lambda: self._started.metrics())
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """The set in force at the place that delivery has reached."""
+        """The subscribed topics at the point in the order that delivery has reached."""
         return self._started.topics
 
     @property
     def position(self) -> Position:
-        """As Subscriber.position."""
+        """The acknowledged position. See `Subscriber.position`."""
         return position_of(self._started._session.ready.origin, self._acknowledged_g)
 
     @property
     def granted_g(self) -> int:
-        """Where in the order the last grant of this process lies: its set of topics holds from there on."""
+        """The global sequence number of this process's latest grant, from which its set of topics applies."""
         return self._started.granted_g
 
     @property
     def finished(self) -> bool:
-        """Whether the subscription is over and everything was handed out."""
+        """Whether the subscription has ended and all its events have been delivered."""
         return self._started.finished and not self._kept and self._slice is None
 
     @property
     def stopped(self) -> bool:
-        """Whether `stop` was called, and what it drains is handed out."""
+        """Whether `stop` was called and any requested drain is complete."""
         return self._stopped or (self._subscriber is not None and self._subscriber.stopped and not self._kept)

@@ -1,4 +1,4 @@
-"""One call at a time, of one process: what a Subscriber and a Reader let in."""
+"""Restricts a Subscriber or Reader to one call at a time, from the process that created it."""
 
 import os
 import threading
@@ -12,21 +12,21 @@ from totalorder.subscriber.monitoring.reporter import LOG
 
 
 class MisuseError(Error):
-    """A call that came while another one was under way, or in another process."""
+    """A call was made during another call, or from a forked process."""
 
 
 class InterruptedCall(Error):
-    """What a call had under way is torn."""
+    """An exception interrupted a call and may have left the state inconsistent."""
 
 
 class _Here:
-    """This process: os.getpid() asks the kernel each time, which takes as long as handing out an event."""
+    """Caches the process id, because the system call in os.getpid() costs as much as delivering an event."""
 
     id = os.getpid()
 
     @classmethod
     def note(cls) -> None:
-        """It is a fork of another one."""
+        """Refresh the id after a fork."""
         cls.id = os.getpid()
 
 
@@ -34,9 +34,9 @@ os.register_at_fork(after_in_child=_Here.note)
 
 
 class CallGuard:
-    """Lets in one call at a time, and remembers what went wrong within: from then on every call raises it again.
+    """Admits one call at a time and records its failure, which every later call raises again.
 
-    `kind` is what it guards, as users know it; `goes_on`, what a new one does.
+    `kind` is the public name of the guarded class. `goes_on` describes where a new instance resumes.
     """
 
     def __init__(self, kind: str, *, goes_on: str) -> None:
@@ -49,7 +49,7 @@ class CallGuard:
 
     @property
     def is_forked(self) -> bool:
-        """Whether this is a copy that came with a fork: connections and threads are those of the other process."""
+        """Whether this is a copy inherited through a fork, whose connections and threads belong to the parent."""
         return self._process != _Here.id
 
     def __enter__(self) -> None:
@@ -60,20 +60,21 @@ class CallGuard:
     def _misused(self) -> MisuseError:
         if self.is_forked:
             return MisuseError(
-                f"a {self._kind} of process {self._process} was called in process {_Here.id}, a fork of it",
-                remedy=f"Make a {self._kind} in the process that uses it",
+                f"Call from a forked process: this {self._kind} belongs to process {self._process}, not process "
+                f"{_Here.id}",
+                remedy=f"Create the {self._kind} in the process that uses it",
             )
         here = self._thread == threading.get_ident()
         return MisuseError(
-            f"a {self._kind} was called in the middle of another call, by a signal handler"
+            f"Reentrant call: a signal handler called a {self._kind} during another call"
             if here
-            else f"two threads call one {self._kind} at once",
-            remedy=f"A {self._kind} is for one thread, and only stop() may be called from elsewhere",
+            else f"Concurrent calls: two threads called one {self._kind} at the same time",
+            remedy=f"Use a {self._kind} from one thread. Only stop() may be called from elsewhere",
         )
 
     @contextmanager
     def sparing(self) -> Iterator[None]:
-        """Within a call, while nothing is touched: after a SettingsError the next one goes on."""
+        """Mark a part of a call that changes no state, so that a SettingsError in it is not fatal."""
         try:
             yield
         except SettingsError as error:
@@ -93,7 +94,7 @@ class CallGuard:
 
     @contextmanager
     def told(self) -> Iterator[None]:
-        """Where no call is let in: an assertion of ours that fails within is a Defect here too."""
+        """Convert a failed internal assertion to a Defect, in code that runs outside the guard."""
         try:
             yield
         except AssertionError as error:
@@ -102,7 +103,7 @@ class CallGuard:
             raise defect from error
 
     def _defect(self, error: BaseException) -> Defect | None:
-        stopped = f"Nothing more is delivered, and no position is written. Make a new {self._kind}: {self._goes_on}"
+        stopped = f"No more events are delivered and no position is saved. Create a new {self._kind}: {self._goes_on}"
         return defect_in(error, stopped=stopped)
 
     def _note(self, error: BaseException) -> None:
@@ -111,12 +112,12 @@ class CallGuard:
             return
         if isinstance(error, Error):
             self.failure = error
-            if LOG.hasHandlers():  # else Python would print it on stderr, beside the error itself
+            if LOG.hasHandlers():  # otherwise Python would print the log line on stderr next to the error
                 LOG.error("a %s has stopped: %s", self._kind, error)
         else:
-            # Records that had come, or half of an acknowledgement, may be nowhere now.
+            # Fetched records or part of an acknowledgement may have been lost.
             self.failure = InterruptedCall(
-                f"a call was interrupted by {type(error).__name__}, and what was under way in it is not known",
-                remedy=f"Make a new {self._kind}: {self._goes_on}. A signal handler may call stop(), and must not "
+                f"A call was interrupted by {type(error).__name__} and may have left the state inconsistent",
+                remedy=f"Create a new {self._kind}: {self._goes_on}. A signal handler may call stop(), but must not "
                 "raise",
             )

@@ -1,7 +1,7 @@
-"""Parked events: what is written to a dead-letter topic in the place of an event that its handler cannot take.
+"""Writes and reads parked events: events that a handler failed on, moved to a dead-letter topic.
 
-The record's key names event and subscriber, so that parking again what was parked before a crash replaces it, also for
-compaction; a record without a value takes back what stands under its key. docs/reference/formats.md has every byte.
+The record key identifies the subscriber and the event. Parking an event again after a crash therefore replaces the
+earlier record, also under compaction, and a tombstone removes it. docs/reference/formats.md specifies the format.
 """
 
 import json
@@ -19,13 +19,16 @@ from totalorder.subscriber.monitoring.reporter import LOG
 VERSION = 1
 HEADER, KEY_HEADER = "totalorder.parked", "totalorder.key"
 _MOST_BYTES = 1 << 20
-"""Of the header, as of a record: names and the error's text are bounded, and there is a number for each null header."""
+"""The header's size limit, the same as a record's. Names and error text are bounded; each null header adds a number."""
 Headers = tuple[tuple[str, bytes | None], ...]
 
 
 @dataclass(frozen=True, kw_only=True)
 class DeadLetterHeader:
-    """What the header says. `id` is the subscriber's; the position is that of Event; times are ms since 1970."""
+    """The metadata of a parked event.
+
+    `id` is the subscriber id, the location fields are as in Event, and times are milliseconds since the Unix epoch.
+    """
 
     domain: str
     id: str
@@ -43,7 +46,7 @@ class DeadLetterHeader:
 
     @property
     def key(self) -> bytes:
-        """Of the record, and of the one that takes it back."""
+        """The key of the dead-letter record and of its tombstone."""
         return "/".join((self.id, self.kafka_topic, self.topic_id, str(self.partition), str(self.offset))).encode()
 
 
@@ -52,7 +55,7 @@ _TEXTS = ("domain", "id", "topic", "kafka_topic", "topic_id", "error")
 
 @dataclass(frozen=True, kw_only=True)
 class ParkedEvent:
-    """A parked event: key, value and headers are the event's own."""
+    """A parked event with its original key, value and headers."""
 
     about: DeadLetterHeader
     key: bytes | None
@@ -60,9 +63,9 @@ class ParkedEvent:
     headers: Headers
 
     def written(self) -> tuple[bytes, list[tuple[str, bytes]]]:
-        """Value and headers of its record.
+        """Return the value and headers of the dead-letter record.
 
-        A value that is null would take back, and kafka-python writes no header that is: both are written empty.
+        Nulls are written as empty bytes: a null value would be a tombstone, and kafka-python cannot write null headers.
         """
         given = (*self.headers, (KEY_HEADER, self.key))
         nulls = [at for at, (_, value) in enumerate(given) if value is None]
@@ -72,11 +75,11 @@ class ParkedEvent:
 
     @classmethod
     def read(cls, record: Record) -> "ParkedEvent":
-        """Of a record that has a value; WireError, with the reason, for one that is none of ours."""
+        """Decode a record that is not a tombstone. Raises WireError if it is not a parked event."""
         try:
             return cls._read(record)
         except ValueError as error:
-            raise WireError(f"no parked event: {error}") from None
+            raise WireError(f"Not a parked event: {error}") from None
 
     @classmethod
     def _read(cls, record: Record) -> "ParkedEvent":
@@ -87,7 +90,7 @@ class ParkedEvent:
             raise ValueError(f"its header {HEADER} is not of version {VERSION}")
         about = _about(head)
         if record.key != about.key:
-            raise ValueError("its key is another event's")
+            raise ValueError("its key does not match the event in its header")
         nulls = _nulls(head, record)
         given = [(name, None if at in nulls else value) for at, (name, value) in enumerate(record.headers[:-1])]
         value = None if head["null_value"] else record.value
@@ -95,13 +98,13 @@ class ParkedEvent:
 
 
 def _nulls(head: dict[str, Any], record: Record) -> set[int]:
-    """The headers that were null. ValueError where these, or the value, are not as empty as is said of them."""
+    """Return the indexes of the null headers. Raises ValueError if anything marked as null is not empty."""
     is_null, nulls = head.get("null_value"), head.get("null_headers")
     if type(is_null) is not bool or not isinstance(nulls, list) or not all(type(at) is int for at in nulls):
-        raise ValueError(f"its header {HEADER} does not say what was null")
+        raise ValueError(f"its header {HEADER} has no valid null_value and null_headers")
     written = dict(enumerate(value for _, value in record.headers[:-1]))
     if (is_null and record.value) or any(written.get(at) != b"" for at in nulls):
-        raise ValueError(f"its header {HEADER} says that something was null which is not empty")
+        raise ValueError(f"its header {HEADER} marks a non-empty field as null")
     return set(nulls)
 
 
@@ -111,63 +114,68 @@ def _about(head: dict[str, Any]) -> DeadLetterHeader:
         names = (name for name in DeadLetterHeader.__dataclass_fields__ if name not in _TEXTS)
         numbers = {name: (_time if name == "timestamp_ms" else number)(head[name]) for name in names}
     except KeyError as error:
-        raise ValueError(f"its header {HEADER} says nothing of {error}") from None
+        raise ValueError(f"its header {HEADER} lacks the field {error}") from None
     return DeadLetterHeader(**values, **numbers)  # type: ignore[arg-type]
 
 
 def _time(value: object) -> int:
-    """An event's own is what its producer has said: -1 where it has none, or one from before 1970."""
+    """Validate a producer's timestamp, which may be negative: -1 for none, or a time before 1970."""
     if type(value) is not int:
-        raise ValueError(f"{value!r:.60} is no time")
+        raise ValueError(f"{value!r:.60} is not a timestamp")
     return value
 
 
 class DeadLetterWriter:
-    """Writes the events of one subscriber that are parked, all to one partition, so that they stay in order."""
+    """Parks one subscriber's events. It writes them all to one partition so that they stay in order."""
 
     def __init__(self, transport: Transport, *, domain: str, id: str, wall_clock: Callable[[], float]) -> None:  # noqa: A002
         self._transport, self._domain, self._id, self._wall_clock = transport, domain, id, wall_clock
         self._at: Partition | None = None
 
     def open(self, topic: str, may_read: Callable[[str], bool]) -> None:
-        """The topic to park on from now on; SettingsError for one that cannot be it, as one that the subscriber reads,
-        or may come to read.
+        """Select the dead-letter topic.
+
+        Raises SettingsError if it is unsuitable, for example because the subscriber reads it or may read it later.
         """
         if not isinstance(topic, str) or not topic:
-            raise SettingsError(f"park is {topic!r}", remedy="Give the name of a Kafka topic")
+            raise SettingsError(
+                f"Invalid dead-letter topic: park is {topic!r}", remedy="Pass the name of a Kafka topic"
+            )
         if may_read(topic) or topic in DomainTopics(domain=self._domain).own():
             raise SettingsError(
-                f"park is {topic!r}, which the subscriber reads, or the domain writes", remedy="Give a topic of its own"
+                f"Invalid dead-letter topic: park is {topic!r}, which the subscriber reads or the domain writes",
+                remedy="Use a dedicated topic",
             )
         count = self._transport.partitions(topic)
         if not count:
             raise SettingsError(
-                f"there is no Kafka topic {topic!r} to park on", remedy=f"totalorder parked create {topic}"
+                f"Dead-letter topic does not exist: {topic!r}", remedy=f"totalorder parked create {topic}"
             )
         self._check_lasts(topic)
         self._at = Partition(topic, stamps_partition(self._id, count))
 
     def _check_lasts(self, topic: str) -> None:
-        """SettingsError for a topic that is not compacted alone. Where that may not be seen, a word says so.
+        """Raise SettingsError unless the cleanup policy is exactly "compact". Log a warning if ACLs hide the policy.
 
-        One that is has no events: no sequencer reads it.
+        No sequencer reads a compacted topic, so such a topic holds no events of a domain.
         """
         cleanup = self._transport.cleanup(topic)
         if cleanup is None:
             LOG.warning(
-                "ACLs hide the settings of Kafka topic %r: if it is not compacted, what is parked there expires", topic
+                "ACLs hide the settings of Kafka topic %r: if it is not compacted, parked events will expire", topic
             )
         elif cleanup != {"compact"}:
             raise SettingsError(
-                f"park is {topic!r}, which is not compacted (cleanup.policy={','.join(sorted(cleanup))}): it has "
-                "events of its own, or what is parked there expires unseen",
-                remedy="Give one that is made for it: totalorder parked create NAME. Never compact a topic of events",
+                f"Invalid dead-letter topic: park is {topic!r}, which is not compacted "
+                f"(cleanup.policy={','.join(sorted(cleanup))}). It may hold ordinary events, and parked events would "
+                "expire unnoticed",
+                remedy="Create a dedicated topic: totalorder parked create NAME. Never compact a topic of events",
             )
 
     def park(self, event: Event | Lost, error: Exception, attempts: int) -> str:
-        """Returns the place when it is durable there."""
-        assert self._at is not None, "it is opened before"
-        assert isinstance(event, Event), "a notice of a loss is not parked"
+        """Write the event to the dead-letter topic. Returns the record's location once it is durable."""
+        assert self._at is not None, "open() must be called before park()"
+        assert isinstance(event, Event), "a loss notice cannot be parked"
         names = ("g", "n", "topic", "kafka_topic", "topic_id", "partition", "offset", "timestamp_ms")
         about = DeadLetterHeader(
             domain=self._domain,
@@ -185,8 +193,8 @@ class DeadLetterWriter:
             raise
         except Error as refused:
             raise Error(
-                f"{place(event)} could not be parked on {self._at.topic}: {refused.what}",
-                remedy="It is not acknowledged. A parked record is up to some kB larger than its event: raise the "
-                "topic's max.message.bytes",
+                f"Cannot park {place(event)} on {self._at.topic}: {refused.what}",
+                remedy="The event is not acknowledged. A parked record can be a few kB larger than its event, so "
+                "increase the topic's max.message.bytes",
             ) from refused
         return f"{self._at.topic}[{self._at.number}]@{offset}"

@@ -1,4 +1,4 @@
-"""What a handler's failure means: the user's choice, without a default that loses. No clock, no I/O."""
+"""Decides what happens when a handler fails. No default discards an event. Uses no clock and no I/O."""
 
 from dataclasses import dataclass
 
@@ -11,8 +11,15 @@ _MOST_DOUBLINGS = 64
 
 @dataclass(frozen=True, kw_only=True)
 class Retry:
-    """Try again after `first_s` seconds, then after twice as long each time, `most_s` at most; `times` times, or for
-    ever (None). SettingsError for what is no such number.
+    """Exponential backoff for an event whose handler fails.
+
+    Args:
+        times: The maximum number of retries. None retries forever.
+        first_s: The delay before the first retry, in seconds. It doubles with each retry.
+        most_s: The maximum delay, in seconds.
+
+    Raises:
+        SettingsError: `times` is not a positive integer, or a delay is not a positive number.
     """
 
     times: int | None = None
@@ -26,7 +33,14 @@ class Retry:
         check_seconds("most_s", self.most_s)
 
     def wait_s(self, failures: int) -> float | None:
-        """Seconds to wait after so many failures, 1 or more; None when it is not tried again."""
+        """Compute the delay before the next attempt.
+
+        Args:
+            failures: The number of failed attempts so far, at least 1.
+
+        Returns:
+            The delay in seconds, or None if no retries are left.
+        """
         if self.times is not None and failures > self.times:
             return None
         return min(self.most_s, self.first_s * 2.0 ** min(failures - 1, _MOST_DOUBLINGS))
@@ -34,26 +48,26 @@ class Retry:
 
 @dataclass(frozen=True, kw_only=True)
 class FailurePolicy:
-    """What `run` does about failures."""
+    """How `run` reacts to a handler's failure."""
 
     retry: Retry | None = None
     park: str | None = None
-    """The dead-letter topic, for events that are not tried again."""
+    """The dead-letter topic for events that have no retries left."""
 
     def __post_init__(self) -> None:
         if self.retry is not None and not isinstance(self.retry, Retry):
-            raise SettingsError(f"retry is {self.retry!r}", remedy="Give a totalorder.Retry, or leave it out")
+            raise SettingsError(f"retry is not a Retry: {self.retry!r}", remedy="Pass a totalorder.Retry, or omit it")
 
     def after(self, event: Event | Lost, error: Exception, attempts: int) -> float | None:
-        """Seconds to wait before the next attempt, when the one of this number (1, 2, 3 …) has failed; None to park it.
+        """Return the delay in seconds after failed attempt number `attempts` (from 1), or None to park the event.
 
-        Raises HandlerFailed when neither is to be: a notice of a loss is no event that could be parked.
+        Raises HandlerFailed if the event can be neither retried nor parked. A loss notice is never parked.
         """
         wait_s = None if self.retry is None else self.retry.wait_s(attempts)
         if wait_s is None and (self.park is None or isinstance(event, Lost)):
             raise HandlerFailed(
                 f"the handler failed on {place(event)} at attempt {attempts}: {told(error)}",
-                remedy="It is not acknowledged, and comes again to the next Subscriber of this id: mend the handler, "
-                "or let run() try again (retry=) or put such events aside (park=)",
+                remedy="The event is not acknowledged and will be redelivered to the next Subscriber with this id. "
+                "Fix the handler, or pass retry= to try again or park= to move such events to a dead-letter topic",
             ) from error
         return wait_s

@@ -1,4 +1,4 @@
-"""The loops behind `run`: one for threads, one for asyncio. What a failure means, `handling` says."""
+"""The synchronous and asyncio loops that implement `run`. `failure_policy` decides how failures are handled."""
 
 import asyncio
 import inspect
@@ -66,7 +66,7 @@ def run(
 def _handled(
     subscriber: _Source[Handed], event: Handed, handler: Callable[[Handed], object], plan: FailurePolicy
 ) -> bool:
-    """False when it was stopped before the handler took the event."""
+    """Handle or park one event. Returns False if the subscriber was stopped before either succeeded."""
     attempts = 0
     while True:
         attempts += 1
@@ -133,11 +133,11 @@ async def _handled_async(
 
 
 def _after(event: Event | Lost, error: Exception, attempts: int, plan: FailurePolicy) -> float | None:
-    """See Plan.after."""
+    """Apply FailurePolicy.after, and log a warning if the event will be retried."""
     wait_s = plan.after(event, error, attempts)
     if wait_s is not None:
         _LOG.warning(
-            "the handler failed on %s at attempt %d: %s; again in %g s", place(event), attempts, told(error), wait_s
+            "the handler failed on %s at attempt %d: %s; retrying in %g s", place(event), attempts, told(error), wait_s
         )
     return wait_s
 
@@ -147,27 +147,27 @@ def _tell_parked(event: Event | Lost, where: str, error: Exception, attempts: in
 
 
 def _refuse_awaitable(given: object) -> None:
-    """What a handler has not done yet must not be acknowledged."""
+    """Reject an awaitable result: its work has not run yet, so the event must not be acknowledged."""
     if given is not None and inspect.isawaitable(given):
         if inspect.iscoroutine(given):
             given.close()
         raise Error(
-            "the handler gave something to await, and Subscriber.run() awaits nothing",
-            remedy="Use AsyncSubscriber for a handler that is `async def`",
+            "the handler returned an awaitable, but Subscriber.run() does not await it",
+            remedy="Use AsyncSubscriber for an `async def` handler",
         )
 
 
 def _require_awaitable(given: object) -> None:
     if not inspect.isawaitable(given):
         raise Error(
-            "the handler gave nothing to await, so it holds up the loop",
-            remedy="Write it as `async def`; use Subscriber, or asyncio.to_thread, for one that blocks",
+            "the handler did not return an awaitable, so it blocks the event loop",
+            remedy="Define it with `async def`. For a blocking handler, use Subscriber or asyncio.to_thread",
         )
 
 
 @contextmanager
 def _at_hand(subscriber: _Stoppable, event: Event | Lost, hand: list[Event | Lost]) -> Iterator[Callable[[], None]]:
-    """The event is in this hand, with the handler or its acknowledgement, until what this gives is called."""
+    """Track the event as in progress until the yielded function is called. Exiting before that is fatal."""
     hand.append(event)
     try:
         yield hand.clear
@@ -178,9 +178,10 @@ def _at_hand(subscriber: _Stoppable, event: Event | Lost, hand: list[Event | Los
 
 @contextmanager
 def _waking() -> Iterator[None]:
-    """The loop wakes now and then. Python calls a signal's handler only when the main thread runs, and one that another
-    thread got, or that came just before the loop fell asleep, wakes nobody. The process has one wake-up descriptor,
-    which is left to the application.
+    """Wake the event loop periodically so that signal handlers run.
+
+    Python runs them only while the main thread is running. A signal that goes to another thread, or arrives just before
+    the loop sleeps, does not wake it. The process's only wake-up descriptor is left to the application.
     """
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
@@ -198,9 +199,9 @@ def _waking() -> Iterator[None]:
 
 @contextmanager
 def _ended_by_signals(stop: Callable[[], None] | None, hand: list[Event | Lost]) -> Iterator[None]:
-    """The first SIGTERM or SIGINT calls `stop`, says what is at hand, and leaves the next one to what had them before.
+    """On the first SIGTERM or SIGINT, call `stop`, log the current event and restore the previous handlers.
 
-    Python lets the main thread alone have handlers; what is ignored stays so.
+    Python allows handlers only in the main thread. Ignored signals stay ignored.
     """
     former: dict[signal.Signals, Any] = {}
 
@@ -214,7 +215,7 @@ def _ended_by_signals(stop: Callable[[], None] | None, hand: list[Event | Lost])
             stop()
         for event in hand:
             _LOG.warning(
-                "%s: run() ends when %s is handled and acknowledged; a second signal ends it at once",
+                "%s: run() will return after %s is handled and acknowledged; a second signal ends it immediately",
                 signal.Signals(number).name,
                 place(event),
             )

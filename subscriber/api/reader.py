@@ -1,4 +1,4 @@
-"""`Reader`: the domain's one order from any place on, for whoever does not subscribe."""
+"""`Reader`: reads a domain's total order from any position, without subscribing."""
 
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -34,39 +34,60 @@ _ITERATE_S = 0.5
 
 
 class Reader(Generic[Handed]):
-    """Reads the events of some topics in the one order of `domain`, with the same g and n as every subscriber has them.
+    """Reads events in a domain's total order without subscribing.
 
         with Reader(["orders", "payments"], domain="shop", start=stored_position, until="now") as reader:
             for event in reader:
                 print(event.position, event.topic, event.value)
 
-    It is no subscriber: it has no id, holds nothing up and writes nothing; any number of them may read, also while the
-    job is down (then what is stamped by now). For a new service that wants history, a replay, a look at what happened.
-    Give `topics` by their names, or a `pattern`, a regular expression that fits whole names.
+    Use it to load history into a new service, to replay events or to inspect what happened. Events have the same `g`
+    and `n` as for every subscriber, but `entries` is empty and `tag` is None. A Reader has no id, writes nothing and
+    delays nobody, so any number can run. While the job is down, it reads the events that are already stamped.
 
-    `start` and `until` are each one place in the order, the same in all topics:
+    `start` and `until` each name one point in the order, the same for all topics:
 
-    - a Position: reading begins behind it, and ends with it. Begun at `event.position`, it is exactly what follows.
-    - a datetime with a time zone: reading begins with the first batch that was stamped then or later, and ends before
-      it. What was published after that time comes; what was stamped late may be older. Where the job's clock was set
-      back meanwhile, it is one of the places at which that passed the time: give an earlier one, or a Position.
-    - "earliest": behind the last event of the topics that Kafka has no longer. To find it all stamps are read once.
-    - "now": behind all that is stamped when reading begins. `until=None`: reading never ends.
+    - A Position: reading starts after it, or ends with it. Starting at `event.position` returns exactly the events that
+      follow `event`.
+    - A datetime with a time zone: reading starts with, or ends before, the first batch stamped at or after that time.
+      Starting there includes every event published after that time, and may include older events that were stamped
+      late. If the job's clock was set back, any of the points where it passed that time may be chosen; use an earlier
+      time or a Position.
+    - "earliest" (`start` only): after the last event that Kafka has deleted from these topics, so that there are no
+      gaps. Finding this point reads all stamps once.
+    - "now": after everything that is stamped when reading starts.
 
-    What Kafka has no longer stops it with EventsLost at its turn, behind all that stands before it; with
-    `on_lost="skip"` a `Lost` comes in its place (to a checker of types that is a `Reader[Event | Lost]`). Stamps that
-    are gone stop it always: without them there is no order.
-    What is waited for, Python's log says, "totalorder.subscriber": events that are published and that no sequencer
-    stamps, for `stalled_after_s` seconds, are a warning. A quiet topic is none: nothing of it is owed.
-    `where` is a content filter (docs/reference/filters.md): only matching events and every `Lost` are returned.
-    `entries` of its events are empty, `tag` is None. At most about `max_buffered` events wait per Kafka partition.
-    `deserializer`, `client`, `kafka` and `outage_timeout_s` are as for a Subscriber. For use by one thread, but for
-    `stop`. `transport`, `clock` and `wall_clock` are for tests.
+    Use a Reader from one thread; only `stop` may be called from another. It logs what it waits for to the logger
+    "totalorder.subscriber". After an error it cannot be used again: create a new one from your stored position.
 
-    Raises on making: BrokerUnavailable (also where nothing comes for `outage_timeout_s` of what it must look into,
-    though brokers answer), SettingsError (a position of another domain or incarnation among it), Error (no such
-    domain), EventsLost (stamps do not reach back so far). Later: EventsLost, Contradiction, WireError,
-    BrokerUnavailable. At any time: Defect. After an error it is of no more use; a new one goes on from what was stored.
+    Args:
+        topics: The names of the topics to read. Give either `topics` or `pattern`.
+        pattern: A regular expression that must match the whole topic name.
+        domain: The name of the domain.
+        bootstrap_servers: The Kafka brokers, as comma-separated `host:port` pairs.
+        start: Where reading starts; see above.
+        until: Where reading ends; see above. None reads forever.
+        where: A content filter (docs/reference/filters.md). Only matching events, and every Lost, are returned.
+        on_lost: What to do when Kafka has deleted an event. "fail" raises EventsLost after all earlier events are
+            delivered. "skip" delivers a Lost instead; annotate the reader as `Reader[Event | Lost]`. Deleted stamps
+            always raise EventsLost, because the order is unknown without them.
+        outage_timeout_s: How many seconds to retry while no broker responds.
+        max_buffered: The approximate maximum number of buffered events per Kafka partition.
+        stalled_after_s: Log a warning when published events stay unstamped for this many seconds. An idle topic causes
+            no warning.
+        deserializer: A function from an Event to its `payload`, as for Subscriber.
+        client: The Kafka client: "kafka-python", or "confluent" for librdkafka (the extra `fast`).
+        kafka: Kafka client settings, by their Java names.
+        transport: Replaces the Kafka client, for tests.
+        clock: A monotonic clock in seconds, for tests.
+        wall_clock: A clock in seconds since the Unix epoch, for tests.
+
+    Raises:
+        BrokerUnavailable: No broker is reachable, or the records needed to find the start do not arrive within
+            `outage_timeout_s`.
+        SettingsError: An argument is invalid, such as a position from another domain or incarnation.
+        EventsLost: The stamps do not reach back to `start`.
+        Defect: An internal invariant of totalorder failed.
+        Error: The domain does not exist.
     """
 
     _begun = False
@@ -117,7 +138,7 @@ class Reader(Generic[Handed]):
                 bootstrap_servers, kafka, prompt=own, outage_timeout_s=outage_timeout_s, max_poll_records=max_buffered
             )
         self._clock, self._domain, self._choice, self._deserializer = clock, domain, choice, deserializer
-        self._guard = CallGuard("Reader", goes_on="it begins behind the last position that you have")
+        self._guard = CallGuard("Reader", goes_on="start it from the last position that you stored")
         self._stopped = self._closed = False
         self._transport, self._unread = transport, UnstampedPartitions(transport)
         watch = Monitor(id=None, domain=domain, stalled_after_s=stalled_after_s)
@@ -133,15 +154,27 @@ class Reader(Generic[Handed]):
 
     def __repr__(self) -> str:
         if not self._begun:
-            return "<Reader: not begun>"
+            return "<Reader: not started>"
         choice, states = self._choice, {"finished": self.finished, "stopped": self._stopped}
         chosen = named(tuple(sorted(choice.topics))) if choice.pattern is None else f"pattern {choice.pattern!r}"
         who = f"Reader of domain {self._domain!r}"
         return format_repr(who, chosen, self.position.g, self._guard.failure, states, closed=self._closed)
 
     def poll(self, timeout_s: float = 0.0) -> Handed | None:
-        """The next event, or None when there is none within `timeout_s`, or all was read. A Lost comes with
-        `on_lost="skip"` alone.
+        """Return the next event.
+
+        Args:
+            timeout_s: How many seconds to wait for an event.
+
+        Returns:
+            The event, or None on timeout or when reading has reached `until`. With `on_lost="skip"` it may be a Lost.
+
+        Raises:
+            EventsLost: Kafka has deleted the next event (unless `on_lost="skip"`) or stamps that are still needed.
+            BrokerUnavailable: No broker responded for `outage_timeout_s`.
+            Contradiction: The domain's records contradict each other.
+            WireError: A record in the domain's own topics is malformed.
+            Defect: An internal invariant of totalorder failed.
         """
         self._check(timeout_s)
         with self._guard:
@@ -174,7 +207,7 @@ class Reader(Generic[Handed]):
         if self._guard.failure is not None:
             raise self._guard.failure
         if self._closed:
-            raise Error("this Reader is closed", remedy="Make a new one, from the last position")
+            raise Error("this Reader is closed", remedy="Create a new one that starts at the last position")
 
     def _await(self, take: Callable[[], T], timeout_s: float, frontier: Position | None = None) -> T | None:
         """Return the first true result of `take`, or None at the timeout, the end, or a move away from `frontier`."""
@@ -201,10 +234,10 @@ class Reader(Generic[Handed]):
 
     def _look(self) -> None:
         self._reporter.look(self._waits)
-        self._reporter.news.clear()  # the log has it
+        self._reporter.news.clear()  # a Reader has no callbacks, and these are already logged
 
     def _waits(self) -> list[Wait]:
-        """What is read for and does not come; of partitions that are not read yet, what was published meanwhile."""
+        """Return what delivery is waiting for, including new events in partitions that are not read yet."""
         machine = self._session.machine
         if self._session.ready or machine.done:
             return []
@@ -218,7 +251,7 @@ class Reader(Generic[Handed]):
         return self
 
     def __next__(self) -> Handed:
-        """The next event, however long it takes; ends after `stop` or `close`, and where reading was to end."""
+        """Wait for the next event without a timeout. Iteration ends after `stop` or `close`, or at `until`."""
         while not self._stopped and not self._closed:
             event = self.poll(_ITERATE_S)
             if event is not None:
@@ -229,12 +262,12 @@ class Reader(Generic[Handed]):
 
     @property
     def finished(self) -> bool:
-        """Whether everything until the end was handed out."""
+        """Whether every event up to `until` has been delivered."""
         return self._session.finished
 
     @property
     def position(self) -> Position:
-        """Behind the last event that was handed out; before the first one, where it begins."""
+        """The position after the last delivered event, or the start position before the first one."""
         return self._session.position
 
     @property
@@ -256,11 +289,11 @@ class Reader(Generic[Handed]):
         return self._stopped
 
     def stop(self) -> None:
-        """Ends the iterator after the event at hand; may be called from a signal handler or another thread."""
+        """End iteration after the current event. Safe to call from a signal handler or another thread."""
         self._stopped = True
 
     def close(self) -> None:
-        """Lets go of Kafka; again: nothing. In a fork of the process that made it there is nothing to close."""
+        """Disconnect from Kafka. It has no effect if the reader is already closed, or in a forked process."""
         if self._closed or self._guard.is_forked:
             return
         with self._guard:

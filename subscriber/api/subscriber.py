@@ -52,80 +52,99 @@ from totalorder.subscriber.validation import (
 T = TypeVar("T")
 _ITERATE_S = 0.5
 _ACKNOWLEDGED = (Event, Lost, EventBatch)
-"""Not as `Event | Lost | EventBatch`, which is made and looked through anew for each event."""
+"""A tuple, because `Event | Lost | EventBatch` would be rebuilt and searched for every event."""
 
 
 class Subscriber(Generic[Handed]):
-    """Delivers the events of `topics` in the one order of `domain`, at least once, and once if acknowledged.
+    """Delivers events in a domain's total order, at least once. An event whose `ack` is saved is not redelivered.
 
         with Subscriber(["orders", "payments"], id="billing", domain="shop") as subscriber:
             for event in subscriber:
                 handle(event)
                 subscriber.ack(event)
 
-    Instead of `topics`, which may be yet to come, a `pattern` may be given: a regular expression that fits whole names
-    of Kafka topics. What the domain reads of them now is subscribed; what it comes to read later joins at one position
-    of the order, as by `subscribe`, while events go on. The domain's next batch tells of a new topic, and it joins a
-    batch or two later; what it had before is not delivered, and the log says how much that was. One topic at least must
-    be there to begin with. One that leaves the
-    domain leaves the set with its next change. Not with topics by keys or headers (`topic_by`), nor with `positions`.
+    The constructor returns once the sequencer has granted the subscription. A new process resumes after the last
+    acknowledged event. Events that a previous process may have delivered without acknowledging them are delivered
+    again, tagged "redelivered". If the constructor fails, it withdraws its request: a new id starts with the events
+    that are new at its next attempt, and an existing id keeps its position.
 
-    `where` is a content filter (docs/reference/filters.md). Only matching events, and every `Lost`, are returned. The
-    others count as delivered in receipts, and are acknowledged automatically, never ahead of a returned event. With
-    `positions`, the next `ack` covers them.
+    Use a Subscriber from one thread; only `stop` may be called from another. After an error it cannot be used again
+    unless the method says otherwise. Create a new one, which resumes after the last acknowledged event.
 
-    `id` names the subscription; one process holds it at a time, and the newest wins: an older one stops with Fenced. A
-    process that starts goes on after the last acknowledged event, and what a former one may have delivered without
-    acknowledging it comes again, tagged "redelivered". `start` says otherwise, and gives up what was owed before: "now"
-    begins at the present; a Position, a datetime or "earliest" (see Reader) there, also long before this id was
-    subscribed. Events from before the subscription have no receipts. They come once all stamps since that place were
-    read, during which the lease is not renewed. The next process goes on by "saved", or from a position stored since;
-    but one whose former was killed while that began starts as that did.
+    The logger "totalorder.subscriber" reports grants, waits of more than a few seconds, outages, skipped losses and the
+    reason for stopping. It also warns about topics that the domain has never seen, in case a name is mistyped.
 
-    What Kafka has no longer (retention, deletion) stops it with EventsLost at its turn, behind all that stands before
-    it in the order; with `on_lost="skip"` a `Lost` comes in its place, which names topic, partition and offsets, and is
-    acknowledged like an event (to a checker of types that is a `Subscriber[Event | Lost]`). Stamps that are gone
-    stop it at once; with "skip" it goes on at the first batch that is left of all its stamps, behind one `Lost` for all
-    that it passes over. That takes a new grant, which is waited for like stamps, and one `poll` that reads all stamps
-    that are left.
+    Callbacks run between events in the polling thread, inside `poll`, `poll_batch` or the iterator. They may call the
+    Subscriber. An exception from a callback propagates out of that call; no event is lost, and you can poll again.
 
-    The subscription ends when no process renews it for `lease_s` seconds (0: never). Acknowledged positions are saved
-    within each `ack`, a few milliseconds: acknowledge every hundredth event where that is too slow. With
-    `save_interval_s` they are saved that often instead, at each change and on `close`, and what a killed process
-    acknowledged since the last time comes again. At most about `max_buffered` events wait per Kafka partition.
-    With `receipts` what was delivered is told to the domain, so that the order can be audited: before each position is
-    saved, and within a second or two while events are polled for. `control_key` signs requests, in a domain that wants
-    that: the id's own key, the secret one of its pair (`totalorder control-key` makes both), or the domain's.
-    `client="confluent"` reads and writes by librdkafka (the extra `fast`), which takes less time and processor. `kafka`
-    takes client settings by their Java names. Topics of which the domain has seen nothing are warned of in Python's
-    log, "totalorder.subscriber": a name may be mistyped.
+    Args:
+        topics: The names of the topics, which need not exist yet. Give either `topics` or `pattern`.
+        pattern: A regular expression that must match the whole name of a Kafka topic. At least one topic that the
+            domain reads must match at the start. A topic that appears later is announced by the domain's next batch and
+            joins a batch or two after that, as if by `subscribe`, without interrupting delivery. Its earlier events are
+            not delivered, and the log gives their number. A topic that leaves the domain is dropped at the next change
+            of the set. Not available with `positions`, or if the domain takes topics from keys or headers (`topic_by`).
+        id: The name of the subscription. One process holds it at a time: the newest takes over, and the older one stops
+            with Fenced.
+        domain: The name of the domain.
+        bootstrap_servers: The Kafka brokers, as comma-separated `host:port` pairs.
+        start: Where to start. "saved" resumes after the last acknowledged event; any other value discards undelivered
+            events before the new start. "now" starts with new events. A Position, a datetime or "earliest" (see Reader)
+            may lie before the id first subscribed. Events from before the subscription have no receipts and are
+            delivered after all stamps since that point have been read; the lease is not renewed during that read. Later
+            processes should use "saved" or a position stored since. If a process is killed while it applies such a
+            start, the next one starts the same way.
+        where: A content filter (docs/reference/filters.md). Only matching events, and every Lost, are returned. The
+            others count as delivered in receipts and are acknowledged automatically, never ahead of a returned event.
+            With `positions`, the next `ack` covers them.
+        on_lost: What to do when Kafka has deleted data that is still needed. "fail" raises EventsLost: for an event,
+            after all earlier events are delivered; for stamps, immediately. "skip" delivers a Lost instead, which you
+            acknowledge like an event; annotate the subscriber as `Subscriber[Event | Lost]`. If stamps were deleted,
+            "skip" delivers one Lost for the whole gap and resumes at the first batch whose stamps are complete. That
+            needs a new grant from the sequencer, and one `poll` reads all remaining stamps.
+        lease_s: The subscription ends if no process renews it for this many seconds. 0 means never.
+        start_timeout_s: How many seconds to wait for the sequencer to respond to a request.
+        outage_timeout_s: How many seconds to retry while no broker responds.
+        save_interval_s: How often to save the acknowledged position to Kafka, in seconds. With 0, every `ack` saves it,
+            which takes a few milliseconds; if that is too slow, acknowledge only every hundredth event. With an
+            interval, it is also saved when the topics change and on `close`, and events acknowledged since the last
+            save are redelivered after a crash.
+        max_buffered: The approximate maximum number of buffered events per Kafka partition.
+        positions: A position store in the application's database (SqlitePositions or SqlAlchemyPositions). `ack` then
+            writes the position in the application's transaction, so each event takes effect exactly once, even across
+            crashes. A new process resumes from the store. The position in Kafka follows it every two seconds, or every
+            `save_interval_s`. Once an id uses a store, it cannot be opened without one unless `start` gives a new
+            starting point.
+        receipts: Whether to report deliveries to the domain so that the order can be audited. Receipts are sent before
+            each position is saved, and within about two seconds while you poll.
+        control_key: The key that signs requests if the domain requires signatures: the id's own key, the secret key of
+            its key pair (`totalorder control-key` creates both kinds), or the domain's key.
+        deserializer: A function from an Event to a payload, such as those in `totalorder.payloads`. Events are then
+            TypedEvents, whose `payload` is computed on first access. An unreadable event is therefore delivered
+            normally and fails where it is handled. Annotate the subscriber as `Subscriber[TypedEvent[...]]`.
+        client: The Kafka client: "kafka-python", or "confluent" for librdkafka (the extra `fast`), which is faster and
+            uses less CPU.
+        kafka: Kafka client settings, by their Java names.
+        on_granted: Called with a Granted when a subscription request takes effect.
+        on_change: Called with a Changed when the set of topics changes, before the first event after the change.
+        on_stalled: Called with a Stalled when delivery stalls, again at growing intervals, and once when the stall
+            ends.
+        stalled_after_s: Delivery counts as stalled when something that must arrive has not arrived for this many
+            seconds, for example because no sequencer is running.
+        transport: Replaces the Kafka client, for tests.
+        clock: A monotonic clock in seconds, for tests.
+        wall_clock: A clock in seconds since the Unix epoch, for tests.
+        nonce: The identifier of this process, for tests. It must differ for each process.
 
-    With `positions`, a store in the application's own database (SqlitePositions, SqlAlchemyPositions), `ack` writes the
-    position within the application's transaction: position and effects are committed together, so that each event has
-    its effect once, whatever is killed when. A process goes on from there; Kafka's saved position follows each two
-    seconds, or `save_interval_s`. A store that is older than what Kafka has saved, as a database that was restored, is
-    refused with StateError, and so is one of another domain, or of one that was begun anew. An id whose position is in
-    a store is not opened without one: SettingsError, unless `start` says where to begin.
-
-    That log also says what was granted, what is waited for after some seconds, outages, losses that are skipped, and
-    why a Subscriber stopped. `on_granted`, `on_change` (of the set of topics, before the first event behind it) and
-    `on_stalled` (nothing came for `stalled_after_s` seconds of what must come, as when no sequencer runs; again, more
-    and more seldom; and once when it is over) are called between events by the thread that polls, within `poll`,
-    `poll_batch` or the iterator. They may call the Subscriber. What one raises comes out of that call; nothing is lost
-    by it, and the next call goes on.
-
-    For use by one thread, but for `stop`. `transport`, `clock`, `wall_clock` and `nonce` (which must
-    differ for each process) are for tests.
-
-    With a `deserializer`, any function of an Event such as those of totalorder.payloads, events are TypedEvents: their
-    `payload` is made when it is first asked for. So an event that cannot be read is delivered like any other, and fails
-    where it is handled. To a checker of types that is a `Subscriber[TypedEvent[...]]`, of what the deserializer gives.
-
-    Raises on making: BrokerUnavailable, SequencerUnavailable (no grant within `start_timeout_s`), Rejected,
-    SettingsError, Fenced (yet another process of the id began meanwhile). What was asked is then taken back: an id that
-    is new begins at what is the present when it is asked for again, others go on where they were. Later: Fenced,
-    SubscriptionEnded, EventsLost, Contradiction, WireError, BrokerUnavailable (no broker for `outage_timeout_s`). At
-    any time: Defect. After an error the subscriber is of no more use; a new one goes on after what was acknowledged.
+    Raises:
+        BrokerUnavailable: No broker is reachable.
+        SequencerUnavailable: The sequencer did not grant the subscription within `start_timeout_s`.
+        Rejected: The sequencer rejected the request.
+        SettingsError: An argument is invalid, or the id uses a position store and none was given.
+        StateError: The position store is older than the position in Kafka (as after a restore from backup), or belongs
+            to another domain or to an earlier incarnation of this one.
+        Fenced: Another process took over the id during start-up.
+        Defect: An internal invariant of totalorder failed.
     """
 
     _begun = False
@@ -200,7 +219,7 @@ class Subscriber(Generic[Handed]):
         nonce = nonce or secrets.token_hex(12)
         stored = None if positions is None else StoreSync(positions, id=id, domain=domain, nonce=nonce)
         self._session = Session(transport, settings, nonce=nonce, clock=clock, wall_clock=wall_clock, stored=stored)
-        self._guard = CallGuard("Subscriber", goes_on="it goes on after what was saved")
+        self._guard = CallGuard("Subscriber", goes_on="it resumes from the saved position")
         self._callbacks: dict[type[News], Callable[[Any], object] | None] = {
             Granted: on_granted,
             Changed: on_change,
@@ -223,9 +242,9 @@ class Subscriber(Generic[Handed]):
         return self._shown("Subscriber", stopped=self._begun and self._stopped)
 
     def _shown(self, kind: str, *, stopped: bool) -> str:
-        """On one line, at any time; no settings, which have secrets among them."""
+        """Format the repr. Safe to call at any time. It omits the settings, which may contain secrets."""
         if not self._begun:
-            return f"<{kind}: not begun>"
+            return f"<{kind}: not started>"
         who, session = f"{kind} {self._id!r} of domain {self._domain!r}", self._session
         states = {"paused": session.held, "finished": self.finished, "stopped": stopped}
         failure = self._guard.failure
@@ -234,9 +253,22 @@ class Subscriber(Generic[Handed]):
     # --- events -------------------------------------------------------------------------------------------------------
 
     def poll(self, timeout_s: float = 0.0) -> Handed | None:
-        """The next event, or None when there is none within `timeout_s`, or the subscription is over or paused.
+        """Return the next event.
 
-        A Lost comes with `on_lost="skip"` alone.
+        Args:
+            timeout_s: How many seconds to wait for an event.
+
+        Returns:
+            The event, or None on timeout, after `unsubscribe` or while paused. With `on_lost="skip"` it may be a Lost.
+
+        Raises:
+            Fenced: Another process took over the id.
+            SubscriptionEnded: The lease expired, the id was unsubscribed elsewhere, or the subscriber is closed.
+            EventsLost: Kafka has deleted events or stamps that are still needed; see `on_lost`.
+            BrokerUnavailable: No broker responded for `outage_timeout_s`.
+            Contradiction: The domain's records contradict each other.
+            WireError: A record in the domain's own topics is malformed.
+            Defect: An internal invariant of totalorder failed.
         """
         check_timeout(timeout_s)
         self._check()
@@ -251,16 +283,23 @@ class Subscriber(Generic[Handed]):
         return cast("Handed | None", found)
 
     def _poll_at_once(self) -> Handed | None:
-        """As `poll`, where that takes nothing of Kafka and calls nobody back; else None."""
+        """Return the next event if that needs no Kafka request and no callback, otherwise None."""
         self._check()
         with self._guard:
             found = None if self._drains or self._selection else self._session.at_once()
         return cast("Handed | None", found if self._deserializer is None else with_payload(found, self._deserializer))
 
     def poll_batch(self, max_events: int = 1_000, timeout_s: float = 0.0) -> EventBatch[Handed]:
-        """The next events, at most `max_events`, as soon as there is one; an empty batch when `poll` would give None.
+        """Return the next events as soon as there is at least one.
 
-        Much less work for each event than `poll`, where an application takes many at once, or columns of them.
+        This costs much less per event than `poll`, and raises the same errors.
+
+        Args:
+            max_events: The maximum number of events to return.
+            timeout_s: How many seconds to wait for the first event.
+
+        Returns:
+            The events, or an empty batch when `poll` would return None.
         """
         check_count("max_events", max_events)
         check_timeout(timeout_s)
@@ -292,7 +331,7 @@ class Subscriber(Generic[Handed]):
             self._session.acknowledge_filtered()
 
     def _await(self, hand_out: Callable[[], Any], nothing: T, timeout_s: float) -> T:
-        """What `hand_out` gives, as soon as there is something; else `nothing`, which counts as false."""
+        """Return the first true result of `hand_out`, or the false value `nothing` on timeout."""
         deadline = self._clock() + timeout_s
         pumped, was_closed = False, self._closed
         reporter = self._session.reporter
@@ -318,13 +357,13 @@ class Subscriber(Generic[Handed]):
                     pumped = True
 
     def _tell(self) -> None:
-        """Tells callbacks, between calls: whatever they do or raise, nothing is torn."""
+        """Run the queued callbacks outside the call guard, so that nothing they do or raise can corrupt the state."""
         while self._session.reporter.news:
             news = self._session.reporter.news.popleft()
             if (callback := self._callbacks[type(news)]) is not None:
                 try:
                     callback(news)
-                except (StopIteration, StopAsyncIteration) as error:  # an iterator would end, as though no more came
+                except (StopIteration, StopAsyncIteration) as error:  # these would end the caller's loop silently
                     raise RuntimeError(f"a callback raised {type(error).__name__}") from error
 
     def _next(self, hand_out: Callable[[], Any], nothing: T) -> T:
@@ -342,14 +381,14 @@ class Subscriber(Generic[Handed]):
     def _is_drained(self) -> bool:
         try:
             return self._session.is_drained()
-        except BrokerUnavailable:  # it is asked again; how long an outage is borne, poll decides
+        except BrokerUnavailable:  # retried later; poll enforces the outage timeout
             return False
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Handed:
-        """The next event, however long it takes; ends after `stop`, `close` or `unsubscribe`."""
+        """Wait for the next event without a timeout. Iteration ends after `stop`, `close` or `unsubscribe`."""
         while not self._stopped and not self._closed:
             event = self.poll(_ITERATE_S)
             if event is not None:
@@ -359,22 +398,30 @@ class Subscriber(Generic[Handed]):
         raise StopIteration
 
     def ack(self, event: Event | Lost | EventBatch[Handed], *, within: Any = None) -> None:
-        """Everything through `event`, or a whole batch, is done with, in the order of delivery; an older one again
-        changes nothing.
+        """Acknowledge an event or batch, and everything delivered before it.
 
-        With `positions` the position is written `within` the open transaction of a connection, together with the
-        effects: then each event has its effect once. Raises, and then the transaction must be rolled back: Fenced,
-        StateError (the row is gone), after which the Subscriber is of no more use; StoreUnavailable; AlreadyDone, an
-        older event again; NotCommitted, where what was acknowledged before was rolled back.
+        Without a position store, acknowledging an older event again has no effect. With a store, roll back the
+        transaction if this method raises.
 
-        Error for what another Subscriber gave, as far as its number, place and domain tell, and for anything else:
-        nothing is acknowledged, and this one is of use still.
+        Args:
+            event: An Event, Lost or EventBatch that this Subscriber returned.
+            within: Required with `positions`: the database connection whose open transaction holds the event's effects.
+                The position is written in that transaction, so each event takes effect exactly once.
+
+        Raises:
+            Fenced: Another process took over the id. The Subscriber cannot be used again.
+            StateError: The id's row is missing from the store. The Subscriber cannot be used again.
+            StoreUnavailable: The store is locked or unreachable.
+            AlreadyDone: The store has already committed this event.
+            NotCommitted: The transaction of an earlier acknowledgement was rolled back.
+            Error: The argument is not an event, or its delivery number, position or domain shows that it came from
+                another Subscriber. Nothing is acknowledged, and this Subscriber remains usable.
         """
         self._check()
         if not isinstance(event, _ACKNOWLEDGED):
             raise Error(
-                f"ack() takes an event or a batch that poll(), poll_batch() or the iterator gave, and not {event!r}",
-                remedy="poll() gives None when nothing came in time: then there is nothing to acknowledge",
+                f"ack() needs an event or batch from poll(), poll_batch() or the iterator, not {event!r}",
+                remedy="poll() returns None on timeout; there is nothing to acknowledge in that case",
             )
         if isinstance(event, EventBatch) and not event:
             return
@@ -385,13 +432,14 @@ class Subscriber(Generic[Handed]):
         if event.sequence > self._session.handed or is_of_another:
             what = event if isinstance(event, EventBatch) else place(event)
             raise Error(
-                f"ack() was given {what}, which subscriber {self._id!r} has not handed out",
-                remedy="Acknowledge with the Subscriber that gave it, in the process that it gave it to",
+                f"ack() was given {what}, which subscriber {self._id!r} has not delivered",
+                remedy="Acknowledge an event with the Subscriber that returned it, in the same process",
             )
         if (stored := self._session.stored) is None:
             if within is not None:
                 raise SettingsError(
-                    "within is for a Subscriber with positions=", remedy="Give it a store, or ack(event)"
+                    "within= requires a Subscriber with positions=",
+                    remedy="Pass a position store to the Subscriber, or call ack(event)",
                 )
             with self._guard:
                 self._session.acknowledge(event.sequence)
@@ -401,8 +449,8 @@ class Subscriber(Generic[Handed]):
             return
         if within is None:
             raise SettingsError(
-                "this Subscriber keeps its position in a store, and ack() was given no connection",
-                remedy="ack(event, within=connection), in the transaction that has the event's effects",
+                "ack() needs a connection: this Subscriber keeps its position in a store",
+                remedy="Call ack(event, within=connection) in the transaction that holds the event's effects",
             )
         try:
             with self._guard.told():
@@ -419,27 +467,35 @@ class Subscriber(Generic[Handed]):
         park: str | None = None,
         signals: bool = True,
     ) -> None:
-        """Gives each event to `handler`, and acknowledges it when that returns; until `stop`, or the subscription ends.
+        """Call `handler` for each event and acknowledge the event when it returns.
 
-        In the main thread SIGTERM and SIGINT end it after the event at hand, which the log names where there is one; a
-        second signal does what it did before.
-        `signals=False` leaves them alone. A handler that fails, with any Exception, is given the same event again as
-        `retry` says; nothing else is delivered meanwhile, and the lease is renewed. Attempts are counted within the
-        process. When they are used up, or without `retry`, that raises HandlerFailed; or, where `park` names a Kafka
-        topic, the event is written there, with its place, the error and all that it has, and then acknowledged:
-        `totalorder parked` makes such a topic, shows what lies there, and brings it back. It must be compacted, and
-        nothing else: SettingsError for another, where what is parked would expire, or which has events of its own.
-        One that does not return holds everything up, the lease too: when that has ended, or at once where another
-        process takes the id over, the next one begins with that event.
+        It runs until `stop` is called or the subscription ends. A handler that never returns blocks delivery and lease
+        renewal. The next process then starts with that event, after the lease expires or as soon as it takes over the
+        id.
 
-        Whatever ends `run` with an event that is not acknowledged (an error, or `stop` between two attempts) ends the
-        use of this Subscriber, but for `close`: the next one of the id begins with that event. With `positions` each
-        event wants a transaction: SettingsError.
+        If `run` ends with an unacknowledged event, because of an error or a `stop` between two attempts, only `close`
+        may be called afterwards. The next Subscriber with this id starts with that event.
+
+        Args:
+            handler: A function that takes an event. Any Exception that it raises counts as a failure.
+            retry: How to retry a failed event; None disables retries. Between attempts no other event is delivered, and
+                the lease is renewed. Attempts are counted per process.
+            park: A dead-letter topic. An event with no retries left is written there in full, with its location and the
+                error, and then acknowledged. The topic must have `cleanup.policy=compact`; any other topic may hold
+                ordinary events or expire the parked ones. `totalorder parked` creates such a topic, lists its events
+                and replays them.
+            signals: Whether SIGTERM and SIGINT end the loop after the current event, which is logged. A second signal
+                goes to the previous signal handler. This works only in the main thread.
+
+        Raises:
+            HandlerFailed: The handler failed, no retries are left, and the event cannot be parked.
+            SettingsError: The `park` topic is unsuitable, or the Subscriber has `positions`, which needs a transaction
+                for each event.
         """
         run(self, handler, FailurePolicy(retry=retry, park=park), signals=signals)
 
     def _rest(self, timeout_s: float) -> None:
-        """Hands nothing out for so long, or until `stop`; what `poll` does besides goes on."""
+        """Do the background work of `poll` without delivering events, until the timeout or `stop`."""
         self._check()
         deadline = self._clock() + timeout_s
         with self._guard:
@@ -451,35 +507,45 @@ class Subscriber(Generic[Handed]):
         self._check()
         if self._session.stored is not None:
             raise SettingsError(
-                "run() acknowledges outside of transactions, in which this Subscriber keeps its position (positions=)",
-                remedy="Write the loop: for event in subscriber, and ack(event, within=connection) in each transaction",
+                "run() cannot be used with positions=: it acknowledges events outside your transactions",
+                remedy="Write the loop yourself: for event in subscriber, call ack(event, within=connection) in "
+                "each transaction",
             )
         if plan.park is not None:
             with self._guard, self._guard.sparing():
                 self._dead_letters.open(plan.park, self._session.may_read)
 
     def _park(self, event: Event | Lost, error: Exception, attempts: int) -> str:
-        """Returns where, when it is durable there."""
+        """Park the event. Returns the record's location once it is durable."""
         self._check()
         with self._guard:
             return self._dead_letters.park(event, error, attempts)
 
     def _leave(self, event: Event | Lost) -> None:
-        """Nothing more is delivered: to acknowledge what comes behind this event would acknowledge it too."""
+        """Stop delivering, because acknowledging any later event would also acknowledge this one."""
         if self._guard.failure is None:
             self._guard.failure = HandlerFailed(
-                f"run() has ended with {place(event)} at hand, which is not acknowledged",
-                remedy="Make a new Subscriber of this id: it begins with that event",
+                f"run() ended without acknowledging {place(event)}",
+                remedy="Create a new Subscriber with this id; it starts with that event",
             )
 
     # --- the subscription ---------------------------------------------------------------------------------------------
 
     def subscribe(self, topics: Iterable[str] | None = None, *, pattern: str | None = None) -> None:
-        """Changes the set of topics at one position of the order; returns once that is granted.
+        """Replace the subscribed topics at one point in the order, and wait for the sequencer's grant.
 
-        Events of the old set before that position are delivered first, then those of the new set behind it. Named
-        topics end the following of a pattern, and a pattern takes the place of names. After a SettingsError, as for a
-        pattern that nothing fits, the subscription goes on as it was.
+        Events of the old set before that point are delivered first, then events of the new set after it. The new topics
+        or pattern replace any earlier topics or pattern.
+
+        Args:
+            topics: The names of the new topics. Give either `topics` or `pattern`.
+            pattern: A regular expression that must match the whole name of a Kafka topic.
+
+        Raises:
+            SettingsError: An argument is invalid, or the pattern matches no topic. The subscription continues
+                unchanged.
+            SequencerUnavailable: The sequencer did not respond within `start_timeout_s`.
+            Rejected: The sequencer rejected the request.
         """
         choice = _choice(topics, pattern, stores=self._session.stored is not None)
         self._check()
@@ -490,7 +556,7 @@ class Subscriber(Generic[Handed]):
             self._warn_of_unseen()
 
     def _warn_of_unseen(self) -> None:
-        """Of each topic once, when it was granted; a pattern has those alone that the domain reads."""
+        """Warn once about each granted topic that the domain has not seen. A pattern matches only known topics."""
         grant = self._session.subscription.grant
         if grant is not None and self._session.subscription.selector.pattern is None:
             news = set(grant.topics) - self._looked_at
@@ -498,11 +564,16 @@ class Subscriber(Generic[Handed]):
             warn_of_unseen(grant, news, domain=self._domain, transport=self._transport)
 
     def unsubscribe(self, topics: Iterable[str] | None = None, *, drain: bool = True) -> None:
-        """Ends the subscription for good, or of these topics alone, at one position of the order.
+        """End the subscription permanently, or remove some of its topics, at one point in the order.
 
-        With `drain` the events before the end can still be taken, else none; of some topics they always can: the
-        subscription goes on, and what it holds until then is owed, as audits know too. Topics that a pattern chose
-        would come again: SettingsError.
+        Args:
+            topics: The topics to remove. None ends the whole subscription.
+            drain: Whether events before that point are still delivered. It must be true when removing topics, because
+                the subscription continues and audits expect those events to be delivered.
+
+        Raises:
+            SettingsError: `topics` was given with `drain=False`, names a topic that is not subscribed, or would leave
+                none; or the subscription uses a pattern, which would add the topics again.
         """
         if topics is None:
             self._check()
@@ -512,69 +583,75 @@ class Subscriber(Generic[Handed]):
             self.subscribe(self._without(checked_topics(topics)))
         else:
             raise SettingsError(
-                "drain=False is for the end of a whole subscription",
-                remedy="Pass over events of topics that are left, until the change",
+                "drain=False is allowed only when ending the whole subscription",
+                remedy="Omit drain, and ignore events from the removed topics until the change takes effect",
             )
 
     def _without(self, topics: Collection[str]) -> set[str]:
-        """The set that was granted last, which delivery may not have reached yet, without these topics."""
+        """Return the most recently granted set, which delivery may not have reached yet, minus `topics`."""
         self._check()
         if (pattern := self._session.subscription.selector.pattern) is not None:
             raise SettingsError(
-                f"the topics of this Subscriber are those that fit {pattern!r}",
-                remedy="subscribe(pattern=...) with another one, or subscribe() to topics by their names",
+                f"Cannot remove topics by name: this Subscriber uses the pattern {pattern!r}",
+                remedy="Call subscribe() with another pattern or with a list of topics",
             )
         assert self._session.subscription.grant is not None
         held = set(self._session.subscription.grant.topics)
         if absent := sorted(set(topics) - held):
-            raise SettingsError(f"{', '.join(absent)}: not of this subscription", remedy="See its topics")
+            raise SettingsError(f"Not subscribed to: {', '.join(absent)}", remedy="Check the subscriber's `topics`")
         if rest := held - set(topics):
             return rest
-        raise SettingsError("no topic would be left", remedy="unsubscribe() without topics ends the subscription")
+        raise SettingsError(
+            "Cannot unsubscribe: no topic would be left",
+            remedy="Call unsubscribe() without topics to end the subscription",
+        )
 
     def pause(self) -> None:
-        """Delivers nothing until `resume`; the lease is still renewed by `poll`."""
+        """Suspend delivery until `resume`. Keep calling `poll`, because it renews the lease."""
         self._session.held = True
 
     def resume(self) -> None:
-        """Ends `pause`."""
+        """Resume delivery after `pause`."""
         self._session.held = False
 
     def save(self) -> None:
-        """Writes the acknowledged position to Kafka now."""
+        """Write the acknowledged position to Kafka now."""
         self._check()
         with self._guard:
             self._session.save()
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """The set in force at the place that delivery has reached."""
+        """The subscribed topics at the point in the order that delivery has reached."""
         return self._session.machine.topics
 
     @property
     def position(self) -> Position:
-        """Everything acknowledged lies at or before this place in the order; Error with min_subscriptions = 2.
+        """The acknowledged position: every acknowledged event is at or before it.
 
-        With `positions` it is as far as the store was seen to have committed: it may lag behind what you committed.
-        It is a call like any: Error amid another one, as in a second thread.
+        With `positions`, it is the last position that the store was seen to commit, so it may lag your commits.
+
+        Raises:
+            Error: The domain has `min_subscriptions = 2`, or another call is in progress, for example in another
+                thread.
         """
-        with self._guard:  # the question settles what is acknowledged, which no other call may be amid
+        with self._guard:  # reading it applies pending acknowledgements, so no other call may be running
             g = self._session.machine.acknowledged_g
         return position_of(self._session.ready.origin, g)
 
     @property
     def granted_g(self) -> int:
-        """Where in the order the last grant of this process lies: its set of topics holds from there on."""
+        """The global sequence number of this process's latest grant, from which its set of topics applies."""
         grant = self._session.subscription.grant
         return grant.g if grant is not None else 0
 
     @property
     def finished(self) -> bool:
-        """Whether the subscription is over and everything was handed out."""
+        """Whether the subscription has ended and all its events have been delivered."""
         return self._session.subscription.finished is not None and not self._session.ready
 
     def metrics(self) -> Metrics:
-        """Figures for monitoring."""
+        """Return a snapshot of the subscriber's metrics."""
         machine = self._session.machine
         held = machine.buffered()
         lag_events, lag_s = self._session.lag()
@@ -598,20 +675,21 @@ class Subscriber(Generic[Handed]):
             silent_s=self._transport.silent_s,
         )
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- shutdown -----------------------------------------------------------------------------------------------------
 
     @property
     def stopped(self) -> bool:
-        """Whether `stop` was called, and what it drains is handed out."""
+        """Whether `stop` was called and any requested drain is complete."""
         return self._stopped
 
     def stop(self, *, drain: bool = False) -> None:
-        """Ends the iterator after the event at hand; may be called from a signal handler or another thread.
+        """End iteration after the current event. Safe to call from a signal handler or another thread.
 
-        With `drain` it ends once all that was stamped by then is handed out, and a little of what came since. Nothing
-        that is to come is waited for, so that no job needs to run: it ends as soon as Kafka gives what it has, or with
-        BrokerUnavailable, but not while it is paused, nor while `run` tries one event for ever. A stop without `drain`
-        ends that too.
+        Args:
+            drain: First deliver every event that is already stamped, and possibly a few newer ones. Draining does not
+                wait for new stamps, so the job need not be running. It ends when Kafka has returned what it has, or
+                with BrokerUnavailable. It cannot finish while the subscriber is paused or `run` retries an event
+                forever; call `stop()` without `drain` to end it.
         """
         if drain:
             self._drains = True
@@ -619,18 +697,18 @@ class Subscriber(Generic[Handed]):
             self._stopped = True
 
     def close(self) -> None:
-        """Sends the receipts, saves the acknowledged position and lets go of Kafka; again: nothing.
+        """Send receipts, save the acknowledged position and disconnect from Kafka.
 
-        The subscription itself goes on: what was not handed out stays owed, and what was and is not acknowledged comes
-        again. So there is nothing to drain here; who wants to have all that is there first calls stop(drain=True), and
-        takes events until the iterator ends. In a fork of the process that made it there is nothing to close.
+        The subscription stays active: the next process receives all undelivered and unacknowledged events. To process
+        everything available first, call `stop(drain=True)` and iterate to the end. Closing has no effect if the
+        subscriber is already closed, or in a forked process.
         """
         if self._closed or self._guard.is_forked:
             return
         with self._guard:
             self._closed = True
             if isinstance(self._guard.failure, InterruptedCall | Defect):
-                self._transport.close()  # what was saved last holds
+                self._transport.close()  # the last saved position remains valid
             else:
                 self._session.close(save=not isinstance(self._guard.failure, Fenced))
 
@@ -650,7 +728,9 @@ class Subscriber(Generic[Handed]):
         if self._guard.failure is not None:
             raise self._guard.failure
         if self._closed:
-            raise SubscriptionEnded("this Subscriber is closed", remedy="Make a new one; it goes on after the last ack")
+            raise SubscriptionEnded(
+                "this Subscriber is closed", remedy="Create a new one; it resumes after the last ack"
+            )
 
     def _check_end(self) -> None:
         finished = self._session.subscription.finished
@@ -662,8 +742,8 @@ class Subscriber(Generic[Handed]):
 def _choice(topics: Iterable[str] | None, pattern: str | None, *, stores: bool) -> TopicFilter:
     if pattern is not None and stores:
         raise SettingsError(
-            "topics of a pattern join whenever they come, and a change claims the position in the store, which would "
-            "wait for the application's own open transaction",
-            remedy="Name the topics, and subscribe() to others between two transactions",
+            "pattern= cannot be used with positions=: a topic can join at any time, and that change locks the "
+            "stored position, so it would wait for the application's own open transaction",
+            remedy="List the topics, and call subscribe() between transactions to change them",
         )
     return checked_choice("a Subscriber", topics, pattern)

@@ -1,4 +1,4 @@
-"""A thread that owns something, and does one thing after another with it for an event loop."""
+"""A thread that runs calls one at a time on behalf of an event loop."""
 
 import asyncio
 import threading
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class WorkerThread:
-    """Its thread runs until `finish`, and holds no process back that ends."""
+    """A daemon thread that runs submitted calls in order until `finish`."""
 
     def __init__(self, name: str) -> None:
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -25,17 +25,17 @@ class WorkerThread:
 
     @property
     def is_idle(self) -> bool:
-        """Whether all is done that it was given: until more is, the loop's thread may use what it owns."""
+        """Whether all submitted calls are done. Until the next one, the loop's thread may use the worker's objects."""
         return self._last is None or (self._last.done() and not self._last.cancelled())
 
     def finish(self) -> None:
-        """The thread ends when it has done what it was given so far."""
+        """End the thread after the calls submitted so far."""
         self._jobs.put(None)
 
     def submit(self, work: Callable[[], T]) -> "asyncio.Future[T]":
-        """Has `work` done behind all that was given before; a future of the running loop has its result, or its error.
+        """Queue `work`, and return a future of the running loop for its result or error.
 
-        `work` is done though nobody waits; shield the future where who waits may be cancelled.
+        `work` runs even if nobody waits for it. Shield the future if the waiting task may be cancelled.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
@@ -45,7 +45,7 @@ class WorkerThread:
                 settle = partial(future.set_result, work())
             except BaseException as error:
                 settle = partial(_fail, future, error)
-            with suppress(RuntimeError):  # the loop is closed: nobody waits any more
+            with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
                 loop.call_soon_threadsafe(settle)
 
         self._last = future
@@ -55,4 +55,4 @@ class WorkerThread:
 
 def _fail(future: "asyncio.Future[T]", error: BaseException) -> None:
     future.set_exception(error)
-    future.exception()  # an error that nobody waits for is told by the next call: no need to log it
+    future.exception()  # mark it as retrieved: the next call raises it, so asyncio need not log it

@@ -1,42 +1,45 @@
-"""The subscriber's side of the protocol: which event may be handed to the application next.
+"""The subscriber's side of the protocol: decides which event may be delivered next.
 
-A pure machine. Its inputs are the answers on grants, the batches of stamps of each stamps partition, and the events
-of each event partition, each in the order of its log; the logs may come in any interleaving. Its outputs are effects.
+This is a pure state machine. Its inputs are the records of the grants topic, the batches of each stamps partition and
+the events of each event partition. Each log arrives in order, but the logs may be interleaved in any way. Its outputs
+are effects. In this package, m is `min_subscriptions`, the active set is the set of subscribed topics at the current
+point of delivery, and a clock maps each topic to a topic sequence number.
 
-How it works. A subscription is a chain of sets in force, changed at positions of π (`Switch`). A batch of stamps waits
-until all answers on grants through its end are known (`control_g`), so that the set in force at each of its rows is
-known; then what it says of that set is taken as columns (`Rows`). Stamps alone put events in order (`order`). With
-m = 1 there is one line: a row is in line once
+How it works. A subscription is a chain of topic sets, each starting at a g of the total order (`TopicSetChange`). A
+batch of stamps is held until all responses up to its end are known (`control_g`), which fixes the active set for each
+of its rows. The rows of that set are then extracted as columns (`Rows`). Stamps alone determine the order (`order`).
+With m = 1 there is a single queue, the line. A row joins it when either condition holds:
 
-- every stamps partition of the set is complete through its g: all that comes before it is known; or
-- it has the least g of all that is known, and every entry of another topic X of the set is met by what is in line:
-  LC[X] >= entry. Never `==`: a clock may be past an entry. Entries tell of all that comes before, so nothing does.
+- Every stamps partition of the set is complete up to its g, so all earlier rows are known.
+- It has the smallest known g, and the line satisfies its entry for every other topic X of the set: clock[X] >= entry.
+  The test is never `==`, because a clock may be past an entry. Entries cover all earlier events, so none is missing.
 
-What is delivered next is the front of the line, before the next switch, as far as its events have come: in each event
-partition the next event that is owed must be the first that waits. That costs nothing, since within a partition π
-follows offsets, and makes one offset per partition enough to resume from. Where entries cannot be trusted
-(`Switch.exact` is false) only the first way into the line is open. With m = 2 an event need not wait for what nothing
-puts before it: not for the line, but for its entries, and what is before it in its topic and in its event partition.
+The machine delivers the front of the line, up to the next set change, as far as the events have arrived. In each event
+partition, the next pending event must be the first buffered one. This adds no delay, because the total order follows
+offsets within a partition, and it means that one offset per partition is enough to resume. If entries cannot be trusted
+(`TopicSetChange.exact` is false), only the first condition applies. With m = 2 there is no line: an event waits only
+for its entries and for earlier events of its topic and its partition.
 
-Delivering the front of the line is delivering all that may be delivered: with m = 1 each event's entries hold it back
-until all that is before it in π is delivered, so whatever is behind one that has not come waits for that one.
-tests/subscriber/delivery/test_plain_reference.py compares this step by step with a machine that looks at entries alone.
+Delivering the front of the line delivers everything that may be delivered. With m = 1, an event's entries hold it back
+until all earlier events are delivered, so everything after a missing event has to wait for it.
+tests/subscriber/delivery/test_plain_reference.py compares this step by step with a machine that uses only entries.
 
-Why limits on what is buffered cannot block: let e be the π-least event owed. All events before e in its event
-partition are delivered or discarded, so e is the first that waits there; or it is the next to be read, and then none
-waits and the partition is not paused. In e's stamps partition the rows of earlier batches have a smaller g and are all
-delivered; so e's row is known, or the partition has no waiting row and is not paused. Once known it is in line: its
-entries are met, or, by frontiers, a stamps partition that is not complete through e has no waiting row either. An
-event partition that is seen for the first time waits until all stamps are known through the batch of its first offset,
-which is e's or one before: rows that wait elsewhere have a larger g than e, so what is paused for them has come through
-that batch.
+Why buffer limits cannot deadlock. Let e be the pending event with the smallest g. All earlier events in its partition
+have been delivered or discarded. So either e is the first buffered event there, or it is the next to be read, in which
+case the buffer is empty and the partition is not paused. In e's stamps partition, rows of earlier batches have a
+smaller g and have all been delivered. So either e's row is known, or that partition has no buffered row and is not
+paused. Once the row is known it joins the line: its entries are satisfied or, when ordering by frontiers, any stamps
+partition that is incomplete up to e has no buffered row either. A newly seen event partition waits until all stamps are
+known up to the batch of its first offset, which is e's batch or an earlier one. Rows buffered elsewhere have a larger g
+than e, so any partition paused for them has already reached that batch.
 
-A Kafka topic may be deleted, and created again as another one. What is owed of one that is gone is lost; nothing owed,
-nothing happens. Once stamps are complete through the position at which a topic was retired (`Retired`), whatever of it
-has no stamp will have none: it is forgotten, and the topic's partitions are read no longer than something is owed.
+A Kafka topic may be deleted and recreated with a new id. Pending events of the deleted topic are lost; if there are
+none, nothing happens. Once stamps are complete up to the g at which a topic was retired (`Retired`), its unstamped
+events will never be stamped and are discarded. Its partitions are read only while events are pending.
 
-What was lost before it was stamped has a position of its own (`Skipped`). It comes when all that is owed before that is
-delivered, which frontiers tell, and nothing behind it comes earlier.
+A loss of unstamped records has its own g (`Skipped`). It is reported once the frontiers show that all earlier pending
+events are delivered, and before any later event.
 
-A machine does not get past stamps that are gone. It is halted, and a successor begins where `leap` says.
+A machine cannot continue past deleted stamps. It is halted, and a successor starts at the position that
+`stamp_gap.leap` computes.
 """

@@ -1,4 +1,4 @@
-"""What is delivered and not acknowledged yet, and the place through which all is acknowledged."""
+"""Tracks unacknowledged deliveries and the position up to which everything is acknowledged."""
 
 from collections import deque
 from collections.abc import Mapping
@@ -14,15 +14,16 @@ from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 MAX_UNACKNOWLEDGED = 1_000_000
-"""More than this delivered and not acknowledged means that the application forgot to acknowledge."""
+"""More unacknowledged deliveries than this mean that the application is not calling `ack`."""
 _MOST_UNSETTLED = 10_000
-"""What is acknowledged keeps its stamps in memory until it is settled, and a position may be asked for seldom."""
+"""Acknowledged stamps stay in memory until they are settled, so settle at this count even if nobody needs a position.
+"""
 
 
 class AckTracker:
-    """The set in force, clocks and offsets as far as the application has acknowledged.
+    """The active set, clocks and offsets at the point that the application has acknowledged.
 
-    An acknowledgement is a number until somebody asks for what it means (`settle`).
+    An acknowledgement only stores a number. `settle` turns it into a position when one is needed.
     """
 
     def __init__(self, sets: TopicSets, stamps: Stamps, events: Events) -> None:
@@ -34,30 +35,30 @@ class AckTracker:
         self.delivered = 0
         """The number of the last delivery."""
         self.sequence = 0
-        """The number of the last one that is acknowledged."""
+        """The number of the last acknowledged delivery."""
         self.passed: deque[TopicSetChange] = deque()
-        """The switches among what is not settled."""
+        """The set changes that are not settled yet."""
         self._waiting: deque[Rows | Skipped | TopicSetChange] = deque()
         self._settled = 0
 
     def begin(self, position: Progress) -> None:
-        """Goes on from a position."""
+        """Resume from a saved position."""
         self.generation, self.switched_g, self.g = position.generation, position.switched_g, position.g
         self.topics, self.clock, self.sources = position.topics, dict(position.clock), dict(position.sources)
 
     def count_on(self, delivered: int) -> None:
-        """So many deliveries were another machine's."""
+        """Continue numbering after the `delivered` deliveries of a previous machine."""
         self.delivered = self.sequence = self._settled = delivered
 
     def count(self, item: Rows | Skipped) -> int:
-        """It is delivered now, and waits to be acknowledged; the number of its first. LimitExceeded: too many wait."""
+        """Record deliveries and return the first one's number. Raises LimitExceeded if too many are unacknowledged."""
         first, count = self.delivered + 1, _size(item)
         if self.delivered + count - self.sequence > MAX_UNACKNOWLEDGED:
             raise LimitExceeded(
-                f"{self.delivered - self.sequence} events were delivered and not acknowledged",
-                remedy="Call ack() as events are done",
+                f"Too many unacknowledged events: {self.delivered - self.sequence} were delivered and not acknowledged",
+                remedy="Call ack() as you process events",
             )
-        assert self._settled <= self.sequence <= self.delivered, "what is acknowledged was delivered"
+        assert self._settled <= self.sequence <= self.delivered, "only delivered events can be acknowledged"
         if self.sequence - self._settled > _MOST_UNSETTLED:
             self.settle()
         self.delivered += count
@@ -65,20 +66,20 @@ class AckTracker:
         return first
 
     def switch(self, switch: TopicSetChange) -> None:
-        """Delivery has passed a change."""
+        """Record that delivery has passed a set change."""
         self._waiting.append(switch)
         self.passed.append(switch)
         self.settle()
 
     def acknowledge(self, sequence: int) -> None:
-        """Everything through delivery number `sequence` is done with."""
+        """Acknowledge everything up to delivery number `sequence`."""
         if sequence > self.sequence:
             self.sequence = min(sequence, self.delivered)
         if self.passed:
-            self.settle()  # which topics a change leaves behind depends on what lies ahead of it now
+            self.settle()  # do it now: the topics that a change drops depend on the changes currently ahead
 
     def settle(self) -> None:
-        """Moves the place to what is acknowledged."""
+        """Advance the position to the last acknowledgement."""
         while self._waiting:
             item, count = self._waiting[0], self.sequence - self._settled
             if isinstance(item, TopicSetChange):
@@ -92,10 +93,10 @@ class AckTracker:
             else:
                 self._settle(item)
             self._waiting.popleft()
-        assert self._settled <= self.sequence, "what is settled was acknowledged"
+        assert self._settled <= self.sequence, "only acknowledged events can be settled"
 
     def drop(self, generation: int, g: int) -> None:
-        """What was owed is given up: all is acknowledged, and no set is in force any more since `g`."""
+        """Discard pending events: count everything as acknowledged, with no active set from `g` on."""
         self._waiting.clear()
         self.passed.clear()
         self.sequence = self._settled = self.delivered
@@ -103,9 +104,9 @@ class AckTracker:
         self.topics, self.clock, self.sources = {}, {}, {}
 
     def resume_offsets(self) -> dict[Source, int]:
-        """Per event partition: the oldest record that is not acknowledged, or else how far all stamps are known.
+        """Return each event partition's resume offset: the oldest unacknowledged record, or else the stamped frontier.
 
-        The second keeps the offset of a partition that has no event for us from falling out of retention.
+        Using the frontier keeps the offset within retention for a partition that has no events for this subscriber.
         """
         frontiers = self._stamps.frontiers
         offsets = {}
@@ -119,23 +120,25 @@ class AckTracker:
 
     @property
     def rows(self) -> Rows:
-        """What is delivered and not settled, of what is stamped."""
+        """The stamped rows that are delivered but not settled."""
         return Rows.joined([item for item in self._waiting if isinstance(item, Rows)])
 
     def check_whole(self, g: int, clock: Mapping[int, int]) -> None:
-        """Dear (sequencer/wire/invariants.py): delivery has come to `g`, and of the set in force to this clock."""
+        """Check expensive invariants (sequencer/wire/invariants.py). Delivery has reached `g` and `clock`."""
         assert self._settled <= self.sequence <= self.delivered, "more is settled or acknowledged than was delivered"
         waiting = sum(_size(item) for item in self._waiting if not isinstance(item, TopicSetChange))
-        assert waiting == self.delivered - self._settled, f"{waiting} deliveries wait, and other numbers are counted"
-        assert self.g <= g, f"g {self.g} is acknowledged, and {g} delivered"
-        assert self.clock.keys() == self.topics.keys(), "what is acknowledged has no clock of its own set"
+        assert waiting == self.delivered - self._settled, (
+            f"{waiting} deliveries are unsettled, but the counters disagree"
+        )
+        assert self.g <= g, f"g {self.g} is acknowledged, but only {g} is delivered"
+        assert self.clock.keys() == self.topics.keys(), "the acknowledged clock does not match its topic set"
         changes = [item for item in self._waiting if isinstance(item, TopicSetChange)]
-        assert changes == list(self.passed), "changes that were passed are not those among what waits"
+        assert changes == list(self.passed), "the passed changes differ from the unsettled changes"
         if not changes:
             reached = dict(self.clock)
             for topic, count in counts(self.rows.topic):
                 reached[topic] += count
-            assert reached == dict(clock), f"deliveries have come to {dict(clock)}, and as they wait to {reached}"
+            assert reached == dict(clock), f"the delivered clock is {dict(clock)}, but the rows give {reached}"
 
     def _settle(self, item: Rows | Skipped) -> None:
         self._settled += _size(item)
@@ -165,5 +168,5 @@ class AckTracker:
 
 
 def _size(item: Rows | Skipped) -> int:
-    """How many deliveries it is: of what is lost without a stamp, one for each range that it tells."""
+    """Return the number of deliveries in an item. An unstamped loss counts one per offset range."""
     return len(item) if isinstance(item, Rows) else len(item.lost)

@@ -1,4 +1,4 @@
-"""What the delivery machine wants done; the subscriber library carries it out, in order."""
+"""The effects that the delivery machine returns. The session carries them out in order."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -8,17 +8,18 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.rows import Rows
 
 Tag = Literal["redelivered"]
-"""A former process may have delivered it."""
+"""Marks an event that a previous process may have delivered."""
 
 
 class Deliveries:
-    """Hand these events to the application next, in this order.
+    """Deliver these events to the application next, in this order.
 
-    Event r is row r of `rows`, and number `first + r` of this process's deliveries, those of DeliverLost too: 1, 2, 3 …
-    `handles[r]` came in with it. `sources` are the event partitions by number, `names` the topics by id. What lies
-    through `delivered_through` of π a former process may have delivered. Gates of rows are the clocks that the stamp
-    writes for other topics of the subscription (delta-coded: a topic that is left out has not advanced since the
-    predecessor in this topic).
+    Event r is row r of `rows` and has delivery number `first + r`. Delivery numbers start at 1 and also count
+    DeliverLost. `handles[r]` is the object that was passed in with the event. `sources` lists the event partitions by
+    number and `names` the topics by id. A previous process may have delivered events up to g `delivered_through`.
+
+    A row's gates are its stamp's entries for the subscription's other topics. They are delta-coded: an omitted topic
+    has not advanced since the previous event of the row's topic.
     """
 
     __slots__ = ("delivered_through", "first", "handles", "names", "rows", "sources")
@@ -40,7 +41,7 @@ class Deliveries:
         return len(self.handles)
 
     def part(self, start: int, end: int) -> "Deliveries":
-        """The events from `start` to before `end`."""
+        """Return the events `start:end`."""
         return Deliveries(
             rows=self.rows.part(start, end),
             handles=self.handles[start:end],
@@ -52,12 +53,14 @@ class Deliveries:
 
 
 class PassedOver(NamedTuple):
-    """What a subscriber goes without since its stamps are gone: all that it was owed behind position `after_g`, through
-    the g of the notice.
+    """The events that a subscriber skipped because their stamps were deleted.
 
-    `topics` had events there, or may have. `offsets` says by event partition (Kafka topic, its id, partition) the first
-    and the last offset between which those lie, among others maybe; of a topic that was deleted since, or has left
-    the subscription, the last may be None, and a partition that had no event before may be missing.
+    Attributes:
+        after_g: All pending events after this global sequence number, up to the `g` of the Lost, were skipped.
+        topics: The topics that had, or may have had, events in that range.
+        offsets: For each event partition (Kafka topic, topic id, partition), the first and last offset of a range that
+            contains the skipped events, and possibly others. The last offset may be None if the topic has been deleted
+            or unsubscribed since. A partition that had no earlier event may be missing.
     """
 
     after_g: int
@@ -66,11 +69,11 @@ class PassedOver(NamedTuple):
 
 
 class DeliverLost(NamedTuple):
-    """Tell the application next that at this place of the order offsets `begin` to before `end` are lost.
+    """Report next that offsets `begin:end` are lost at this point of the order.
 
-    One event that was stamped and that Kafka has no longer: number `n` of its pub/sub topic. Or what was never stamped:
-    then `n` is 0, and `topic` is None where these may have been events of any pub/sub topic. Reading went on at
-    `found`, which is GONE where the Kafka topic itself is not there any more. Or stamps, with what is `passed_over`.
+    For a stamped event that Kafka has deleted, `n` is its topic sequence number. For records that were never stamped,
+    `n` is 0, and `topic` is None if they could belong to any pub/sub topic. For lost stamps, `passed_over` is set.
+    `found` is the offset at which reading resumed, or GONE if the Kafka topic was deleted.
     """
 
     topic: str | None
@@ -87,7 +90,7 @@ class DeliverLost(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class ReadEvents:
-    """Read this event partition from `offset` on, and forget records of it that are still on their way."""
+    """Read this event partition from `offset`, and discard any of its records that are still in flight."""
 
     source: Source
     offset: int
@@ -95,28 +98,28 @@ class ReadEvents:
 
 @dataclass(frozen=True, kw_only=True)
 class StopEvents:
-    """No topic of the subscription needs this event partition any longer."""
+    """Stop reading this event partition: no subscribed topic needs it."""
 
     source: Source
 
 
 @dataclass(frozen=True, kw_only=True)
 class PauseEvents:
-    """Enough events of this partition wait."""
+    """Pause this event partition: its buffer is full."""
 
     source: Source
 
 
 @dataclass(frozen=True, kw_only=True)
 class ResumeEvents:
-    """There is room again for events of this partition."""
+    """Resume this event partition: its buffer has space again."""
 
     source: Source
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReadStamps:
-    """Read this stamps partition from `offset` on, with a fresh assembler."""
+    """Read this stamps partition from `offset`, with a new assembler."""
 
     partition: int
     offset: int
@@ -124,35 +127,35 @@ class ReadStamps:
 
 @dataclass(frozen=True, kw_only=True)
 class RereadStamps:
-    """Read this stamps partition from the first record on that Kafka has by now, with a fresh assembler."""
+    """Read this stamps partition from its current start offset, with a new assembler."""
 
     partition: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class StopStamps:
-    """No topic of the subscription has its stamps here any longer."""
+    """Stop reading this stamps partition: no subscribed topic has stamps in it."""
 
     partition: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class PauseStamps:
-    """Enough stamps of this partition wait."""
+    """Pause this stamps partition: its buffer is full."""
 
     partition: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class ResumeStamps:
-    """There is room again for stamps of this partition."""
+    """Resume this stamps partition: its buffer has space again."""
 
     partition: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Granted:
-    """The request of this process took effect at `g`: it holds the id now, and delivery may begin or go on."""
+    """This process's request took effect at `g`. It holds the id, and delivery may start or continue."""
 
     generation: int
     g: int
@@ -161,7 +164,7 @@ class Granted:
 
 @dataclass(frozen=True, kw_only=True)
 class Switched:
-    """Everything of the former set through `g` is delivered; from here on `topics` is the set in force."""
+    """All events of the previous set up to `g` are delivered, and `topics` is now the active set."""
 
     g: int
     topics: tuple[str, ...]
@@ -169,7 +172,7 @@ class Switched:
 
 @dataclass(frozen=True, kw_only=True)
 class Finished:
-    """The subscription is over, and all that it was owed is delivered. `reason`: "unsubscribed" or "expired"."""
+    """The subscription has ended and all its events are delivered. `reason` is "unsubscribed" or "expired"."""
 
     g: int
     reason: str
@@ -186,5 +189,5 @@ Reads = (
     | PauseStamps
     | ResumeStamps
 )
-"""What is to be read, and what not."""
+"""The effects that control reading."""
 Effect = Deliveries | DeliverLost | Reads | Granted | Switched | Finished

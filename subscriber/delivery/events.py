@@ -1,4 +1,4 @@
-"""The event partitions: which are read from where, what of them has come and waits for its turn, what is owed."""
+"""Tracks the event partitions: where each is read, its buffered events, and its pending stamped offsets."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -25,22 +25,25 @@ from totalorder.subscriber.delivery.topic_sets import TopicSets
 Ints = npt.NDArray[np.int64]
 Bools = npt.NDArray[np.bool_]
 GONE = 2**63 - 1
-"""Behind all offsets: of a topic that Kafka has no longer, nothing is left below."""
+"""Greater than any offset. Used as the start offset of a deleted topic."""
 NOT_YET, LOST, HERE = 0, 1, 2
-"""Of a stamped event: it has not come, or not all before it; Kafka has it no longer; it is the next of its partition.
-That it is the next holds where all before it are delivered."""
+"""The status of a stamped event.
+
+NOT_YET: it, or an earlier event, has not arrived. LOST: Kafka has deleted it. HERE: it is the next event of its
+partition once all earlier ones are delivered.
+"""
 _UNKNOWN = -1
 _OFFSET_TOPIC_G = [4, 0, 2]
-"""Lines of Rows.table."""
+"""Row indexes into Rows.table."""
 NONE: Ints = np.zeros((3, 0), dtype=np.int64)
-"""No offsets, topic ids and g."""
+"""An empty table of offsets, topic ids and g."""
 
 
 class EventBlock(NamedTuple):
-    """Records of one event partition in the order of its log, as columns.
+    """Records of one event partition in log order, as columns.
 
-    `topics` are pub/sub topics, None where one cannot be told; `crcs` are crc32 of the values; `handles` come out again
-    with the deliveries.
+    `topics` are the pub/sub topics, with None for a record that has none. `crcs` are the crc32 of the values. `handles`
+    are opaque objects that are returned with the deliveries.
     """
 
     offsets: Sequence[int]
@@ -51,7 +54,7 @@ class EventBlock(NamedTuple):
 
 @dataclass(eq=False)
 class EventPartition:
-    """State of one that is read. Nothing that is owed lies below `delivered_to`."""
+    """The state of an event partition being read. No pending event lies below `delivered_to`."""
 
     source: Source
     read_from: int
@@ -59,63 +62,65 @@ class EventPartition:
     owed: PendingOffsets
     delivered_to: int = 0
     ready_batch: int = 0
-    """0, or the batch through which all stamps must be known before the first offset to read is certain."""
+    """If not 0, the first offset to read is certain only once all stamps up to this batch are known."""
     paused: bool = False
     closed: bool = False
-    """Whether nothing more of it will be stamped."""
+    """Whether the partition will get no more stamps."""
     held: Ints = field(default_factory=lambda: np.zeros((3, 0), np.int64))
-    """Offset, topic id and crc32 of each event that waits for its turn, in the order of offsets."""
+    """The offset, topic id and crc32 of each buffered event, in offset order."""
     handles: list[object] = field(default_factory=list)
 
     def hold(self, held: Ints, handles: list[object]) -> None:
-        """More events wait."""
-        assert held.shape[1] == len(handles), "each event that waits has its handle"
+        """Append events to the buffer."""
+        assert held.shape[1] == len(handles), "each buffered event must have a handle"
         rises = not self.handles or held[0, 0] > self.held[0, -1]
-        assert rises, f"{source_name(self.source)} holds offsets that do not rise"
+        assert rises, f"the buffered offsets of {source_name(self.source)} do not increase"
         self.held = np.concatenate((self.held, held), axis=1) if self.handles else held
         self.handles += handles
 
     def keep(self, wanted: Bools) -> None:
-        """The other ones that wait are not wanted."""
+        """Discard the buffered events that are not `wanted`."""
         if not wanted.all():
             self.held = self.held[:, wanted]
             self.handles = [self.handles[at] for at in np.flatnonzero(wanted).tolist()]
 
     def release(self, count: int) -> list[object]:
-        """The first ones wait no longer."""
-        assert count <= len(self.handles), f"{count} events of {source_name(self.source)} are let go, and fewer wait"
+        """Remove the first `count` buffered events and return their handles."""
+        assert count <= len(self.handles), (
+            f"{count} events of {source_name(self.source)} are released, but fewer are buffered"
+        )
         released, self.handles = self.handles[:count], self.handles[count:]
         self.held = self.held[:, count:]
         return released
 
     def check_whole(self, max_buffered: int) -> None:
-        """Dear (sequencer/wire/invariants.py)."""
+        """Check expensive invariants (sequencer/wire/invariants.py)."""
         name, offsets = source_name(self.source), self.held[0]
-        assert self.held.shape == (3, len(self.handles)), f"{name} holds other events than it has handles of"
-        assert (offsets[1:] > offsets[:-1]).all(), f"{name} holds offsets that do not rise"
-        assert not len(offsets) or offsets[-1] < self.received_to, f"{name} holds what has not come"
-        assert len(offsets) < max_buffered or self.paused, f"{name} holds {len(offsets)} events, and is not paused"
-        assert not self.paused or len(offsets) > max_buffered // 2, f"{name} is paused for {len(offsets)} events"
+        assert self.held.shape == (3, len(self.handles)), f"{name} has different numbers of events and handles"
+        assert (offsets[1:] > offsets[:-1]).all(), f"the buffered offsets of {name} do not increase"
+        assert not len(offsets) or offsets[-1] < self.received_to, f"{name} buffers an offset that has not arrived"
+        assert len(offsets) < max_buffered or self.paused, f"{name} buffers {len(offsets)} events but is not paused"
+        assert not self.paused or len(offsets) > max_buffered // 2, f"{name} is paused with only {len(offsets)} events"
         self.owed.check_whole()
 
     def found_behind(self, offset: int) -> int:
-        """Where reading went on behind an offset that is lost, as far as that is known; GONE where its topic is."""
+        """Return the known offset at which reading resumed after a lost one, or GONE if the topic was deleted."""
         at = int(np.searchsorted(self.held[0], offset))
         return int(self.held[0, at]) if at < len(self.handles) else self.received_to
 
     def statuses(self, offsets: Ints) -> npt.NDArray[np.int8]:
-        """NOT_YET, LOST or HERE for each of the offsets that are owed next."""
+        """Return NOT_YET, LOST or HERE for each of the next pending offsets."""
         if self.ready_batch or not (self.handles or offsets[0] < self.received_to):
             return np.zeros(len(offsets), dtype=np.int8)
         held = self.held[0]
         same = min(len(held), len(offsets))
         if np.array_equal(held[:same], offsets[:same]):
-            # All that wait are next, as where nothing is missing: what is owed behind them is lost, or has not come.
+            # The common case: the buffer matches the next offsets. Any further offset is lost or has not arrived.
             behind = np.where(offsets[same:] < self.received_to, LOST, NOT_YET)
             return np.concatenate((np.full(same, HERE), behind)).astype(np.int8)
         at = np.searchsorted(held, offsets)
         here = held.take(at, mode="clip") == offsets
-        # One that waits without a stamp lets nothing pass: only those before, that are taken too, may lie before it.
+        # A buffered event without a stamp blocks later ones: only events taken in this call may precede an offset.
         is_next = at == np.cumsum(here) - here
         known = is_next & (here | (offsets < self.received_to))
         return np.where(known, np.where(here, HERE, LOST), NOT_YET).astype(np.int8)
@@ -124,7 +129,7 @@ class EventPartition:
 class Events:
     """All event partitions that the subscription has read, by number.
 
-    `effects` takes what is to be done, `contradicts` makes the error for what cannot be.
+    Read effects are appended to `effects`, and `contradicts` builds the error for inconsistent input.
     """
 
     def __init__(
@@ -139,24 +144,24 @@ class Events:
         self._sets, self._effects, self._stamps, self._contradicts = sets, effects, stamps, contradicts
         self._max_buffered = max_buffered
         self.sources: list[Source] = []
-        """By number, for as long as the machine lives."""
+        """The partitions by number. Numbers are stable for the life of the machine."""
         self.owed: list[PendingOffsets] = []
-        """By number: what is stamped and not acknowledged, also of those that are read no longer."""
+        """The stamped, unacknowledged offsets by partition number, including partitions that are no longer read."""
         self._numbers: dict[Source, int] = {}
         self.read: dict[Source, EventPartition] = {}
-        """Those that are read."""
+        """The partitions being read."""
         self._unready: set[Source] = set()
         self._retiring: dict[KafkaTopic, int] = {}
-        """By topic the position behind which none of it is stamped, until all stamps through there are known."""
+        """The g at which each topic was retired, kept until all stamps up to it are known."""
         self.closed: set[Source] = set()
-        """Those of which all is delivered that will ever be stamped."""
+        """Partitions whose stamped events are all delivered and that will get no more stamps."""
         self.repeated = 0
-        """How many records came once more, and were dropped."""
+        """The number of duplicate records dropped."""
         self._skipped: dict[Source, list[tuple[int, int]]] = {}
-        """Offsets that were never stamped, and never will be."""
+        """Offset ranges that were never stamped and never will be."""
 
     def number(self, source: Source) -> int:
-        """The number of an event partition."""
+        """Return an event partition's number, assigning one if it is new."""
         number = self._numbers.get(source)
         if number is None:
             number = self._numbers[source] = len(self.sources)
@@ -166,23 +171,23 @@ class Events:
 
     @property
     def held(self) -> int:
-        """How many events wait."""
+        """The number of buffered events."""
         return sum(len(state.handles) for state in self.read.values())
 
     @property
     def heads(self) -> list[object]:
-        """The handle of the first event that waits, of each partition that has one."""
+        """The handle of the first buffered event of each partition that has one."""
         return [state.handles[0] for state in self.read.values() if state.handles]
 
     def oldest_owed(self, source: Source) -> int | None:
-        """The first offset that is stamped and not acknowledged."""
+        """Return the first stamped offset that is not acknowledged."""
         number = self._numbers.get(source)
         return None if number is None else self.owed[number].oldest
 
-    # --- what is read -------------------------------------------------------------------------------------------------
+    # --- reading ------------------------------------------------------------------------------------------------------
 
     def begin(self, source: Source, offset: int) -> EventPartition:
-        """Reads an event partition from an offset on, anew if it was read before."""
+        """Read an event partition from `offset`, discarding its buffer if it was already being read."""
         state = self.read.get(source)
         if state is None:
             state = EventPartition(source, offset, offset, self.owed[self.number(source)])
@@ -195,16 +200,16 @@ class Events:
         return state
 
     def join(self, source: Source, offset: int, *, again: bool) -> None:
-        """A set is ahead whose events lie from `offset` on; `again` where topics join it."""
+        """Prepare for an upcoming set whose events start at `offset`. `again` is true if the set adds topics."""
         state = self.read.get(source)
         if state is None:
             self.begin(source, offset)
         elif self._sets.topic_by != "topic" and again and offset < state.received_to:
-            # Events of the new topics were let pass when they were read.
+            # Events of the new topics were discarded when they were first read.
             self.begin(source, min(offset, int(state.held[0, 0])) if state.handles else offset)
 
     def forget_dropped(self) -> None:
-        """Stops reading what no set needs any more."""
+        """Stop reading partitions that no set needs."""
         if self._sets.topic_by == "topic":
             for source in [source for source in self.read if source.topic not in self._sets.ids]:
                 self._stop(source)
@@ -222,7 +227,7 @@ class Events:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def take(self, source: Source, block: EventBlock) -> bool:
-        """The next records of a partition; False when none of them was awaited."""
+        """Buffer a partition's next records. Returns False if none was expected."""
         state = self.read.get(source)
         if state is None or not block.offsets:
             return False
@@ -250,14 +255,14 @@ class Events:
         return True
 
     def _ids(self, topics: Sequence[str | None]) -> int | list[int]:
-        """Topic ids: one for all where all are of one topic, as where Kafka topics name them."""
+        """Return the topic ids, or a single id if all records have the same topic, as with `topic_by="topic"`."""
         ids = self._sets.ids
         if topics.count(topics[0]) == len(topics):
             return _UNKNOWN if topics[0] is None else ids.get(topics[0], _UNKNOWN)
         return [_UNKNOWN if topic is None else ids.get(topic, _UNKNOWN) for topic in topics]
 
     def gone(self, source: Source, offset: int) -> bool:
-        """Kafka has nothing below `offset` of a partition any longer; False when that is nothing new."""
+        """Record that Kafka has deleted a partition's records below `offset`. Returns False if that changes nothing."""
         state = self.read.get(source)
         if state is None or offset <= state.received_to:
             return False
@@ -265,7 +270,7 @@ class Events:
         return True
 
     def _wanted(self, held: Ints, state: EventPartition) -> Bools:
-        """Which events are, or may turn out to be, some that a set of the chain is owed."""
+        """Return which events belong, or may turn out to belong, to the active set or an upcoming one."""
         offsets, ids = held[0], held[1]
         wanted: Bools = among(ids, self._sets.topics) & (offsets >= state.delivered_to)
         for switch in self._sets.switches:
@@ -276,7 +281,7 @@ class Events:
         return wanted
 
     def _check_unwanted(self, state: EventPartition, offsets: Ints, topics: list[str | None]) -> None:
-        """None of them may be stamped as one that is owed."""
+        """Raise Contradiction if a discarded event has a pending stamp."""
         wrong = np.flatnonzero(state.owed.has(offsets))
         if len(wrong):
             offset = int(offsets[wrong[0]])
@@ -284,30 +289,30 @@ class Events:
 
     def _mistaken(self, state: EventPartition, offset: int, stamped: int, topic: str | None) -> Contradiction:
         return self._contradicts(
-            f"{place(state.source, offset)} is stamped as an event of {self._sets.names[stamped]!r}, and by "
-            f"topic_by={self._sets.topic_by!r} it is one of {topic!r}"
+            f"{place(state.source, offset)} is stamped as an event of {self._sets.names[stamped]!r}, but by "
+            f"topic_by={self._sets.topic_by!r} it belongs to {topic!r}"
         )
 
     def check_first(self, state: EventPartition) -> None:
-        """Contradiction where the first event that waits has no stamp, and will have none."""
+        """Raise Contradiction if the first buffered event has no stamp and can no longer get one."""
         if not state.handles:
             return
         offset, topic = int(state.held[0, 0]), int(state.held[1, 0])
         if state.owed.next == offset or topic not in self._sets.topics:
             return
         if any(topic not in switch.topics for switch in self._sets.switches):
-            return  # it may lie behind the position where its topic is dropped
+            return  # it may come after the change that drops its topic
         part = self._stamps.holding(topic)
         if part.frontier.get(state.source, 0) > offset and not state.owed.has(np.array([offset]))[0]:
             raise self._contradicts(
                 f"{place(state.source, offset)} of topic {self._sets.names[topic]!r} has no stamp, though "
-                f"{part.name} is complete through offset {part.frontier[state.source] - 1} of it"
+                f"{part.name} is complete through offset {part.frontier[state.source] - 1} of that partition"
             )
 
     # --- stamps -------------------------------------------------------------------------------------------------------
 
     def owe(self, rows: Rows, batch: int) -> None:
-        """Sees to it that the events that rows of a batch stamp are read."""
+        """Mark the events of a batch's rows as pending, and make sure that their partitions are read."""
         for number, at in groups(rows.source):
             self._owe(self.sources[number], number, rows.table[_OFFSET_TOPIC_G][:, at], batch)
 
@@ -319,30 +324,30 @@ class Events:
             raise self._contradicts(
                 f"{place(source, offset)} is stamped twice, as g {g} and {other}"
                 if offset == behind
-                else f"{place(source, offset)} is stamped as g {g}, and {place(source, behind)} as g {other}"
+                else f"{place(source, offset)} is stamped as g {g}, but {place(source, behind)} as g {other}"
             )
         skipped = np.flatnonzero(self._is_skipped(source, offsets))
         if len(skipped):
             offset, _, g = stamped[:, skipped[0]].tolist()
-            raise self._contradicts(f"{place(source, offset)} is stamped, as g {g}, and was told as lost before that")
+            raise self._contradicts(f"{place(source, offset)} is stamped as g {g}, but was already reported as lost")
         state, first = self.read.get(source), int(offsets[0])
         if state is None:
             state = self.begin(source, first)
         elif first < state.delivered_to:
             raise self._contradicts(
-                f"{place(source, first)} is stamped after {state.delivered_to - 1}, which has passed"
+                f"{place(source, first)} is stamped after delivery has passed offset {state.delivered_to - 1}"
             )
         elif first < state.read_from:
             self.begin(source, first)
         else:
             return
-        # Other stamps partitions may still name a smaller offset, in this batch or one before: not in a later one, for
-        # which a partition may be paused until what is owed of this batch is delivered.
+        # Another stamps partition may still name a smaller offset in this batch or an earlier one. Do not wait for
+        # later batches: a partition may be paused until this batch's pending events are delivered.
         state.ready_batch = batch
         self._unready.add(source)
 
     def frontier_moved(self, through_batch: int, through_g: int) -> None:
-        """All stamps are known through a batch, which ends at a position of π."""
+        """Record that all stamps are known up to batch `through_batch`, which ends at `through_g`."""
         for source in [source for source in self._unready if self.read[source].ready_batch <= through_batch]:
             self._unready.discard(source)
             self.read[source].ready_batch = 0
@@ -350,26 +355,26 @@ class Events:
         for state in self.read.values():
             self.check_first(state)
 
-    # --- what comes out -----------------------------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------------------------------
 
     def has_come(self, number: int, offset: int) -> bool:
-        """Whether an event that is owed of a partition, by its number, may be HERE or LOST: a quick look."""
+        """Check cheaply whether a pending event of partition `number` may be HERE or LOST."""
         state = self.read[self.sources[number]]
         return not state.ready_batch and (offset < state.received_to)
 
     def statuses(self, rows: Rows) -> npt.NDArray[np.int8]:
-        """NOT_YET, LOST or HERE of the events that rows in the order of g stamp, the next ones of their partitions."""
+        """Return NOT_YET, LOST or HERE for each row. Rows must be in g order and next in their partitions."""
         found = np.zeros(len(rows), dtype=np.int8)
         for number, at in groups(rows.source):
             state, offsets = self.read[self.sources[number]], rows.offset[at]
-            assert np.array_equal(state.owed.pending[0, : len(offsets)], offsets), "π follows offsets in a partition"
+            assert np.array_equal(state.owed.pending[0, : len(offsets)], offsets), "g order must follow offset order"
             found[at] = state.statuses(offsets)
         return found
 
     def release(self, rows: Rows, here: Bools) -> tuple[list[object], list[EventPartition]]:
-        """The events of rows, where they are `here`, are delivered now.
+        """Mark rows as delivered. `here` is true for those whose events have arrived.
 
-        Returns their handles, None where lost, and the partitions that they were of, which `go_on` then.
+        Returns the handles, with None for lost events, and the affected partitions, which the caller passes to `go_on`.
         """
         found = np.full(len(rows), None, dtype=object)
         states = []
@@ -379,7 +384,7 @@ class Events:
             came = places[here[at]]
             self._check(rows, came, state)
             before, state.delivered_to = state.delivered_to, int(rows.offset[places[-1]]) + 1
-            assert before < state.delivered_to, f"{source_name(state.source)} is delivered again from {before} on"
+            assert before < state.delivered_to, f"{source_name(state.source)} is delivered again below offset {before}"
             state.owed.deliver(len(places))
             handles = state.release(len(came))
             states.append(state)
@@ -389,14 +394,14 @@ class Events:
         return found.tolist(), states
 
     def go_on(self, states: list[EventPartition]) -> None:
-        """Something of these partitions is delivered."""
+        """Check, resume or stop partitions after some of their events were delivered."""
         for state in states:
             self.check_first(state)
             self._resume(state)
             self._stop_closed(state)
 
     def _check(self, rows: Rows, came: Ints, state: EventPartition) -> None:
-        """The first events that wait are those that the rows stamp."""
+        """Raise Contradiction unless the first buffered events match the rows' topics and checksums."""
         held = state.held[:, : len(came)]
         wrong = np.flatnonzero(held[1] != rows.topic[came])
         if len(wrong):
@@ -406,19 +411,17 @@ class Events:
         if len(wrong):
             offset, crc, stamped = int(held[0, wrong[0]]), int(held[2, wrong[0]]), int(rows.crc[came[wrong[0]]])
             raise self._contradicts(
-                f"{place(state.source, offset)} has a value with crc32 {crc:08x}; its stamp says {stamped:08x}"
+                f"{place(state.source, offset)} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}"
             )
 
     def found_behind(self, number: int, offset: int) -> int:
-        """The same of a partition by its number."""
+        """Call EventPartition.found_behind for partition `number`."""
         return self.read[self.sources[number]].found_behind(offset)
 
-    # --- sets that change, topics that leave --------------------------------------------------------------------------
+    # --- set changes and retired topics -------------------------------------------------------------------------------
 
     def switched(self, g: int, next_offsets: Mapping[Source, int]) -> None:
-        """Another set is in force from `g` on: what lies before it has passed, all of topics that were retired by then
-        too.
-        """
+        """Apply a set change at `g`: discard earlier events, and all events of topics retired by then."""
         for source, state in list(self.read.items()):
             state.delivered_to = max(state.delivered_to, next_offsets.get(source, 0))
             state.closed |= self._retiring.get(source.kafka_topic, g + 1) <= g
@@ -427,11 +430,11 @@ class Events:
             self._stop_closed(state)
 
     def retire(self, topic: KafkaTopic, g: int) -> None:
-        """Nothing of a topic is stamped behind `g`."""
+        """Record that a topic has no stamps after `g`."""
         self._retiring[topic] = g
 
     def _close_retired(self, through: int) -> None:
-        """Forgets what has no stamp of topics of which nothing more will be stamped."""
+        """Discard the unstamped events of topics that were retired at or before g `through`."""
         over = {topic for topic, g in self._retiring.items() if g <= through}
         if not over:
             return
@@ -444,13 +447,13 @@ class Events:
             self._stop_closed(state)
 
     def _stop_closed(self, state: EventPartition) -> None:
-        """Reads a partition no longer of which all is delivered that will ever be stamped."""
+        """Stop reading a closed partition once all its stamped events are delivered."""
         if state.closed and state.owed.next is None:
             self._stop(state.source)
             self.closed.add(state.source)
 
     def skip(self, answer: Skipped) -> bool:
-        """What was lost before it was stamped is never stamped; False for a repetition."""
+        """Record offsets that were lost before stamping and will never be stamped. Returns False for a duplicate."""
         for source, begin, end in ranges(answer):
             if (begin, end) in self._skipped.setdefault(source, []):
                 return False
@@ -462,23 +465,23 @@ class Events:
         return True
 
     def check_whole(self, rows: Rows) -> None:
-        """Dear (sequencer/wire/invariants.py): rows are those that are in the order and not delivered."""
+        """Check expensive invariants (sequencer/wire/invariants.py). `rows` are the queued, undelivered rows."""
         in_order = by_source(rows)
         for number, (source, owed) in enumerate(zip(self.sources, self.owed, strict=True)):
             name, state = source_name(source), self.read.get(source)
             stamped = in_order.get(number, NONE)
             stamped = stamped[:, np.argsort(stamped[0], kind="stable")]
-            assert np.array_equal(stamped, owed.pending), f"what is in the order of {name} is not what is owed of it"
-            assert state is not None or owed.next is None, f"{name} owes an event and is not read"
-            assert state is None or state.owed is owed, f"{name} owes two things"
+            assert np.array_equal(stamped, owed.pending), f"the queued rows of {name} differ from its pending events"
+            assert state is not None or owed.next is None, f"{name} has a pending event but is not read"
+            assert state is None or state.owed is owed, f"{name} has two tables of pending events"
         for source, state in self.read.items():
             name = source_name(source)
             state.check_whole(self._max_buffered)
-            assert self._wanted(state.held, state).all(), f"{name} holds an event that no set wants"
+            assert self._wanted(state.held, state).all(), f"{name} buffers an event that no set needs"
             first = state.owed.next
-            assert first is None or first >= state.delivered_to, f"{name} owes what lies before its deliveries"
-            assert (source in self._unready) == (state.ready_batch > 0), f"{name} waits for a batch, or does not"
-        assert self._unready <= self.read.keys(), "what is not read waits for a batch"
+            assert first is None or first >= state.delivered_to, f"{name} has a pending event before its deliveries"
+            assert (source in self._unready) == (state.ready_batch > 0), f"{name} disagrees with the unready set"
+        assert self._unready <= self.read.keys(), "a partition that is not read waits for a batch"
 
     def _is_skipped(self, source: Source, offsets: Ints) -> Bools:
         found = np.zeros(len(offsets), dtype=np.bool_)
@@ -488,20 +491,20 @@ class Events:
 
 
 def by_source(rows: Rows) -> dict[int, Ints]:
-    """By event partition's number the offsets, topic ids and g of rows."""
+    """Return the offsets, topic ids and g of rows, grouped by event partition number."""
     return {number: rows.table[_OFFSET_TOPIC_G][:, at] for number, at in groups(rows.source)} if len(rows) else {}
 
 
 def ranges(answer: Skipped) -> list[tuple[Source, int, int]]:
-    """What was lost, at most one range."""
+    """Return the lost offset ranges of a response; there is at most one."""
     return [(Source(answer.topic, answer.topic_id, part), begin, end) for part, (begin, end) in answer.lost.items()]
 
 
 def place(source: Source, offset: int) -> str:
-    """An offset of an event partition, for messages."""
+    """Format an offset of an event partition, for messages."""
     return f"{source_name(source)}@{offset}"
 
 
 def source_name(source: Source) -> str:
-    """An event partition, for messages."""
+    """Format an event partition, for messages."""
     return f"{source.topic}[{source.partition}]"

@@ -1,4 +1,4 @@
-"""The machine that joins what is known of sets, stamps and events, and says what is delivered next."""
+"""The delivery machine: combines topic sets, stamps and events, and decides what is delivered next."""
 
 from bisect import insort
 from collections import deque
@@ -36,12 +36,12 @@ from totalorder.subscriber.delivery.waits import Wait, waits
 
 Ints = npt.NDArray[np.int64]
 _NEVER = 2**63 - 1
-"""Behind all positions of π."""
+"""Greater than any global sequence number."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class BufferSizes:
-    """What a machine holds at the moment."""
+    """The current sizes of a machine's buffers."""
 
     events: int
     stamps: int
@@ -50,14 +50,14 @@ class BufferSizes:
 
 
 class DeliveryMachine:
-    """The machine of one process of a subscriber id. After an error it must not be used any more.
+    """The delivery state of one process of a subscriber id. It must not be used after an error.
 
-    `nonce` tells the process's own answers from others'. `position` is where to go on; without one it begins at the
-    first grant of its own. `delivered_through`: a former process may have delivered events up to this g that come
-    again. What Kafka has no longer is told in its place (DeliverLost); with m = 2 nothing says what that place is to
-    others, and nobody may go on behind it.
-    `max_buffered` events per event partition and `max_waiting` stamps per stamps partition are held before the
-    partition is paused.
+    `nonce` identifies the responses to this process. `position` is where to resume; without it, the machine starts at
+    this process's first grant. A previous process may have delivered events up to g `delivered_through`. A partition is
+    paused when it buffers `max_buffered` events or `max_waiting` stamps.
+
+    A deleted event is reported in its place as DeliverLost. With m = 2, subscribers may disagree on that place, so the
+    caller must not continue after it.
     """
 
     def __init__(
@@ -85,12 +85,12 @@ class DeliveryMachine:
         self._acked = AckTracker(self._sets, self._stamps, self._events)
         self._order: Order = Line({})
         self._notices: deque[Skipped] = deque()
-        """What was lost before it was stamped, from the place on that delivery has reached."""
+        """The losses of unstamped records that delivery has not reached yet."""
         self._of_topics: list[Retired | Skipped] = []
-        """What a successor must know."""
+        """The responses that a successor must replay."""
         self._hole: Hole | None = None
         self._former: DeliveryMachine | None = None
-        """The one before a leap, which has the position until all through the notice of the leap is acknowledged."""
+        """The machine from before a stamp gap. It provides the position until the gap's notice is acknowledged."""
         self._former_through = 0
         self._limits = {"max_buffered": max_buffered, "max_waiting": max_waiting}
         if position is not None:
@@ -99,11 +99,11 @@ class DeliveryMachine:
     # --- inputs -------------------------------------------------------------------------------------------------------
 
     def start(self) -> list[Effect]:
-        """What must be read from the position that the machine was made with; nothing without one."""
+        """Return the read effects for the initial position, or none if there is no position."""
         return self._flush()
 
     def answer(self, answer: Answer) -> list[Effect]:
-        """The next record of grants. Fenced when another process has taken the id over."""
+        """Process the next grants record. Raises Fenced if another process has taken over the id."""
         self._answers_g = max(self._answers_g, answer.g)
         if self._former is not None:
             self._former.answer(answer)
@@ -115,18 +115,19 @@ class DeliveryMachine:
             self._events.retire(KafkaTopic(answer.topic, answer.topic_id), answer.g)
         elif isinstance(answer, Skipped) and self._events.skip(answer) and not self._over and answer.lost:
             self._require_ahead(answer)
-            insort(self._notices, answer, key=lambda notice: notice.g)  # compaction may have left only a late copy
+            # Compaction may have left only a stale duplicate.
+            insort(self._notices, answer, key=lambda notice: notice.g)
         self._advance()
         return self._flush()
 
     def gap(self, *, is_open: bool) -> list[Effect]:
-        """While a gap in grants is open answers may come in any order, and nothing moves on."""
+        """Open or close a gap in grants. While it is open, responses may arrive in any order and delivery waits."""
         self._has_gap = is_open
         self._advance()
         return self._flush()
 
     def stamped(self, batch: StampedBatch, *, offset: int, next_offset: int) -> list[Effect]:
-        """The next complete batch of its stamps partition; its parts lie in the log from `offset` to `next_offset`."""
+        """Process the next complete batch of a stamps partition. Its parts lie within `offset:next_offset`."""
         part = self._stamps.parts.get(batch.partition)
         if self._over or part is None or not part.reading:
             return []
@@ -137,22 +138,22 @@ class DeliveryMachine:
         return self._flush()
 
     def events(self, source: Source, block: EventBlock) -> list[Effect]:
-        """The next records of an event partition."""
+        """Process the next records of an event partition."""
         if not self._over and self._events.take(source, block):
             self._advance()
         return self._flush()
 
     def gone(self, source: Source, offset: int) -> list[Effect]:
-        """Kafka has nothing below `offset` of an event partition any longer; the next record lies there or behind.
+        """Process the deletion of an event partition's records below `offset`.
 
-        With `GONE` its topic is not there any more, or is another one under the same name.
+        `GONE` means that the topic was deleted or recreated.
         """
         if not self._over and self._events.gone(source, offset):
             self._advance()
         return self._flush()
 
     def acknowledge(self, sequence: int) -> None:
-        """Everything through delivery number `sequence` is done with."""
+        """Acknowledge everything up to delivery number `sequence`."""
         self._acked.acknowledge(sequence)
         if self._former is not None:
             self._former.acknowledge(sequence)
@@ -160,7 +161,7 @@ class DeliveryMachine:
                 self._former = None
 
     def drop(self) -> None:
-        """Delivers nothing more: what was owed is given up, and the position is the end of the chain."""
+        """Stop delivering, discard all pending events and move the position to the last known set change."""
         self._over = self._dropped = True
         self._former = None
         self._sets.switches.clear()
@@ -168,25 +169,25 @@ class DeliveryMachine:
         self._order = Line({})
         self._acked.drop(self._sets.generation, self._sets.chain_g)
 
-    # --- stamps that are gone -----------------------------------------------------------------------------------------
+    # --- deleted stamps -----------------------------------------------------------------------------------------------
 
     def halt(self, hole: Hole) -> None:
-        """From now on it takes answers and acknowledgements alone, and wants nothing read."""
-        assert self.follows_order, "with m = 2 nothing says what lies before a place"
+        """Halt at a stamp gap. From now on, accept only responses and acknowledgements, and request no reads."""
+        assert self.follows_order, "a stamp gap cannot be skipped with min_subscriptions = 2"
         self._hole = hole
 
     @property
     def is_halted(self) -> bool:
-        """Whether something is owed yet, and it takes a `successor` to deliver that."""
+        """Whether events are still pending and only a `successor` can deliver them."""
         return self._hole is not None and not self._over
 
     @property
     def changes(self) -> tuple[TopicSetChange, ...]:
-        """Those that lie ahead of delivery."""
+        """The set changes that delivery has not reached yet."""
         return tuple(self._sets.switches)
 
     def successor(self, beyond: StampsAfterGap) -> tuple["DeliveryMachine", list[Effect]]:
-        """A machine that goes on behind the hole, and what it does first: it tells what is passed over, if anything."""
+        """Return a machine that resumes after the gap, and its first effects, which report any skipped events."""
         position, passed_over = leap(self._reached(), self.changes, self._notices, beyond)
         later = DeliveryMachine(
             id=self._id,
@@ -231,7 +232,7 @@ class DeliveryMachine:
         )
 
     def _succeed(self, former: "DeliveryMachine", delivered: int) -> None:
-        """Knows what the former one knew, and counts on behind so many deliveries."""
+        """Inherit the previous machine's state and continue numbering after `delivered` deliveries."""
         self._acked.count_on(delivered)
         self._stamps.repeated_before, self._events.repeated = former._stamps.repeated, former._events.repeated
         for answer in former._of_topics:
@@ -243,31 +244,31 @@ class DeliveryMachine:
             self._tell_switch(passed[-1])
         self._advance()
 
-    # --- what can be asked --------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """The set in force, sorted."""
+        """The active set, sorted."""
         return tuple(sorted(self._sets.topics.values()))
 
     @property
     def g(self) -> int:
-        """The last position of π that was passed: by an event delivered, or a switch."""
+        """The g that delivery has reached, through an event or a set change."""
         return self._g
 
     @property
     def known_g(self) -> int:
-        """No stamp is known that lies behind this in π."""
+        """An upper bound on the g of all known stamps."""
         return self._stamps.known_g
 
     @property
     def follows_order(self) -> bool:
-        """Whether each event delivered lies behind the one before it in π, so that g says how far delivery is."""
+        """Whether events are delivered in g order, so that g measures progress."""
         return self._sets.min_subscriptions == 1
 
     @property
     def acknowledged_g(self) -> int:
-        """Like `g`, of what is acknowledged."""
+        """The g up to which deliveries are acknowledged."""
         if self._former is not None:
             return self._former.acknowledged_g
         self._acked.settle()
@@ -275,26 +276,26 @@ class DeliveryMachine:
 
     @property
     def topic_by(self) -> str:
-        """What names an event's pub/sub topic, as the grants say."""
+        """The source of an event's pub/sub topic, according to the grants."""
         return self._sets.topic_by
 
     @property
     def stamps_partitions(self) -> int:
-        """How many partitions stamps have, where they are read."""
+        """The number of stamps partitions at the point being read."""
         return self._sets.stamps_partitions
 
     @property
     def delivered_through(self) -> int:
-        """Events up to here may have been delivered by a former process."""
+        """A previous process may have delivered events up to this g."""
         return self._delivered_through
 
     @property
     def acknowledged_sequence(self) -> int:
-        """The last delivery that was acknowledged."""
+        """The number of the last acknowledged delivery."""
         return self._acked.sequence if self._former is None else self._former.acknowledged_sequence
 
     def buffered(self) -> BufferSizes:
-        """Counts of what is held."""
+        """Return the current buffer sizes."""
         parts = self._stamps.parts.values()
         return BufferSizes(
             events=self._events.held,
@@ -305,16 +306,16 @@ class DeliveryMachine:
 
     @property
     def repeated_records(self) -> int:
-        """How many records of event partitions came once more, and were dropped."""
+        """The number of duplicate event records dropped."""
         return self._events.repeated
 
     @property
     def heads(self) -> list[object]:
-        """The handle of the first event that waits, of each event partition that has one."""
+        """The handle of the first buffered event of each event partition that has one."""
         return self._events.heads
 
     def waits(self) -> list[Wait]:
-        """What delivery waits for; nothing where no event is under way."""
+        """Return what delivery is waiting for; empty if no event is in flight."""
         if self._over:
             return []
         if not self._live:
@@ -323,7 +324,7 @@ class DeliveryMachine:
         return waits(self._sets, self._stamps, self._events, self._order, min(ahead, default=None))
 
     def position(self) -> Progress:
-        """The position as acknowledged."""
+        """Return the acknowledged position."""
         if self._former is not None:
             return self._former.position()
         acked, sets = self._acked, self._sets
@@ -362,13 +363,13 @@ class DeliveryMachine:
     def _take_link(self, answer: Link) -> None:
         own = answer.nonce == self._nonce
         if answer.g <= self._sets.chain_g:
-            return  # a repetition, or history from before the position
+            return  # a duplicate, or history from before the position
         if self._live and not own and self._is_anothers(answer):
-            # Also one that is over: what it has ready may be handed out only while nobody else begins with it.
+            # This applies even to a finished machine: its ready events must not be delivered after a takeover.
             raise Fenced(
                 f"another process took over subscriber id {self._id!r} with generation {answer.generation}, at g "
-                f"{answer.g}; this one, of generation {self._sets.generation}, has stopped",
-                remedy="Give each process an id of its own, or run one process per id",
+                f"{answer.g}; this process (generation {self._sets.generation}) has stopped",
+                remedy="Give each process its own id, or run one process per id",
             )
         if self._over:
             return
@@ -382,21 +383,21 @@ class DeliveryMachine:
             self._effects.append(Granted(generation=answer.generation, g=answer.g, lease_s=answer.lease_s))
 
     def _require_ahead(self, answer: Link | Skipped) -> None:
-        """Contradiction where later answers have let stamps pass without this one, and no gap was open."""
+        """Raise Contradiction if stamps past this response were already released, which means that no gap was open."""
         if answer.g <= self._stamps.known_g:
             raise Contradiction(
-                f"subscriber {self._id!r} of domain {self._domain!r} meets the answer of g {answer.g} behind later "
-                "ones, a late copy of what grants did not have when they were read",
-                remedy="Events behind it may have been handed out. Find out who else writes to the domain; a new "
-                "Subscriber with a Position before it as its start has them again",
+                f"Response out of order: subscriber {self._id!r} of domain {self._domain!r} found the response for g "
+                f"{answer.g} after later ones. The record was missing when the grants topic was first read",
+                remedy="Later events may already have been delivered. Check whether another client writes to the "
+                "domain's topics. To receive the events again, start a new Subscriber from an earlier Position",
             )
 
     def _is_anothers(self, answer: Link) -> bool:
-        """Whether another process was granted the id since: compaction may have left only the end of what it had."""
+        """Return whether another process was granted the id. Compaction may have left only the end of its grant."""
         return isinstance(answer, Grant) or answer.reason == "expired" or answer.generation > self._sets.generation + 1
 
     def _link(self, answer: Link) -> None:
-        """Appends a change to the chain and begins to read what it adds."""
+        """Append a set change and start reading the partitions that it adds."""
         switch, joined = self._sets.link(answer)
         if not isinstance(answer, Grant):
             return
@@ -426,7 +427,7 @@ class DeliveryMachine:
         return True
 
     def _switch(self) -> None:
-        """The old set is delivered through the position of the change: the new one takes its place."""
+        """Activate the next set, now that the old one is delivered up to the change."""
         sets, switch = self._sets, self._sets.switches[0]
         for topic in sets.topics.keys() & switch.topics.keys():
             if self._clock[topic] != switch.clock[topic]:
@@ -441,7 +442,7 @@ class DeliveryMachine:
         self._events.forget_dropped()
         self._events.switched(switch.g, switch.next_offsets)
         self._order.switch(self._clock)
-        self._settle()  # the partitions that are read are others now
+        self._settle()  # the set of partitions being read has changed
         self._tell_switch(switch)
 
     def _tell_switch(self, switch: TopicSetChange) -> None:
@@ -458,7 +459,7 @@ class DeliveryMachine:
     # --- delivery -----------------------------------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        """Delivers and switches for as long as something can be done."""
+        """Deliver events and apply set changes until neither is possible."""
         while self._live and not self._over and not self._has_gap and self._hole is None:
             self._release()
             notice = self._next_notice()
@@ -470,14 +471,14 @@ class DeliveryMachine:
             elif not self._switch_due():
                 return
             elif self._sets.switches[0].lapse:
-                # The switch stays: a later process heals the lapse, and delivers the old set on until its own grant.
+                # Keep the change: a later process replaces the expiry and delivers the old set up to its own grant.
                 self._sets.check_healed(self._id)
                 self._finish(self._sets.switches[0])
             else:
                 self._switch()
 
     def _release(self) -> None:
-        """Takes the rows of every batch up to whose end all answers are known."""
+        """Queue the rows of every batch for which all responses up to its end are known."""
         moved = False
         for partition, batch, rows in self._stamps.release(self._answers_g, self._events.number):
             moved = True
@@ -488,12 +489,12 @@ class DeliveryMachine:
             self._settle()
 
     def _settle(self) -> None:
-        """More is known of stamps, or another set is in force."""
+        """Update the order after new stamps or a set change."""
         last = self._sets.switches[0].g if self._sets.switches else _NEVER
         wrong = self._order.settle(self._stamps.complete_g, last, by_entries=not self._sets.in_frontier_order)
         if wrong is not None:
             at = place(self._events.sources[int(wrong.source[0])], int(wrong.offset[0]))
-            raise self._contradicts(f"{at} has g {wrong.g[0]}, and by its entries others with a greater g come first")
+            raise self._contradicts(f"{at} has g {wrong.g[0]}, but its entries put events with a greater g before it")
         self._events.frontier_moved(self._stamps.read_batch, self._stamps.read_g)
 
     def _deliver_what_may_go(self) -> None:
@@ -510,7 +511,9 @@ class DeliveryMachine:
         behind = [self._events.found_behind(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()]
         first = self._acked.count(rows)
         handles, partitions = self._events.release(rows, found == HERE)
-        assert len(handles) == len(rows) == self._acked.delivered - first + 1, "each delivery has its handle and number"
+        assert len(handles) == len(rows) == self._acked.delivered - first + 1, (
+            "each delivery must have a handle and a number"
+        )
         start = 0
         for end, found_at in zip([*lost.tolist(), len(rows)], [*behind, 0], strict=True):
             if end > start:
@@ -522,7 +525,7 @@ class DeliveryMachine:
         self._stamps.deliver(rows.mark)
 
     def _follow(self, rows: Rows) -> None:
-        """They follow each other, and what was delivered; clocks and the place move."""
+        """Check that the rows continue the deliveries so far, and advance the clock and g."""
         for topic, at in groups(rows.topic):
             n, before = rows.n[at], self._clock[topic]
             wrong = np.flatnonzero(differences(n, before) != 1)
@@ -535,7 +538,7 @@ class DeliveryMachine:
             first = int(wrong[0])
             event = place(self._events.sources[int(rows.source[first])], int(rows.offset[first]))
             passed = int(rows.g[first - 1]) if first else self._g
-            raise self._contradicts(f"{event} has g {rows.g[first]}, and {passed} has passed")
+            raise self._contradicts(f"{event} has g {rows.g[first]}, but delivery has already passed g {passed}")
         self._g = max(self._g, int(rows.g.max()))
 
     def _deliveries(self, rows: Rows, handles: list[object], first: int) -> Deliveries:
@@ -565,10 +568,10 @@ class DeliveryMachine:
     def _tag(self, g: int) -> Tag | None:
         return "redelivered" if g <= self._delivered_through else None
 
-    # --- what was lost before it was stamped --------------------------------------------------------------------------
+    # --- losses of unstamped records ----------------------------------------------------------------------------------
 
     def _next_notice(self) -> Skipped | None:
-        """The next one that the set in force is owed, if it lies before the next change."""
+        """Return the next loss that affects the active set, if it comes before the next set change."""
         while self._notices:
             notice = self._notices[0]
             if self._sets.switches and self._sets.switches[0].g < notice.g:
@@ -579,12 +582,12 @@ class DeliveryMachine:
         return None
 
     def _concerns(self, notice: Skipped) -> bool:
-        """Where keys or headers name topics, what is lost may have been events of any."""
+        """Return whether a loss may affect the active set. Any loss may if topics come from keys or headers."""
         topics = self._sets.topics
         return bool(topics) and (self._sets.topic_by != "topic" or notice.topic in topics.values())
 
     def _is_due(self, notice: Skipped) -> bool:
-        """Whether all that is owed before it is delivered."""
+        """Return whether all pending events before the loss are delivered."""
         first = self._order.first_g
         return (first is None or first >= notice.g) and self._stamps.complete_g >= notice.g
 
@@ -606,27 +609,28 @@ class DeliveryMachine:
                 )
             )
 
-    # --- small things -------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _contradicts(self, what: str) -> Contradiction:
         return Contradiction(
             f"subscriber {self._id!r} of domain {self._domain!r}: {what}",
-            remedy="Nothing contradictory was delivered. Find out who else writes to the domain or recreated a topic",
+            remedy="No contradictory event was delivered. Check whether another client writes to the domain's "
+            "topics or a topic was recreated",
         )
 
     def _check_whole(self) -> None:
-        """Dear (sequencer/wire/invariants.py): what the parts know of each other agrees."""
+        """Check expensive invariants (sequencer/wire/invariants.py): the components agree with each other."""
         rows = self._order.rows
         self._sets.check_whole(self._g)
         self._stamps.check_whole(rows.mark, np.concatenate((rows.mark, self._acked.rows.mark)))
         self._events.check_whole(rows)
         self._order.check_whole(self._clock)
         self._acked.check_whole(self._g, self._clock)
-        assert self._clock.keys() == self._sets.topics.keys(), "delivery has no clock of the set in force"
+        assert self._clock.keys() == self._sets.topics.keys(), "the delivery clock does not match the active set"
 
     def _flush(self) -> list[Effect]:
         if not self._dropped and due():
             self._check_whole()
         done = [effect for effect in self._effects if self._hole is None or not isinstance(effect, Reads)]
-        self._effects.clear()  # the parts of the machine write to this very list
+        self._effects.clear()  # the machine's components hold a reference to this list
         return done

@@ -1,12 +1,12 @@
-"""The order between stamps that are owed: which may be delivered next, once their events are here.
+"""Orders pending stamps: decides which may be delivered next once their events have arrived.
 
-`Line` is for m = 1. There entries make every subscriber follow π: who may go next is the π-least of what is owed, and
-is so for certain once every stamps partition of the set is complete through it, or its entries say that nothing else
-comes before it. So rows are put in line once, as stamps come, whatever events do; and what is delivered is always the
-front of the line, through the first row whose event has not come.
+`Line` implements m = 1, where entries make every subscriber follow the total order. The next event is the pending one
+with the smallest g. That is certain once every stamps partition of the set is complete up to it, or once its entries
+show that nothing else precedes it. So rows are queued once, as stamps arrive, independently of the events. Delivery
+takes the front of the line and stops at the first row whose event has not arrived.
 
-`Pool` is for m = 2, where an event need not wait for all that lies before it in π: for what is before it in its topic
-and in its event partition, and for what its entries say.
+`Pool` implements m = 2, where an event need not wait for every event with a smaller g. It waits only for its entries
+and for earlier events of its topic and its event partition.
 """
 
 from collections import deque
@@ -23,79 +23,80 @@ Found = npt.NDArray[np.int8]
 Taken = tuple[Rows, Found]
 Clock = Mapping[int, int]
 _FIRST, _MOST = 16, 4_096
-"""So many rows are looked at together: not many more than have come, however many are in line."""
+"""The least and most rows examined at once. The window grows with the arrived events, not with the queue."""
 _SMALL = 256
-"""Fewer rows than this that follow each other in line are kept together."""
+"""Consecutive blocks with fewer rows than this are merged."""
 _LOOK_AHEAD = 64
 
 
 class Arrivals(Protocol):
-    """What is known of the events that are stamped."""
+    """Reports whether stamped events have arrived."""
 
     def has_come(self, number: int, offset: int) -> bool:
-        """Whether an event that is owed of a partition, by its number, may be HERE or LOST: a quick look."""
+        """Check cheaply whether a pending event of partition `number` may be HERE or LOST."""
         ...
 
     def statuses(self, rows: Rows) -> Found:
-        """NOT_YET, LOST or HERE of the events that rows in the order of g stamp, the next ones of their partitions."""
+        """Return NOT_YET, LOST or HERE for each row. Rows must be in g order and next in their partitions."""
         ...
 
 
 class Order(Protocol):
-    """Rows that are owed and not delivered."""
+    """The pending rows that are not delivered yet."""
 
     def add(self, partition: int, rows: Rows) -> None:
-        """Rows of the next batch of a stamps partition, in the order of g."""
+        """Add the rows of a stamps partition's next batch, in g order."""
         ...
 
     def settle(self, complete_g: int, last: int, *, by_entries: bool) -> Rows | None:
-        """All is known through `complete_g` of π, and entries may tell of more; behind `last` another set begins.
+        """Order the rows known so far: all up to `complete_g`, and with `by_entries` those that entries allow.
 
-        Returns a row whose entries tell of what does not come before it in π, where there is one.
+        Another set starts after g `last`. Returns a row whose entries contradict the g order, if there is one.
         """
         ...
 
     def take(self, through: int, events: Arrivals) -> Taken | None:
-        """Some of the rows through `through` of π that may be delivered and whose events have come or are lost, and
-        which of both; None when there are none.
+        """Remove deliverable rows up to g `through` whose events have arrived or are lost.
+
+        Returns some of those rows with their statuses, or None if there are none.
         """
         ...
 
     def switch(self, clock: Clock) -> None:
-        """Another set is in force, with this clock."""
+        """Activate another set, with this clock."""
         ...
 
     @property
     def first_g(self) -> int | None:
-        """The π-least of all that is known."""
+        """The smallest g of all known rows."""
         ...
 
     @property
     def first(self) -> Rows | None:
-        """Its row."""
+        """The row with the smallest g."""
         ...
 
     @property
     def rows(self) -> Rows:
-        """All of them, in the order of g."""
+        """All rows, in g order."""
         ...
 
     def check_whole(self, delivered: Clock) -> None:
-        """Dear (sequencer/wire/invariants.py): `delivered` is LC of what was taken."""
+        """Check expensive invariants (sequencer/wire/invariants.py). `delivered` is the clock of the rows taken."""
         ...
 
     def __len__(self) -> int: ...
 
 
 class Line:
-    """See Order, and above."""
+    """The Order for m = 1: a single queue in g order."""
 
     def __init__(self, clock: Clock) -> None:
         self._placed: deque[Rows] = deque()
         self._behind: dict[int, deque[Rows]] = {}
-        """By stamps partition, what is not in line yet."""
+        """The rows that have not joined the line yet, by stamps partition."""
         self._clock = dict(clock)
-        """LC of what is in line."""
+        """The clock at the end of the line."""
 
     def __len__(self) -> int:
         return sum(map(len, self._placed)) + sum(len(rows) for queue in self._behind.values() for rows in queue)
@@ -120,13 +121,13 @@ class Line:
     def check_whole(self, delivered: Clock) -> None:
         """See Order."""
         for queue in (self._placed, *self._behind.values()):
-            assert all(map(len, queue)), "there are empty rows in line"
+            assert all(map(len, queue)), "the line contains an empty block"
             g = Rows.joined(list(queue)).g
-            assert (g[1:] >= g[:-1]).all(), "what is in line is not in the order of g"
+            assert (g[1:] >= g[:-1]).all(), "the line is not in g order"
         clock = dict(delivered)
         for topic, count in counts(Rows.joined(list(self._placed)).topic):
             clock[topic] += count
-        assert clock == self._clock, f"the line has come to {self._clock}, and by its rows to {clock}"
+        assert clock == self._clock, f"the line's clock is {self._clock}, but its rows give {clock}"
 
     def add(self, partition: int, rows: Rows) -> None:
         """See Order."""
@@ -149,8 +150,9 @@ class Line:
         return None
 
     def _next_known(self, certain: int) -> list[Rows]:
-        """Takes the first rows through `certain` off all queues. A large batch goes in pieces: a merge takes several
-        times the memory of its rows, and a piece is freed when it is done with.
+        """Remove the first rows up to g `certain` from all queues.
+
+        A large batch is taken in pieces, because a merge needs several times the memory of its rows.
         """
         queues = [queue for queue in self._behind.values() if queue]
         through = min([certain, *(int(queue[0].g[_MOST - 1]) for queue in queues if len(queue[0]) > _MOST)])
@@ -160,13 +162,13 @@ class Line:
         for topic, at in groups(rows.topic):
             self._clock[topic] = int(rows.n[at][-1])
         while self._placed and (len(self._placed[-1]) < _SMALL or self._placed[-1].g[-1] > rows.g[0]):
-            # Many small batches would be many small deliveries. And what entries should have told of is not overtaken.
+            # Merge small batches to avoid many small deliveries. Also keep g order if entries missed an earlier row.
             rows = _merged([self._placed.pop(), rows])
         self._placed.append(rows)
 
     def _place_by_entries(self, last: int) -> bool:
-        """Puts some of what is known in line; whether there may be more."""
-        # Of what is not looked at entries tell as of what is not known.
+        """Queue some rows on the basis of their entries. Returns whether more may follow."""
+        # Entries protect the rows beyond the look-ahead in the same way as rows that are not known yet.
         heads = [queue[0].part(0, _LOOK_AHEAD) for queue in self._behind.values() if queue]
         merged = _merged(heads)
         count = self._certain(merged, last)
@@ -179,7 +181,7 @@ class Line:
         return True
 
     def _certain(self, rows: Rows, last: int) -> int:
-        """How many of the rows through `last`, in the order of π, have entries that tell all that comes before."""
+        """Return how many leading rows, up to g `last`, have entries that show that no earlier row is missing."""
         clock, count = dict(self._clock), 0
         for topic, n, g, gates in zip(*rows.table[:3].tolist(), rows.each_gates(), strict=True):
             if g > last or any(clock[gate] < least for gate, least in gates):
@@ -189,7 +191,7 @@ class Line:
         return count
 
     def take(self, through: int, events: Arrivals) -> Taken | None:
-        """See Order: of the front of the line."""
+        """See Order. The rows come from the front of the line."""
         if not self._placed:
             return None
         rows = self._placed[0]
@@ -212,12 +214,12 @@ class Line:
 
 
 class Pool:
-    """See Order, and above."""
+    """The Order for m = 2: any row may be taken once its dependencies are delivered."""
 
     def __init__(self, clock: Clock) -> None:
         self._rows = Rows.empty()
         self._clock = dict(clock)
-        """LC of what was taken."""
+        """The clock of the rows taken."""
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -239,15 +241,15 @@ class Pool:
 
     def check_whole(self, delivered: Clock) -> None:
         """See Order."""
-        assert (self._rows.g[1:] >= self._rows.g[:-1]).all(), "what is known is not in the order of g"
-        assert dict(delivered) == self._clock, f"the pool has come to {self._clock}, and delivery to {delivered}"
+        assert (self._rows.g[1:] >= self._rows.g[:-1]).all(), "the pool is not in g order"
+        assert dict(delivered) == self._clock, f"the pool's clock is {self._clock}, but delivery's is {delivered}"
 
     def add(self, partition: int, rows: Rows) -> None:  # noqa: ARG002
         """See Order."""
         self._rows = _merged([self._rows, rows])
 
     def settle(self, complete_g: int, last: int, *, by_entries: bool) -> Rows | None:
-        """See Order: what may go is seen when it is asked for."""
+        """Do nothing: `take` works out which rows are deliverable."""
 
     def switch(self, clock: Clock) -> None:
         """See Order."""
@@ -259,7 +261,7 @@ class Pool:
         found = events.statuses(rows)
         if not found.any():
             return None
-        # All that an event waits for lies before it in π, so one walk sees all that may go.
+        # An event depends only on events with a smaller g, so one pass finds all deliverable rows.
         picked = np.zeros(len(self._rows), dtype=np.bool_)
         reached, stuck = self._clock, set()
         columns = (*rows.table[:4].tolist(), found.tolist(), rows.each_gates())
@@ -282,7 +284,7 @@ class Pool:
 
 
 def _fronts(queue: deque[Rows], through: int) -> list[Rows]:
-    """Takes all rows through a position off a queue."""
+    """Remove all rows up to g `through` from a queue."""
     found = []
     while queue and (count := int(np.searchsorted(queue[0].g, through, side="right"))):
         rows = queue.popleft()
@@ -294,15 +296,16 @@ def _fronts(queue: deque[Rows], through: int) -> list[Rows]:
 
 
 def _merged(parts: list[Rows]) -> Rows:
-    """All rows in the order of g."""
+    """Merge the parts in g order."""
     rows = Rows.joined(parts)
     rising = bool((rows.g[1:] >= rows.g[:-1]).all())
     return rows if rising else rows.take(np.argsort(rows.g, kind="stable"))
 
 
 def _ahead_of_entries(rows: Rows, clock: Clock) -> int | None:
-    """The first of some rows in the order of π before which not all comes that its entries tell of; `clock` is LC
-    before them.
+    """Return the index of the first row whose entries are not satisfied by the rows before it, or None.
+
+    `rows` are in g order, and `clock` is the clock before them.
     """
     begin, end = int(rows.starts[0]), int(rows.starts[-1])
     topics, least = rows.gates[:, begin:end]

@@ -1,4 +1,4 @@
-"""One stamps partition as a subscriber sees it: what is complete, what is still owed, and where to read on later."""
+"""A subscriber's view of one stamps partition: how far it is complete, its pending rows, and where to resume."""
 
 from collections import deque
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from totalorder.sequencer.wire.stamps import Source, StampedBatch
 
 @dataclass(slots=True, eq=False)
 class BatchMark:
-    """A batch in the log: `offset` of its first part, and how many of its rows are not acknowledged yet."""
+    """A batch in the log: the `offset` of its first part and the number of its unacknowledged rows."""
 
     offset: int
     batch: int
@@ -20,7 +20,7 @@ class BatchMark:
 
 
 class StampsPartition:
-    """State of one stamps partition, which is about to be read from `mark`."""
+    """The state of one stamps partition, which is read starting at `mark`."""
 
     def __init__(self, domain: str, partition: int, mark: StampsMark) -> None:
         self.partition = partition
@@ -28,37 +28,37 @@ class StampsPartition:
         self.next_offset = mark.offset
         self.reading, self.paused = True, False
         self.waiting = 0
-        """Rows that are released and not yet delivered."""
+        """The number of rows that are released but not delivered."""
         self.held_rows = 0
-        """Rows of batches that are not released."""
+        """The number of rows in batches that are not released."""
         self.held: deque[tuple[StampedBatch, BatchMark]] = deque()
         self.split_into = 0
-        """How many partitions the next batch has, once it is due and has more: nothing more is released here."""
+        """The new partition count once the next batch is due and follows a split. Nothing more is released then."""
         self.complete_g = 0
         self.complete_batch = mark.batch
-        """Nothing is owed of any batch before, and this one's rows are taken."""
+        """The last batch whose rows have been taken. No earlier batch has rows left to take."""
         self.frontier: dict[Source, int] = {}
-        """The next offsets of event partitions at the end of the last released batch, as far as batches told them."""
+        """The next offset of each event partition that batches have named, at the end of the last released batch."""
         self._skipped = mark.batch
-        """The last batch before those that are read here."""
+        """The last batch before those read from this partition."""
         self._marks: deque[BatchMark] = deque()
         self._done = (mark.batch, mark.digest)
         self._chain = Chain(domain, partition, batch=mark.batch, digest=mark.digest)
 
     @property
     def repeated(self) -> int:
-        """How many batches were ignored."""
+        """The number of duplicate batches ignored."""
         return self._chain.repeated
 
     def read_again(self, mark: StampsMark) -> None:
-        """Reading resumes at `mark` after it was stopped; what lies between was not needed."""
+        """Resume reading at `mark` after a stop. The batches in between were not needed."""
         self.reading, self.next_offset = True, mark.offset
         self.complete_batch = self._skipped = mark.batch
         self._chain.go_on_behind(mark.batch, mark.digest)
         self._marks.append(BatchMark(offset=mark.offset, batch=mark.batch, digest=mark.digest, released=True))
 
     def stop(self) -> None:
-        """Nothing more is read. Batches that are not released hold no row that is owed."""
+        """Stop reading. Batches that are not released contain no pending rows."""
         while self._marks and not self._marks[-1].released:
             self.next_offset = self._marks.pop().offset
         self.held.clear()
@@ -66,9 +66,9 @@ class StampsPartition:
         self.reading = self.paused = False
 
     def admit(self, batch: StampedBatch, *, offset: int, next_offset: int) -> bool:
-        """Takes the next batch of the log in, unless it is to be ignored; errors as of Chain."""
+        """Accept the log's next batch, or return False if it is ignored. Raises the errors of Chain."""
         if not self._chain.admit(batch):
-            # It may end between the parts of the next batch: the place to go on does not move.
+            # An ignored batch may end between the parts of the next one, so the resume offset must not advance.
             return False
         self.next_offset = next_offset
         mark = BatchMark(offset=offset, batch=batch.batch, digest=batch.digest)
@@ -78,7 +78,7 @@ class StampsPartition:
         return True
 
     def release(self, answers_g: int, partitions: int) -> tuple[StampedBatch, BatchMark] | None:
-        """The next batch, once every answer on grants up to its end has been read, unless it has more `partitions`."""
+        """Return the next batch once all responses up to its end are read, unless it has more than `partitions`."""
         if not self.held or self.held[0][0].control_g > answers_g:
             return None
         if self.held[0][0].partitions > partitions:
@@ -86,18 +86,18 @@ class StampsPartition:
             return None
         batch, mark = self.held.popleft()
         self.held_rows -= len(batch.rows)
-        assert self.held_rows >= 0, f"{self.name} has given more rows than it held"
+        assert self.held_rows >= 0, f"{self.name} released more rows than it held"
         mark.released = True
         return batch, mark
 
     def complete(self, batch: StampedBatch) -> None:
-        """All rows of a released batch are taken: the frontier moves."""
+        """Advance the frontier after all rows of a released batch are taken."""
         assert batch.batch > self.complete_batch, f"{self.name} completes batch {batch.batch} after a later one"
         self.complete_g, self.complete_batch = batch.g, batch.batch
         self.frontier |= batch.next_offsets
 
     def behind_split(self, number: int) -> StampsMark:
-        """Where a partition goes on that has topics of this one behind its split: it itself, or a new one."""
+        """Return where partition `number`, which is this one or one split from it, continues after the split."""
         batch, mark = self.held[0]
         if number != self.partition:
             return StampsMark(offset=0, batch=batch.batch - 1)
@@ -105,31 +105,32 @@ class StampsPartition:
 
     @property
     def is_acknowledged(self) -> bool:
-        """Whether all rows are that were released."""
+        """Whether all released rows are acknowledged."""
         return not any(mark.outstanding for mark in self._marks)
 
     def learn(self, batch: StampedBatch) -> None:
-        """Another partition has released a batch. All partitions of a batch advance the same event partitions: where
-        it was not read here, it tells this frontier too.
+        """Update the frontier from a batch that another partition released and this one did not read.
+
+        This is valid because a batch has the same event offsets in every stamps partition.
         """
         if batch.batch <= self._skipped:
             told = batch.next_offsets.items()
             self.frontier |= {source: max(end, self.frontier.get(source, 0)) for source, end in told}
 
     def check_whole(self, max_waiting: int) -> None:
-        """Dear (sequencer/wire/invariants.py)."""
+        """Check expensive invariants (sequencer/wire/invariants.py)."""
         numbers = [batch.batch for batch, _ in self.held]
         assert numbers == sorted(set(numbers)), f"{self.name} holds batches out of order"
         assert not numbers or numbers[0] > self.complete_batch, f"{self.name} holds a batch that is complete"
         rows = sum(len(batch.rows) for batch, _ in self.held)
-        assert rows == self.held_rows, f"{self.name} holds {rows} rows, and counts {self.held_rows}"
-        assert self.reading or not (self.held or self.paused), f"{self.name} is not read, and holds or is paused"
+        assert rows == self.held_rows, f"{self.name} holds {rows} rows but counts {self.held_rows}"
+        assert self.reading or not (self.held or self.paused), f"{self.name} is not read but holds batches or is paused"
         load = self.waiting + self.held_rows
         may_pause = self.split_into or load > max_waiting // 2
-        assert not self.paused or may_pause, f"{self.name} is paused, and only {load} rows wait"
+        assert not self.paused or may_pause, f"{self.name} is paused with only {load} rows"
 
     def resume_mark(self) -> StampsMark:
-        """Where a later process must read on: the oldest batch with a row that is not acknowledged."""
+        """Return where a later process must resume: at the oldest batch with an unacknowledged row."""
         while self._marks and self._marks[0].released and not self._marks[0].outstanding:
             mark = self._marks.popleft()
             self._done = (mark.batch, mark.digest)

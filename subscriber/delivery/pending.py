@@ -1,4 +1,4 @@
-"""The stamped events of one event partition that are not acknowledged: the first of them are delivered."""
+"""The stamped, unacknowledged events of one event partition. The first of them may already be delivered."""
 
 import numpy as np
 import numpy.typing as npt
@@ -6,12 +6,13 @@ import numpy.typing as npt
 Ints = npt.NDArray[np.int64]
 _LEAST = 16
 _EMPTY: Ints = np.empty((3, 0), dtype=np.int64)
-"""Of all that owe nothing: a partition that is read no longer keeps no room."""
+"""Shared by all partitions without pending events, so that one that is no longer read uses no memory."""
 
 
 class PendingOffsets:
-    """Offsets in ascending order, each with its topic id and g. Delivery and acknowledgement follow them, so both are
-    places in one table.
+    """Offsets in ascending order, each with its topic id and g.
+
+    Delivery and acknowledgement both follow offset order, so each is an index into the same table.
     """
 
     __slots__ = ("_acknowledged", "_delivered", "_end", "_table")
@@ -32,11 +33,11 @@ class PendingOffsets:
 
     @property
     def pending(self) -> Ints:
-        """Those that are not delivered: a line of offsets, one of topic ids, one of g."""
+        """The undelivered events, as rows of offsets, topic ids and g."""
         return self._table[:, self._delivered : self._end]
 
     def has(self, offsets: Ints) -> npt.NDArray[np.bool_]:
-        """Which of these are pending."""
+        """Return which of these offsets are pending."""
         pending: Ints = self.pending[0]
         found = np.zeros(len(offsets), dtype=np.bool_)
         if len(pending):
@@ -44,14 +45,14 @@ class PendingOffsets:
         return found
 
     def topic_of(self, offset: int) -> int:
-        """The topic id of one that is pending."""
+        """Return the topic id of a pending offset."""
         pending = self.pending
         return int(pending[1, np.searchsorted(pending[0], offset)])
 
     def add(self, more: Ints) -> tuple[Ints, Ints] | None:
-        """Takes offsets, topic ids and g behind all that is delivered, in the order of g.
+        """Add columns of offset, topic id and g. They must be in g order and after all delivered events.
 
-        Returns the first two columns of what is pending then whose offsets and g do not rise together, or None.
+        Returns the first two adjacent pending columns whose offset and g do not both increase, or None.
         """
         self._make_room(more.shape[1])
         before = self._end > self._delivered and self._table[0, self._end - 1] >= more[0, 0]
@@ -69,23 +70,23 @@ class PendingOffsets:
         return pending[:, wrong], pending[:, wrong + 1]
 
     def deliver(self, count: int) -> None:
-        """The next ones are delivered."""
+        """Mark the next `count` events as delivered."""
         self._delivered += count
-        assert self._delivered <= self._end, "what is delivered is owed"
+        assert self._delivered <= self._end, "only pending events can be delivered"
 
     def acknowledge(self, count: int) -> None:
-        """The oldest ones are acknowledged."""
+        """Mark the oldest `count` events as acknowledged."""
         self._acknowledged += count
-        assert self._acknowledged <= self._delivered, "what is acknowledged is delivered"
+        assert self._acknowledged <= self._delivered, "only delivered events can be acknowledged"
         if self._acknowledged == self._end:
             self._table = _EMPTY
             self._acknowledged = self._delivered = self._end = 0
 
     def check_whole(self) -> None:
-        """Dear (sequencer/wire/invariants.py)."""
-        assert 0 <= self._acknowledged <= self._delivered <= self._end <= self._table.shape[1], "places out of order"
+        """Check expensive invariants (sequencer/wire/invariants.py)."""
+        assert 0 <= self._acknowledged <= self._delivered <= self._end <= self._table.shape[1], "indexes out of order"
         kept = self._table[::2, self._acknowledged : self._end]
-        assert (kept[:, 1:] > kept[:, :-1]).all(), "offsets that are owed do not rise together with their g"
+        assert (kept[:, 1:] > kept[:, :-1]).all(), "pending offsets and their g do not increase together"
 
     def _make_room(self, count: int) -> None:
         if self._end + count <= self._table.shape[1]:

@@ -1,4 +1,4 @@
-"""Stamps that are owed, as columns: what a batch of stamps holds for one subscription."""
+"""Pending stamps in columnar form: the part of a batch of stamps that one subscription needs."""
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
@@ -12,16 +12,16 @@ from totalorder.sequencer.wire.arrays import sorted_order, spans
 Ints = npt.NDArray[np.int64]
 _FEW = 16
 _CLOSE = 8
-"""To look for each of so many numbers takes less than to sort a column."""
+"""For a range of fewer values than this, searching for each value is faster than sorting the column."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rows:
-    """Row r is column r of `table`; its gates are the columns `starts[r]` to before `starts[r + 1]` of `gates`.
+    """Stamps as NumPy arrays. Stamp r is `table[:, r]`, and its gates are `gates[:, starts[r] : starts[r + 1]]`.
 
-    `table` has one line each for topic id, n, g, number of the event partition, offset, crc32 and number of the batch's
-    mark; `gates` one for topic id and one for n: the entries for topics of the set in force at the row. One table, so
-    that a part, or many parts together, are few calls.
+    The first axis of `table` is topic id, n, g, event partition number, offset, crc32 and batch mark number. That of
+    `gates` is topic id and n: the stamp's entries for topics of the set that is active at the stamp. Using a single
+    table keeps slicing and joining to a few NumPy calls.
     """
 
     table: Ints
@@ -30,12 +30,12 @@ class Rows:
 
     @classmethod
     def empty(cls) -> "Rows":
-        """No rows."""
+        """Return an empty table."""
         return cls(np.zeros((7, 0), np.int64), np.zeros(1, np.int64), np.zeros((2, 0), np.int64))
 
     @classmethod
     def joined(cls, parts: Sequence["Rows"]) -> "Rows":
-        """The rows of all parts, one part after another."""
+        """Concatenate the parts."""
         if len(parts) == 1:
             return parts[0]
         if not parts:
@@ -63,22 +63,22 @@ class Rows:
 
     @property
     def n(self) -> Ints:
-        """Numbers within the topics."""
+        """Topic sequence numbers."""
         return self._line(1)
 
     @property
     def g(self) -> Ints:
-        """Positions of π."""
+        """Global sequence numbers."""
         return self._line(2)
 
     @property
     def source(self) -> Ints:
-        """Numbers of event partitions, as Events gives them."""
+        """Event partition numbers, as assigned by Events."""
         return self._line(3)
 
     @property
     def offset(self) -> Ints:
-        """Offsets there."""
+        """Offsets in the event partitions."""
         return self._line(4)
 
     @property
@@ -88,24 +88,24 @@ class Rows:
 
     @property
     def mark(self) -> Ints:
-        """Numbers of the marks of the batches that they come from."""
+        """The mark numbers of the rows' batches."""
         return self._line(6)
 
     def part(self, start: int, end: int) -> "Rows":
-        """The rows from `start` to before `end`, or the last one; nothing is copied."""
+        """Return the rows `start:end` as a view. `end` may exceed the length."""
         return Rows(self.table[:, start:end], self.starts[start : end + 1], self.gates)
 
     def take(self, at: Ints) -> "Rows":
-        """The rows at these places."""
+        """Return the rows at these indexes."""
         begins = self.starts[:-1][at]
         lengths = self.starts[1:][at] - begins
         starts = np.zeros(len(at) + 1, np.int64)
         np.cumsum(lengths, out=starts[1:])
-        # Of table[:, at] a line would not be in one piece, and each search in it would copy it first.
+        # table[:, at] would not be contiguous per field, so every search would have to copy the field first.
         return Rows(self.table.take(at, axis=1), starts, self.gates.take(spans(begins, lengths), axis=1))
 
     def each_gates(self) -> Iterator[list[tuple[int, int]]]:
-        """The gates of each row as (topic id, n)."""
+        """Yield the gates of each row as (topic id, n)."""
         first = int(self.starts[0])
         topics, ns = self.gates[:, first : self.starts[-1]].tolist()
         gates = list(zip(topics, ns, strict=True))
@@ -114,7 +114,7 @@ class Rows:
 
 
 def groups(column: Ints) -> Iterator[tuple[int, Ints | slice]]:
-    """Each number of a column that has one, with its places in their order."""
+    """Yield each distinct value of a non-empty column with its indexes, which are in ascending order."""
     if len(column) <= _FEW:
         yield from _few_groups(column.tolist())
         return
@@ -134,7 +134,7 @@ def groups(column: Ints) -> Iterator[tuple[int, Ints | slice]]:
 
 
 def _few_groups(column: list[int]) -> Iterator[tuple[int, Ints | slice]]:
-    """Of a few numbers, for which numpy's calls would take longer than a loop."""
+    """Group a short column with a loop, which is faster than NumPy calls at this size."""
     places: dict[int, list[int]] = {}
     for at, number in enumerate(column):
         places.setdefault(number, []).append(at)
@@ -143,7 +143,7 @@ def _few_groups(column: list[int]) -> Iterator[tuple[int, Ints | slice]]:
 
 
 def among(column: Ints, numbers: Collection[int]) -> npt.NDArray[np.bool_]:
-    """Which values of a column are among some numbers."""
+    """Return which values of a column are in `numbers`."""
     if len(column) <= _FEW:
         return np.array([number in numbers for number in column.tolist()], dtype=np.bool_)
     if bool((column == column[0]).all()):
@@ -152,6 +152,6 @@ def among(column: Ints, numbers: Collection[int]) -> npt.NDArray[np.bool_]:
 
 
 def counts(column: Ints) -> Iterator[tuple[int, int]]:
-    """Each number of a column, and how often it is there."""
+    """Yield each distinct value of a column with its count."""
     for number, at in groups(column):
         yield number, len(column[at])

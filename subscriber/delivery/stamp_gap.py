@@ -1,4 +1,4 @@
-"""Where delivery goes on behind stamps that are gone, and what it passes over on the way (docs/adr/0032)."""
+"""Computes where delivery resumes after deleted stamps, and which events it skips (docs/adr/0032)."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, topi
 
 
 class Hole(NamedTuple):
-    """The offsets `begin` to before `end` of a stamps partition were removed before they were read."""
+    """Offsets `begin:end` of a stamps partition, which were deleted before they were read."""
 
     source: Source
     begin: int
@@ -22,7 +22,7 @@ class Hole(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class DeliveryProgress:
-    """As a Progress, of what is delivered and not only of what is acknowledged."""
+    """Like Progress, but for everything delivered, whether acknowledged or not."""
 
     generation: int
     switched_g: int
@@ -35,10 +35,10 @@ class DeliveryProgress:
 
 @dataclass(frozen=True, kw_only=True)
 class StampsAfterGap:
-    """What the stamps that are left say of the topics of a chain, from behind `g` through the batch of its change at
-    `last_g`. `marks` say where they begin, among so many `partitions`.
+    """A summary of the remaining stamps of a subscription's topics, from after `g` to the batch of change `last_g`.
 
-    `first_n` is by topic id the number of its first event there, `first_offsets` by event partition the offset.
+    `marks` give where they start, in a topic with `partitions` partitions. `first_n` has the first sequence number of
+    each topic id, and `first_offsets` the first offset of each event partition.
     """
 
     g: int
@@ -52,10 +52,11 @@ class StampsAfterGap:
 def leap(
     reached: DeliveryProgress, switches: Sequence[TopicSetChange], losses: Sequence[Skipped], beyond: StampsAfterGap
 ) -> tuple[Progress, PassedOver | None]:
-    """The position at `beyond.g`, of delivery that has `reached` one with these changes and losses ahead; and what it
-    is owed between the two, None where that is nothing for certain.
+    """Return the position at `beyond.g` and the events skipped to get there, or None if certainly none are.
+
+    `reached` is the current progress. `switches` and `losses` are the set changes and losses ahead of it.
     """
-    assert reached.g <= beyond.g <= beyond.last_g, "a leap goes forward, and not past what is known"
+    assert reached.g <= beyond.g <= beyond.last_g, "a skip must go forward and stay within the known stamps"
     passed = [switch for switch in switches if switch.g <= beyond.g]
     ahead = switches[len(passed) :]
     known = [switch for switch in ahead if switch.g <= beyond.last_g]
@@ -73,7 +74,7 @@ def leap(
         switched_g=passed[-1].g if passed else reached.switched_g,
         g=beyond.g,
         topics=topics,
-        # Of a topic whose clock nothing tells no event comes before it leaves the set, by a change that is not exact.
+        # A topic with an unknown clock has no event before an inexact change removes it from the set.
         clock={topic: found.get(topic, clock[topic]) for topic in topics},
         pending=tuple(switch.answer for switch in ahead),
         sources=offsets_of(offsets, set(topics.values()), reached.topic_by),
@@ -99,7 +100,7 @@ def _missed(
     losses: Sequence[Skipped],
     topic_by: str,
 ) -> set[str]:
-    """The topics of a set that had events between two clocks, or may have."""
+    """Return the topics of a set that had, or may have had, events between two clocks."""
     lossy = {loss.topic for loss in losses}
     if lossy and topic_by != "topic":
         return set(topics.values())
@@ -107,26 +108,28 @@ def _missed(
 
 
 def _clock_at(beyond: StampsAfterGap, later: Sequence[TopicSetChange]) -> dict[int, int]:
-    """Numbers have no gap: one less than a topic's next event has, and without one what any later change says."""
+    """Return the clock after the gap: each topic's next n minus one, or without an event, a later change's value."""
     told = {topic: n for switch in later for topic, n in switch.clock.items()}
     return told | {topic: n - 1 for topic, n in beyond.first_n.items()}
 
 
 def _next_offsets(later: Sequence[TopicSetChange]) -> dict[Source, int]:
-    """Where no event lies between, each later change is a cut of an event partition as good as one here."""
+    """Return the offsets of later changes. They also hold here for partitions with no event in between."""
     return {source: offset for switch in reversed(later) for source, offset in switch.next_offsets.items()}
 
 
 def offsets_of(offsets: Mapping[Source, int], names: set[str], topic_by: str) -> dict[Source, int]:
-    """Those of the event partitions in which these topics may lie."""
+    """Return the offsets of the event partitions that may hold these topics."""
     return {source: offset for source, offset in offsets.items() if topic_by != "topic" or source.topic in names}
 
 
 def _begins(
     reached: DeliveryProgress, passed: Sequence[TopicSetChange], losses: Sequence[Skipped]
 ) -> dict[Source, int]:
-    """Before these offsets lies nothing that is passed over. A partition that is new to a topic of the set had its
-    first events since, and the place to read on may lie behind what was never stamped.
+    """Return, for each event partition, an offset below which nothing is skipped.
+
+    A new partition of a subscribed topic had its first events during the gap, so it starts at 0. The resume offset may
+    also be after records that were never stamped.
     """
     held = set(reached.topics.values())
     begins = offsets_of(reached.sources, held, reached.topic_by)

@@ -1,4 +1,4 @@
-"""The stamps partitions: which are read from where, how far stamps are complete, and what batches say that is owed."""
+"""Tracks the stamps partitions: where each is read, how far stamps are complete, and each batch's pending rows."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,23 +22,24 @@ Ints = npt.NDArray[np.int64]
 
 
 class Stamps:
-    """All stamps partitions that the subscription has read; `effects` takes what is to be done."""
+    """All stamps partitions that the subscription has read. Read effects are appended to `effects`."""
 
     def __init__(self, domain: str, sets: TopicSets, effects: list[Effect], *, max_waiting: int) -> None:
         self._domain, self._sets, self._effects, self._max_waiting = domain, sets, effects, max_waiting
         self.parts: dict[int, StampsPartition] = {}
         self.of_set: list[StampsPartition] = []
-        """Those that hold the stamps of the set in force."""
+        """The partitions that hold the active set's stamps."""
         self._marks: dict[int, tuple[StampsPartition, BatchMark]] = {}
-        """By number, those of batches with rows that are not acknowledged."""
+        """The marks of batches with unacknowledged rows, by mark number."""
         self._marked = 0
         self._former: dict[int, dict[int, StampsPartition]] = {}
-        """`parts` as they were before splits, by the number of partitions then: a position may lie there yet."""
+        """`parts` before each split, by the partition count at the time. The acknowledged position may still be there.
+        """
         self.repeated_before = 0
-        """How many batches the machines before this one have ignored."""
+        """The number of duplicate batches that previous machines ignored."""
 
     def begin(self, number: int, mark: StampsMark) -> None:
-        """Reads a partition from a mark on, unless it is read."""
+        """Read a partition from `mark`, unless it is already being read."""
         part = self.parts.get(number)
         if part is None:
             self.parts[number] = StampsPartition(self._domain, number, mark)
@@ -49,31 +50,32 @@ class Stamps:
         self._effects.append(ReadStamps(partition=number, offset=mark.offset))
 
     def join(self, switch: TopicSetChange) -> None:
-        """Reads what a set ahead needs; of one behind a split, once reading has come to that."""
+        """Read the partitions that an upcoming set needs. For a set after a split, `_split` calls this again."""
         if isinstance(switch.answer, Grant) and switch.stamps_partitions <= self._sets.stamps_partitions:
             for number in sorted(self._sets.partitions_of(switch.topics)):
                 self.begin(number, StampsMark.of(switch.answer, number))
 
     def forget_dropped(self, needed: set[int]) -> None:
-        """Reads no longer what no set needs any more."""
+        """Stop reading partitions that no set needs."""
         for number in self.parts.keys() - needed:
             if self.parts[number].reading:
                 self.parts[number].stop()
                 self._effects.append(StopStamps(partition=number))
 
     def forget_retired(self, topics: set[KafkaTopic]) -> None:
-        """Nothing more of these is stamped, whoever held them: no frontier of theirs is asked for any more."""
+        """Drop the frontiers of retired topics, subscribed or not, because they get no more stamps."""
         for part in self.parts.values():
             for source in [source for source in part.frontier if source.kafka_topic in topics]:
                 del part.frontier[source]
 
     def set_changed(self) -> None:
-        """Another set is in force."""
+        """Update `of_set` after a set change."""
         self.of_set = [self.parts[number] for number in self._sets.partitions_of(self._sets.topics)]
 
     def release(self, answers_g: int, number_of: Callable[[Source], int]) -> Iterator[tuple[int, int, Rows]]:
-        """What is owed of every batch up to whose end all answers are known, in the order of g: the partition, the
-        batch, and its rows. `number_of` gives an event partition's number.
+        """Yield the partition, batch number and pending rows (in g order) of each batch whose responses are known.
+
+        `number_of` returns an event partition's number.
         """
         for part in self.parts.values():
             moved = False
@@ -115,7 +117,7 @@ class Stamps:
         return owed
 
     def _of(self, rows: StampRows, at: Ints, topics: Mapping[int, str]) -> Rows:
-        """Those of the rows at `at` that are new to one set, with `source` as in the batch."""
+        """Return the rows at `at` that belong to `topics` and are not duplicates. `source` still indexes the batch."""
         new = [at[:0]]
         topic = rows.topic[at]
         bounds = np.flatnonzero(topic[1:] != topic[:-1]) + 1
@@ -134,15 +136,15 @@ class Stamps:
     # --- splits (docs/adr/0030) ---------------------------------------------------------------------------------------
 
     def follow_split(self) -> bool:
-        """Goes on in more partitions when all that are read have come to a split; whether any has."""
+        """Follow a split once all partitions being read have reached it. Returns whether any has reached one."""
         sets, reading = self._sets, [part for part in self.parts.values() if part.reading]
         arrived = [part for part in reading if part.split_into]
         for part in arrived:
-            part.complete_g = self.known_g  # it has nothing more of all that others tell before the split
+            part.complete_g = self.known_g  # it has no more rows before the split, however far the others are
         if arrived and len(arrived) == len(reading):
             self._split(min(part.split_into for part in arrived))
         ahead = sets.switches[0].stamps_partitions if sets.switches else 1
-        if ahead > sets.stamps_partitions and not sets.topics:  # no set is owed what lies before that change
+        if ahead > sets.stamps_partitions and not sets.topics:  # no set needs the stamps before that change
             self._split(ahead)
         return bool(arrived)
 
@@ -163,8 +165,9 @@ class Stamps:
     def resume(
         self, topics: Mapping[int, str], switches: Sequence[TopicSetChange]
     ) -> tuple[int, dict[int, StampsMark]]:
-        """In how many partitions a later process reads on, and where, for this set and these changes behind it: behind
-        the last split before which all is acknowledged.
+        """Return the partition count and marks from which a later process resumes, for this set and later changes.
+
+        They refer to the layout after the last split before which everything is acknowledged.
         """
         found = None
         for count, parts in (self._former | {self._sets.stamps_partitions: self.parts}).items():
@@ -173,58 +176,58 @@ class Stamps:
                 found = count, {number: parts[number].resume_mark() for number in needed}
             if count in self._former and not all(part.is_acknowledged for part in parts.values()):
                 break
-        assert found is not None, "the stamps of what is acknowledged were read"
+        assert found is not None, "the stamps of the acknowledged position must have been read"
         return found
 
     @property
     def repeated(self) -> int:
-        """How many batches were ignored."""
+        """The number of duplicate batches ignored."""
         parts = (part for parts in (*self._former.values(), self.parts) for part in parts.values())
         return self.repeated_before + sum(part.repeated for part in parts)
 
-    # --- how far ------------------------------------------------------------------------------------------------------
+    # --- progress -----------------------------------------------------------------------------------------------------
 
     @property
     def complete_g(self) -> int:
-        """π is known through here for the set in force."""
+        """The order of the active set is known up to this g."""
         return min((part.complete_g for part in self.of_set), default=2**63 - 1)
 
     @property
     def known_g(self) -> int:
-        """Nothing is known of π behind here."""
+        """No stamp after this g is known."""
         return max((part.complete_g for part in self.parts.values()), default=0)
 
     @property
     def read_batch(self) -> int:
-        """All that is read is complete through this batch."""
+        """All partitions being read are complete up to this batch."""
         return min((part.complete_batch for part in self.parts.values() if part.reading), default=0)
 
     @property
     def read_g(self) -> int:
-        """And through this position."""
+        """All partitions being read are complete up to this g."""
         return min((part.complete_g for part in self.parts.values() if part.reading), default=0)
 
     @property
     def frontiers(self) -> list[dict[Source, int]]:
-        """Of all that is read: through which offsets of event partitions stamps are known."""
+        """For each partition being read, the event offsets up to which its stamps are known."""
         return [part.frontier for part in self.parts.values() if part.reading]
 
     def holding(self, topic: int) -> StampsPartition:
-        """The partition with the stamps of a topic id."""
+        """Return the partition with the stamps of a topic id."""
         return self.parts[stamps_partition(self._sets.names[topic], self._sets.stamps_partitions)]
 
-    # --- what comes out -----------------------------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------------------------------
 
     def deliver(self, marks: Ints) -> None:
-        """Rows with these marks are delivered."""
+        """Record the delivery of rows with these marks."""
         for number, count in counts(marks):
             part, _ = self._marks[number]
             part.waiting -= count
-            assert part.waiting >= 0, f"{part.name} has delivered more rows than waited"
+            assert part.waiting >= 0, f"{part.name} delivered more rows than it released"
             self.regulate(part)
 
     def acknowledge(self, marks: Ints) -> None:
-        """Rows with these marks are acknowledged."""
+        """Record the acknowledgement of rows with these marks."""
         for number, count in counts(marks):
             _, mark = self._marks[number]
             mark.outstanding -= count
@@ -233,23 +236,23 @@ class Stamps:
                 del self._marks[number]
 
     def check_whole(self, undelivered: Ints, unacknowledged: Ints) -> None:
-        """Dear (sequencer/wire/invariants.py): marks of rows that are not delivered; and not acknowledged."""
+        """Check expensive invariants (sequencer/wire/invariants.py), given the marks of both kinds of rows."""
         waiting: Counter[StampsPartition] = Counter()
         for number, count in counts(undelivered):
             waiting[self._marks[number][0]] += count
         for part in self.parts.values():
             part.check_whole(self._max_waiting)
-            told = f"{waiting[part]} rows of {part.name} are in the order, and {part.waiting} are counted"
+            told = f"{waiting[part]} rows of {part.name} are queued, but {part.waiting} are counted"
             assert waiting[part] == part.waiting, told
         outstanding = {number: mark.outstanding for number, (_, mark) in self._marks.items()}
-        assert dict(counts(unacknowledged)) == outstanding, "rows that are not acknowledged are miscounted by batches"
+        assert dict(counts(unacknowledged)) == outstanding, "the batches' counts of unacknowledged rows are wrong"
         of_set = {part.partition for part in self.of_set}
         assert of_set == self._sets.partitions_of(self._sets.topics), "the set has stamps in other partitions"
-        assert all(part.reading for part in self.of_set), "a stamps partition of the set in force is not read"
+        assert all(part.reading for part in self.of_set), "a stamps partition of the active set is not read"
 
     def regulate(self, part: StampsPartition) -> None:
-        """Pauses a partition beyond a split, or of which enough waits, and reads on where half of that is gone."""
-        is_beyond = part.split_into and len(part.held) > 1  # then all others can come to the split too
+        """Pause a partition that is full or past a split, and resume one that is half empty."""
+        is_beyond = part.split_into and len(part.held) > 1  # then all others can reach the split too
         load = self._max_waiting if is_beyond else part.waiting + part.held_rows
         if load >= self._max_waiting and not part.paused and part.reading:
             part.paused = True
@@ -260,7 +263,7 @@ class Stamps:
 
 
 def _gates(rows: StampRows, at: Ints, topics: Mapping[int, str]) -> tuple[Ints, Ints]:
-    """`starts` and `gates` of Rows: the entries for other topics of a set, of the rows at `at`."""
+    """Return `starts` and `gates` for the rows at `at`: their entries for the other topics of a set."""
     begins = rows.entry_start[at]
     lengths = rows.entry_start[at + 1] - begins
     places = spans(begins, lengths)

@@ -1,4 +1,4 @@
-"""Changes of a subscription's topic set at positions of π (protocol.md, "Change at p, exactly")."""
+"""Changes of a subscription's topic set, each at one g of the total order (docs/internals/protocol.md)."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -9,11 +9,10 @@ from totalorder.sequencer.wire.stamps import Source
 
 @dataclass(frozen=True, kw_only=True)
 class TopicSetChange:
-    """At position `g` of π the set in force becomes `topics` (id → name); `clock` is LC of topics there, by id.
+    """At `g`, the active set becomes `topics` (id → name). `clock` has the topics' sequence numbers there, by id.
 
-    `exact`: the stamps before `g` carry the entries that order the set that ends here, and `clock` holds all its
-    topics. Otherwise (the lease had run out, or a link of the chain is missing) events before `g` are put in order by
-    frontiers instead.
+    `exact` means that the stamps before `g` have the entries to order the previous set, and that `clock` covers all its
+    topics. Otherwise (the lease had expired, or an earlier change is missing) those events are ordered by frontiers.
     """
 
     answer: Link
@@ -23,27 +22,27 @@ class TopicSetChange:
 
     @property
     def g(self) -> int:
-        """Position of the change."""
+        """The global sequence number of the change."""
         return self.answer.g
 
     @property
     def next_offsets(self) -> Mapping[Source, int]:
-        """Exact cut at `g` in event partitions seen by then: an event lies after `g` iff its offset is not below."""
+        """The cut at `g` in the event partitions known then: events from these offsets on are after `g`."""
         return self.answer.next_offsets if isinstance(self.answer, Grant) else {}
 
     @property
     def stamps_partitions(self) -> int:
-        """How many there are at least by then."""
+        """A lower bound on the number of stamps partitions at the change."""
         return self.answer.stamps_partitions if isinstance(self.answer, Grant) else 1
 
     @property
     def lapse(self) -> bool:
-        """Whether the change is the end of a lease."""
+        """Whether the change is a lease expiry."""
         return isinstance(self.answer, Ended) and self.answer.reason == "expired"
 
 
 def switch_of(answer: Link, *, generation: int, topics: Mapping[int, str]) -> TopicSetChange:
-    """The change that `answer` makes to the set `topics` of `generation`."""
+    """Return the change that `answer` makes to the set `topics` of `generation`."""
     if isinstance(answer, Ended):
         ids = {name: topic for topic, name in topics.items()}
         clock = {ids[name]: n for name, n in answer.clock.items() if name in ids}
@@ -60,6 +59,6 @@ def switch_of(answer: Link, *, generation: int, topics: Mapping[int, str]) -> To
 
 
 def topics_within(partitions: int, topics: Mapping[int, str], switches: Iterable[TopicSetChange]) -> set[str]:
-    """The names of a set, and of those that follow it before stamps are split into more than so many partitions."""
+    """Return the topic names of a set and of the later sets that start before a split beyond `partitions`."""
     ahead = (switch.topics.values() for switch in switches if switch.stamps_partitions <= partitions)
     return set(topics.values()).union(*ahead)

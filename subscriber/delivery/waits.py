@@ -1,4 +1,4 @@
-"""What delivery waits for, event by event: of questions a person asks, and not of what is delivered."""
+"""Describes what delivery is waiting for. This is for diagnostics only and does not affect delivery."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -14,14 +14,28 @@ Kind = Literal["grant", "answers", "stamps", "event", "renewal", "broker", "topi
 
 @dataclass(frozen=True, kw_only=True)
 class Wait:
-    """Something that does not come.
+    """Something that a Subscriber or Reader is waiting for. `str` describes it.
 
-    `kind` says what: "stamps" (of the event at `offset` of `source`, or through position `g` of the order) from
-    partition `stamps_partition` of `<domain>.stamps`; "answers" on `<domain>.grants` through the end of a batch; the
-    "event" itself, whose stamp is here; this process's "grant"; the answer to its "renewal"; a "broker"; the end of
-    a "log" of the domain's, which tells whether the id is still this process's. While a Subscriber or a Reader is
-    made also a "topic" of the domain's; the "history" that it looks into; a cut that names all topics on
-    `<domain>.cuts`, for a pattern. What does not apply is None.
+    `kind` is one of:
+
+    - "stamps": the stamps of the event at `offset` of `source`, or all stamps up to `g`.
+    - "answers": the responses on `<domain>.grants` up to the end of a batch.
+    - "event": an event whose stamp has arrived.
+    - "grant": the grant for this process's request.
+    - "renewal": the response to a lease renewal.
+    - "broker": a response from any broker.
+    - "log": the end of a domain topic, which shows whether this process still holds the id.
+    - "topic" (at start-up): the creation of a domain topic.
+    - "history" (at start-up): the records being searched for the start position.
+    - "cuts" (at start-up): a record on `<domain>.cuts` that lists all topics, to resolve a pattern.
+
+    Attributes:
+        kind: The kind of wait. Fields that do not apply to it are None.
+        topic: The event's topic, or the domain topic concerned.
+        source: The event's Kafka topic, topic id and partition.
+        offset: The event's offset.
+        stamps_partition: The partition of `<domain>.stamps` concerned.
+        g: The global sequence number concerned.
     """
 
     kind: Kind
@@ -39,24 +53,26 @@ class Wait:
             of = f"event {event} of topic {self.topic!r}" if event else f"the order through g {self.g}"
             return f"the stamps of {of}, in stamps partition {self.stamps_partition}"
         if self.kind == "answers":
-            return f"answers on grants, which the stamps in partition {self.stamps_partition} come behind"
+            return f"responses on the grants topic that precede the stamps in partition {self.stamps_partition}"
         return _SAID[self.kind].format(topic=self.topic)
 
 
 _SAID = {
     "grant": "the sequencer's grant",
-    "renewal": "the sequencer's answer to the renewal of the lease",
-    "broker": "a Kafka broker that answers",
-    "topic": "the topic {topic}, which the sequencer makes when it first runs",
+    "renewal": "the sequencer's response to the lease renewal",
+    "broker": "a response from a Kafka broker",
+    "topic": "the topic {topic}, which the sequencer creates when it first runs",
     "log": "the end of {topic}",
-    "history": "what it looks for in {topic}, which is read",
-    "cuts": "a record on {topic} that names all topics, which the domain's next batch brings",
+    "history": "the search of {topic} to finish",
+    "cuts": "a record on {topic} that lists all topics, which the domain's next batch writes",
 }
 
 
 def waits(sets: TopicSets, stamps: Stamps, events: Events, order: Order, through: int | None) -> list[Wait]:
-    """What delivery waits for: first what the π-least event that is stamped waits for, or what is due at position
-    `through` of the order (a change, a loss); then, of each event partition, the first event if it has no stamp.
+    """Return what delivery is waiting for.
+
+    The first item is the wait of the stamped event with the smallest g, or of the change or loss at g `through`. The
+    others are the first buffered event of each partition, if it has no stamp.
     """
     found = []
     first = order.first
@@ -76,7 +92,7 @@ def waits(sets: TopicSets, stamps: Stamps, events: Events, order: Order, through
 
 
 def _stamps(stamps: Stamps, topic: str | None, source: Source | None, offset: int | None, g: int) -> Wait:
-    """Stamps are known in one partition, and not so far in another."""
+    """Return the wait for the stamps partition that lags the most."""
     part = min(stamps.of_set or stamps.parts.values(), key=lambda part: (part.complete_g, part.partition))
     return Wait(
         kind="answers" if part.held else "stamps",
@@ -91,9 +107,9 @@ def _stamps(stamps: Stamps, topic: str | None, source: Source | None, offset: in
 def _unstamped(sets: TopicSets, stamps: Stamps, state: EventPartition) -> Wait | None:
     offset, topic = int(state.held[0, 0]), int(state.held[1, 0])
     if topic not in sets.names or state.owed.next is not None:
-        return None  # what is stamped is in the order
+        return None  # a stamped event is already queued in the order
     if not sets.partitions_of({topic: sets.names[topic]}) <= stamps.parts.keys():
-        return None  # of a set behind a split, to which reading has not come
+        return None  # its set starts after a split that reading has not reached
     part = stamps.holding(topic)
     return Wait(
         kind="answers" if part.held else "stamps",

@@ -1,4 +1,4 @@
-"""What a machine of `delivery/` or `reading/` wants read, done at a Transport; and what comes, given in its terms."""
+"""Carries out a machine's read effects on a Transport, and decodes the fetched records for the machine."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -28,49 +28,50 @@ from totalorder.subscriber.delivery.events import GONE
 from totalorder.subscriber.fetch.stamps_scanner import first_offset, headers_of
 
 _PLACE = itemgetter(*map(Record._fields.index, ("topic", "partition", "topic_id")))
-"""Where a record comes from."""
+"""Returns the partition that a record came from."""
 
 
 class FetchListener(Protocol):
-    """Who has the machine. What it wants read upon one of these is given to `Fetcher.apply` before the call returns."""
+    """The owner of a machine. Each method passes the resulting read effects to `Fetcher.apply` before it returns."""
 
     def take_answer(self, answer: Answer, /) -> None:
-        """The next answer on grants."""
+        """Process the next grants record."""
         ...
 
     def take_gap(self, *, is_open: bool) -> None:
-        """See Feed.has_gap."""
+        """Process the opening or closing of a gap in grants. See Fetcher.has_gap."""
         ...
 
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
-        """The next batch of a stamps partition, whose parts lie in the log at these offsets."""
+        """Process the next batch of a stamps partition, whose parts lie within `offsets`."""
         ...
 
     def take_events(self, source: Source, records: list[Record], /) -> None:
-        """The next records of an event partition."""
+        """Process the next records of an event partition."""
         ...
 
     def take_gone(self, source: Source, offset: int, /) -> None:
-        """Kafka has nothing of an event partition below `offset` any longer; with `GONE` not even its topic."""
+        """Process the deletion of an event partition's records below `offset`, or of its topic if that is `GONE`."""
         ...
 
     def take_others(self, records: list[Record], /) -> None:
-        """The next records of a partition of the domain's own that is neither of stamps nor of grants."""
+        """Process the next records of a domain topic other than stamps and grants."""
         ...
 
 
 class Fetcher:
-    """Reads stamps and events of a domain as a machine wishes, beside what else is read of the Transport."""
+    """Reads a domain's stamps and events as a machine directs. Other code may read from the same Transport."""
 
     def __init__(self, transport: Transport, domain: str, fed: FetchListener) -> None:
         self.event_partitions: dict[Source, bool] = {}
-        """Those that are read, and whether the machine has paused them."""
+        """The event partitions being read, and whether the machine has paused each."""
         self.given: Counter[Partition] = Counter()
-        """How many records of the domain's own partitions came, but for stamps."""
+        """The number of records received from each partition of the domain's topics, except stamps."""
         self.has_gap = False
-        """Whether an answer may still come that belongs before others that were given. Compaction takes one for a
-        copy that a replaced job has written later: so from a gap in the offsets of grants until they are read to an end
-        that was asked for behind it.
+        """Whether a response may still arrive that belongs before those already passed on.
+
+        Compaction can remove a response in favour of a later duplicate from a replaced job. So this is true from a gap
+        in the grants offsets until grants are read to an end offset fetched after the gap.
         """
         self._next_answer = 0
         self._closing: Iterator[None] | None = None
@@ -79,24 +80,24 @@ class Fetcher:
         self._own, self._cuts = self._names.own(), Partition(self._names.cuts, 0)
         self._assemblers: dict[int, StampsAssembler] = {}
         self._moved: set[Partition] = set()
-        """What is read from elsewhere on since records came that are not given yet."""
+        """Partitions that were repositioned since the last poll. Their remaining records from it are stale."""
         self._holding = False
 
     @property
     def stamps(self) -> list[Partition]:
-        """The partitions of stamps that are read."""
+        """The stamps partitions being read."""
         return [Partition(self._names.stamps, number) for number in self._assemblers]
 
-    # --- what comes ---------------------------------------------------------------------------------------------------
+    # --- incoming records ---------------------------------------------------------------------------------------------
 
     def pump(self, timeout_s: float) -> int:
-        """Reads what has come, for at most `timeout_s` when nothing has; how many records that is."""
+        """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
         self._moved.clear()
         records = self.poll(timeout_s)
         gone = [at for at in self._transport.vanished() if self.event_partitions.pop(at.source, None) is not None]
         self.give(records)
         count = len(records)
-        # A time-out within kafka-python leaves a cycle of all frames that call it, this one too, to the collector.
+        # A timeout in kafka-python leaves all calling frames in a reference cycle, which would keep these alive.
         records.clear()
         for partition in gone:
             self._fed.take_gone(partition.source, GONE)
@@ -111,17 +112,17 @@ class Fetcher:
         )
         try:
             next(self._closing)
-        except BrokerUnavailable:  # how long an outage is borne, poll decides
+        except BrokerUnavailable:  # poll enforces the outage timeout
             self._closing = None
         except StopIteration:
             self.has_gap, self._closing = False, None
             self._fed.take_gap(is_open=False)
 
     def poll(self, timeout_s: float) -> list[Record]:
-        """What has come, to be given. Where Kafka has removed something of events or cuts, reading goes on behind it.
+        """Return new records to pass to `give`. If Kafka has deleted events or cuts, continue after them.
 
-        The machine knows whether an event was lost that is owed: what is gone may be of others, or no event at all.
-        What was to be known of cuts, later ones say too.
+        The machine decides whether a pending event was lost: the deleted offsets may hold other topics' events, or
+        none. Later cuts repeat the information in deleted ones.
         """
         try:
             return self._transport.poll(timeout_s)
@@ -132,19 +133,19 @@ class Fetcher:
                 source = Source(*place)
                 if source == self._cuts.source:
                     self._transport.read(self._cuts, offset)
-                elif source in self.event_partitions:  # the one before may have completed a change that drops it
+                elif source in self.event_partitions:  # an earlier loss may have completed a change that drops it
                     self._transport.read(Partition.of(source), offset)
                     self._let_flow(source)
                     self._fed.take_gone(source, offset)
             return []
 
     def give(self, records: list[Record]) -> None:
-        """Gives what has come, also where something else than `pump` has read it."""
+        """Pass records to the listener, including records that were polled outside `pump`."""
         for _, run in groupby(records, _PLACE):
             self._give(list(run))
 
     def _give(self, records: list[Record]) -> None:
-        """Gives records of one partition, unless that is read from elsewhere on meanwhile."""
+        """Pass on the records of one partition, unless it has been repositioned since they were fetched."""
         topic, at = records[0].topic, records[0].at
         if topic in self._own and topic != self._names.stamps:
             self.given[at] += len(records)
@@ -177,10 +178,10 @@ class Fetcher:
         if batch is not None:
             self._fed.take_stamps(batch, range(assembler.began_at, record.offset + 1))
 
-    # --- what is read -------------------------------------------------------------------------------------------------
+    # --- read effects -------------------------------------------------------------------------------------------------
 
     def apply(self, effect: Reads) -> None:
-        """Reads as the machine wishes."""
+        """Carry out one of the machine's read effects."""
         if isinstance(effect, ReadEvents | StopEvents | PauseEvents | ResumeEvents):
             self._apply_to_events(effect)
             return
@@ -208,19 +209,19 @@ class Fetcher:
             self._transport.read(partition, effect.offset)
             self._moved.add(partition)
         elif source not in self.event_partitions:
-            return  # it has vanished
+            return  # its topic was deleted
         self.event_partitions[source] = isinstance(effect, PauseEvents)
         self._let_flow(source)
 
     def stop(self) -> None:
-        """Reads no stamps and no events any more."""
+        """Stop reading all stamps and events."""
         for number in list(self._assemblers):
             self.apply(StopStamps(partition=number))
         for source in list(self.event_partitions):
             self.apply(StopEvents(source=source))
 
     def hold(self, *, holding: bool) -> None:
-        """Reads no events while that is true, whatever the machine has paused."""
+        """Pause all event partitions while `holding` is true, in addition to those that the machine has paused."""
         if holding != self._holding:
             self._holding = holding
             for source in self.event_partitions:

@@ -1,4 +1,4 @@
-"""What may be handed to the application next, in order: blocks of events, and notices of losses between them."""
+"""The queue of ordered events and loss notices that wait for the application."""
 
 from collections import deque
 from collections.abc import Iterator
@@ -16,50 +16,50 @@ from totalorder.subscriber.position import Position
 
 
 class ReadyQueue:
-    """A queue of what the delivery machine has put in order. Events are made when they are asked for.
+    """Holds the blocks that a machine has ordered, and builds Event objects on demand.
 
-    Without `skips_lost` a loss ends it: nothing is handed out behind, and `go_on` says what can be done.
+    Without `skips_lost`, a loss blocks the queue and raises an error with `go_on` as its remedy.
     """
 
     def __init__(self, *, skips_lost: bool, go_on: str) -> None:
         self._skips_lost, self._go_on = skips_lost, go_on
         self.origin: Position | None = None
-        """Where the positions of events count from; None while there are none, or where they have none."""
+        """The origin of the events' positions. None before the first grant, or if the domain has no positions."""
         self._items: deque[Deliveries | DeliverLost] = deque()
         self._count = 0
         self._at = 0
-        """So many events of the first block are gone."""
+        """The number of events already taken from the first block."""
         self._events: Iterator[Event] = iter(())
         self.made: Event | Lost | None = None
-        """The first of all, once somebody has looked at it; `_events` gives those behind it in its block."""
+        """The first item, once it has been built. `_events` yields the rest of its block."""
 
     def __len__(self) -> int:
         return self._count
 
     def append(self, item: Deliveries | DeliverLost) -> None:
-        """More to hand out."""
+        """Add a block or a loss at the end."""
         self._items.append(item)
         self._count += _size(item)
 
     @property
     def skips_lost(self) -> bool:
-        """Whether a loss is handed out in its place. With m = 2 nothing says what that is, and none is."""
+        """Whether losses are delivered as notices. With `min_subscriptions = 2` they have no fixed place and are not."""
         return self._skips_lost and self.origin is not None
 
     def check_next(self) -> None:
-        """EventsLost where a loss comes next that nobody may pass over. It stays the next one."""
+        """Raise EventsLost if the next item is a loss that may not be skipped. The loss stays in the queue."""
         if self._items and isinstance(loss := self._items[0], DeliverLost) and not self.skips_lost:
             raise not_skipped(loss, self._go_on)
 
     def clear(self) -> None:
-        """Nothing is handed out any more."""
+        """Discard all items."""
         self._items.clear()
         self._count = self._at = 0
         self.made, self._events = None, iter(())
 
     @property
     def front(self) -> Event | Lost:
-        """The first one; it stays."""
+        """The first item, which stays in the queue."""
         if self.made is None:
             item = self._items[0]
             if isinstance(item, DeliverLost):
@@ -71,12 +71,12 @@ class ReadyQueue:
 
     @property
     def first_g(self) -> int:
-        """The g of the first one."""
+        """The g of the first item."""
         item = self._items[0]
         return item.g if isinstance(item, DeliverLost) else int(item.rows.g[self._at])
 
     def max_g(self, most: int) -> int:
-        """The greatest g of the first `most` ones that may be handed out; 0 when there are none."""
+        """Return the greatest g among the first `most` deliverable items, or 0 if there are none."""
         found, start = 0, self._at
         for item in self._items:
             if most <= 0:
@@ -92,7 +92,7 @@ class ReadyQueue:
         return found
 
     def pop(self) -> tuple[Event | Lost, Deliveries | DeliverLost, int]:
-        """The first one, and where it comes from: a loss, or a block and its place there."""
+        """Remove the first item. Returns it with its loss or block, and its index in that block."""
         event, item, at = self.made or self.front, self._items[0], self._at
         self._count -= 1
         self.made = behind = next(self._events, None)
@@ -104,7 +104,7 @@ class ReadyQueue:
         return event, item, at
 
     def take(self, most: int, through: int, *, events_only: bool) -> Deliveries | DeliverLost | None:
-        """The first ones, at most `most` events of one block or one notice, none behind g `through`."""
+        """Remove and return one loss, or up to `most` events of the first block, with no g above `through`."""
         if not self._items:
             return None
         item = self._items[0]
@@ -129,12 +129,10 @@ def _size(item: Deliveries | DeliverLost) -> int:
 
 
 def lag_s(ready: ReadyQueue, machine: DeliveryMachine, hold: Hold | None, now_s: float) -> float:
-    """How old the oldest event is that is here and was not handed out, by the time of its record; or how long one is
-    waited for, when that is longer.
-    """
+    """Return the age of the oldest undelivered event by its timestamp, or the current wait if that is longer."""
     times = [cast("Record", head).timestamp_ms for head in machine.heads]
     if ready and isinstance(ready.front, Event):
         times.append(ready.front.timestamp_ms)
-    times = [time_ms for time_ms in times if time_ms >= 0]  # -1: its producer gave none
+    times = [time_ms for time_ms in times if time_ms >= 0]  # -1 means that the producer set no timestamp
     age_s = now_s - min(times) / 1000 if times else 0.0
     return max(0.0, age_s, hold.for_s if hold is not None else 0.0)

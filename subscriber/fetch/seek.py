@@ -1,4 +1,4 @@
-"""Where reading begins: which stamps and events follow a place in the order, found in Kafka alone."""
+"""Finds the offsets of the stamps and events that follow a point in the order, using only Kafka."""
 
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -26,13 +26,13 @@ from totalorder.subscriber.start import Start, ms_of
 
 T = TypeVar("T")
 _MOST_WALKS = 5
-"""So often stamps are walked through to find the earliest while retention takes some of them."""
+"""The maximum number of scans for the earliest position while retention keeps deleting stamps."""
 
 
 class StartLocator:
-    """Looks into a domain's stamps, of so many partitions, as they are when this is made.
+    """Searches a domain's stamps partitions, up to their end offsets at construction.
 
-    `others`: see StampsLog.
+    For `others`, see StampsScanner.
     """
 
     def __init__(
@@ -49,13 +49,13 @@ class StartLocator:
 
     def _look_among(self, partitions: int) -> None:
         self.partitions = partitions
-        """How many there were at the place that was found: who reads on from there follows later splits."""
+        """The partition count at the point that was found. Reading from there follows any later splits."""
         self.log.searched = self._choice.partitions(partitions)
 
     def find(self, start: Start, answers: Sequence[Answer]) -> tuple[Mapping[int, StampsMark], int]:
-        """Where each stamps partition is read from, and the g behind which events of the choice are wanted.
+        """Return where to read each stamps partition, and the g after which the chosen topics' events are wanted.
 
-        `answers` are all that grants have. EventsLost where stamps do not reach back so far.
+        `answers` are all records of the grants topic. Raises EventsLost if the stamps do not reach back to `start`.
         """
         if start == "now":
             return self.log.last_marks()
@@ -68,10 +68,10 @@ class StartLocator:
             from_ms = ms_of(start)
             searches = self._search(lambda looked: looked.time_ms < from_ms)
             after = max((search.last.g for search in searches.values() if search.last), default=0)
-        return self.log.marks(searches, f"what follows {start}"), after
+        return self.log.marks(searches, f"the data after {start}"), after
 
     def _search(self, before: Callable[[StampsProbe], bool]) -> dict[int, Search]:
-        """See StampsLog.search. Where a partition has lost nothing and still begins too late, a split has made it."""
+        """Run StampsScanner.search, going back before splits. An untrimmed partition that starts late came from one."""
         while True:
             searches = self.log.search(before)
             behind = max((search.last.batch for search in searches.values() if search.last), default=0)
@@ -82,10 +82,10 @@ class StartLocator:
             self._look_among(fewer)
 
     def _go_back(self, behind: int, trimmed: int) -> None:
-        """Looks among the partitions from which on stamps reach furthest back, to behind this batch at most.
+        """Select the partition count whose stamps reach back furthest, but no further than batch `behind`.
 
-        Not before the split that made partition `trimmed`, which has lost its beginning: there may be no first record
-        left that tells of that split.
+        Do not go back before the split that created partition `trimmed`. Retention has deleted that partition's start,
+        so no first record may be left to show the split.
         """
         self._look_among(len(self.log.ends))
         first, is_whole = self._reach()
@@ -100,23 +100,23 @@ class StartLocator:
                 return
 
     def _reach(self) -> tuple[float, bool]:
-        """The first batch that all searched partitions have, and whether those that begin with it have lost nothing."""
+        """Return the first batch that all searched partitions have, and whether those starting there are untrimmed."""
         firsts = {number: _first_whole(first) for number, first in self.log.firsts(self.log.searched).items()}
         latest = max(firsts.values())
         return latest, not any(self.log.begins[number] for number, first in firsts.items() if first == latest)
 
     def _earliest(self, answers: Sequence[Answer]) -> tuple[Mapping[int, StampsMark], int]:
-        """Where everything of the chosen topics is still there, behind what retention has removed of any of them.
+        """Find the first point after which Kafka still has every event of the chosen topics.
 
-        That takes a walk through all stamps: one consistent cut over all topics. Where a log begins with what a
-        replaced process of the job has written late, batches are missing behind that: what counts begins there. What
-        retention takes meanwhile is before what is earliest.
+        A consistent cut across all topics takes a scan of all stamps. If a log starts with a stale duplicate from a
+        replaced job, batches are missing after it, and the usable stamps start after those. Anything that retention
+        deletes during the scan lies before the result.
         """
         after = max((loss.g for loss in losses_in(answers, self._choice)), default=0)
         return self._from_first(lambda marks, first: (marks, max(first, self._gone_through(marks, first, after))))
 
     def _from_first(self, look: Callable[[Mapping[int, StampsMark], int], T]) -> T:
-        """What `look` finds from the first batch on behind which none is missing; it is given marks, and a g before."""
+        """Call `look` with the marks of the first batch after which none is missing, and a g before that batch."""
         behind = walks = trimmed = 0
         while True:
             try:
@@ -126,7 +126,7 @@ class StartLocator:
                 self.log.require_there(marks)
             except BatchesMissing as missing:
                 if missing.batch - 1 <= behind:
-                    raise  # the same walk would end the same way
+                    raise  # another scan would fail in the same way
                 behind = missing.batch - 1
             except EventsLost as lost:
                 walks += 1
@@ -137,7 +137,7 @@ class StartLocator:
                 return found
 
     def _gone_through(self, marks: Mapping[int, StampsMark], first: int, after: int) -> int:
-        """Behind which g of all from the marks on, and behind `after`, Kafka has everything of the chosen topics."""
+        """Scan from `marks` and return the g of the last deleted event of the chosen topics, or at least `after`."""
         choice, begins = self._choice, dict[Source, int]()
         for whole in self.log.walk(marks, choice, partitions=self.partitions, after=first):
             rows = whole.rows
@@ -148,7 +148,7 @@ class StartLocator:
         return after
 
     def _learn_begins(self, sources: Collection[Source], begins: dict[Source, int]) -> None:
-        """The first offsets that Kafka has of event partitions; of those that are gone, behind all."""
+        """Add the start offsets of new event partitions to `begins`, using GONE for deleted topics."""
         new = {source for source in sources if source not in begins}
         ids = {name: self._transport.topic_id(name) for name in sorted({source.topic for source in new})}
         there = [Partition.of(source) for source in sorted(new) if ids[source.topic] == source.topic_id]
@@ -156,10 +156,10 @@ class StartLocator:
         begins |= {at.source: begin for at, begin in self._transport.beginning_offsets(there).items()}
 
     def progress(self, marks: Mapping[int, StampsMark], after: int, grant: Grant) -> Progress:
-        """That of a subscriber that was granted this, and is to have what lies behind `after` too.
+        """Return the progress of a subscriber that has `grant` and also wants the events after g `after`.
 
-        It is as though the set had been in force since then, and its lease had run out at once: what comes before the
-        grant is put in order by frontiers. The clock is the grant's, less what lies between.
+        It is as if the set had been subscribed at `after` and its lease had expired immediately, so events before the
+        grant are ordered by frontiers. The clock is the grant's, minus the events in between.
         """
         clock = {grant.ids[name]: grant.clock[name] for name in grant.topics}
         sources = offsets_of(grant.next_offsets, set(grant.topics), grant.topic_by)
@@ -179,9 +179,9 @@ class StartLocator:
         )
 
     def beyond(self, after: int, changes: Sequence[Link]) -> StampsAfterGap | None:
-        """What is left of stamps behind g `after`, through the batch of the last of a subscription's changes.
+        """Summarize the remaining stamps after g `after`, up to the batch of the subscription's last change.
 
-        Where not even that is left: None if it is a grant, since it takes a later one to go on.
+        Returns None if that change is a grant whose batch was deleted too, because resuming then needs a later grant.
         """
         last = changes[-1]
         found = self._from_first(lambda marks, _: self._beyond(marks, after, changes))
@@ -195,14 +195,14 @@ class StartLocator:
         last = changes[-1]
         behind = max(mark.batch for mark in marks.values())
         if behind >= last.batch or behind == UNKNOWN:
-            return None  # where nothing is left, its batch may be gone too, and would be waited for in vain
+            return None  # if no stamps are left, that batch may be deleted too, and the wait would never end
         wholes = self._walk(marks, after, last)
         first = next(wholes)
         if first.batch > last.batch:
             return None
         first_n, first_offsets = _firsts(chain([first], wholes), last.g)
-        # Where the batch before this one ends, nothing says any more: but none of the chosen events lies between.
-        # Nor does a change, so that a later process, which has one more, comes to the same place.
+        # The end of the previous batch is no longer known, but no chosen event lies between it and this g. No change
+        # does either, so a later process, which has one more change, arrives at the same g.
         nexts = [*first.rows.g[:1].tolist(), *(change.g for change in changes if change.batch >= first.batch)]
         g = max(after, min(first.g, min(nexts) - 1))
         return StampsAfterGap(
@@ -218,7 +218,7 @@ class StartLocator:
         return self.log.walk(marks, self._choice, partitions=self.partitions, after=after, through_batch=last.batch)
 
     def _as_walked(self, marks: Mapping[int, StampsMark]) -> dict[int, StampsMark]:
-        """The marks, but for those that the last walk has found misleading."""
+        """Return the marks, corrected where the last scan found them misleading."""
         anew, begins = self.log.anew, self.log.begins
         return {
             number: replace(mark, offset=begins[number], batch=anew[number]) if number in anew else mark
@@ -227,7 +227,7 @@ class StartLocator:
 
 
 def _firsts(wholes: Iterable[CompleteBatch], before: int) -> tuple[dict[int, int], dict[Source, int]]:
-    """Of what lies before a g: by topic id the number of its first event, and by event partition the offset."""
+    """Return the first n of each topic id and the first offset of each event partition, among rows before a g."""
     numbers: dict[int, int] = {}
     offsets: dict[Source, int] = {}
     for whole in wholes:
@@ -240,5 +240,5 @@ def _firsts(wholes: Iterable[CompleteBatch], before: int) -> tuple[dict[int, int
 
 
 def _first_whole(first: StampsProbe | None) -> float:
-    """See Looked; an empty log has no batch."""
+    """See StampsProbe.first_whole. An empty log has no batch, which gives infinity."""
     return math.inf if first is None else first.first_whole

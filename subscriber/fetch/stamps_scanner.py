@@ -1,4 +1,4 @@
-"""A domain's stamps as a log to look into: where something begins, and what lies from there to the present end."""
+"""Random access to a domain's stamps topic: searches for a start point and scans from there to the end."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -27,38 +27,41 @@ _WAIT_S = 0.2
 _ALL = 2**63 - 1
 _MOST_WAITING = 50_000
 LAST_RECORDS = 16
-"""Among so many of each partition the newest batch is looked for, however many were written late behind it."""
+"""How many final records of each partition are searched for the newest batch, which stale duplicates may follow."""
 _MOST_DIGITS = len(str(MAX_PARTS))
-_GONE = "Raise the retention of the stamps topic. Without stamps there is no order: begin at what is there by "
+_GONE = (
+    "Increase the retention of the stamps topic. Events cannot be ordered without their stamps; to read what "
+    "remains, use "
+)
 EARLIEST = 'start="earliest" (--start earliest)'
 
 
 def headers_of(record: Record) -> dict[str, bytes]:
-    """Headers with a value, by name."""
+    """Return the record's non-null headers by name."""
     return {name: value for name, value in record.headers if value is not None}
 
 
 def first_offset(transport: Transport, partition: Partition) -> int:
-    """Where a partition begins by now: retention may have moved that since it was last looked at."""
+    """Fetch a partition's current start offset, which retention may have advanced."""
     return transport.beginning_offsets([partition])[partition]
 
 
 def looked_at(record: Record, domain: str) -> StampsProbe:
-    """What a record of stamps says; WireError for one that is none of the domain's, or none."""
+    """Decode a stamps record. Raises WireError if it is malformed or belongs to another domain or partition."""
     batch, where = decode_part(record.value), f"{record.topic}[{record.partition}]@{record.offset}"
     if (batch.domain, batch.partition) != (domain, record.partition):
-        raise WireError(f"{where} belongs elsewhere")
+        raise WireError(f"Invalid stamps record: {where} belongs to another domain or partition")
     part = headers_of(record).get("part", b"")
     if not part.isdigit() or len(part) > _MOST_DIGITS:
-        raise WireError(f"{where} does not say which part it is")
+        raise WireError(f"Invalid stamps record: {where} has no valid part header")
     return StampsProbe.at(record.offset, int(part), batch)
 
 
 class StampsScanner:
-    """A domain's stamps, of so many partitions, as they are at the moment that this is made.
+    """Reads a domain's stamps partitions, up to their end offsets at construction.
 
-    `others` is called with the records of other topics after each look, and whether anything came at all; it may raise.
-    Every method raises BrokerUnavailable.
+    After each poll, `others` is called with the records of other topics and whether any record arrived; it may raise.
+    Every method can raise BrokerUnavailable.
     """
 
     def __init__(self, transport: Transport, domain: str, partitions: int, others: Others) -> None:
@@ -70,37 +73,37 @@ class StampsScanner:
         self.begins = {at.number: begins[at] for at in self._partitions}
         self.ends = {at.number: ends[at] for at in self._partitions}
         self.searched = list(range(partitions))
-        """The partitions in which places are looked for."""
+        """The partitions to search."""
         self.anew: Mapping[int, int] = {}
-        """See Batches, of the last walk."""
+        """`Batches.anew` of the last scan."""
         self._walked: set[int] = set()
-        """A split may have made more partitions meanwhile."""
+        """The partitions that scans have read, including any created by a split since construction."""
 
-    # --- where something begins ---------------------------------------------------------------------------------------
+    # --- searching ----------------------------------------------------------------------------------------------------
 
     def firsts(self, numbers: Iterable[int]) -> dict[int, StampsProbe | None]:
-        """The first record of each of these partitions."""
+        """Return the first record of each of these partitions."""
         searches = {
             at: Search(self.begins[at], min(self.ends[at], self.begins[at] + 1), lambda _: False) for at in numbers
         }
         return {number: search.first for number, search in self._carried_out(searches).items()}
 
     def before_split(self, partitions: int) -> int | None:
-        """How many partitions there were before so many, where those still tell that had the searched ones' topics."""
+        """Return the partition count before the split into `partitions`, if the parent partitions still show it."""
         found = {first.partitions for first in self.firsts(self._with_parents()).values() if first}
         return max((count for count in found if count < partitions and not partitions % count), default=None)
 
     def _with_parents(self) -> list[int]:
-        """The searched partitions, and all from which splits may have made them."""
+        """Return the searched partitions and all partitions from which they may have been split."""
         counts = [count for count in range(1, len(self.ends) + 1) if not len(self.ends) % count]
         return sorted({number % count for number in self.searched for count in counts})
 
     def _has_had_nothing(self, number: int) -> bool:
-        """Whether nothing was stamped of a partition's topics. Before a split they lay where all may be gone."""
+        """Return whether a partition's topics were never stamped. Any trimmed partition could be a parent that did."""
         return not self.ends[number] and not any(self.begins.values())
 
     def search(self, before: Callable[[StampsProbe], bool]) -> dict[int, Search]:
-        """In each searched partition the last record that is before what is wanted."""
+        """Find the last record that satisfies `before` in each searched partition."""
         return self._carried_out({at: Search(self.begins[at], self.ends[at], before) for at in self.searched})
 
     def _carried_out(self, searches: dict[int, Search]) -> dict[int, Search]:
@@ -119,7 +122,7 @@ class StampsScanner:
     def _looked(
         self, searches: Mapping[int, Search], asked: Mapping[int, int]
     ) -> Iterator[tuple[int, StampsProbe | None]]:
-        """Of those that are asked: the first record that came, or that there is none."""
+        """Poll once. Yield each probed partition's first record, or None once it is known to have none."""
         came = self._poll()
         for number, offset in list(asked.items()):
             record = next((one for one in came if one.partition == number and one.offset >= offset), None)
@@ -129,9 +132,9 @@ class StampsScanner:
                 yield number, None
 
     def marks(self, searches: Mapping[int, Search], what: str) -> dict[int, StampsMark]:
-        """Where to read each partition to have all stamps behind what was before; EventsLost where some are gone.
+        """Return where to read each partition to get all stamps after the search results.
 
-        `what` is wanted, for the message.
+        Raises EventsLost if some were deleted. `what` describes the wanted data, for that error.
         """
         behind = max((search.last.batch for search in searches.values() if search.last), default=0)
         more = any(search.first for search in searches.values())
@@ -140,20 +143,21 @@ class StampsScanner:
             if search.last is not None or self._has_had_nothing(number):
                 continue
             if first is None and behind and not more:
-                continue  # nothing is left there, and nothing else was stamped since
+                continue  # this partition is empty, and no other has newer stamps
             if first is None or first.first_whole > behind + 1:
                 known = f"to batch {first.batch}, which ends at g {first.g}" if first else f"to offset {search.begin}"
                 raise EventsLost(
-                    f"{self._topic}[{number}] reaches back {known}, and {what} lies before that, or may",
+                    f"Stamps deleted: {self._topic}[{number}] reaches back only {known}, and {what} may start before "
+                    "that",
                     remedy=_GONE + EARLIEST,
                 )
         return {number: search.mark(behind) for number, search in searches.items()}
 
     def first_marks(self, behind: int) -> tuple[dict[int, StampsMark], int]:
-        """Where to read each partition from the first batch on that all have, of those behind one, and a g before."""
+        """Return marks for the first batch after batch `behind` that all partitions have, and a g before it."""
         if any(self.begins[at] >= self.ends[at] and not self._has_had_nothing(at) for at in self.searched):
-            marks, g = self.last_marks()  # of that one all is gone
-            if behind:  # also some of what was written since the ends were looked at
+            marks, g = self.last_marks()  # all records of one partition were deleted
+            if behind:  # some records written after the end offsets were fetched are deleted too
                 marks = {number: replace(mark, batch=max(mark.batch, behind)) for number, mark in marks.items()}
             return marks, g
         searches = self.search(lambda _: False)
@@ -161,10 +165,10 @@ class StampsScanner:
         return {number: search.mark(behind) for number, search in searches.items()}, 0
 
     def last_marks(self) -> tuple[dict[int, StampsMark], int]:
-        """Where to read each partition behind all that is there, and the last position of π that is there.
+        """Return marks for the end of each partition, and the last stamped g.
 
-        The very last record may be one that a replaced process of the job has written late. The newest batch of all
-        partitions is the last one: what some of them lack of it, or of those before, comes later and is not wanted.
+        The very last record may be a stale duplicate from a replaced job, so the newest batch in any partition counts
+        as the end. Parts of that batch or earlier ones that other partitions receive later are ignored.
         """
         newest = self._newest()
         behind = newest.batch if newest else UNKNOWN if any(self.ends.values()) else 0
@@ -172,7 +176,7 @@ class StampsScanner:
         return marks, newest.g if newest else 0
 
     def _newest(self) -> StampsProbe | None:
-        """Of the last records of each partition the one of the newest batch."""
+        """Return the record of the newest batch among the last records of each partition."""
         numbers = self.searched if all(self.ends[at] for at in self.searched) else self._with_parents()
         searches = self._carried_out({at: Search(self.begins[at], self.ends[at], lambda _: True) for at in numbers})
         reading = {number: search.last.offset for number, search in searches.items() if search.last}
@@ -191,14 +195,14 @@ class StampsScanner:
         return newest
 
     def require_there(self, marks: Mapping[int, StampsMark]) -> None:
-        """EventsLost where a partition begins by now behind where it would be read."""
+        """Raise EventsLost if a partition now starts after its mark."""
         positions = {Partition(self._topic, number): mark.offset for number, mark in marks.items()}
         lost = removed(positions, self._transport.beginning_offsets(list(positions)))
         if lost is not None:
             raise lost
 
     def has_moved(self, lost: EventsLost) -> bool:
-        """Whether stamps alone are gone: then nothing is read any more, and partitions begin where they do by now."""
+        """Return whether only stamps were deleted. If so, stop reading and refresh the start offsets."""
         if any(source.topic != self._topic for source in lost.gone):
             return False
         self.stop()
@@ -208,11 +212,11 @@ class StampsScanner:
         return True
 
     def stop(self) -> None:
-        """Nothing is read any more, whatever was left halfway."""
+        """Stop reading all stamps partitions, including those of an unfinished scan."""
         for number in self.ends.keys() | self._walked:
             self._transport.stop(Partition(self._topic, number))
 
-    # --- what lies there ----------------------------------------------------------------------------------------------
+    # --- scanning -----------------------------------------------------------------------------------------------------
 
     def walk(
         self,
@@ -223,10 +227,10 @@ class StampsScanner:
         after: int,
         through_batch: int | None = None,
     ) -> Iterator[CompleteBatch]:
-        """Batch after batch, from the marks to the end: the stamps of chosen topics behind g `after`.
+        """Yield the chosen topics' stamps after g `after`, batch by batch, from the marks to the end offsets.
 
-        Or through a batch, which need not be there yet: then it is waited for. Where one partition is ahead of the
-        others, some 50,000 stamps of it are held.
+        With `through_batch`, scan up to that batch instead, and wait for it if necessary. About 50,000 stamps are
+        buffered for a partition that is ahead of the others.
         """
         effects: list[Effect] = []
         batches = Batches(
@@ -246,7 +250,7 @@ class StampsScanner:
             moved = set[int]()
             for record in self._poll():
                 if record.partition in moved:
-                    continue  # it comes once more, behind what was missing before it
+                    continue  # it will be read again, after the records missing before it
                 if record.partition in reading and (through_batch or record.offset < self._end(record.partition)):
                     batch = reading[record.partition].add(record.value, headers_of(record), offset=record.offset)
                     if batch is not None:
@@ -259,13 +263,13 @@ class StampsScanner:
                         moved |= self._carry_out(effects, reading)
             through = [number for number in reading if not through_batch and self._is_through(number)]
             if not through_batch and batches.paused.issuperset(reading.keys() - through):
-                through = list(reading)  # those that are paused wait for others, which have no more
+                through = list(reading)  # the paused partitions wait for others that have reached their end
             for number in through:
                 self._transport.stop(Partition(self._topic, number))
                 del reading[number]
 
     def _carry_out(self, effects: list[Effect], reading: dict[int, StampsAssembler]) -> set[int]:
-        """The partitions that are read from elsewhere on now."""
+        """Carry out read effects, and return the partitions that were repositioned."""
         moved = set()
         for effect in effects:
             assert isinstance(effect, ReadStamps | RereadStamps | PauseStamps | ResumeStamps | StopStamps)
@@ -290,11 +294,11 @@ class StampsScanner:
         return self._transport.position(Partition(self._topic, number)) >= self._end(number)
 
     def _end(self, number: int) -> int:
-        """A partition that a split has made meanwhile had nothing."""
+        """Return a partition's end offset at construction, or 0 if a split has created it since."""
         return self.ends.get(number, 0)
 
     def _poll(self) -> list[Record]:
-        """Records of stamps that have come."""
+        """Poll once and return the stamps records."""
         records = self._transport.poll(_WAIT_S)
         self._others([record for record in records if record.topic != self._topic], bool(records))
         return [record for record in records if record.topic == self._topic]

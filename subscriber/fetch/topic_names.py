@@ -1,4 +1,4 @@
-"""Which pub/sub topic an event belongs to, and its checksum: the same rules as the sequencer's projection."""
+"""Computes an event's pub/sub topic and checksum, by the same rules as the sequencer's projection."""
 
 import zlib
 from operator import itemgetter
@@ -12,10 +12,10 @@ _OFFSET, _VALUE = (itemgetter(Record._fields.index(name)) for name in ("offset",
 
 
 def topic_of(record: Record, topic_by: str) -> str | None:
-    """The pub/sub topic by `topic_by` ("topic", "key" or "header:NAME"); None when it cannot be told.
+    """Return the pub/sub topic according to `topic_by` ("topic", "key" or "header:NAME"), or None if there is none.
 
-    A key or header names no topic when it is absent, null, empty, not UTF-8 or longer than the limit; of several
-    headers of the name the last one counts.
+    A key or header names no topic if it is absent, null, empty, not UTF-8 or too long. If several headers have the
+    name, the last one counts.
     """
     if topic_by == "topic":
         return record.topic
@@ -23,7 +23,7 @@ def topic_of(record: Record, topic_by: str) -> str | None:
         return _named(record.key)
     if not topic_by.startswith("header:"):
         raise WireError(
-            f"a grant says topic_by = {topic_by!r}, which is unknown here", remedy="Update totalorder on this side"
+            f"Unsupported topic_by in a grant: {topic_by!r}", remedy="Upgrade totalorder in this subscriber"
         )
     wanted = topic_by.removeprefix("header:")
     return _named(next((value for name, value in reversed(record.headers) if name == wanted), None))
@@ -40,7 +40,7 @@ def _named(raw: bytes | None) -> str | None:
 
 
 def block_of(records: list[Record], topic_by: str | None) -> EventBlock:
-    """Records of one event partition for a machine; crc32 of a null value is 0. Without `topic_by` it has no topics."""
+    """Convert one partition's records to a block. A null value has crc32 0. Without `topic_by`, topics are omitted."""
     topics: list[str | None] = []
     if topic_by == "topic":
         topics = [records[0].topic] * len(records)

@@ -1,4 +1,4 @@
-"""Figures of a Subscriber, for monitoring."""
+"""The metrics of a Subscriber."""
 
 from dataclasses import dataclass
 
@@ -7,16 +7,25 @@ from totalorder.subscriber.monitoring.monitor import Hold
 
 @dataclass(frozen=True, kw_only=True)
 class Metrics:
-    """Counts of one Subscriber since it started, and what it holds at the moment.
+    """A Subscriber's counters since it started, and its current buffer sizes.
 
-    `delivered` events were handed out; `g` is the last position of the order that was passed; `generation` rises by one
-    with each process of the id, and each change of its topics. `buffered_events` wait for their turn, `waiting_stamps`
-    for their events, `ready` events for the application, and `unacknowledged` ones were handed to it. Dropped, since
-    they came once more: `repeated_batches` of stamps, and `repeated_records` of event partitions; and `already_done`
-    events, of which a store of positions says that they are. `hold` is what has been waited for the longest, and for
-    how long, looked at about once in a second while events are polled for; None where nothing is. `stalled`: that was
-    told as a stall. At least `lag_events` are behind; of the oldest that is here and was not handed out, `lag_s` is the
-    age by its record's time. No broker has answered for `silent_s` seconds. `filtered` events were dropped by `where`.
+    Attributes:
+        delivered: The number of events returned to the application.
+        unacknowledged: The number of delivered events that are not acknowledged yet.
+        ready: The number of ordered events waiting for the application.
+        buffered_events: The number of fetched events waiting for their turn.
+        waiting_stamps: The number of stamps waiting for their events.
+        repeated_batches: The number of duplicate batches of stamps that were dropped.
+        repeated_records: The number of duplicate records from event partitions that were dropped.
+        already_done: The number of events dropped because the position store had already committed them.
+        generation: Increases by one with each new process of the id and each change of its topics.
+        g: The global sequence number that delivery has reached.
+        hold: The longest current wait, or None. It is updated about once a second while you poll.
+        stalled: Whether a wait has been reported as a stall and has not ended.
+        lag_events: A lower bound on the number of undelivered events.
+        lag_s: The age in seconds, by record timestamp, of the oldest fetched event that is not delivered yet.
+        silent_s: For how many seconds no broker has responded.
+        filtered: The number of events dropped by `where`.
     """
 
     delivered: int

@@ -1,9 +1,8 @@
-"""What is told of a Subscriber's life, and of a Reader's waits: to Python's log, to callbacks, in metrics. No clock and
-no I/O; times are given.
+"""Decides what a Subscriber or Reader reports to the log, callbacks and metrics. Uses no clock and no I/O.
 
-The domain's log has no sign of life of a sequencer to which nothing comes: it writes stamps when events come, and
-answers when somebody asks. So what it owes is watched: stamps of events that are here, an answer to the renewal of the
-lease. A quiet topic owes nothing.
+An idle sequencer writes no heartbeat: it writes stamps only for events and responses only for requests. So the monitor
+watches for output that is due: the stamps of fetched events and the response to a lease renewal. An idle topic is never
+a stall.
 """
 
 import logging
@@ -15,18 +14,24 @@ from totalorder.subscriber.delivery.waits import Wait as Wait
 from totalorder.text import few
 
 WORD_S: Final = 3.0
-"""A wait that lasts longer is told."""
+"""A wait of at least this many seconds is logged."""
 _AGAIN_S, _MOST_AGAIN_S = 10.0, 600.0
-"""A stall that goes on is told again, more and more seldom."""
+"""The first and the longest interval between reports of a continuing stall."""
 _WORDS_APART_S = 60.0
 _MOST_NAMED = 10
 _STEP_S = 2.0
-"""An application that does not poll waits for nothing: no more than so much counts between two looks."""
+"""At most this much time counts between two checks, because an application that is not polling is not waiting."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Granted:
-    """The subscription is this process's, with this set of topics, from position `g` of the order on."""
+    """Passed to `on_granted` when the sequencer grants this process's subscription request.
+
+    Attributes:
+        g: The global sequence number from which the grant applies.
+        topics: The granted topics.
+        generation: The id's generation, which increases with each new process and each change of topics.
+    """
 
     g: int
     topics: tuple[str, ...]
@@ -35,7 +40,12 @@ class Granted:
 
 @dataclass(frozen=True, kw_only=True)
 class Changed:
-    """The next event is of this set of topics: everything of the former set, through position `g`, was handed out."""
+    """Passed to `on_change` when delivery reaches a change of the subscribed topics.
+
+    Attributes:
+        g: The global sequence number of the change. All events of the previous set up to it have been delivered.
+        topics: The topics from the next event on.
+    """
 
     g: int
     topics: tuple[str, ...]
@@ -43,9 +53,13 @@ class Changed:
 
 @dataclass(frozen=True, kw_only=True)
 class Stalled:
-    """What is waited for has not come for `for_s` seconds; `over`: it has come now, or is not waited for any more.
+    """Passed to `on_stalled` when delivery is stalled, and when the stall ends.
 
-    `stamps_s` is how many seconds ago stamps of anything came last, None where none came since this process began.
+    Attributes:
+        wait: What delivery is waiting for.
+        for_s: The duration of the wait, in seconds.
+        stamps_s: The seconds since any stamps last arrived, or None if none have since this process started.
+        over: Whether the stall has ended, because the data arrived or is no longer needed.
     """
 
     wait: Wait
@@ -59,7 +73,7 @@ News = Granted | Changed | Stalled
 
 @dataclass(frozen=True, kw_only=True)
 class LogEntry:
-    """A line for the log, at one of Python's levels, and what callbacks are told with it."""
+    """A log line with its `logging` level and an optional notification for the callbacks."""
 
     level: int
     text: str
@@ -68,7 +82,12 @@ class LogEntry:
 
 @dataclass(frozen=True, kw_only=True)
 class Hold:
-    """What delivery waits for, and for how many seconds."""
+    """The longest current wait of a subscriber.
+
+    Attributes:
+        wait: What delivery is waiting for.
+        for_s: The duration of the wait, in seconds.
+    """
 
     wait: Wait
     for_s: float
@@ -76,7 +95,7 @@ class Hold:
 
 @dataclass(kw_only=True)
 class _Told:
-    """A stall that was told, and is not over."""
+    """A reported stall that has not ended."""
 
     wait: Wait
     since: float
@@ -85,93 +104,96 @@ class _Told:
 
 
 class Monitor:
-    """Decides what is told. Every input returns the words that are due. Without an id it is of a Reader."""
+    """Decides what to report. Each input returns the log entries that are due. `id` is None for a Reader."""
 
     def __init__(self, *, id: str | None, domain: str, stalled_after_s: float) -> None:  # noqa: A002
         self._id, self._domain, self._stalled_after_s = id, domain, stalled_after_s
         self._seen_s = 0.0
-        """Time for which somebody has looked."""
+        """The observed time: seconds during which the application was polling."""
         self._looked_at: float | None = None
         self._since: dict[Wait, float] = {}
-        """In time that was seen: since when each thing is waited for."""
+        """When each wait started, in observed time."""
         self._asked_at: float | None = None
         self._word_at = -_WORDS_APART_S
         self._told: _Told | None = None
         self._quiet_until = 0.0
-        """What waits behind what has come just now has a while to come too."""
+        """After a stall ends, the waits queued after it get until this time before they count as a stall."""
         self._incarnation = 0
         self._vanished = ""
-        """The id of the topic that went last."""
+        """The id of the last topic reported as deleted."""
         self._stamped_at: float | None = None
         self._behind_at: dict[int, float] = {}
-        """By partition when old stamps came last: later ones are still to be read, and nobody fails to write them."""
+        """When old stamps last arrived, by partition. They show that this process is catching up, which is no stall."""
         self._lost = 0
         self._lost_at: float | None = None
 
-    # --- what happens -------------------------------------------------------------------------------------------------
+    # --- events -------------------------------------------------------------------------------------------------------
 
     def granted(self, g: int, topics: tuple[str, ...], generation: int, former: int) -> list[LogEntry]:
-        """A request of this process took effect; `former` is the generation of another process before, or 0."""
+        """Report a grant. `former` is the generation of the process that was taken over, or 0."""
         over = f", after generation {former} of another process" if former else ""
         text = f"granted to {self._who} at g {g}: {named(topics)} (generation {generation}{over})"
         return [LogEntry(level=logging.INFO, text=text, news=Granted(g=g, topics=topics, generation=generation))]
 
     def changed(self, g: int, topics: tuple[str, ...]) -> list[LogEntry]:
-        """Another set holds for what is handed out next."""
-        text = f"{self._who} goes on behind g {g} with {named(topics)}"
+        """Report that the next events belong to another set of topics."""
+        text = f"{self._who} continues after g {g} with {named(topics)}"
         return [LogEntry(level=logging.INFO, text=text, news=Changed(g=g, topics=topics))]
 
     def stamped(self, incarnation: int, partition: int, age_s: float) -> list[LogEntry]:
-        """A batch's stamps came, in a partition of stamps, so long after it was stamped."""
+        """Record that a batch arrived in a stamps partition, `age_s` seconds after it was stamped."""
         self._stamped_at = self._seen_s
         if age_s > self._stalled_after_s:
             self._behind_at[partition] = self._seen_s
         before, self._incarnation = self._incarnation, max(incarnation, self._incarnation)
         if self._id is None or not 0 < before < incarnation:
-            return []  # to a Reader that is history
+            return []  # for a Reader, a recovery is just history
         text = f"the sequencer of domain {self._domain!r} was replaced by a recovered one, incarnation {incarnation}"
         return [LogEntry(level=logging.WARNING, text=text)]
 
     def vanished(self, topic: str, topic_id: str) -> list[LogEntry]:
-        """Kafka has a topic no longer; it is told of one partition after the other."""
+        """Report a deleted topic once, although this is called for each of its partitions."""
         if topic_id == self._vanished:
             return []
         self._vanished = topic_id
-        text = f"Kafka topic {topic!r} with id {topic_id} was deleted, or replaced by another of its name"
+        text = f"Kafka topic {topic!r} with id {topic_id} was deleted or recreated"
         return [LogEntry(level=logging.WARNING, text=text)]
 
     def lost(self, what: str, now: float) -> list[LogEntry]:
-        """The application is told that something is lost, which it asked to skip."""
+        """Report a skipped loss, at most once a minute."""
         self._lost += 1
         if self._lost_at is not None and now < self._lost_at + _WORDS_APART_S:
             return []
-        more = f", and {self._lost - 1} times more since the last word" if self._lost > 1 else ""
+        more = f", and {self._lost - 1} more losses since the last report" if self._lost > 1 else ""
         self._lost, self._lost_at = 0, now
-        return [LogEntry(level=logging.WARNING, text=f"{self._who} skips what Kafka has no longer: {what}{more}")]
+        return [LogEntry(level=logging.WARNING, text=f"{self._who} skips records that Kafka has deleted: {what}{more}")]
 
     def unsaved(self, why: str) -> list[LogEntry]:
-        """It ends, and its last position could not be written."""
-        text = f"{self._who} was closed unsaved: what was acknowledged since it was saved last comes again. {why}"
+        """Report that the position could not be saved on close."""
+        text = (
+            f"{self._who} was closed without saving its position: events acknowledged since the last save will be "
+            f"redelivered. {why}"
+        )
         return [LogEntry(level=logging.WARNING, text=text)]
 
     def asked(self) -> None:
-        """The lease is to be renewed."""
+        """Record that a lease renewal was sent."""
         if self._asked_at is None:
             self._asked_at = self._seen_s
 
     def answered(self) -> None:
-        """It was."""
+        """Record that the renewal got a response."""
         self._asked_at = None
 
     def refused(self, why: str) -> list[LogEntry]:
-        """It was not, and that is an answer too."""
+        """Report a rejected renewal, which also counts as a response."""
         self.answered()
-        return [LogEntry(level=logging.WARNING, text=f"{self._who} will end with its lease: {why}")]
+        return [LogEntry(level=logging.WARNING, text=f"{self._who} will stop when its lease expires: {why}")]
 
-    # --- what does not happen -----------------------------------------------------------------------------------------
+    # --- waits and stalls ---------------------------------------------------------------------------------------------
 
     def look(self, now: float, waits: Iterable[Wait], *, silent_s: float = 0.0) -> list[LogEntry]:
-        """What is waited for now; `silent_s`: no broker has answered for so long, which explains all of it."""
+        """Update the current waits. A non-zero `silent_s` (a broker outage) explains and replaces all of them."""
         if self._looked_at is not None:
             self._seen_s += min(now - self._looked_at, _STEP_S)
         self._looked_at = now
@@ -185,12 +207,12 @@ class Monitor:
         return self._words()
 
     def _read_since(self, wait: Wait) -> float:
-        """Since when all is read that could end it."""
+        """Return when this process last lagged in the stamps partition that could end the wait."""
         return 0.0 if wait.stamps_partition is None else self._behind_at.get(wait.stamps_partition, 0.0)
 
     @property
     def hold(self) -> Hold | None:
-        """What is waited for the longest."""
+        """The longest current wait."""
         if not self._since:
             return None
         wait = min(self._since, key=self._since.__getitem__)
@@ -198,7 +220,7 @@ class Monitor:
 
     @property
     def stalled(self) -> bool:
-        """Whether a stall was told, and not its end."""
+        """Whether a reported stall is still in progress."""
         return self._told is not None
 
     def _words(self) -> list[LogEntry]:
@@ -216,12 +238,12 @@ class Monitor:
         elif hold is not None and hold.for_s >= WORD_S and self._seen_s >= self._word_at + _WORDS_APART_S:
             self._word_at = self._seen_s
             words.append(
-                LogEntry(level=logging.INFO, text=f"{self._who} waits for {hold.wait}, for {hold.for_s:.0f} s")
+                LogEntry(level=logging.INFO, text=f"{self._who} has been waiting {hold.for_s:.0f} s for {hold.wait}")
             )
         return words
 
     def _is_stall(self, hold: Hold) -> bool:
-        """What is read comes, however long it is."""
+        """Return whether a wait is a stall. Reading history never is, however long it takes."""
         return hold.for_s >= self._stalled_after_s and hold.wait.kind != "history"
 
     def _stall(self, told: _Told, *, over: bool = False) -> LogEntry:
@@ -229,7 +251,7 @@ class Monitor:
         stamps_s = None if self._stamped_at is None else self._seen_s - self._stamped_at
         news = Stalled(wait=told.wait, for_s=for_s, stamps_s=stamps_s, over=over)
         if over:
-            text = f"{self._who} waits no longer for {told.wait}; that took {for_s:.0f} s"
+            text = f"{self._who} is no longer waiting for {told.wait}; the wait took {for_s:.0f} s"
         else:
             told.again_at = self._seen_s + told.pause_s
             told.pause_s = min(2 * told.pause_s, _MOST_AGAIN_S)
@@ -238,15 +260,19 @@ class Monitor:
 
     def _remedy(self, wait: Wait, stamps_s: float | None) -> str:
         if wait.kind == "broker":
-            return "Check that it runs"
+            return "Check that the broker is running"
         if wait.kind == "log":
-            return "Look at the broker, and at what else this machine has to do"
+            return "Check the broker and the load on this machine"
         if wait.kind == "event":
-            return "Check that the leader of its partition runs"
-        runs = f"Check that `totalorder sequence` runs for domain {self._domain!r}"
+            return "Check that the partition's leader is running"
+        runs = f"Check that `totalorder sequence` is running for domain {self._domain!r}"
         if wait.kind != "stamps":
             return runs
-        last = "None came since this process began" if stamps_s is None else f"The last ones came {stamps_s:.0f} s ago"
+        last = (
+            "No stamps have arrived since this process started"
+            if stamps_s is None
+            else f"The last stamps arrived {stamps_s:.0f} s ago"
+        )
         return f"{last}. {runs}" + ("" if wait.topic is None else f" and reads topic {wait.topic!r}")
 
     @property
@@ -255,5 +281,5 @@ class Monitor:
 
 
 def named(topics: tuple[str, ...]) -> str:
-    """Of many a few."""
+    """Format topic names for a message, abbreviating a long list."""
     return f"topics {few(topics, _MOST_NAMED) or 'none'}"

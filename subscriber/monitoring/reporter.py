@@ -1,4 +1,4 @@
-"""Carries what the watch decides: lines to Python's log, and news to whoever polls."""
+"""Writes the Monitor's entries to the log and queues its notifications for the polling thread."""
 
 import logging
 from collections import deque
@@ -15,15 +15,15 @@ _LOOK_S = 1.0
 
 
 class Reporter:
-    """What one process shows of itself. `silent_s` asks the transport."""
+    """Reports one process's activity. `silent_s` returns for how long no broker has responded."""
 
     def __init__(self, watch: Monitor, clock: Callable[[], float], silent_s: Callable[[], float]) -> None:
         self.news: deque[News] = deque()
-        """What callbacks are still to be told: nothing is handed out before."""
+        """Notifications for the callbacks. No event is delivered until they have run."""
         self._watch, self._clock, self._silent_s = watch, clock, silent_s
         self._look_at = 0.0
         self._changes: deque[tuple[int, tuple[str, ...]]] = deque()
-        """Of the set of topics, and nothing behind them is handed out yet."""
+        """Topic changes that delivery to the application has not passed yet."""
         self._in_force: tuple[str, ...] = ()
 
     def _say(self, words: Iterable[LogEntry]) -> None:
@@ -32,59 +32,62 @@ class Reporter:
             if word.news is not None:
                 self.news.append(word.news)
 
-    # --- what happens -------------------------------------------------------------------------------------------------
+    # --- events -------------------------------------------------------------------------------------------------------
 
     def begins(self, topics: tuple[str, ...]) -> None:
-        """Delivery goes on with this set of topics."""
+        """Set the topics with which delivery starts."""
         self._in_force = topics
 
     def granted(self, g: int, topics: tuple[str, ...], generation: int, *, first: bool) -> None:
-        """A request of this process took effect, its first or a later one."""
+        """Report a grant. `first` is true for this process's first one."""
         self._say(self._watch.granted(g, topics, generation, generation - 1 if first else 0))
         self._in_force = self._in_force or topics
 
     def switched(self, effect: Switched | Finished) -> None:
-        """Another set of topics holds behind what is ready."""
+        """Queue a topic change that applies after the events that are ready."""
         topics = effect.topics if isinstance(effect, Switched) else ()
         if topics != self._in_force:
             self._in_force = topics
             self._changes.append((effect.g, topics))
 
     def stamped(self, batch: StampedBatch, now_s: float) -> None:
-        """A batch's stamps came, now by the clock on the wall."""
+        """Record that a batch of stamps arrived at wall-clock time `now_s`."""
         self._say(self._watch.stamped(batch.incarnation, batch.partition, now_s - batch.time_ms / 1000))
 
     def lost(self, effect: DeliverLost) -> None:
-        """Something that is lost takes its place in the order."""
+        """Report a skipped loss."""
         place = f"{effect.source.topic}[{effect.source.partition}]@{effect.begin}"
         more = f" to {effect.end - 1}" if effect.end > effect.begin + 1 else ""
         at = f"at g {effect.g}"
         if (passed := effect.passed_over) is not None:
-            at = f"so events of {named(passed.topics)} after g {passed.after_g} through g {effect.g} have no order"
+            at = (
+                f"so the order of events of {named(passed.topics)} after g {passed.after_g} through g {effect.g} is "
+                "unknown"
+            )
         self._say(self._watch.lost(f"{place}{more}, {at}", self._clock()))
 
     def unsaved(self, error: Error) -> None:
-        """It is closed while nothing can be written."""
+        """Report that the position could not be saved on close."""
         self._say(self._watch.unsaved(str(error)))
 
     def vanished(self, topic: str, topic_id: str) -> None:
-        """Kafka has a topic no longer."""
+        """Report a deleted topic."""
         self._say(self._watch.vanished(topic, topic_id))
 
     def asked(self) -> None:
-        """A renewal of the lease was sent."""
+        """Record that a lease renewal was sent."""
         self._watch.asked()
 
     def answered(self) -> None:
-        """It was answered."""
+        """Record that the renewal got a response."""
         self._watch.answered()
 
     def refused(self, why: str) -> None:
-        """It was refused."""
+        """Report that the renewal was rejected."""
         self._say(self._watch.refused(why))
 
     def holds_back(self, next_g: int | None) -> bool:
-        """Whether a change has to be told before the event at `next_g` is handed out, or (None) while none is ready."""
+        """Report the changes before `next_g` (all changes if None), and return whether there were any."""
         due = 0
         while self._changes and (next_g is None or self._changes[0][0] < next_g):
             self._say(self._watch.changed(*self._changes.popleft()))
@@ -93,17 +96,17 @@ class Reporter:
 
     @property
     def through(self) -> int | None:
-        """Events behind this g must not be handed out together with those before."""
+        """The g of the next change. A batch must not contain events from both sides of it."""
         return self._changes[0][0] if self._changes else None
 
     def drop(self) -> None:
-        """What was owed is given up, and changes with it."""
+        """Discard the queued changes, because the pending events were discarded."""
         self._changes.clear()
 
-    # --- what does not ------------------------------------------------------------------------------------------------
+    # --- waits and stalls ---------------------------------------------------------------------------------------------
 
     def look(self, waits: Callable[[], Iterable[Wait]]) -> None:
-        """Looks, about once in a second, at what is waited for."""
+        """Pass the current waits to the monitor, at most once a second."""
         now = self._clock()
         if now >= self._look_at:
             self._look_at = now + _LOOK_S
@@ -111,10 +114,10 @@ class Reporter:
 
     @property
     def hold(self) -> Hold | None:
-        """What has been waited for the longest."""
+        """The longest current wait."""
         return self._watch.hold
 
     @property
     def stalled(self) -> bool:
-        """Whether a wait was told as a stall, and not its end."""
+        """Whether a reported stall is still in progress."""
         return self._watch.stalled

@@ -1,4 +1,4 @@
-"""A word in the log on topics from which nothing may ever come: a mistyped one looks like one where nothing happens."""
+"""Warns about topics that may never deliver an event, because a mistyped topic looks like an idle one."""
 
 import logging
 import math
@@ -15,36 +15,38 @@ from totalorder.subscriber.delivery.waits import Wait
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _MOST = 10
-"""No more topics than so many are spoken of, or asked for in vain."""
+"""The maximum number of topics in one round of warnings or metadata requests."""
 _ASK_EACH_S = 30.0
-_EXACT = "(a name fits itself alone; for a pattern there is pattern=, --pattern)"
+_EXACT = "(names match exactly; use pattern= or --pattern for a regular expression)"
 
 
 def warn_of_unseen(grant: Grant, topics: Collection[str], *, domain: str, transport: Transport) -> None:
-    """Logs a warning for each of these topics of the grant of which the domain has seen nothing, if that is doubtful.
+    """Log a warning for each of these granted topics that the domain has never seen.
 
-    A Kafka topic that is there and empty is not. Raises BrokerUnavailable.
+    A Kafka topic that exists and is empty causes no warning. Raises BrokerUnavailable.
     """
     unseen = [name for name in sorted(topics) if not grant.clock[name]]
     if grant.topic_by != "topic":
         for name in unseen[:_MOST]:
             _LOG.warning(
-                'no event of topic "%s" in domain %s so far: nothing comes until there is %s', name, domain, _EXACT
+                'no event of topic "%s" in domain %s so far: waiting for the first one %s', name, domain, _EXACT
             )
         return
     read = {source.topic for source in grant.next_offsets}
     absent, present = _looked_for([name for name in unseen if name not in read], transport)
     for name in absent:
-        _LOG.warning('no Kafka topic "%s" on this broker: nothing comes until there is %s', name, _EXACT)
+        _LOG.warning('no Kafka topic "%s" on this broker: waiting for it to be created %s', name, _EXACT)
     held = {at.topic for at, end in transport.end_offsets(present).items() if end} if present else set()
     for name in sorted(held)[:_MOST]:
         _LOG.warning(
-            'Kafka topic "%s" holds events, and domain %s none of them: does its sequencer read it?', name, domain
+            'Kafka topic "%s" has events, but domain %s has stamped none: check that its sequencer reads the topic',
+            name,
+            domain,
         )
 
 
 def _looked_for(names: Sequence[str], transport: Transport) -> tuple[list[str], list[Partition]]:
-    """Topics that Kafka has not, and the partitions of those that it has; each absent one costs a round trip."""
+    """Return the missing topics and the partitions of the existing ones. Each missing topic costs a round trip."""
     absent: list[str] = []
     present: list[Partition] = []
     for name in names:
@@ -58,8 +60,10 @@ def _looked_for(names: Sequence[str], transport: Transport) -> tuple[list[str], 
 
 
 class UnstampedPartitions:
-    """Event partitions of which nothing was ever stamped, of topics of a subscription: they are not read, since stamps
-    say from where on. So whether something is published that no sequencer stamps has to be asked, now and then.
+    """Detects new events in partitions that have never been stamped.
+
+    Such partitions are not read, because only stamps give the offset to start from. So this class checks their end
+    offsets periodically.
     """
 
     def __init__(self, transport: Transport) -> None:
@@ -67,26 +71,26 @@ class UnstampedPartitions:
         self._ask_at = -math.inf
         self._turn = 0
         self._due = deque[str]()
-        """Of this turn, those that are still to be asked about."""
+        """The topics still to check in this round."""
         self._counts: dict[str, int] = {}
-        """How many partitions each topic had when it was asked about last."""
+        """The partition count of each topic at its last check."""
         self._ends: dict[Partition, int] = {}
-        """When they were asked for first; of what came to be since, the beginning."""
+        """The end offsets at the first check, or 0 for partitions created since."""
         self._published: dict[str, Partition] = {}
-        """Of each topic one where something was published and not stamped."""
+        """For each topic, one partition with new events that are not stamped."""
 
     def waits(
         self, now: float, topics: Collection[str], read: Collection[Source], stamps_partitions: int
     ) -> list[Wait]:
-        """What was published since somebody asked first, in partitions of these Kafka topics that are not `read`.
+        """Return waits for events published since the first check, in partitions of `topics` that are not `read`.
 
-        Of one topic Kafka is asked at a time, and nothing is borne: this is done while the application polls.
+        This runs inside the application's poll, so each call checks one topic and does not retry.
         """
         if topics and not self._due and now >= self._ask_at:
             self._ask_at = now + _ASK_EACH_S
             self._due.extend(self._next(topics, {source.topic for source in read}))
         if topics and self._due and (name := self._due.popleft()) in topics:
-            with suppress(BrokerUnavailable):  # that is told elsewhere
+            with suppress(BrokerUnavailable):  # outages are reported elsewhere
                 self._ask(name, {(source.topic, source.partition) for source in read})
         return [
             Wait(
@@ -113,7 +117,7 @@ class UnstampedPartitions:
         self._counts[name] = count
 
     def _next(self, topics: Collection[str], read: Collection[str]) -> list[str]:
-        """First of those of which nothing at all is read, then of the others: the next ones in turn."""
+        """Return the next topics to check, round-robin: first those with no partition being read, then the others."""
         names, turn = sorted(topics), self._turn
         self._turn += 1
         unread, others = [name for name in names if name not in read], [name for name in names if name in read]

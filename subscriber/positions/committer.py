@@ -1,4 +1,4 @@
-"""What one process saves, and in which order: the application's store, receipts, then the position in Kafka."""
+"""Saves a process's progress in a safe order: the application's store, then receipts, then the position in Kafka."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -21,14 +21,14 @@ from totalorder.subscriber.positions.store_sync import StoreSync
 
 
 class PreviousProgress(NamedTuple):
-    """What former processes have left: the g at which this one begins, if any, and how far they may have handed out."""
+    """What previous processes left: the g to resume from, if any, and their furthest delivery reservation."""
 
     g: int | None
     promised: int
 
 
 class PositionCommitter:
-    """The acknowledged position of a machine, on its way to Kafka. `granted` comes first."""
+    """Writes a machine's acknowledged position to Kafka. Call `granted` first."""
 
     def __init__(
         self,
@@ -41,53 +41,55 @@ class PositionCommitter:
         anew: bool,
     ) -> None:
         self.machine = machine
-        """Behind stamps that are gone it is another one."""
+        """The session replaces it after a stamp gap."""
         self._positions, self._receipt_log = positions, receipt_log
         self._stored, self._former = stored, former
         self.begins_anew = anew
-        """Whether the store is to begin with this process whatever it has, and does not yet."""
+        """Whether the store still has to be reset to this process's start position."""
         self._generation = 0
         self._origin: Position | None = None
 
     def granted(self, granted: Granted, origin: Position | None) -> None:
-        """From now on positions are of this generation, and count from `origin`."""
+        """Save later positions under this grant's generation, relative to `origin`."""
         self._generation, self._origin = granted.generation, origin
         if self.begins_anew:
-            # The store comes behind a look at grants: who takes over from here on finds that it is to begin anew, and
-            # who took over before has a store that this process leaves alone (docs/adr/0023).
+            # The store is reset only after an ownership check. A process that takes over from now on sees that it must
+            # reset the store, and the store of one that took over earlier is left alone (docs/adr/0023).
             self._write_position(self.machine.position(), 0, None, anew=True)
         else:
             self._begin_stored(granted, anew=False)
 
     def save(self, next_g: Callable[[], int], *, always: bool, timeout_s: float | None) -> None:
-        """Writes the position, if it has moved or `always`, and promises with it what `next_g` says."""
+        """Write the position if it has changed, or with `always`. The same record reserves events up to `next_g()`."""
         position = self._done(waits=always)
         if position is None:
             if always:
                 raise StoreUnavailable(
-                    "the store of positions is locked", remedy="Commit what is acknowledged before the topics change"
+                    "the position store is locked", remedy="Commit acknowledged events before changing the topics"
                 )
         elif always or position != self._positions.saved:
-            # A position is a promise not to deliver again: without its receipt the delivery would be lost to audits.
+            # Saved events are never redelivered, so audits would miss any whose receipts were not sent first.
             self._receipt_log.send(timeout_s)
             self._write_position(position, max(self._positions.promised, next_g()), timeout_s)
 
     def promise(self, through: int, timeout_s: float) -> None:
-        """Writes that events may be handed out through this g. What is acknowledged meanwhile would need receipts
-        first, and is saved in its own time.
+        """Write a delivery reservation up to g `through`.
+
+        It repeats the last saved position, because newer acknowledgements would need their receipts sent first.
         """
-        assert self._positions.saved is not None, "a position is saved at each grant"
+        assert self._positions.saved is not None, "a position must be saved at each grant"
         self._write_position(self._positions.saved, through, timeout_s)
 
     def save_last(self, handed_g: int) -> None:
-        """Nothing more is handed out: only what was can come again."""
+        """Save for the last time, shrinking the reservation to the events that were actually delivered."""
         position = self._done()
         if position is not None and (position != self._positions.saved or handed_g < self._positions.promised):
             self._write_position(position, handed_g, None)
 
     def _done(self, *, waits: bool = False) -> Progress | None:
-        """The position as acknowledged; None while a store is not as far: Kafka's never runs ahead of it. `waits` for
-        one that others have locked.
+        """Return the acknowledged position, or None while the store lags it. Kafka must never be ahead of the store.
+
+        `waits` selects whether to wait for a locked store.
         """
         if self._stored is None:
             return self.machine.position()
@@ -105,7 +107,7 @@ class PositionCommitter:
     # --- the store ----------------------------------------------------------------------------------------------------
 
     def begin_anew(self, grant: Grant) -> None:
-        """Moves the store to where this process begins; behind a look at grants that has found no other process."""
+        """Reset the store to this process's start position. Call it only after a successful ownership check."""
         self.begins_anew = False
         self._begin_stored(grant, anew=True)
 
@@ -120,29 +122,28 @@ class PositionCommitter:
             )
 
     def is_committed(self) -> bool:
-        """Whether no transaction of the application's may be open that has acknowledged something."""
+        """Return whether every transaction that acknowledged an event is known to be committed."""
         if self._stored is None:
             return True
         self.machine.acknowledge(self._stored.committed())
         return not self._stored.is_open
 
     def require_committed(self) -> None:
-        """A change claims the position's row in the store, which would wait for the application's own transaction."""
+        """Raise SettingsError during an open transaction, for whose lock on the row a topic change would wait."""
         if not self.is_committed():
             raise SettingsError(
-                "the topics cannot change while a transaction is open that has acknowledged something, or has come to "
-                "nothing",
-                remedy="Commit it, or do its events again, and change the topics then",
+                "Cannot change topics: a transaction that acknowledged events is still open or was rolled back",
+                remedy="Commit it, or process its events again, and then change the topics",
             )
 
     def give_up(self) -> None:
-        """What is not committed by now counts no longer."""
+        """Discard acknowledgements that are not committed yet."""
         if self._stored is not None:
             self.machine.acknowledge(self._stored.committed())
             self._stored.give_up()
 
     def done_of(self, effect: Deliveries | DeliverLost) -> int:
-        """How many of its first deliveries are done."""
+        """Return how many of the effect's first deliveries the store has already committed."""
         if self._stored is None or self._stored.done is None:
             return 0
         done_g = self._stored.done.g

@@ -1,4 +1,4 @@
-"""The saved positions of one subscriber id: those that are there, and what this process saves."""
+"""Reads and writes the saved positions of one subscriber id in the positions topic."""
 
 from collections.abc import Iterable
 
@@ -8,14 +8,14 @@ from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved, encode_saved
 
 _MOST_DIGITS = len(str(MAX_COUNT))
-"""Of a generation; somebody else may write a longer key."""
+"""The maximum length of a generation in a key. Another client could write a longer one."""
 
 
 class KafkaPositionLog:
-    """What is saved says where to go on, and how far (g) events may have been handed out: a promise made beforehand.
+    """The position records of one id. Each holds a resume position and a delivery reservation.
 
-    The promise is what a later process tells a repetition by, so it is on the log before an event that it covers is
-    handed out, and it never falls below what former processes promised.
+    The reservation is the greatest g that may have been delivered. A later process uses it to tag redeliveries. It is
+    therefore written before any event that it covers is delivered, and never drops below that of previous processes.
     """
 
     def __init__(
@@ -30,16 +30,16 @@ class KafkaPositionLog:
         self.partition = partition
         self._transport, self._id, self._nonce, self._stored = transport, id, nonce, stored
         self.saved: Progress | None = None
-        """What this process saved last."""
+        """The last position that this process saved."""
         self.promised = 0
-        """The g that it saved with it."""
+        """The reservation (a g) saved with it."""
         self._keys: set[bytes] = set()
-        """Of all that is saved of the id; one is enough."""
+        """The keys of the id's position records. Only the newest is needed, so `save` deletes the others."""
 
     def newest(self, records: Iterable[Record]) -> tuple[SavedPosition | None, int]:
-        """Of all records of the partition: the newest position of the id, and how far any process promised to go.
+        """Return the id's newest position and furthest reservation, given all records of the partition.
 
-        WireError for one that cannot be read, unless a later generation has saved since, as one that began anew.
+        Raises WireError for an unreadable record, unless a later generation has saved since, as after a new `start`.
         """
         prefix = f"{self._id}/".encode()
         values: dict[bytes, bytes] = {}
@@ -62,8 +62,9 @@ class KafkaPositionLog:
         return max(saves, key=lambda saved: saved.age, default=None), promised
 
     def later(self, records: Iterable[Record], generation: int) -> int | None:
-        """The newest generation behind this one under which a process of the id has saved, by records of the
-        partition; None where there is none. What was saved under one is there, or under a later one.
+        """Return the id's newest generation in `records` if it is later than `generation`, otherwise None.
+
+        A generation's record is deleted only after a later generation has saved, so no takeover is missed.
         """
         prefix = f"{self._id}/".encode()
         keys = (record.key for record in records if record.key is not None and record.key.startswith(prefix))
@@ -73,8 +74,9 @@ class KafkaPositionLog:
     def save(
         self, position: Progress, *, generation: int, through: int, timeout_s: float | None, anew: bool = False
     ) -> None:
-        """Writes a position, and the promise that nothing behind g `through` has been handed out or will be yet; with
-        `anew` also that a database's position is to be put there.
+        """Write a position with a reservation: no event after g `through` has been delivered or may be yet.
+
+        `anew` also records that the application's store must be reset to this position.
         """
         saved = SavedPosition(
             id=self._id,
@@ -93,5 +95,5 @@ class KafkaPositionLog:
 
 
 def _generation(number: bytes) -> int:
-    """What a key has behind the id; 0 where that is none."""
+    """Parse the part of a key after the id. Returns 0 if it is not a generation."""
     return int(number) if number.isdigit() and len(number) <= _MOST_DIGITS else 0

@@ -1,4 +1,4 @@
-"""What was handed to the application, kept until Kafka has the receipts."""
+"""Buffers a record of each delivery until its receipt is written to Kafka."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import groupby
@@ -20,10 +20,10 @@ _MOST = 10_000
 
 
 class _Span(NamedTuple):
-    """Deliveries that follow each other and were handed out in the same ms.
+    """Consecutive deliveries made in the same millisecond.
 
-    `columns` has a line each for topic, n, g, source, offset; the first and the fourth are numbers in `names` and
-    `sources`. Payloads are not kept.
+    `columns` has one row each for topic, n, g, source and offset. Topic and source index `names` and `sources`.
+    Payloads are not kept.
     """
 
     columns: Ints
@@ -37,7 +37,7 @@ class _Span(NamedTuple):
 
     @classmethod
     def of(cls, item: Deliveries | DeliverLost, start: int, end: int, generation: int, delivered_ms: int) -> "_Span":
-        """Events `start` to before `end` of a block; or a loss, whatever they are."""
+        """Create the span for events `start:end` of a block, or for a loss, which ignores the range."""
         if isinstance(item, Deliveries):
             columns, first = item.rows.table[:5, start:end], item.first + start
             through, lost = item.delivered_through, False
@@ -48,9 +48,9 @@ class _Span(NamedTuple):
 
 
 class ReceiptLog:
-    """Deliveries in their order. What cannot be sent stays: a receipt may be sent twice, and none is lost.
+    """Sends receipts in delivery order. A failed send is retried, so a receipt may be duplicated but is not dropped.
 
-    Nothing is kept or sent before `open`. `clock` and `wall_clock` give seconds: one for waits, the other since 1970.
+    Nothing is buffered or sent before `open`. `clock` gives monotonic seconds, `wall_clock` seconds since the epoch.
     """
 
     def __init__(
@@ -67,22 +67,21 @@ class ReceiptLog:
         self._clock, self._wall_clock = clock, wall_clock
         self._partition: Partition | None = None
         self.behind_g = 0
-        """What lies at or before this was of nobody's subscription, and has no receipts."""
+        """Events up to this g precede the subscription and get no receipts."""
         self._waiting: list[_Span] = []
         self._count = 0
         self._last: Deliveries | DeliverLost | None = None
-        """The block of the span that may still grow, not yet in `_waiting`: below its start and end in it, the
-        generation and the ms.
+        """The block of the open span, which is not in `_waiting` yet. The next line has its range, generation and time.
         """
         self._start = self._end = self._generation = self._ms = 0
         self._send_at = 0.0
 
     def open(self, partition: Partition) -> None:
-        """From now on deliveries are kept, and their receipts sent to `partition`."""
+        """Start recording deliveries and sending their receipts to `partition`."""
         self._partition = partition
 
     def note(self, item: Deliveries | DeliverLost, start: int, end: int, generation: int) -> None:
-        """Events `start` to before `end` of a block, or a loss, are handed out now under the process's `generation`."""
+        """Record that events `start:end` of a block, or a loss, are being delivered under `generation`."""
         if self._partition is None or (self.behind_g and _g(item, start) <= self.behind_g):
             return
         if not self._count:
@@ -96,7 +95,7 @@ class ReceiptLog:
         self._last, self._start, self._end, self._generation, self._ms = item, start, end, generation, now_ms
 
     def note_next(self, item: Deliveries | DeliverLost, at: int, generation: int) -> None:
-        """As `note` of one event; at the time of the one before, where that is the one before it in its block."""
+        """Record one event. If it directly follows the previous one in its block, reuse that delivery time."""
         if self._last is item and self._end == at and self._generation == generation and not self.behind_g:
             self._end += 1
             self._count += 1
@@ -110,16 +109,16 @@ class ReceiptLog:
 
     @property
     def due(self) -> bool:
-        """Whether it is time to send: the first that waits has waited long enough."""
+        """Whether the oldest unsent receipt has waited long enough."""
         return bool(self._count) and self._clock() >= self._send_at
 
     @property
     def full(self) -> bool:
-        """Whether no more may wait."""
+        """Whether the buffer is full."""
         return self._count >= _MOST
 
     def send(self, timeout_s: float | None = None) -> None:
-        """Sends all that waits; after BrokerUnavailable all is kept, and due again a little later."""
+        """Send all buffered receipts. After BrokerUnavailable they are all kept, and due again shortly."""
         if self._partition is None or not self._count:
             return
         self._close_span()
@@ -163,20 +162,20 @@ def _g(item: Deliveries | DeliverLost, start: int) -> int:
 
 
 class _Directory(Generic[T]):
-    """Values that a column has places of."""
+    """Dictionary-encodes values: a column stores indexes into `values`."""
 
     def __init__(self) -> None:
         self._places: dict[T, int] = {}
 
     @property
     def values(self) -> tuple[T, ...]:
-        """In the order of their places."""
+        """The distinct values, in index order."""
         return tuple(self._places)
 
     def places(self, columns: Iterable[tuple[Ints, Mapping[int, T] | Sequence[T]]]) -> Ints:
-        """The places of what columns of numbers stand for, one column after another."""
+        """Re-encode columns, each given with its own lookup table, as one column of indexes into `values`."""
         found = []
-        # Columns that follow each other have their values of one block, or of one machine.
+        # Consecutive columns from one block or machine share a lookup table.
         for _, alike in groupby(columns, lambda column: id(column[1])):
             parts = list(alike)
             numbers, values = np.concatenate([part for part, _ in parts]), parts[0][1]

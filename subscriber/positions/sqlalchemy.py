@@ -1,4 +1,4 @@
-"""Positions in any database that SQLAlchemy speaks to (the extra `sqlalchemy`)."""
+"""A position store for any database that SQLAlchemy supports (the extra `sqlalchemy`)."""
 
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
@@ -31,7 +31,7 @@ _TABLE = Table(
 
 
 class SqlAlchemyPositions(PositionStore):
-    """Keeps positions in the table `totalorder_positions` of an engine's database.
+    """Keeps positions in the table `totalorder_positions` of a SQLAlchemy engine's database.
 
         store = SqlAlchemyPositions(engine)
         with Subscriber(["orders"], id="shop", domain="shop", positions=store) as subscriber:
@@ -40,22 +40,30 @@ class SqlAlchemyPositions(PositionStore):
                     connection.execute(…)
                     subscriber.ack(event, within=connection)
 
-    `within` is a Connection to the same database; of an ORM session, `session.connection()`. `adopt`
-    (once) takes over an id that had no store so far. A row that another process's transaction has locked is waited for
-    as long as the database does, with PostgreSQL for five seconds.
+    `within` must be a Connection to the same database. For an ORM session, use `session.connection()`. If another
+    process has locked the row, the store waits for the database's lock timeout, or five seconds on PostgreSQL.
+
+    Args:
+        engine: The engine of the application's database.
+        adopt: Set this once to move an id that had no store to this one. It resumes from the position saved in Kafka.
+
+    Raises:
+        SettingsError: `engine` is not an Engine, uses an in-memory database, or shares a single connection.
     """
 
     def __init__(self, engine: Engine, *, adopt: bool = False) -> None:
         if not isinstance(engine, Engine):
-            raise SettingsError(f"engine = {engine!r} is no sqlalchemy.Engine", remedy="Give create_engine(…)")
+            raise SettingsError(
+                f"engine = {engine!r} is not a sqlalchemy.Engine", remedy="Pass the result of create_engine(…)"
+            )
         if engine.url.get_backend_name() == "sqlite" and engine.url.database in (None, "", ":memory:"):
             raise SettingsError(
-                "engine has its database in memory", remedy="A position that ends with the process is none: name a file"
+                "engine uses an in-memory database", remedy="Use a database file, so that positions survive a restart"
             )
         if isinstance(engine.pool, StaticPool | SingletonThreadPool):
             raise SettingsError(
-                "engine has one connection for all: a question of ours would commit a transaction of the application's",
-                remedy="Leave poolclass out",
+                "engine shares a single connection: the store's queries would commit the application's transactions",
+                remedy="Create the engine without poolclass",
             )
         self._engine, self.adopt = engine, adopt
 
@@ -70,33 +78,35 @@ class SqlAlchemyPositions(PositionStore):
         try:
             METADATA.create_all(self._engine)
         except SQLAlchemyError:
-            # Another process may have made it since somebody looked.
+            # Another process may have created it after the existence check.
             if not inspect(self._engine).has_table(_TABLE.name):
                 raise
 
     @contextmanager
     def _own(self, *, waits: bool) -> Iterator[Execute]:
         with self._engine.begin() as connection:
-            if connection.dialect.name == "postgresql":  # it would wait for ever; of others the engine knows how long
+            # Its default is to wait forever; others use the engine's timeout.
+            if connection.dialect.name == "postgresql":
                 connection.execute(text(f"SET LOCAL lock_timeout = {round(_WAIT_S * 1000) if waits else 1}"))
             yield _executing(connection)
 
     def _within(self, connection: Any) -> Execute:
         if not isinstance(connection, Connection):
             raise SettingsError(
-                f"within = {connection!r} is no sqlalchemy.Connection",
-                remedy="Give the one of the application's transaction; of an ORM session, session.connection()",
+                f"within = {connection!r} is not a sqlalchemy.Connection",
+                remedy="Pass the connection of your transaction. For an ORM session, use session.connection()",
             )
         if _commits_at_once(connection):
             raise SettingsError(
-                "within is a connection that commits each statement by itself",
-                remedy="Give one in a transaction, as of engine.begin(), so that effects and position are one",
+                "within is a connection in autocommit mode",
+                remedy="Pass a connection in a transaction, as from engine.begin(), so that effects and position "
+                "commit together",
             )
         return _executing(connection)
 
 
 def _commits_at_once(connection: Connection) -> bool:
-    """Whether each statement is a transaction of its own: by options, by the engine, or by how the driver is used."""
+    """Return whether autocommit is on, through execution options, the engine or the driver."""
     if connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT":
         return True
     driver: Any = connection.connection.dbapi_connection

@@ -1,4 +1,4 @@
-"""Positions in an application's SQLite database."""
+"""A position store in the application's SQLite database."""
 
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ CREATE TABLE IF NOT EXISTS totalorder_positions (
 
 
 class SqlitePositions(PositionStore):
-    """Keeps positions in the table `totalorder_positions` of the SQLite database at `path`.
+    """Keeps positions in the table `totalorder_positions` of a SQLite database.
 
         store = SqlitePositions("shop.db")
         with Subscriber(["orders"], id="shop", domain="shop", positions=store) as subscriber:
@@ -32,14 +32,22 @@ class SqlitePositions(PositionStore):
                     connection.execute("INSERT …")
                     subscriber.ack(event, within=connection)
 
-    `within` is a sqlite3.Connection to the same file. `adopt` (once) takes over an id that had no store so far.
+    `within` must be a sqlite3.Connection to the same file.
+
+    Args:
+        path: The database file.
+        adopt: Set this once to move an id that had no store to this one. It resumes from the position saved in Kafka.
+
+    Raises:
+        SettingsError: `path` is empty or ":memory:".
     """
 
     def __init__(self, path: str | PathLike[str], *, adopt: bool = False) -> None:
         self._path, self.adopt = fspath(path), adopt
         if self._path in ("", ":memory:"):
             raise SettingsError(
-                f"path = {self._path!r} is no file", remedy="A position that ends with the process is none: name a file"
+                f"path = {self._path!r} is not a file",
+                remedy="Use a database file, so that positions survive a restart",
             )
 
     def __str__(self) -> str:
@@ -61,13 +69,13 @@ class SqlitePositions(PositionStore):
     def _within(self, connection: Any) -> Execute:
         if not isinstance(connection, sqlite3.Connection):
             raise SettingsError(
-                f"within = {connection!r} is no sqlite3.Connection", remedy="Give the application's own"
+                f"within = {connection!r} is not a sqlite3.Connection", remedy="Pass the connection of your transaction"
             )
         commits_at_once = connection.isolation_level is None or getattr(connection, "autocommit", False) is True
         if commits_at_once and not connection.in_transaction:
             raise SettingsError(
-                "within is a connection that commits each statement by itself",
-                remedy="Execute BEGIN before the effects, so that they and the position are one transaction",
+                "within is a connection in autocommit mode",
+                remedy="Execute BEGIN first, so that effects and position commit together",
             )
         return _executing(connection)
 
@@ -75,7 +83,7 @@ class SqlitePositions(PositionStore):
 def _executing(connection: sqlite3.Connection) -> Execute:
     def execute(statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
         cursor = connection.cursor()
-        cursor.row_factory = None  # the application may have rows made into something else
+        cursor.row_factory = None  # the application may have set its own row factory
         done = cursor.execute(statement, dict(values))
         return done.rowcount, done.fetchall()
 

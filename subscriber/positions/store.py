@@ -1,9 +1,8 @@
-"""Where the acknowledged position is kept: with the application's own data, so that effects and position are one.
+"""Keeps the acknowledged position in the application's database, so that effects and position commit together.
 
-One row for each subscriber id of a domain: the position through which everything is done, and the process that may move
-it on. It moves on within the application's transaction (`write`), so that a commit has both or neither. A process that
-takes the id over puts its generation and nonce there first (`claim`): what an older one still does then fails, with
-whatever effects are in the same transaction.
+Each subscriber id of a domain has one row, with the committed position and the process that may advance it. `write`
+advances it inside the application's transaction. A process that takes over the id first writes its generation and nonce
+to the row (`claim`). After that, the older process's writes fail, together with the effects in the same transaction.
 """
 
 from abc import ABC, abstractmethod
@@ -18,7 +17,7 @@ from totalorder.subscriber.position import Position
 
 @dataclass(frozen=True, kw_only=True)
 class Holder:
-    """A process of a subscriber id, as its row names it."""
+    """Identifies a process of a subscriber id, as recorded in its row."""
 
     id: str
     domain: str
@@ -27,7 +26,7 @@ class Holder:
 
 
 class PositionRow(NamedTuple):
-    """What a store holds of an id. `position` is the text of a Position."""
+    """The stored row of an id. `position` is the text form of a Position."""
 
     position: str
     generation: int
@@ -35,7 +34,7 @@ class PositionRow(NamedTuple):
 
 
 class Execute(Protocol):
-    """Executes a statement in a transaction: how many rows it changed, and those that it gives."""
+    """Executes a statement in a transaction and returns the number of changed rows and the result rows."""
 
     def __call__(self, statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]: ...
 
@@ -62,48 +61,52 @@ UPDATE totalorder_positions SET place = :place WHERE domain = :domain AND subscr
 """
 
 _TABLE, _ABSENT = "totalorder_positions", ("no such table", "does not exist", "doesn't exist")
-"""What databases say of a table that is not there."""
+"""The table name, and the phrases with which databases report a missing table."""
 _KEEP_SHORT = (
-    "One that is locked has another transaction open: keep them short, and none open while events are waited for"
+    "If the database is locked, another transaction is open. Keep transactions short, and do not leave one open "
+    "while polling"
 )
-_LOCKED = f"Roll back, and acknowledge again when it can. {_KEEP_SHORT}"
-_NOT_BEGUN = f"Make a new Subscriber when it can: nothing is lost. {_KEEP_SHORT}"
+_LOCKED = f"Roll back, and acknowledge again when the database is available. {_KEEP_SHORT}"
+_NOT_BEGUN = f"Create a new Subscriber when the database is available; nothing is lost. {_KEEP_SHORT}"
 _OTHER = (
-    "Roll back. The store makes its table when a Subscriber begins: so the connection is to another database (or file, "
-    "or schema) than the store's, or somebody removed the table. Open both by one URL, or one absolute path"
+    "Roll back. The store creates its table when a Subscriber starts, so either the connection uses another "
+    "database, file or schema than the store, or the table was dropped. Open both with the same URL or absolute path"
 )
 
 
 class PositionStore(ABC):
-    """A table of positions in a database of the application's.
+    """The base class for a table of positions in the application's database.
 
-    With `adopt` an id that has no row yet, and had no store so far, goes on behind what Kafka has saved of it.
+    Every method raises StoreUnavailable, with the database's message, if the database fails.
 
-    Errors of all methods: StoreUnavailable, with what the database said and what to do.
+    Attributes:
+        adopt: Whether an id that has no row, because it had no store before, resumes from its position in Kafka.
     """
 
     adopt: bool
 
     @abstractmethod
     def _prepare(self) -> None:
-        """Makes the table `totalorder_positions` if it is not there: texts domain and subscriber, which are the key,
-        place and nonce, and the number generation.
+        """Create the table `totalorder_positions` if it is missing.
+
+        It has the text columns domain and subscriber (the primary key), place and nonce, and the integer generation.
         """
 
     @abstractmethod
     def _own(self, *, waits: bool) -> AbstractContextManager[Execute]:
-        """A transaction of its own, which is committed when the block ends and rolled back when it raises; without
-        `waits` one that is locked fails at once.
+        """Open a separate transaction that commits when the block ends and rolls back if it raises.
+
+        Without `waits`, it fails immediately if the database is locked.
         """
 
     @abstractmethod
     def _within(self, connection: Any) -> Execute:
-        """Executes in the transaction of the application's connection; Error where there would be none."""
+        """Return an executor for the application's transaction. Raises Error if the connection has none."""
 
     @property
     @abstractmethod
     def _failures(self) -> tuple[type[Exception], ...]:
-        """What the database raises."""
+        """The exception types of the database driver."""
 
     @abstractmethod
     def __str__(self) -> str: ...
@@ -118,20 +121,34 @@ class PositionStore(ABC):
             raise StoreUnavailable(f"{self} cannot {doing}: {error}", remedy=_OTHER if is_other else remedy) from error
 
     def claim(self, holder: Holder, order: Position) -> PositionRow | None:
-        """Makes a process the one that may move the position on, unless one of a later generation is there, or the
-        position is of another order; returns what is there by then, with the place as it was. None: nothing.
+        """Make a process the owner of its id's row, unless a later generation or another order has the row.
+
+        Args:
+            holder: The process that takes over.
+            order: Any position in the domain's current order.
+
+        Returns:
+            The row after the attempt, with its position unchanged, or None if there is no row.
         """
         values = {**vars(holder), "order": _pattern(order)}
-        with self._told("make its table", _NOT_BEGUN):
+        with self._told("create its table", _NOT_BEGUN):
             self._prepare()
         with self._told("be claimed", _NOT_BEGUN), self._own(waits=True) as execute:
             execute(_CLAIM, values)
             return _row(execute, values)
 
     def begin(self, holder: Holder, position: Position) -> bool:
-        """The first row of the id; False where another process has made one since this one looked."""
+        """Insert the id's first row.
+
+        Args:
+            holder: The process that owns the row.
+            position: The initial position.
+
+        Returns:
+            False if another process inserted the row first, otherwise True.
+        """
         try:
-            with self._told("take a position", _NOT_BEGUN), self._own(waits=True) as execute:
+            with self._told("write a position", _NOT_BEGUN), self._own(waits=True) as execute:
                 execute(_INSERT, {**vars(holder), "place": str(position)})
         except StoreUnavailable:
             with suppress(StoreUnavailable):
@@ -141,13 +158,22 @@ class PositionStore(ABC):
         return True
 
     def reset(self, holder: Holder, position: Position) -> bool:
-        """Claims the id, and gives up what is owed before a position, also one of another order; False where there is
-        no row yet. Fenced as `check_held`.
+        """Claim the id and overwrite its position, even one from another order. Earlier pending events are skipped.
+
+        Args:
+            holder: The process that takes over.
+            position: The new position.
+
+        Returns:
+            False if the id has no row yet, otherwise True.
+
+        Raises:
+            Fenced: Another process owns the row.
         """
         values = {**vars(holder), "place": str(position), "order": _pattern(position)}
-        with self._told("make its table", _NOT_BEGUN):
+        with self._told("create its table", _NOT_BEGUN):
             self._prepare()
-        with self._told("take a position", _NOT_BEGUN), self._own(waits=True) as execute:
+        with self._told("write a position", _NOT_BEGUN), self._own(waits=True) as execute:
             if execute(_RESET, values)[0] == 1:
                 return True
             row = _row(execute, values)
@@ -156,55 +182,82 @@ class PositionStore(ABC):
         return row is not None
 
     def read(self, holder: Holder) -> PositionRow | None:
-        """What is committed."""
+        """Return the committed row of the holder's id, or None if there is none."""
         with self._told("be read"), self._own(waits=False) as execute:
             return _row(execute, vars(holder))
 
     def move(self, holder: Holder, before: Position, position: Position, *, waits: bool) -> None:
-        """Moves the position on in a transaction of its own: nothing that was handed out lies between. `waits`: see
-        `_own`.
+        """Advance the position in a separate transaction, over a range in which no event was delivered.
+
+        Args:
+            holder: The process that owns the row.
+            before: The position that the row must have now.
+            position: The new position.
+            waits: Whether to wait if the database is locked.
         """
-        with self._told("take a position"), self._own(waits=waits) as execute:
+        with self._told("write a position"), self._own(waits=waits) as execute:
             self._move(execute, holder, before, position)
 
     def write(self, connection: Any, holder: Holder, before: Position, position: Position) -> None:
-        """Moves the position on within the application's transaction.
+        """Advance the position inside the application's transaction.
 
-        Fenced where another process has claimed the id; AlreadyDone where the position was committed before;
-        NotCommitted where `before` was not: the transaction that acknowledged it came to nothing.
+        Args:
+            connection: The connection with the open transaction.
+            holder: The process that owns the row.
+            before: The position that the row must have now.
+            position: The new position.
+
+        Raises:
+            Fenced: Another process has claimed the id.
+            AlreadyDone: `position` is already committed.
+            NotCommitted: `before` is not committed, because the transaction that acknowledged it was rolled back.
         """
-        with self._told("take a position"):
+        with self._told("write a position"):
             self._move(self._within(connection), holder, before, position)
 
     def _move(self, execute: Execute, holder: Holder, before: Position, position: Position) -> None:
         values = {**vars(holder), "place": str(position), "before": str(before)}
-        if before < position and execute(_MOVE, values)[0] == 1:  # never back, and not on the spot
+        if before < position and execute(_MOVE, values)[0] == 1:  # a position only moves forward
             return
         row = check_held(holder, _row(execute, values))
         done = Position.parse(row.position)
         if done >= position:
             raise AlreadyDone(
-                f"{self} has it that subscriber {holder.id!r} is done through {done}: {position} and its "
-                "effects are there",
-                remedy="Roll this transaction back, and go on with the next event; or where this very transaction has "
-                "acknowledged it already, just go on",
+                f"Event already processed: {self} has subscriber {holder.id!r} at {done}, which includes {position} "
+                "and its effects",
+                remedy="Roll back this transaction and continue with the next event. If this same transaction "
+                "already acknowledged the event, just continue",
             )
         raise NotCommitted(
-            f"{self} has {done} for subscriber {holder.id!r}, and not {before}, which was acknowledged before "
-            f"{position}: that transaction was rolled back, or is open in another connection",
-            remedy="Do all events behind the first position again, in order; or make a new Subscriber, which hands "
-            "them out again",
+            f"Earlier acknowledgement not committed: {self} has {done} for subscriber {holder.id!r}, not {before}, "
+            f"which was acknowledged before {position}. That transaction was rolled back or is open on another "
+            "connection",
+            remedy="Process all events after the stored position again, in order, or create a new Subscriber, which "
+            "redelivers them",
         )
 
     def repair(self, connection: Any, *, id: str, before: Position, position: Position) -> None:  # noqa: A002
-        """Moves the position of an id that no process holds from `before` on, within the application's transaction: for
-        a database that was restored, whose missing events a Reader has read. NotCommitted where it is not `before`.
+        """Advance the position of an id that no process holds, inside the application's transaction.
+
+        Use it after restoring a database from a backup, while you replay the missing events with a Reader.
+
+        Args:
+            connection: The connection with the open transaction.
+            id: The subscriber id.
+            before: The position that the row must have now.
+            position: The new position.
+
+        Raises:
+            NotCommitted: The stored position is not `before`.
         """
         before.check_order(position)
         values = {"domain": position.domain, "id": id, "place": str(position), "before": str(before)}
-        with self._told("take a position"):
+        with self._told("write a position"):
             if self._within(connection)(_REPAIR, values)[0] != 1:
-                raise NotCommitted(f"{self} does not have {before} for subscriber {id!r}", remedy="Read it anew")
+                raise NotCommitted(
+                    f"Cannot repair: {self} does not have {before} for subscriber {id!r}",
+                    remedy="Read the stored position again",
+                )
 
 
 def _row(execute: Execute, values: Mapping[str, object]) -> PositionRow | None:
@@ -213,17 +266,17 @@ def _row(execute: Execute, values: Mapping[str, object]) -> PositionRow | None:
 
 
 def check_held(holder: Holder, row: PositionRow | None) -> PositionRow:
-    """Fenced unless the row is the holder's; StateError where there is none any more."""
+    """Return the row. Raises Fenced if another process owns it, and StateError if it is missing."""
     if row is None:
         raise StateError(
-            f"the position of subscriber {holder.id!r} is gone from its store",
-            remedy="Somebody removed it, or the connection is to another database than the store's",
+            f"Stored position is missing: the store has no row for subscriber {holder.id!r}",
+            remedy="Check whether the row was deleted, or the connection uses another database than the store",
         )
     if (row.generation, row.nonce) != (holder.generation, holder.nonce):
         raise Fenced(
-            f"another process took over subscriber id {holder.id!r} with generation {row.generation}; this one, of "
-            f"generation {holder.generation}, commits nothing more",
-            remedy="Roll back. Give each process an id of its own, or run one process per id",
+            f"another process took over subscriber id {holder.id!r} with generation {row.generation}; this process "
+            f"(generation {holder.generation}) can no longer commit",
+            remedy="Roll back. Give each process its own id, or run one process per id",
         )
     return row
 

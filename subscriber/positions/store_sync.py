@@ -1,7 +1,7 @@
-"""One process's way with an application's store: where it goes on, what it has committed, and what Kafka may be told.
+"""Keeps one process's position store and its position in Kafka consistent.
 
-Kafka's saved position still holds the lease, retention and the promise by which repetitions are told; it follows what
-the store has committed, and never runs ahead of it (docs/adr/0023).
+The position in Kafka is still needed for the lease, for retention and for the delivery reservation that identifies
+redeliveries. It follows what the store has committed and is never ahead of it (docs/adr/0023).
 """
 
 from collections import deque
@@ -25,69 +25,71 @@ def place_to_go_on(
     granted_g: int,
     adopt: bool,
 ) -> Position | None:
-    """Through which position a process drops what comes; None where the store has none and begins with Kafka's.
+    """Return the position up to which events are dropped as already processed, or None to start from Kafka's.
 
-    `kafka` is the position saved there; former processes may have handed out events through `handed_g`, 0: none.
-    StateError where the store cannot be of this id's life so far: what it lacks would be missing in silence. Fenced
-    where a later process has the id by now, however far that has got.
+    `kafka` is the position saved in Kafka. Previous processes may have delivered events up to `handed_g` (0 for none).
+    Raises StateError if the store does not match the id's history, because events would be silently missing. Raises
+    Fenced if a later process holds the id, whatever its position.
     """
     who = f"subscriber {holder.id!r}"
     if row is None:
         if handed_g and not adopt:
             raise StateError(
-                f"{store} has no position of {who}, which may have been handed events through g {handed_g}",
-                remedy=f"Was the database replaced, or restored from before? {_ANEW}. Where the id had no store so "
-                f"far, adopt=True goes on behind {kafka}, which is what it acknowledged",
+                f"Stored position is missing: {store} has no position for {who}, which may have received events up "
+                f"to g {handed_g}",
+                remedy=f"Check whether the database was replaced or restored from a backup. {_ANEW}. If the id had "
+                f"no store before, adopt=True resumes after its acknowledged position, {kafka}",
             )
         return None
     place = Position.parse(row.position)
     try:
         place.check_order(kafka)
     except SettingsError as error:
-        raise StateError(f"{store} does not fit: {error}", remedy=_ANEW) from None
+        raise StateError(f"Stored position does not match the domain, in {store}: {error}", remedy=_ANEW) from None
     if row.generation > holder.generation:
         check_held(holder, row)
     if place.g > granted_g:
         raise StateError(
-            f"{store} has {who} at {place}, and the domain's order ends at g {granted_g}",
-            remedy=f"Find out which of the two was restored from before. {_ANEW}",
+            f"Stored position is ahead of the domain: {store} has {who} at {place}, but the domain's order ends at g "
+            f"{granted_g}",
+            remedy=f"Check whether Kafka or the database was restored from a backup. {_ANEW}",
         )
     if place < kafka:
         raise StateError(
-            f"{store} has {who} at {place}, and it had been at {kafka}: the database is older, as when it "
-            "was restored, and Kafka owes the events between no more",
-            remedy=f"Read what it lacks with a Reader, from {place} through {kafka}, and move the position on by "
-            f"repair() in each transaction; then start again. {_ANEW}",
+            f"Stored position is out of date: {store} has {who} at {place}, but Kafka has {kafka}. The database may "
+            "have been restored from a backup. Events in between will not be redelivered",
+            remedy=f"Read the missing events with a Reader, from {place} through {kafka}, and call repair() in each "
+            f"transaction to advance the position. Then restart. {_ANEW}",
         )
     return place
 
 
-_ANEW = 'start="now" (--start now) gives up all that is owed, and begins at the present'
+_ANEW = 'start="now" (--start now) discards all pending events and starts with new ones'
 
 
 def without_store(id: str) -> SettingsError:  # noqa: A002
-    """Kafka's position is known to follow a store: what that has and Kafka has not yet would have its effect twice."""
+    """Return the error for a missing store. Kafka's position lags the store's, so events could take effect twice."""
     return SettingsError(
-        f"subscriber {id!r} keeps its position in a store (positions=), and none was given: what was committed there "
-        "and is not told to Kafka yet would come again",
-        remedy="Give the store; or another id, to look on. To do without it from now on: start=Position.parse(place), "
-        f"of the id's row in totalorder_positions. {_ANEW}",
+        f"Position store required: subscriber {id!r} keeps its position in a store (positions=), but none was given. "
+        "Events committed there and not yet saved to Kafka would be redelivered",
+        remedy="Pass the store, or use another id to observe the events. To stop using the store, pass "
+        f"start=Position.parse(place), with the place from the id's row in totalorder_positions. {_ANEW}",
     )
 
 
 class StoreSync:
-    """The store of one process. `begin` comes first, at each grant."""
+    """One process's view of a position store. Call `begin` first, and again at each grant."""
 
     def __init__(self, store: PositionStore, *, id: str, domain: str, nonce: str) -> None:  # noqa: A002
         self._store, self._id, self._domain, self._nonce = store, id, domain, nonce
         self._holder: Holder | None = None
         self.done: Position | None = None
-        """What is committed for certain."""
+        """The last position known to be committed."""
         self._acked: deque[tuple[int, Position]] = deque()
-        """Acknowledged behind that, in transactions of the application's: number of the delivery, and position."""
+        """Later acknowledgements, made in the application's transactions, as pairs of delivery number and position."""
 
     def begin(self, *, generation: int, kafka: Position, handed_g: int, granted_g: int, anew: bool) -> None:
-        """Claims the id for a generation of this process, and finds out where it goes on."""
+        """Claim the id for a generation of this process, and determine where it resumes."""
         holder = Holder(id=self._id, domain=self._domain, generation=generation, nonce=self._nonce)
         if self._holder is not None:
             check_held(holder, self._store.claim(holder, kafka))
@@ -111,8 +113,9 @@ class StoreSync:
     def _claimed(
         self, holder: Holder, kafka: Position, place: Callable[[PositionRow | None], Position | None]
     ) -> Position:
-        """Where it goes on. Of two processes that begin in the same moment both find no row, and one makes it: then the
-        later generation has it, whoever was quicker.
+        """Claim the row and return the resume position.
+
+        If two processes start together and both find no row, the later generation wins, whichever inserted the row.
         """
         row = self._store.claim(holder, kafka)
         found = place(row)
@@ -125,7 +128,7 @@ class StoreSync:
         return kafka if found is None else found
 
     def write(self, connection: Any, sequence: int, position: Position) -> None:
-        """Acknowledges a delivery, and all before it, within the application's transaction."""
+        """Acknowledge a delivery and all earlier ones inside the application's transaction."""
         assert self._holder is not None
         assert self.done is not None
         before = self.done
@@ -135,22 +138,22 @@ class StoreSync:
                 before = place
         self._store.write(connection, self._holder, before, position)
         while self._acked and self._acked[-1][0] >= sequence:
-            self._acked.pop()  # that transaction came to nothing, and what was done in it is done once more
+            self._acked.pop()  # that transaction was rolled back, and its events are being processed again
         self._acked.append((sequence, position))
 
     @property
     def is_open(self) -> bool:
-        """Whether something was acknowledged that was not seen committed: its transaction may hold the row locked."""
+        """Whether an acknowledgement is not known to be committed. Its transaction may still lock the row."""
         return bool(self._acked)
 
     def committed(self) -> int:
-        """The last delivery of which it is known, by now, that its transaction was committed; 0: none that is new.
+        """Return the last delivery number that is newly known to be committed, or 0.
 
-        Fenced where another process has claimed the id, StateError where the row is gone.
+        Raises Fenced if another process has claimed the id, and StateError if the row is missing.
         """
         if self._holder is None or not self._acked:
             return 0
-        with suppress(StoreUnavailable):  # then it is known later
+        with suppress(StoreUnavailable):  # a later call finds out
             row = check_held(self._holder, self._store.read(self._holder))
             return self._committed(Position.parse(row.position))
         return 0
@@ -162,21 +165,23 @@ class StoreSync:
         return found
 
     def give_up(self) -> None:
-        """What was acknowledged and is not committed counts no longer: a transaction that came to nothing is not done
-        again. Where it is open the row is locked, and `covers` goes no further.
+        """Forget uncommitted acknowledgements, so that a rolled-back transaction need not be repeated.
+
+        If the transaction is still open, the row is locked and `covers` cannot advance it.
         """
         self._acked.clear()
 
     def covers(self, position: Position, *, waits: bool = False) -> bool:
-        """Sees to it that the store is as far as `position`, up to which nothing is owed; False while it cannot be.
-        `waits` for what others have locked, and raises StoreUnavailable where that takes too long.
+        """Advance the store to `position`, before which no event is pending. Returns False if it cannot yet.
+
+        With `waits`, it waits for a lock and raises StoreUnavailable on timeout.
         """
         assert self._holder is not None
         assert self.done is not None
         if position <= self.done:
             return True
         if self._acked:
-            return False  # a transaction of the application's is open, or came to nothing
+            return False  # an application transaction is open or was rolled back
         later = (NotCommitted, AlreadyDone) if waits else (StoreUnavailable, NotCommitted, AlreadyDone)
         with suppress(*later):
             self._store.move(self._holder, self.done, position, waits=waits)

@@ -1,20 +1,19 @@
-"""What a Reader delivers next: π restricted to some topics, by what is public alone, for whoever never subscribed.
+"""The state machine of a Reader: the total order restricted to some topics, computed without a subscription.
 
-Pure machines, as in totalorder.subscriber.delivery, of which they use the parts. `search` finds the batch in which to
-begin, `stamps` puts together what all stamps partitions say of one batch, `events` keeps what has come of event
-partitions, `machine` joins them.
+It is pure, and reuses parts of totalorder.subscriber.delivery. `search` finds the batch to start from, `stamps` merges
+each batch across the stamps partitions, `events` buffers fetched events, and `machine` combines them.
 
-How it works. Each stamps partition has a record for each batch, also where it has no event in it, and π goes batch by
-batch. So once every stamps partition that holds a topic's timestamps has told of a batch, all events of these topics
-through that batch's last position are known, each with its g and n, whoever subscribes: sorted by g they are π. Nothing
-of timestamps' entries is needed, which tell of the sets of those who have subscribed.
+How it works. Every stamps partition has a record for every batch, even if it has no events in that batch, and the total
+order advances batch by batch. Once a batch has been read from all stamps partitions of the chosen topics, all their
+events up to the end of that batch are known, each with its g and n. Sorting them by g gives the total order. The
+stamps' entries are not needed; they depend on other clients' subscriptions.
 
-An event may come before its stamps: it waits until stamps are known through its offset. Then it is one of those that
-are chosen, or it is let go.
+An event may arrive before its stamp. It is buffered until the stamps cover its offset, and is then either kept as a
+chosen event or discarded.
 
-Why limits on what is buffered cannot block. Let e be the π-least event that is stamped, chosen and not delivered. All
-stamps are known through its batch, so what waits before it in its event partition was delivered or let go: e is the
-first that waits there, or the next to be read, and then none waits and the partition is not paused. Where no such e is,
-no row waits in line; of two stamps partitions the one that is further in batches may be paused, and the one behind, of
-which no batch waits, is not.
+Why buffer limits cannot deadlock. Let e be the undelivered, stamped, chosen event with the smallest g. All stamps up to
+its batch are known, so every earlier event in its partition has been delivered or discarded. Either e is the first
+buffered event there, or it is the next to be read, in which case the buffer is empty and the partition is not paused.
+If there is no such e, no row is queued. A stamps partition that is ahead may then be paused, but the one that lags has
+no buffered batch and is not paused.
 """

@@ -1,4 +1,4 @@
-"""The event partitions of a Reader: what of them has come, and which offsets of them are stamped and chosen."""
+"""Tracks a Reader's event partitions: the fetched events, and the offsets that are stamped and chosen."""
 
 from collections.abc import Callable, Collection, Iterator
 
@@ -15,11 +15,11 @@ from totalorder.subscriber.reading.stamps import CompleteBatch
 
 Ints = npt.NDArray[np.int64]
 _OFFSET_TOPIC_G = [4, 0, 2]
-"""Lines of Rows.table."""
+"""Row indexes into Rows.table."""
 
 
 class Sources:
-    """All event partitions that were seen with a chosen event, by number; each is read from its first one on."""
+    """The event partitions that have a chosen event, by number. Each is read from its first such event."""
 
     def __init__(
         self, effects: list[Effect], contradicts: Callable[[str], Contradiction], *, max_buffered: int
@@ -29,21 +29,21 @@ class Sources:
         self._states: list[EventPartition] = []
         self._numbers: dict[Source, int] = {}
         self._known_to: dict[Source, int] = {}
-        """Through before which offset stamps are known."""
+        """For each partition, stamps are known for all offsets below this one."""
         self._closed: set[KafkaTopic] = set()
-        """Topics of which nothing more is stamped."""
+        """Topics that will get no more stamps."""
         self._over: set[Source] = set()
-        """Those of them that are read no longer."""
+        """Partitions that are no longer read."""
 
     @property
     def held(self) -> int:
-        """How many events wait."""
+        """The number of buffered events."""
         return sum(len(state.handles) for state in self._states)
 
     # --- stamps -------------------------------------------------------------------------------------------------------
 
     def owe(self, whole: CompleteBatch) -> Rows:
-        """The batch's rows, with event partitions by their numbers here. Sees to it that these are read."""
+        """Mark a batch's events as pending and read their partitions. Returns its rows with local partition numbers."""
         rows = whole.rows
         if len(rows):
             for at, rows_of_it in groups(rows.source.copy()):
@@ -71,14 +71,14 @@ class Sources:
         disorder = state.owed.add(stamped)
         if disorder is not None or offsets[0] < self._known_to.get(source, 0) or offsets[-1] >= end:
             raise self._contradicts(
-                f"{place(source, int(offsets[0]))} to {offsets[-1]} are stamped twice, against the order of offsets, "
-                f"or outside their batch, which ends at {end}"
+                f"{place(source, int(offsets[0]))} to {offsets[-1]} are stamped twice, out of offset order, or "
+                f"outside their batch, which ends at offset {end}"
             )
         if source in self._over:
-            raise self._contradicts(f"{place(source, int(offsets[0]))} is stamped, and its topic was retired before")
+            raise self._contradicts(f"{place(source, int(offsets[0]))} is stamped after its topic was retired")
 
     def _let_go(self, state: EventPartition) -> None:
-        """Forgets what has come and is stamped by now, but not chosen."""
+        """Discard buffered events that the stamps now show are not chosen."""
         if state.handles:
             offsets = state.held[0]
             state.keep((offsets >= self._known_to[state.source]) | state.owed.has(offsets))
@@ -87,7 +87,7 @@ class Sources:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def take(self, source: Source, block: EventBlock) -> bool:
-        """The next records of a partition; False when none of them was awaited."""
+        """Buffer a partition's next records. Returns False if none was expected."""
         number = self._numbers.get(source)
         if number is None or source in self._over or not block.offsets:
             return False
@@ -106,7 +106,7 @@ class Sources:
         return True
 
     def gone(self, source: Source, offset: int) -> bool:
-        """Kafka has nothing below `offset` of a partition any longer; False when that is nothing new."""
+        """Record that Kafka has deleted a partition's records below `offset`. Returns False if that changes nothing."""
         number = self._numbers.get(source)
         if number is None or offset <= self._states[number].received_to:
             return False
@@ -118,7 +118,7 @@ class Sources:
             state.paused = False
             self._effects.append(ResumeEvents(source=state.source))
 
-    # --- what comes out -----------------------------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------------------------------
 
     def has_come(self, number: int, offset: int) -> bool:
         """See delivery.events.Events."""
@@ -132,7 +132,7 @@ class Sources:
         return found
 
     def release(self, rows: Rows, here: npt.NDArray[np.bool_]) -> list[object]:
-        """The events of rows, where they are `here`, are delivered now: their handles, None where they are lost."""
+        """Mark rows as delivered and return their events' handles, with None for lost events (not `here`)."""
         found: list[object] = [None] * len(rows)
         for number, at in groups(rows.source):
             state = self._states[number]
@@ -149,22 +149,22 @@ class Sources:
 
     def _compare(self, rows: Rows, came: Ints, state: EventPartition) -> None:
         held = state.held[:, : len(came)]
-        assert np.array_equal(held[0], rows.offset[came]), "those that wait first are those that are delivered"
+        assert np.array_equal(held[0], rows.offset[came]), "the delivered events must be the first buffered ones"
         wrong = np.flatnonzero(held[2] != rows.crc[came])
         if len(wrong):
             offset, crc, stamped = int(held[0, wrong[0]]), int(held[2, wrong[0]]), int(rows.crc[came[wrong[0]]])
             raise self._contradicts(
-                f"{place(state.source, offset)} has a value with crc32 {crc:08x}; its stamp says {stamped:08x}"
+                f"{place(state.source, offset)} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}"
             )
 
     def unstamped(self) -> Iterator[tuple[Source, int]]:
-        """Of each partition the first event that has come, where no stamp of any that waits is known."""
+        """Yield the first buffered event of each partition that has no pending stamp."""
         for state in self._states:
             if state.handles and state.owed.next is None:
                 yield state.source, int(state.held[0, 0])
 
     def received_to(self, source: Source) -> int:
-        """Behind the last offset of which it is known whether it came."""
+        """Return the offset below which every record has either arrived or is known to be missing."""
         return self._states[self._numbers[source]].received_to
 
     def found_behind(self, number: int, offset: int) -> int:
@@ -172,22 +172,24 @@ class Sources:
         return self._states[number].found_behind(offset)
 
     def check_whole(self, rows: Rows) -> None:
-        """Dear (sequencer/wire/invariants.py): rows are those that are in line."""
+        """Check expensive invariants (sequencer/wire/invariants.py). `rows` are the queued rows."""
         in_line = by_source(rows)
         for number, (source, state) in enumerate(zip(self.sources, self._states, strict=True)):
             name, stamped, owed = source_name(source), in_line.get(number, NONE), state.owed.pending
             if source in self._over:
-                assert not state.handles, f"{name} is read no longer, and holds events"
+                assert not state.handles, f"{name} is no longer read but has buffered events"
                 continue
             state.check_whole(self._max_buffered)
-            assert np.array_equal(stamped, owed[:, : stamped.shape[1]]), f"{name} owes other events than are in line"
+            assert np.array_equal(stamped, owed[:, : stamped.shape[1]]), (
+                f"the pending events of {name} differ from the queued rows"
+            )
             let_go = (state.held[0] < self._known_to.get(source, 0)) & ~state.owed.has(state.held[0])
-            assert not let_go.any(), f"{name} holds an event that is not chosen"
+            assert not let_go.any(), f"{name} buffers an event that is not chosen"
 
-    # --- topics that leave --------------------------------------------------------------------------------------------
+    # --- retired topics -----------------------------------------------------------------------------------------------
 
     def close(self, topics: Collection[KafkaTopic]) -> None:
-        """Nothing more of these topics is stamped."""
+        """Record that these topics will get no more stamps."""
         self._closed.update(topics)
         for state in self._states:
             self._stop_closed(state)
@@ -197,7 +199,7 @@ class Sources:
             self._stop(state)
 
     def stop(self) -> None:
-        """All is delivered that is wanted."""
+        """Stop reading all partitions, because every wanted event is delivered."""
         for state in self._states:
             self._stop(state)
 

@@ -1,4 +1,4 @@
-"""The machine of a Reader: answers, stamps and events in; deliveries in the order of π out."""
+"""The Reader's state machine: takes grants records, stamps and events, and returns deliveries in total order."""
 
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -21,13 +21,13 @@ from totalorder.subscriber.reading.stamps import Batches, CompleteBatch
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 _NEVER = 2**63 - 1
-"""Behind all positions of π."""
+"""Greater than any global sequence number."""
 
 
 def losses_in(answers: Sequence[Answer], choice: TopicFilter) -> list[Skipped]:
-    """What answers tell of losses before stamping that may have been events of chosen topics.
+    """Return the losses of unstamped records that may have included events of the chosen topics.
 
-    Where no grant says that Kafka topics name the topics, what is lost may have been events of any.
+    Unless the grants show that pub/sub topics are Kafka topics, a loss may affect any topic.
     """
     topic_by = {answer.topic_by for answer in answers if isinstance(answer, Grant)}
     losses = [answer for answer in answers if isinstance(answer, Skipped) and answer.lost]
@@ -35,11 +35,11 @@ def losses_in(answers: Sequence[Answer], choice: TopicFilter) -> list[Skipped]:
 
 
 class ReaderMachine:
-    """Delivers the events of `choice` behind g `after` and through g `through`, as they stand in π.
+    """Delivers the events of `choice` with `after` < g <= `through`, in total order.
 
-    `marks` say behind which batch each stamps partition that is needed is read; all of their batches end at or before
-    `after`. What was stamped in a batch of `until_ms` or later is left out too.
-    What Kafka has no longer is told in its place (DeliverLost). After an error it must not be used any more.
+    `marks` give the batch after which each needed stamps partition is read; those batches all end at or before `after`.
+    Batches stamped at or after `until_ms` are left out. A deleted event is reported in its place as DeliverLost. The
+    machine must not be used after an error.
     """
 
     def __init__(
@@ -72,18 +72,18 @@ class ReaderMachine:
         self._line = Line({})
         self._answers_g = 0
         self._topic_by = ""
-        """As grants say; empty while there was none."""
+        """The `topic_by` setting from the grants; empty until one has been read."""
         self._retiring: dict[KafkaTopic, int] = {}
         self._skipped: dict[tuple[int, str], Skipped] = {}
-        """What was lost before it was stamped, behind the batches that were taken."""
+        """Losses of unstamped records that lie after the batches processed so far."""
         self._notices: deque[Skipped] = deque()
-        """The same, among what waits in line."""
+        """Losses of unstamped records that lie among the queued rows."""
         self._losses: set[tuple[int, str]] = set()
-        """The keys of all that were ever there: answers may come again."""
+        """The keys of all losses seen, to ignore duplicate responses."""
         self.delivered = 0
         """The number of the last delivery."""
         self.g = after
-        """The last position of π that was passed."""
+        """The g that delivery has reached."""
         self._complete_g = after
         """Every wanted event through this position is delivered or waits in line."""
         self._all_known = self._stopped = self._has_gap = False
@@ -91,11 +91,11 @@ class ReaderMachine:
     # --- inputs -------------------------------------------------------------------------------------------------------
 
     def start(self) -> list[Effect]:
-        """What must be read."""
+        """Return the initial read effects."""
         return self._flush()
 
     def answer(self, answer: Answer) -> list[Effect]:
-        """The next record of grants, from the oldest on."""
+        """Process the next grants record, starting from the oldest."""
         self._answers_g = max(self._answers_g, answer.g)
         if isinstance(answer, Grant):
             self._topic_by = answer.topic_by
@@ -112,49 +112,50 @@ class ReaderMachine:
             return
         if answer.g <= self._batches.g:
             raise Contradiction(
-                f"a Reader of domain {self._domain!r} meets a loss of {answer.topic!r} at g {answer.g} behind later "
-                "answers, a late copy of what grants did not have when they were read",
-                remedy="Events behind it may have been handed out. A new Reader that begins before it has it in place",
+                f"Loss reported out of order: a Reader of domain {self._domain!r} found a loss of {answer.topic!r} "
+                f"at g {answer.g} after later responses. The record was missing when the grants topic was first read",
+                remedy="Later events may already have been delivered. A new Reader that starts before the loss "
+                "reports it in order",
             )
         self._losses.add(key)
         self._skipped[key] = answer
 
     def gap(self, *, is_open: bool) -> list[Effect]:
-        """While a gap in grants is open answers may come in any order, and nothing moves on."""
+        """Open or close a gap in grants. While it is open, responses may arrive in any order and no batch is taken."""
         self._has_gap = is_open
         self._advance()
         return self._flush()
 
     def stamped(self, batch: StampedBatch) -> list[Effect]:
-        """The next complete batch of its stamps partition."""
+        """Process the next complete batch of a stamps partition."""
         if not self._all_known:
             self._batches.admit(batch)
             self._advance()
         return self._flush()
 
     def events(self, source: Source, block: EventBlock) -> list[Effect]:
-        """The next records of an event partition; of `block` offsets, crcs and handles count."""
+        """Process the next records of an event partition. The block's `topics` are ignored."""
         if self._events.take(source, block):
             self._deliver_what_may_go()
         return self._flush()
 
     def gone(self, source: Source, offset: int) -> list[Effect]:
-        """Kafka has nothing below `offset` of an event partition any longer, with `GONE` not even its topic."""
+        """Process the deletion of an event partition's records below `offset`, or of its topic if that is `GONE`."""
         if self._events.gone(source, offset):
             self._deliver_what_may_go()
         return self._flush()
 
     def end_here(self) -> list[Effect]:
-        """What lies behind the batches that are whole by now is not wanted."""
+        """End reading after the batches that are complete now."""
         self._through = min(self._through, max(self._batches.g, self._after))
         self._advance()
         return self._flush()
 
-    # --- what can be asked --------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     @property
     def done(self) -> bool:
-        """Whether all that is wanted is delivered, and nothing more will come."""
+        """Whether every wanted event is delivered and no more will follow."""
         return self._stopped
 
     @property
@@ -165,23 +166,24 @@ class ReaderMachine:
 
     @property
     def partitions(self) -> int:
-        """How many stamps have, where they are read."""
+        """The number of stamps partitions at the point being read."""
         return self._batches.partitions
 
     @property
     def seen(self) -> set[str]:
-        """The chosen topics of which there was an event."""
+        """The chosen topics that have had an event."""
         return set(self._batches.names.values())
 
     @property
     def awaited(self) -> frozenset[str]:
-        """The Kafka topics that were chosen by name, while more may come of them."""
+        """The Kafka topics chosen by name, as long as more of their events may follow."""
         return self._choice.topics if self._by_topic and not self._all_known else frozenset()
 
     def waits(self) -> list[Wait]:
-        """What delivery waits for: the event that is next, or else stamps of events that have come.
+        """Return what delivery is waiting for: the next event, or else the stamps of fetched events.
 
-        Where keys or headers name the topics, an event that has come may be of none, and is never stamped.
+        If topics come from keys or headers, a fetched event may have no topic and never be stamped, so it is not
+        listed.
         """
         first = self._line.first
         if first is not None:
@@ -204,15 +206,15 @@ class ReaderMachine:
 
     @property
     def _by_topic(self) -> bool:
-        """Whether Kafka topics name the topics, as far as grants say."""
+        """Whether pub/sub topics are Kafka topics, as far as the grants show."""
         return self._topic_by in ("", "topic")
 
     @property
     def held(self) -> tuple[int, int]:
-        """How many events wait, and how many stamps."""
+        """The numbers of buffered events and buffered stamps."""
         return self._events.held, len(self._line) + self._batches.held
 
-    # --- work ---------------------------------------------------------------------------------------------------------
+    # --- ordering -----------------------------------------------------------------------------------------------------
 
     def _advance(self) -> None:
         while not self._all_known and not self._has_gap and self._batches.g < self._through:
@@ -250,7 +252,7 @@ class ReaderMachine:
             self._batches.stop()
 
     def _concerns(self, notice: Skipped) -> bool:
-        """Where nothing says that Kafka topics name the topics, what is lost may have been events of any."""
+        """Return whether a loss may affect the chosen topics. Any loss may, unless pub/sub topics are Kafka topics."""
         return self._topic_by != "topic" or self._choice.selects(notice.topic)
 
     def _deliver_what_may_go(self) -> None:
@@ -267,7 +269,7 @@ class ReaderMachine:
             self._stopped = True
             self._events.stop()
 
-    # --- what comes out -----------------------------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------------------------------
 
     def _deliver(self, rows: Rows, found: Found) -> None:
         lost = np.flatnonzero(found == LOST)
@@ -326,22 +328,23 @@ class ReaderMachine:
     def _contradicts(self, what: str) -> Contradiction:
         return Contradiction(
             f"a reader of domain {self._domain!r}: {what}",
-            remedy="Nothing contradictory was delivered. Find out who else writes to the domain or recreated a topic",
+            remedy="No contradictory event was delivered. Check whether another client writes to the domain's "
+            "topics or a topic was recreated",
         )
 
     def _check_whole(self) -> None:
-        """Dear (sequencer/wire/invariants.py): what the parts know of each other agrees."""
+        """Check expensive invariants (sequencer/wire/invariants.py): the components agree with each other."""
         rows = self._line.rows
         self._batches.check_whole(len(rows))
         self._events.check_whole(rows)
         losses = [notice.g for notice in self._notices]
-        assert losses == sorted(losses), "losses that wait are not in the order of π"
+        assert losses == sorted(losses), "queued losses are not in g order"
         first = min([*losses[:1], *rows.g[:1].tolist()], default=self.g + 1)
-        assert self.g <= first, f"g {self.g} has passed, and {first} waits"
+        assert self.g <= first, f"delivery has reached g {self.g}, but g {first} is still queued"
 
     def _flush(self) -> list[Effect]:
         if due():
             self._check_whole()
         done = list(self._effects)
-        self._effects.clear()  # the parts of the machine write to this very list
+        self._effects.clear()  # the machine's components hold a reference to this list
         return done

@@ -1,4 +1,4 @@
-"""Finds in a stamps partition the last batch that ends before something, by looking at a few records of its log."""
+"""Binary search in a stamps partition for the last batch that ends before a given point."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -7,12 +7,12 @@ from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import StampedBatch
 
 _BACK = 16
-"""Reading begins so many records before what was found: parts of the next batch may stand between those of the last."""
+"""Reading starts this many records before the result, because parts of consecutive batches may be interleaved."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class StampsProbe:
-    """A record of stamps that was looked at: its offset, which part of its batch it is, and what all parts tell."""
+    """A probed stamps record: its offset, its part number, and the fields that all parts of its batch share."""
 
     offset: int
     part: int
@@ -23,37 +23,37 @@ class StampsProbe:
 
     @classmethod
     def at(cls, offset: int, part: int, batch: StampedBatch) -> "StampsProbe":
-        """Of a record at an offset."""
+        """Create the probe for the record at `offset`."""
         return cls(
             offset=offset, part=part, batch=batch.batch, g=batch.g, time_ms=batch.time_ms, partitions=batch.partitions
         )
 
     @property
     def first_whole(self) -> int:
-        """The first batch of which a log that begins with this record has all parts."""
+        """The first batch that is complete in a log that starts with this record."""
         return self.batch + (self.part > 0)
 
 
 class Search:
-    """Searches the log from `begin` to before `end` for its last record that is `before` what is wanted.
+    """Searches offsets `begin:end` for the last record that satisfies `before`.
 
-    Look at the record at `offset`, or the next one behind it, and tell `found`; again until `offset` is None.
-    Batches follow each other in the log, but for repetitions, so halving finds such a place; where one of those
-    misleads it, what it finds is another batch that ends before what is wanted: who reads on from there meets a gap.
+    Read the first record at or after `offset` and pass it to `found`; repeat until `offset` is None. Batches are in log
+    order except for duplicates. If a duplicate misleads the search, the result is another batch that ends before the
+    target, and reading on from there detects a gap.
     """
 
     def __init__(self, begin: int, end: int, before: Callable[[StampsProbe], bool]) -> None:
         self.begin, self.end, self._before = begin, end, before
         self._low, self._high = begin, end
         self.last: StampsProbe | None = None
-        """The last one that is before; None when there is none, or none so far."""
+        """The last record found that satisfies `before`, if any."""
         self.first: StampsProbe | None = None
-        """The first one of the log that is known not to be."""
+        """The first record known not to satisfy it."""
         self.offset: int | None = end - 1 if begin < end else None
-        """Where to look next."""
+        """The offset to probe next."""
 
     def found(self, looked: StampsProbe | None) -> None:
-        """What is at `offset` or behind it; None when there is no record before the end."""
+        """Process the first record at or after `offset`, or None if there is none before the end."""
         assert self.offset is not None
         left = self._high - self._low
         if looked is None or looked.offset >= self._high:
@@ -62,11 +62,11 @@ class Search:
             self.last, self._low = looked, looked.offset + 1
         else:
             self.first, self._high = looked, self.offset
-        assert self._high - self._low < left, "each look leaves less to search"
+        assert self._high - self._low < left, "each probe must shrink the search range"
         self.offset = (self._low + self._high) // 2 if self._low < self._high else None
 
     def mark(self, behind: int) -> StampsMark:
-        """Where to read on, if all batches through number `behind` are known to end before what is wanted."""
+        """Return where to start reading, given that all batches up to number `behind` end before the target."""
         if self.last is None:
             return StampsMark(offset=self.begin, batch=behind)
         offset = max(self.begin, self.last.offset + 1 - _BACK)

@@ -1,4 +1,4 @@
-"""Batch after batch, what all stamps partitions that are read say of one."""
+"""Merges each batch across all stamps partitions that are being read."""
 
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -25,13 +25,14 @@ from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 Ints = npt.NDArray[np.int64]
 UNKNOWN = -1
-"""The batch of a mark behind which the first batch that comes is the next one: nothing is in the log by now."""
+"""The batch number of a mark in an empty log. The first batch that arrives is accepted as the next one."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CompleteBatch:
-    """What all stamps partitions that are read say of a batch: `rows` are those of chosen topics, in the order of π,
-    with their event partitions by the place in `sources`.
+    """One batch, merged from all stamps partitions being read.
+
+    `rows` holds the chosen topics' stamps in g order. Their event partitions are indexes into `sources`.
     """
 
     batch: int
@@ -50,16 +51,16 @@ class _Partition:
     chain: Chain | None
     ahead: deque[StampedBatch]
     rows: int = 0
-    """Of the batches ahead."""
+    """The number of rows in `ahead`."""
     paused: bool = False
 
 
 class Batches:
-    """Takes the batches of each stamps partition in the order of its log, and gives them together.
+    """Takes each stamps partition's batches in log order and returns them merged.
 
-    `marks` say behind which batch each partition is read: nothing that is wanted lies in them, or before. Of the topics
-    chosen the rows behind g `after` are taken. `effects` takes what is to be done, `contradicts` makes the error for
-    what cannot be.
+    `marks` give the batch after which each partition is read; nothing wanted lies in or before it. Only rows of chosen
+    topics after g `after` are kept. Read effects are appended to `effects`, and `contradicts` builds the error for
+    inconsistent stamps.
     """
 
     def __init__(
@@ -76,19 +77,20 @@ class Batches:
     ) -> None:
         self._domain, self._choice, self._effects = domain, choice, effects
         self.partitions = partitions
-        """How many there were at the batches that are read: behind a split there are more."""
+        """The partition count at the batches being read. A split increases it."""
         self._contradicts, self._max_waiting = contradicts, max_waiting
         self._after = after
         self.g = 0
-        """Of the last batch that was given."""
+        """The end of the last batch returned."""
         self._behind = max((mark.batch for mark in marks.values()), default=0)
         self._marks: dict[int, StampsMark] = {}
         self.anew: dict[int, int] = {}
-        """By stamps partition that is read from its beginning, since its mark is misleading or UNKNOWN, the batch
-        behind which it goes on: the mark's, or one that came where that is gone.
+        """For each partition whose mark was misleading or UNKNOWN, the batch after which it continues.
+
+        Such a partition is read from its start. The batch is the mark's, or a later one if that was deleted.
         """
         self.names: dict[int, str] = {}
-        """Of all chosen topics that were seen."""
+        """The names of all chosen topics seen so far, by id."""
         self._ids: dict[str, int] = {}
         self._next_n: dict[int, int] = {}
         self._parts: dict[int, _Partition] = {}
@@ -100,17 +102,17 @@ class Batches:
         self._marks[number], self._parts[number] = mark, _Partition(number, chain, deque())
         self._effects.append(ReadStamps(partition=number, offset=mark.offset))
 
-    # --- in -----------------------------------------------------------------------------------------------------------
+    # --- input --------------------------------------------------------------------------------------------------------
 
     def admit(self, batch: StampedBatch) -> None:
-        """The next complete batch of its partition."""
+        """Add the next complete batch of a partition."""
         part = self._parts.get(batch.partition)
         if part is None:
             return
         if batch.domain != self._domain or not is_split(batch.partitions, self.partitions):
             raise self._contradicts(
-                f"batch {batch.batch} was made with domain, stamps_partitions = {batch.domain, batch.partitions}, and "
-                f"they are {self._domain, self.partitions}"
+                f"batch {batch.batch} was written with domain, stamps_partitions = {batch.domain, batch.partitions}, "
+                f"expected {self._domain, self.partitions}"
             )
         if part.chain is None:
             self.anew[part.number] = batch.batch - 1
@@ -120,10 +122,10 @@ class Batches:
             if not part.chain.admit(batch):
                 return
         except BatchesMissing:
-            # What a replaced process of the job has written late may have misled the search for the place to begin.
+            # A stale duplicate from a replaced job may have misled the search for the start.
             if part.number not in self.anew:
                 self._rewind(part)
-            elif batch.g <= self._after:  # nothing that is wanted lies in it, or before
+            elif batch.g <= self._after:  # nothing wanted lies in or before this batch
                 self._pass(part, batch)
             else:
                 raise
@@ -137,17 +139,17 @@ class Batches:
         part.paused = False
 
     def _pass(self, part: _Partition, batch: StampedBatch) -> None:
-        """Reading goes on behind this batch, in all partitions."""
+        """Continue after this batch in all partitions."""
         assert part.chain is not None
         part.chain.go_on_behind(batch.batch, batch.digest)
         self.anew[part.number] = batch.batch
         self._behind = max(self._behind, batch.batch)
-        self._next_n.clear()  # numbers went on in what is passed
+        self._next_n.clear()  # topic sequence numbers advanced in the skipped batches
 
-    # --- out ----------------------------------------------------------------------------------------------------------
+    # --- output -------------------------------------------------------------------------------------------------------
 
     def take(self, answers_g: int) -> CompleteBatch | None:
-        """The next batch that all partitions have told of, where all answers through its end are known too."""
+        """Return the next batch once all partitions have it and all responses up to its end are known."""
         for part in self._parts.values():
             while part.ahead and part.ahead[0].batch <= self._behind:
                 self._pop(part)
@@ -161,10 +163,12 @@ class Batches:
         for part in self._parts.values():
             self._pop(part)
         rows = self._in_order([self._chosen(batch) for batch in fronts])
-        assert fronts[0].batch > self._behind, f"batch {fronts[0].batch} is given behind {self._behind}"
+        assert fronts[0].batch > self._behind, f"batch {fronts[0].batch} is returned after batch {self._behind}"
         first, before, self._behind = fronts[0], self.g, fronts[0].batch
         if len(rows) and not before < int(rows.g[0]) <= int(rows.g[-1]) <= first.g:
-            raise self._contradicts(f"batch {first.batch} ends at g {first.g} behind {before}, and stamps another one")
+            raise self._contradicts(
+                f"batch {first.batch} covers g after {before} through {first.g}, but has a stamp outside that range"
+            )
         self.g = first.g
         rows = rows.part(int(np.searchsorted(rows.g, self._after, side="right")), len(rows))
         return CompleteBatch(
@@ -172,7 +176,7 @@ class Batches:
         )
 
     def _split(self, batch: StampedBatch) -> None:
-        """From this batch on chosen topics lie among more partitions; new ones begin with it (docs/adr/0030)."""
+        """Follow a split that starts at this batch, which is the first in each new partition (docs/adr/0030)."""
         self.partitions = batch.partitions
         needed = set(self._choice.partitions(self.partitions))
         for number in sorted(self._parts.keys() - needed):
@@ -183,7 +187,7 @@ class Batches:
 
     def _pop(self, part: _Partition) -> None:
         part.rows -= len(part.ahead.popleft().rows)
-        assert part.rows >= 0, f"stamps partition {part.number} has given more rows than it held"
+        assert part.rows >= 0, f"stamps partition {part.number} released more rows than it held"
 
     def _check_same(self, fronts: list[StampedBatch]) -> None:
         frames = [
@@ -193,17 +197,18 @@ class Batches:
         for one, frame in zip(fronts, frames, strict=True):
             if frame != frames[0]:
                 raise self._contradicts(
-                    f"stamps partitions {fronts[0].partition} and {one.partition} tell of batch {fronts[0].batch} "
-                    f"that it ends at g {fronts[0].g}, of {one.batch} at {one.g}, or other offsets"
+                    f"stamps partitions {fronts[0].partition} and {one.partition} disagree on a batch or its "
+                    f"offsets: batch {fronts[0].batch} ends at g {fronts[0].g} in the first, batch {one.batch} at g "
+                    f"{one.g} in the second"
                 )
 
     def _chosen(self, batch: StampedBatch) -> Rows:
-        """The batch's rows of chosen topics; their numbers follow each other."""
+        """Return the batch's rows of chosen topics, and check that their sequence numbers are consecutive."""
         ids = self._choice.ids(batch.names)
         for topic in ids:
             name = batch.names[topic]
             if self.names.setdefault(topic, name) != name or self._ids.setdefault(name, topic) != topic:
-                raise self._contradicts(f"batch {batch.batch} has another number for topic {name!r}: {topic}")
+                raise self._contradicts(f"batch {batch.batch} has a different id for topic {name!r}: {topic}")
         at = np.flatnonzero(among(batch.rows.topic, ids)) if ids else np.zeros(0, np.int64)
         rows = batch.rows
         table = np.zeros((7, len(at)), dtype=np.int64)
@@ -232,23 +237,23 @@ class Batches:
             raise self._contradicts(f"one position is stamped twice, between g {rows.g[0]} and {rows.g[-1]}")
         return rows
 
-    # --- how much -----------------------------------------------------------------------------------------------------
+    # --- flow control -------------------------------------------------------------------------------------------------
 
     @property
     def held(self) -> int:
-        """Rows of batches that are not complete yet."""
+        """The number of rows in batches that are not complete yet."""
         return sum(part.rows for part in self._parts.values())
 
     @property
     def paused(self) -> set[int]:
-        """Partitions of which enough waits."""
+        """The partitions paused because their buffer is full."""
         return {part.number for part in self._parts.values() if part.paused}
 
     def regulate(self, waiting: int) -> None:
-        """So many rows wait for their events: pauses partitions of which enough waits, reads on where half is gone."""
+        """Pause full partitions and resume half-empty ones. `waiting` rows are queued for their events."""
         for part in self._parts.values():
             load = waiting + part.rows
-            # The one that others wait for goes on.
+            # Never pause the partition that the others are waiting for.
             if load >= self._max_waiting and not part.paused and (part.ahead or waiting):
                 part.paused = True
                 self._effects.append(PauseStamps(partition=part.number))
@@ -257,18 +262,18 @@ class Batches:
                 self._effects.append(ResumeStamps(partition=part.number))
 
     def check_whole(self, waiting: int) -> None:
-        """Dear (sequencer/wire/invariants.py): so many rows wait for their events."""
+        """Check expensive invariants (sequencer/wire/invariants.py). `waiting` rows are queued for their events."""
         for part in self._parts.values():
             numbers = [batch.batch for batch in part.ahead]
             assert numbers == sorted(set(numbers)), f"stamps partition {part.number} holds batches out of order"
             rows = sum(len(batch.rows) for batch in part.ahead)
-            assert rows == part.rows, f"stamps partition {part.number} holds {rows} rows, and counts {part.rows}"
+            assert rows == part.rows, f"stamps partition {part.number} holds {rows} rows but counts {part.rows}"
             load = waiting + part.rows
-            assert not part.paused or load > self._max_waiting // 2, f"{part.number} is paused, and {load} rows wait"
-        assert self._ids == {name: topic for topic, name in self.names.items()}, "names and numbers of topics differ"
+            assert not part.paused or load > self._max_waiting // 2, f"{part.number} is paused with only {load} rows"
+        assert self._ids == {name: topic for topic, name in self.names.items()}, "topic names and ids disagree"
 
     def stop(self) -> None:
-        """No more stamps are wanted."""
+        """Stop reading all stamps partitions."""
         for number in self._parts:
             self._effects.append(StopStamps(partition=number))
         self._parts.clear()

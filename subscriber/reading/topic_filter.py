@@ -1,4 +1,4 @@
-"""Which pub/sub topics a Reader reads."""
+"""Selects pub/sub topics by name or by pattern."""
 
 import re
 from collections.abc import Mapping
@@ -7,7 +7,7 @@ from totalorder.sequencer.wire.position import partitions_of
 
 
 class TopicFilter:
-    """Topics by their names, or by a regular expression that fits the whole name."""
+    """A set of topic names, or a regular expression that must match the whole name."""
 
     def __init__(self, topics: tuple[str, ...] = (), pattern: str | None = None) -> None:
         self.topics, self.pattern = frozenset(topics), pattern
@@ -15,16 +15,16 @@ class TopicFilter:
         self._known: dict[str, bool] = {}
 
     def selects(self, topic: str) -> bool:
-        """Whether a topic of this name is one of them."""
+        """Return whether the topic is selected."""
         return topic in self.topics or (self._pattern is not None and self._pattern.fullmatch(topic) is not None)
 
     def ids(self, names: Mapping[int, str]) -> set[int]:
-        """The ids of those that are chosen."""
+        """Return the ids of the selected topics among `names`."""
         for name in names.values():
             if name not in self._known:
                 self._known[name] = self.selects(name)
         return {topic for topic, name in names.items() if self._known[name]}
 
     def partitions(self, count: int) -> list[int]:
-        """The stamps partitions, of so many, that may hold their timestamps."""
+        """Return which of `count` stamps partitions may hold the selected topics' stamps."""
         return sorted(partitions_of(self.topics, count)) if self._pattern is None else list(range(count))

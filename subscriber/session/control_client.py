@@ -1,4 +1,4 @@
-"""What a process asks of the sequencer, and what it is answered."""
+"""Sends one process's requests to the sequencer and matches the responses."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,15 +22,15 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signer
 
 GET_A_KEY = (
-    "Ask whoever runs `totalorder sequence` for the id's control_key, or to start it with the public key of your pair; "
-    "then begin again"
+    "Get this id's control_key from the operator of `totalorder sequence`, or have the job started with your public "
+    "key. Then restart the subscriber"
 )
 _ATTEMPTS = 5
-"""How often a request is asked again because another process changed the id's generation in between."""
+"""The maximum number of attempts for a request while other processes keep changing the id's generation."""
 
 
 class ControlClient:
-    """The requests of one process of a subscriber id. `note` must see all answers on grants, in the log's order."""
+    """The requests of one process of a subscriber id. `note` must receive every grants record, in log order."""
 
     def __init__(
         self,
@@ -42,8 +42,10 @@ class ControlClient:
         wait: Callable[[], None],
         signer: Signer | None = None,
     ) -> None:
-        """`wait` lets answers come to `note`; it raises when it has waited long enough. `signer` signs what is asked,
-        where the domain wants that.
+        """Create the client.
+
+        `wait` polls so that responses reach `note`, and raises on timeout. `signer` signs requests if the domain
+        requires it.
         """
         self._signer = signer
         self._transport, self._id, self._nonce, self._wait = transport, id, nonce, wait
@@ -53,25 +55,24 @@ class ControlClient:
         self._held = 0
         """The newest generation that this process was granted."""
         self.vacant = True
-        """Whether the id is owed nothing but by a request of this process that waits: it never held a subscription, or
-        ended its last one."""
+        """Whether the id has no subscription apart from this process's open request: it never had one, or ended it."""
         self._links_g = 0
-        """Position of the newest change of the id that is known; older ones may be repeated behind it."""
+        """The g of the id's newest known change. Duplicates of older changes may still follow it."""
         self._lapsed = 0
-        """Position at which the lease ran out; 0 while it has not."""
+        """The g at which the lease expired, or 0."""
         self._asked: tuple[int, int] | None = None
-        """Generation and control offset of the request that waits for its answer; no offset that is (yet) known: -1."""
+        """The generation and control offset of the open request. The offset is -1 while unknown."""
         self._request: Request | None = None
-        """What was begun and is not awaited."""
+        """The request sent by `begin`, for which no caller waits."""
         self._outcome: Grant | Ended | Rejection | None = None
         self._passed = False
-        """Whether its control record was answered, if only as a repetition, or a later one: no outcome comes behind."""
+        """Whether the sequencer has responded to this control record or a later one, so that no outcome can follow."""
 
     def note(self, answer: Answer) -> None:
-        """Remembers what an answer says about the id's generation and the request that waits.
+        """Update the id's generation and the open request from a response.
 
-        Fenced where another process renews what it was granted later: its grant itself may be gone. Compaction keeps
-        the last one of an id, which is an older one where a job that was replaced has written that once more.
+        Raises Fenced if another process renews a later grant, because that grant may have been compacted away.
+        Compaction keeps an id's last grant record, which can be a stale duplicate from a replaced job.
         """
         if isinstance(answer, Renewed) and answer.id == self._id:
             self.latest = max(self.latest, answer.generation)
@@ -110,13 +111,13 @@ class ControlClient:
         )
 
     def ask(self, make: Callable[[int], Request]) -> int:
-        """Sends a request with the generation that follows the present one until it took effect; returns that.
+        """Send a request with the next generation until it takes effect, and return that generation.
 
-        Raises Rejected with the sequencer's reason, Fenced when another process holds the id by now, SubscriptionEnded
-        when its lease ran out meanwhile, and whatever `wait` raises.
+        Raises Rejected with the sequencer's reason, Fenced if another process now holds the id, SubscriptionEnded if
+        the lease has expired, and any error from `wait`.
         """
         self._finish()
-        reason = "its lease ran out before it was seen"
+        reason = "its lease expired before the grant was read"
         for _ in range(_ATTEMPTS):
             generation = self.latest + 1
             outcome = self._ask_once(make(generation), generation)
@@ -127,16 +128,14 @@ class ControlClient:
                 raise self.fenced(self.latest)
             elif isinstance(outcome, Grant) or (outcome is not None and outcome.reason == "unsubscribed"):
                 return generation
-            # Else compaction left only the end of a lease of what was granted: nobody has it any more.
-        raise Rejected(
-            f"subscriber id {self._id!r} changes hands all the time: {reason}", remedy="Run one process per id"
-        )
+            # Otherwise compaction left only the expiry of that grant. No process holds it, so try again.
+        raise Rejected(f"Too many takeovers of subscriber id {self._id!r}: {reason}", remedy="Run one process per id")
 
     def begin(self, make: Callable[[int], Request], timeout_s: float) -> None:
-        """Sends such a request, and waits for no answer: `is_open` until that has come.
+        """Send a request without waiting. `is_open` is true until the response arrives.
 
-        It is sent again where an earlier one came to BrokerUnavailable, which it raises too: of two with one generation
-        the first that was written counts.
+        Raises BrokerUnavailable. Sending again after that is safe: of two requests with the same generation, the first
+        one written counts.
         """
         generation = self.latest + 1
         self._request = make(generation)
@@ -145,21 +144,21 @@ class ControlClient:
 
     @property
     def is_open(self) -> bool:
-        """Whether a request that was written waits for its answer."""
+        """Whether a written request is waiting for its response."""
         return self._asked is not None and self._asked[1] >= 0 and self._outcome is None and not self._passed
 
     @property
     def lapsed(self) -> bool:
-        """Whether the lease has run out."""
+        """Whether the lease has expired."""
         return self._lapsed > 0
 
     def check(self) -> None:
-        """Rejected, where the sequencer refused what was begun for a reason that it will always have."""
+        """Raise Rejected if the sequencer rejected the request from `begin` for a permanent reason."""
         if isinstance(self._outcome, Rejection) and self._asked is not None and not self._lapsed:
             self._check_rejected(self._outcome, self._asked[0])
 
     def _finish(self) -> None:
-        """What was begun is answered before anything else is asked: two of one generation would be one request."""
+        """Wait for the request from `begin`. A second request with the same generation would count as a duplicate."""
         if self._request is None or self._asked is None:
             return
         if self._outcome is None and self._asked[1] < 0:
@@ -169,8 +168,8 @@ class ControlClient:
         self._request = None
 
     def _ask_once(self, request: Request, generation: int) -> Grant | Ended | Rejection | None:
-        """The answer; None when the log of grants went on without it, since compaction left a newer one."""
-        # Also a send that fails, or is interrupted, may have written it.
+        """Send one request and return its response, or None if compaction removed it in favour of a newer one."""
+        # A send that fails or is interrupted may still have written the request.
         self._outcome, self._passed, self._asked = None, False, (generation, -1)
         self._asked = generation, self._send(request)
         while self._outcome is None and not self._passed:
@@ -180,41 +179,41 @@ class ControlClient:
     def _check_rejected(self, rejection: Rejection, generation: int) -> None:
         if self._lapsed:
             raise SubscriptionEnded(
-                f"the lease of subscriber id {self._id!r} ran out at g {self._lapsed}",
-                remedy="Make a new Subscriber to go on; call poll() more often, or give a longer lease_s",
+                f"Lease expired: subscriber id {self._id!r} was not renewed in time, at g {self._lapsed}",
+                remedy="Create a new Subscriber to resume. Call poll() more often, or increase lease_s",
             )
         if rejection.generation + 1 == generation:
             raise Rejected(
-                f"the sequencer refused the request of subscriber id {self._id!r}: {rejection.reason}",
+                f"the sequencer rejected the request of subscriber id {self._id!r}: {rejection.reason}",
                 remedy=GET_A_KEY if refuses_as_unsigned(rejection) else "",
             )
 
     def fenced(self, generation: int) -> Fenced:
-        """What to tell when another process holds the id, with this generation, before this one began."""
+        """Return the error for a takeover of the id by another process with this generation."""
         return Fenced(
             f"another process took over subscriber id {self._id!r} with generation {generation}",
-            remedy="Give each process an id of its own, or run one process per id",
+            remedy="Give each process its own id, or run one process per id",
         )
 
     def withdraw(self, timeout_s: float) -> None:
-        """Takes back a request of a process that goes away: else it would be granted to nobody, and live for a lease.
+        """Withdraw the request of an exiting process. Otherwise an unused grant would last for a whole lease.
 
-        Where the id was subscribed before, the subscription and what it is owed go on as they would have.
+        If the id was already subscribed, that subscription and its pending events are unaffected.
         """
         if self._asked is None or isinstance(self._outcome, Rejection) or not self.vacant:
             return
         if self.latest > self._asked[0]:
             return
         request = Withdraw(id=self._id, generation=self._asked[0] + 1, nonce=self._nonce)
-        with suppress(BrokerUnavailable):  # nothing more can be done; the lease will end it
+        with suppress(BrokerUnavailable):  # best effort: otherwise the lease will expire
             self._send(request, timeout_s)
 
     def renew(self, generation: int, timeout_s: float | None) -> int:
-        """Asks for a longer lease, and tells where that stands on control; its answer is not waited for."""
+        """Send a lease renewal without waiting for the response. Returns its offset in the control topic."""
         request = Renew(id=self._id, generation=generation, nonce=self._nonce)
         return self._send(request, timeout_s)
 
     def _send(self, request: Request, timeout_s: float | None = None) -> int:
-        """Where it stands on control."""
+        """Send a request and return its offset in the control topic."""
         value = encode_request(request, self._signer)
         return self._transport.send(self._control, self._id.encode(), value, timeout_s=timeout_s)

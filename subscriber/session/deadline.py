@@ -1,4 +1,4 @@
-"""What a start or a request waits for, each thing for `start_timeout_s` at most, and the errors behind that."""
+"""Limits each wait during start-up or a request to `start_timeout_s`, and builds the timeout errors."""
 
 from collections.abc import Callable
 
@@ -16,13 +16,16 @@ from totalorder.subscriber.session.settings import SessionSettings
 
 WAIT_S = 0.2
 TIMED_SEND_S = 2.0
-"""What is sent because it is time waits no longer for the broker than this, and is sent again at the next time."""
+"""The timeout for periodic writes. A write that times out is repeated when it is next due."""
 _IDLE_S = 1.0
-"""Where nothing has come for so long, there is nothing that could be read."""
+"""If no record arrives for this long, assume that there is nothing to read."""
 
 
 class RequestDeadline:
-    """One deadline at a time. Behind it calls raise SequencerUnavailable, or BrokerUnavailable for what is in a log."""
+    """One deadline at a time.
+
+    Once it has passed, calls raise SequencerUnavailable, or BrokerUnavailable if the records are already in Kafka.
+    """
 
     def __init__(
         self,
@@ -37,29 +40,29 @@ class RequestDeadline:
         self._deadline = self._idle_s = 0.0
 
     def anew(self) -> None:
-        """What is waited for from here on has its own time."""
+        """Restart the deadline for the next wait."""
         self._deadline = self._clock() + self._settings.start_timeout_s
 
     def check(self, why: str, wait: Wait) -> None:
-        """Raises when the time is over; `why` says what the sequencer has not done, where that is waited for."""
+        """Raise if the deadline has passed. `why` describes what the sequencer has not done, for the error."""
         if self._clock() >= self._deadline:
             raise self._unread_yet(str(wait.topic)) if wait.kind == "log" else self._no_sequencer(why)
 
     def meanwhile(self, others: list[Record], came: bool) -> None:
-        """While stamps are looked into."""
+        """Handle other topics' records during a scan of the stamps, and raise if the scan makes no progress."""
         self._idle_s = 0.0 if came else self._idle_s + WAIT_S
         if self._idle_s >= self._settings.start_timeout_s:
-            raise self._no_sequencer("stamps do not go as far as its answer")
+            raise self._no_sequencer("it has not written the stamps up to its response")
         kind: Kind = "log" if self._idle_s >= _IDLE_S else "history"
         self._reporter.look(lambda: [Wait(kind=kind, topic=self._names.stamps)])
         self._feed.give(others)
 
     def partition_of_id(self, topic: str, remedy: str = "") -> Partition:
-        """Where a topic of the domain's holds what this id writes."""
+        """Return the partition of a domain topic that holds this id's records."""
         return Partition(topic, stamps_partition(self._settings.id, self.partitions(topic, remedy)))
 
     def partitions(self, topic: str, remedy: str = "") -> int:
-        """Partitions of one of the domain's topics, which the sequencer makes when it first runs."""
+        """Return the partition count of a domain topic, waiting until the sequencer has created the topic."""
         while not (count := self._transport.partitions(topic)):
             if self._clock() >= self._deadline:
                 raise self._no_sequencer(f"there is no topic {topic}", remedy)
@@ -68,9 +71,9 @@ class RequestDeadline:
         return count
 
     def read_through(self, partition: Partition) -> list[Record]:
-        """All records of a partition up to its present end, if it is that of positions: others go where they belong.
+        """Read a partition to its current end. Return records of the positions topic and pass the rest to the fetcher.
 
-        It stays read, and others that are read go on.
+        The partition stays assigned, and other partitions are read in the meantime.
         """
         self._transport.read(partition, self._transport.beginning_offsets([partition])[partition])
         records: list[Record] = []
@@ -80,7 +83,7 @@ class RequestDeadline:
             self._reporter.look(lambda: [Wait(kind="log", topic=partition.topic)])
             found = self._feed.poll(WAIT_S)
             if any(record.topic == partition.topic for record in found):
-                self.anew()  # a long log takes its time
+                self.anew()  # a long log is not a timeout while it makes progress
             for record in found:
                 if record.topic == self._names.positions:
                     records.append(record)
@@ -93,10 +96,12 @@ class RequestDeadline:
 
     def _no_sequencer(self, why: str, remedy: str = "") -> SequencerUnavailable:
         return SequencerUnavailable(
-            f"no answer from the sequencer of domain {self._settings.domain!r} within "
+            f"No response from the sequencer of domain {self._settings.domain!r} within "
             f"{self._settings.start_timeout_s:g} s: {why}",
             remedy=remedy
-            or "Check that `totalorder sequence` runs for this domain, on this broker; its first batch takes Spark a "
-            "while, and start_timeout_s (--start-timeout) waits longer. The request is taken back: an id that is new "
-            "is owed nothing until it is asked for again; start (--start) can begin earlier than that",
+            or (
+                "Check that `totalorder sequence` is running for this domain on this broker. Spark's first batch "
+                "can be slow; increase start_timeout_s (--start-timeout) to wait longer. The request is withdrawn, "
+                "so a new id receives only events from its next attempt on; use start (--start) to begin earlier"
+            ),
         )

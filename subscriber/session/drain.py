@@ -1,4 +1,4 @@
-"""The end of a process that first hands out what is there: when nothing of that is left."""
+"""Decides when `stop(drain=True)` has delivered everything that was already stamped."""
 
 from collections.abc import Callable
 
@@ -7,30 +7,32 @@ from totalorder.subscriber.fetch.fetcher import Fetcher
 
 
 class DrainTracker:
-    """All that was stamped when `is_over` is first asked is handed out. That call raises BrokerUnavailable.
+    """Tracks delivery of all events stamped before the first call to `is_over`, which may raise BrokerUnavailable.
 
-    An event lies in its log before its stamp does. So once stamps and answers are read through their ends as they were,
-    and event partitions through theirs as they were then, the machine has all that it needs, and has put in order what
-    may be. What still waits does so for stamps that nobody has written, as of a batch in whose middle a job died: for
-    that no process that ends waits. So does an event partition that the machine has paused, since too much of it waits.
+    An event is written before its stamp. So the machine has all it needs once stamps and grants are read to their end
+    offsets, and event partitions to the end offsets fetched after that. An event that still waits needs stamps that
+    were never written, as when a job died in the middle of a batch. Draining does not wait for such an event, nor for a
+    partition that the machine has paused because too many of its events wait.
 
-    Where events come in the order of g, it is over too as soon as the next one lies behind all that was stamped: an
-    application that takes its time may have as much ready by then that came since.
+    If events are delivered in g order, draining also ends as soon as the next event is after everything that was
+    stamped. A slow application may have many newer events ready by then.
     """
 
     def __init__(self, transport: Transport, feed: Fetcher, grants: Partition, known_g: Callable[[], int]) -> None:
-        """`known_g`: through which g stamps are known, of the partition in which they go furthest."""
+        """`known_g` returns the greatest g that any stamps partition has reached."""
         self._transport, self._feed, self._grants, self._known_g = transport, feed, grants, known_g
         self._ends: dict[Partition, int] = {}
         self._event_ends: dict[Partition, int] | None = None
         self._last: int | None = None
-        """The number of the last delivery."""
+        """The delivery number at which draining ends."""
         self._last_g: int | None = None
-        """What lies behind this was not stamped by then."""
+        """Events after this g were not stamped when draining started."""
 
     def is_over(self, *, handed: int, ready: int, next_g: int | None) -> bool:
-        """Whether nothing is left, where delivery number `handed` was handed out last and so many are ready, the first
-        of them at `next_g`; None where none is, or g does not tell.
+        """Return whether draining is complete.
+
+        `handed` is the last delivery number and `ready` the number of ready events. `next_g` is the g of the first of
+        them, or None if there is none or delivery does not follow g.
         """
         if self._last is None and self._is_all_read():
             self._last = handed + ready
@@ -43,7 +45,7 @@ class DrainTracker:
             return False
         if self._event_ends is None:
             read = {self._grants, *self._feed.stamps}
-            self._ends |= self._ends_of(sorted(read - self._ends.keys()))  # more behind a split, or a change
+            self._ends |= self._ends_of(sorted(read - self._ends.keys()))  # a split or topic change adds partitions
             if any(at in read and self._transport.position(at) < end for at, end in self._ends.items()):
                 return False
             self._last_g = self._known_g()

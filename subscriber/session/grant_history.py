@@ -1,4 +1,4 @@
-"""What was answered before a process had its machine."""
+"""Keeps the grants records that a process reads before it has a delivery machine."""
 
 from collections.abc import Iterator
 
@@ -6,24 +6,24 @@ from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Retire
 
 
 class GrantHistory:
-    """Answers in the log's order: those of the id, those on what nobody is owed any more, and the last of all."""
+    """Responses in log order: those for this id, those about retired topics and skipped offsets, and the latest one."""
 
     def __init__(self, *, id: str, nonce: str) -> None:  # noqa: A002
         self.answers: list[Answer] = []
         self._id, self._nonce = id, nonce
 
     def note(self, answer: Answer) -> None:
-        """The next one. A late copy does not replace what tells how far answers go."""
+        """Add the next response. A stale duplicate does not replace the record that shows how far responses reach."""
         if self.answers and not self._is_lasting(self.answers[-1]) and self.answers[-1].g <= answer.g:
             self.answers.pop()
         self.answers.append(answer)
 
     def _is_lasting(self, answer: Answer) -> bool:
-        """Whether a machine that is made later must know of it, though others come after it."""
+        """Whether a machine created later needs this response even if newer ones follow."""
         return answer.id == self._id or isinstance(answer, Retired | Skipped)
 
     def _own(self) -> Iterator[Link]:
-        """The changes of the id, but for what is repeated by a job that was replaced."""
+        """Yield the id's subscription changes, without stale duplicates from a replaced job."""
         through = 0
         for answer in self.answers:
             if isinstance(answer, Grant | Ended) and answer.id == self._id and answer.g > through:
@@ -31,7 +31,7 @@ class GrantHistory:
                 yield answer
 
     def held(self) -> tuple[str, ...]:
-        """The set of the id's last grant; none behind its end by a request."""
+        """Return the topics of the id's last grant, or none if it has unsubscribed since."""
         topics: tuple[str, ...] = ()
         for answer in self._own():
             if isinstance(answer, Grant):
@@ -41,10 +41,10 @@ class GrantHistory:
         return topics
 
     def never_saved(self) -> Grant | None:
-        """The first grant of the id since it was unsubscribed last; None to begin at this process's own.
+        """Return the id's first grant since it last unsubscribed, or None if that is this process's own.
 
-        Former processes were granted this and what followed, and were gone before they could save anything, so they
-        handed nothing out: all is owed.
+        This applies when previous processes exited before saving a position. They delivered nothing, so every event
+        since that grant is pending.
         """
         first: Grant | None = None
         for answer in self._own():
@@ -55,7 +55,7 @@ class GrantHistory:
         return first if first is not None and first.nonce != self._nonce else None
 
     def without_former(self, grant: Grant) -> list[Answer]:
-        """All but what changed the id's subscription before this grant."""
+        """Return all responses except the id's subscription changes before `grant`."""
         return [
             answer
             for answer in self.answers

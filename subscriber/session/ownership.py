@@ -1,4 +1,4 @@
-"""Whether a process still holds its id: what must be read before anything is handed out, or asked, in its name."""
+"""Checks that a process still holds its id before it delivers an event or sends a request."""
 
 from collections.abc import Callable, Iterator, Mapping
 
@@ -8,16 +8,18 @@ from totalorder.kafka.transport import Partition, Transport
 
 _WAIT_S = 0.2
 _LOOK_S = 2.0
-"""What was not read in this time is read on by a later look, to the same end: where others are answered all the time,
-and answers come later than this, there is more behind each new one.
+"""The time limit of one check. The next check continues to the same end offset, because a busy topic grows forever.
+
+With a slow connection, a check that fetched a new end offset each time might never finish.
 """
 _SLEPT_S = 300.0
-"""Far less than grants are kept whole: who looks at them more often than this sees every one."""
+"""Much less than the time for which grants stay uncompacted. A process that reads more often sees every grant."""
 
 
 class OwnershipCheck:
-    """`pump` reads what has come, and raises Fenced where that tells of another process of the id; `given` counts that
-    by partitions.
+    """Detects a takeover of the id by another process.
+
+    `pump` processes new records and raises Fenced if they show a takeover. `given` counts those records per partition.
     """
 
     def __init__(
@@ -34,14 +36,14 @@ class OwnershipCheck:
         self._clock, self._wall_clock = clock, wall_clock
         self._awake = clock(), wall_clock()
         self.slept = False
-        """Whether another process may have begun unseen."""
+        """Whether the process was inactive for so long that it may have missed a takeover."""
         self._looks_back = False
-        """Whether positions are read for that."""
+        """Whether the positions topic is being read to detect such a takeover."""
         self._begun: dict[Partition, tuple[int, Iterator[None]]] = {}
-        """What a former look has not read to its end, and what was promised when that was asked for."""
+        """Unfinished reads, each with the reservation that was current when it started."""
 
     def note(self) -> None:
-        """What lies long between two calls was a sleep, of the process, its machine, or its application."""
+        """Record activity. A long gap between calls means that the process, host or application was suspended."""
         now = self._clock(), self._wall_clock()
         if max(now[0] - self._awake[0], now[1] - self._awake[1]) > _SLEPT_S:
             self.slept = True
@@ -49,11 +51,13 @@ class OwnershipCheck:
         self._awake = now
 
     def look(self, saved: Partition, promised: int) -> int | None:
-        """Reads grants to an end behind a promise, which raises Fenced at another process's: the present promise, or
-        the one of a look that has not come so far. Returns that; None while Kafka is silent, or has more to be read.
+        """Read grants to an end offset fetched after a reservation was written. Raises Fenced on a takeover.
 
-        Behind a long sleep that is not enough: compaction may have taken the other process's grant, and left its
-        positions, which are among what is `saved`. There may be many, so that a later call goes on with them.
+        Returns the confirmed reservation: `promised`, or the earlier one of an unfinished check. Returns None if Kafka
+        is unreachable or more remains to be read.
+
+        After a long suspension, compaction may have removed the other process's grant, so this also reads its positions
+        from the partition `saved`. That may take several calls.
         """
         deadline = self._clock() + _LOOK_S
         self.note()
@@ -75,9 +79,7 @@ class OwnershipCheck:
         return behind
 
     def _reached(self, partition: Partition, promised: int, deadline: float) -> int | None:
-        """Reads a partition to an end, and returns what was promised when that was asked for; None where that takes
-        longer.
-        """
+        """Read a partition to its end. Returns the reservation from when the read started, or None on timeout."""
         begun = self._begun.pop(partition, None)
         behind, reading = begun or (
             promised,

@@ -1,4 +1,4 @@
-"""A subscription by a pattern: which topics its domain reads, as cuts tell, and which of them are to be held."""
+"""Finds the topics that match a subscription's pattern, using the topic lists in the domain's cuts."""
 
 import logging
 from collections.abc import Collection
@@ -18,17 +18,17 @@ _MOST_NAMED = 10
 
 
 class PatternMatcher:
-    """The topics that a domain reads, by what its records on cuts and its answers say, in whatever order.
+    """Tracks the topics that a domain reads, from cuts and grants records in any order.
 
-    A key cut names all of them. One that a dying process of the job has written late may lack some, so none takes away
-    what another one names: only an answer that a topic was retired does, which is for good.
+    A key cut lists all topics. A stale one from a dying job may lack some, so a cut never removes a topic. Only a
+    Retired response does, and that is permanent.
     """
 
     def __init__(self, domain: str) -> None:
         self.knows = False
-        """Whether a key cut was read since somebody set this to false."""
+        """Whether a key cut has been read since the caller last reset this flag."""
         self.moved = True
-        """Whether something has come since somebody set this to false."""
+        """Whether a new topic has appeared since the caller last reset this flag."""
         self.cuts = Partition(DomainTopics(domain=domain).cuts, 0)
         self._domain, self._own = domain, DomainTopics(domain=domain).own()
         self._named: set[KafkaTopic] = set()
@@ -36,7 +36,7 @@ class PatternMatcher:
         self._topic_by = "topic"
 
     def take(self, records: list[Record]) -> None:
-        """The next records of cuts. WireError for what is no cut of the domain."""
+        """Process records of the cuts topic. Raises WireError for a record that is not a cut of this domain."""
         for record in records:
             headers = headers_of(record)
             if is_key_cut(headers):
@@ -47,7 +47,7 @@ class PatternMatcher:
                 self._named |= topics
 
     def note(self, answer: Answer) -> None:
-        """The next answer on grants."""
+        """Process the next grants record."""
         if isinstance(answer, Retired):
             topic = KafkaTopic(answer.topic, answer.topic_id)
             self._retired.add(topic)
@@ -56,18 +56,18 @@ class PatternMatcher:
             self._topic_by = answer.topic_by
 
     def check_by_topic(self) -> None:
-        """SettingsError where an answer has said that keys or headers name the topics."""
+        """Raise SettingsError if a grant showed that the domain takes topics from keys or headers."""
         if self._topic_by != "topic":
             raise SettingsError(
-                f"domain {self._domain!r} names topics by topic_by = {self._topic_by!r}, and a subscription's pattern "
-                "is one of Kafka topics: nothing tells beforehand which keys or headers come",
-                remedy="Name the topics, also those that are yet to come; a Reader takes a pattern of any topics",
+                f"Cannot subscribe by pattern: domain {self._domain!r} has topic_by = {self._topic_by!r}. A "
+                "subscription's pattern matches Kafka topics, and keys or headers are not known in advance",
+                remedy="List the topics, including future ones, or use a Reader, whose pattern can match any topic",
             )
 
     def wanted(self, choice: TopicFilter, held: Collection[str] = ()) -> tuple[str, ...]:
-        """The set that is chosen, to ask for, of one that holds these; SettingsError where no subscription may be such.
+        """Return the topics to request, given those already `held`. Raises SettingsError for none or too many.
 
-        What was retired is left out, unless there is another one of its name, or nothing else to hold.
+        A retired topic is left out, unless it was recreated under the same name or no other topic would remain.
         """
         there = {topic.name for topic in self._named} - self._own
         gone = {topic.name for topic in self._retired} - there
@@ -76,29 +76,31 @@ class PatternMatcher:
             return tuple(sorted(held))
         if not chosen:
             raise SettingsError(
-                f"no topic that domain {self._domain!r} reads so far fits the pattern {choice.pattern!r}",
-                remedy="A pattern needs one topic now, and others join later: create one that the job reads (look at "
-                "`totalorder topics`, and at the job's own topics or pattern), or name topics: those may come later",
+                f"No topic matches the pattern {choice.pattern!r} among those that domain {self._domain!r} reads so "
+                "far",
+                remedy="A pattern must match one topic at the start; others can join later. Create a topic that the "
+                "job reads (see `totalorder topics` and the job's topics or pattern), or list the topics, which "
+                "need not exist yet",
             )
         if len(chosen) > MAX_TOPICS_PER_SUBSCRIPTION:
             raise SettingsError(
-                f"{len(chosen)} topics of domain {self._domain!r} fit the pattern {choice.pattern!r}; a "
-                f"subscription holds {MAX_TOPICS_PER_SUBSCRIPTION}",
-                remedy="Give a narrower pattern; several subscribers, each with a part, agree on the order too",
+                f"Too many topics: {len(chosen)} topics of domain {self._domain!r} match the pattern "
+                f"{choice.pattern!r}; the limit per subscription is {MAX_TOPICS_PER_SUBSCRIPTION}",
+                remedy="Use a narrower pattern. Several subscribers with different topics still agree on the order",
             )
         return tuple(sorted(chosen))
 
     def say_joined(self, grant: Grant) -> None:
-        """A word on what topics had before they joined a set: that is not delivered."""
+        """Warn about events that topics had before they joined the subscription, which are not delivered."""
         joined = sorted(set(grant.topics) - set(grant.former)) if grant.former else []
         missed = [name for name in joined if grant.clock[name]]
         for name in missed[:_MOST_NAMED]:
             _LOG.warning(
-                'topic "%s" fits the pattern and joined at g %d: what it had before, %d events, is not delivered '
-                "(a Reader has it)",
+                'topic "%s" matches the pattern and joined at g %d: its %d earlier events are not delivered (use a '
+                "Reader to get them)",
                 name,
                 grant.g,
                 grant.clock[name],
             )
         if len(missed) > _MOST_NAMED:
-            _LOG.warning("the like of %d other topics", len(missed) - _MOST_NAMED)
+            _LOG.warning("%d more topics joined with earlier events that are not delivered", len(missed) - _MOST_NAMED)

@@ -1,4 +1,4 @@
-"""The work behind a Reader: finds where to begin, and feeds its machine. It writes nothing."""
+"""Implements a Reader: finds the start position and feeds the reader machine. It writes nothing to Kafka."""
 
 import logging
 from collections.abc import Callable, Collection, Iterable
@@ -36,7 +36,7 @@ _MOST_NAMED = 10
 
 @dataclass(frozen=True, kw_only=True)
 class ReaderSettings:
-    """What is read of a domain."""
+    """The validated settings of a Reader."""
 
     domain: str
     choice: TopicFilter
@@ -45,12 +45,12 @@ class ReaderSettings:
     skips_lost: bool
     max_buffered: int
     outage_timeout_s: float
-    """A start goes on for as long as something comes of what it looks for; where nothing does, for so long."""
+    """Start-up fails if the records that it needs stop arriving for this many seconds."""
     max_waiting: int = 50_000
 
 
 class ReaderSession:
-    """One reading of a domain. After an error only `close` makes sense. `seeing` says what is waited for."""
+    """One read of a domain. After an error, only `close` may be called. `reporter` logs what it waits for."""
 
     def __init__(
         self,
@@ -63,30 +63,30 @@ class ReaderSession:
     ) -> None:
         self.ready = ReadyQueue(skips_lost=settings.skips_lost, go_on=READ_ON_WITHOUT)
         self.handed_g = 0
-        """Of the last event that was handed out; before, where reading begins."""
+        """The g of the last delivered event, or of the start position before the first one."""
         self._transport, self._settings, self._now_ms = transport, settings, round(wall_clock() * 1000)
         self._reporter, self._clock, self._wall_clock = reporter, clock, wall_clock
         self._came_at = 0.0
-        """While it is begun: when something came last of what is looked for."""
+        """During start-up, when a needed record last arrived."""
         self._names = DomainTopics(domain=settings.domain)
         self._grants = Partition(self._names.grants, 0)
         self._answers: list[Answer] = []
-        """Those that came before there was a machine."""
+        """Responses that arrived before the machine was created."""
         self._machine: ReaderMachine | None = None
         self._feed = Fetcher(transport, settings.domain, self)
         self._ends: dict[Partition, int] | None = None
-        """Where stamps and grants ended at the start, until all is read through there."""
+        """The end offsets of stamps and grants at the start. None once they have been reached."""
 
     # --- start --------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Finds where to begin, and begins."""
+        """Find the start position and start reading."""
         settings, choice = self._settings, self._settings.choice
         partitions = self._transport.partitions(self._names.stamps)
         if not partitions or not self._transport.partitions(self._names.grants):
             raise Error(
-                f"there is no domain {settings.domain!r} on this broker: it has no topic {self._names.stamps}",
-                remedy="Check domain and bootstrap_servers; `totalorder sequence` makes a domain's topics",
+                f"Domain not found: {settings.domain!r} has no topic {self._names.stamps} on this broker",
+                remedy="Check domain and bootstrap_servers. `totalorder sequence` creates a domain's topics",
             )
         self.ready.origin = Position(settings.domain, self._transport.topic_id(self._names.stamps), 0)
         self._check_bounds()
@@ -119,25 +119,25 @@ class ReaderSession:
             self._apply(self._machine.answer(answer))
 
     def _check_bounds(self) -> None:
-        """SettingsError for what is of another order, or cannot be."""
+        """Raise SettingsError if `start` or `until` belongs to another order or is impossible."""
         start, until = self._settings.start, self._settings.until
         check_place(start, self._origin, now_ms=self._now_ms)
         if isinstance(until, Position):
             until.check_order(self._origin)
         if isinstance(start, Position) and isinstance(until, Position) and until < start:
-            raise SettingsError(f"until = {until} lies before start = {start}", remedy="Change them round")
+            raise SettingsError(f"until = {until} is before start = {start}", remedy="Swap them")
 
     def _check_there(self, start: Position, log: StampsScanner) -> None:
-        """SettingsError for what comes after all that is stamped: what lies between would be passed over."""
+        """Raise SettingsError if `start` is after the last stamp, because events in between would be skipped."""
         _, present = log.last_marks()
         is_known = present > 0 or not any(log.ends.values())
         if is_known and start.g > present:
             raise SettingsError(
-                f"start = {start} comes after g {present}, which is the present", remedy='Begin there: start="now"'
+                f"start = {start} is after the latest stamp, at g {present}", remedy='Use start="now" to start there'
             )
 
     def _read_grants(self) -> None:
-        """Reads answers to their present end, and goes on."""
+        """Read grants to the current end, and leave the partition assigned."""
         grants = self._grants
         self._transport.read(grants, self._transport.beginning_offsets([grants])[grants])
         for _ in read_compacted_to_end(self._transport, grants, lambda: self._feed.given[grants]):
@@ -146,12 +146,12 @@ class ReaderSession:
             self._feed.give(records)
 
     def _meanwhile(self, others: list[Record], came: bool) -> None:
-        """While stamps are looked into."""
+        """Handle other topics' records during a scan of the stamps."""
         self._note(self._names.stamps, came=came)
         self._feed.give(others)
 
     def _note(self, topic: str, *, came: bool) -> None:
-        """BrokerUnavailable where nothing has come of what is there for too long."""
+        """Record progress. Raises BrokerUnavailable if existing records have not arrived for too long."""
         now = self._clock()
         if came:
             self._came_at = now
@@ -164,27 +164,27 @@ class ReaderSession:
         assert self.ready.origin is not None
         return self.ready.origin
 
-    # --- work ---------------------------------------------------------------------------------------------------------
+    # --- reading ------------------------------------------------------------------------------------------------------
 
     @property
     def machine(self) -> ReaderMachine:
-        """The machine, for questions only."""
+        """The reader machine, for queries only."""
         assert self._machine is not None
         return self._machine
 
     @property
     def event_partitions(self) -> Collection[Source]:
-        """Those that are read."""
+        """The event partitions being read."""
         return self._feed.event_partitions
 
     @property
     def gap(self) -> Wait | None:
-        """What everything waits for while a gap in grants is open."""
+        """The wait that blocks delivery while a gap in grants is open, or None."""
         return Wait(kind="log", topic=self._names.grants) if self._feed.has_gap else None
 
     @property
     def position(self) -> Position:
-        """Behind the last event that was handed out."""
+        """The position after the last delivered event."""
         return self._origin.at(self.handed_g)
 
     @property
@@ -195,19 +195,19 @@ class ReaderSession:
 
     @property
     def finished(self) -> bool:
-        """Whether everything was handed out, and nothing more will come."""
+        """Whether everything has been delivered and nothing more will follow."""
         return self.machine.done and not self.ready
 
     def pump(self, timeout_s: float) -> None:
-        """Reads what has come, for at most `timeout_s` when nothing has."""
+        """Process new records, waiting up to `timeout_s` if there are none."""
         self._feed.hold(holding=len(self.ready) >= self._settings.max_buffered)
         self._feed.pump(timeout_s)
         self._look_for_end()
 
     def _look_for_end(self) -> None:
-        """Notices when all that was stamped at the start is known."""
+        """Detect when all stamps that existed at the start have been read."""
         if self._ends is None or self._feed.has_gap or not self._feed.stamps:
-            return  # or no more stamps are wanted
+            return  # the last case means that no more stamps are needed
         if all(self._transport.position(at) >= self._ends.get(at, 0) for at in (*self._feed.stamps, self._grants)):
             self._ends = None
             self._warn_of_unseen()
@@ -216,46 +216,46 @@ class ReaderSession:
                 self._apply(self.machine.end_here())
 
     def _warn_of_unseen(self) -> None:
-        """A mistyped name looks like a topic where nothing happens."""
+        """Warn about topics without events, because a mistyped name looks like an idle topic."""
         if self._settings.start == "now":
             return
         for name in sorted(self._settings.choice.topics - self.machine.seen)[:_MOST_NAMED]:
             _LOG.warning(
-                'no event of topic "%s" in domain %s between start and now (a name fits itself alone; for a pattern '
-                "there is pattern=, --pattern)",
+                'no event of topic "%s" in domain %s between start and now (names match exactly; use pattern= or '
+                "--pattern for a regular expression)",
                 name,
                 self._settings.domain,
             )
 
-    # --- what the feed gives, and what the machine says to it ---------------------------------------------------------
+    # --- FetchListener, and the machine's effects ---------------------------------------------------------------------
 
     def take_answer(self, answer: Answer, /) -> None:
-        """See Fed."""
+        """See FetchListener."""
         if self._machine is None:
             self._answers.append(answer)
         else:
             self._apply(self._machine.answer(answer))
 
     def take_gap(self, *, is_open: bool) -> None:
-        """See Fed."""
+        """See FetchListener."""
         if self._machine is not None:
             self._apply(self._machine.gap(is_open=is_open))
 
     def take_stamps(self, batch: StampedBatch, _: range, /) -> None:
-        """See Fed."""
+        """See FetchListener."""
         self._reporter.stamped(batch, self._wall_clock())
         self._apply(self.machine.stamped(batch))
 
     def take_events(self, source: Source, records: list[Record], /) -> None:
-        """See Fed."""
+        """See FetchListener."""
         self._apply(self.machine.events(source, block_of(records, None)))
 
     def take_gone(self, source: Source, offset: int, /) -> None:
-        """See Fed."""
+        """See FetchListener."""
         self._apply(self.machine.gone(source, offset))
 
     def take_others(self, _: list[Record], /) -> None:
-        """Nothing else is read."""
+        """Do nothing: a Reader reads no other topics."""
 
     def _apply(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
@@ -264,17 +264,17 @@ class ReaderSession:
             elif isinstance(effect, Reads):
                 self._feed.apply(effect)
 
-    # --- out ----------------------------------------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------------------------------
 
     def hand_out(self) -> Event | Lost:
-        """The next event that is ready. EventsLost where a loss stands that is not skipped, and again from then on."""
+        """Return the next ready event. Raises EventsLost, on every call, if a loss that is not skipped comes next."""
         self.ready.check_next()
         event, _, _ = self.ready.pop()
         self.handed_g = event.g
         return event
 
     def hand_out_batch(self, most: int) -> EventBatch[Any]:
-        """At most `most` of the next events that are ready; EventsLost as `hand_out`."""
+        """Return up to `most` ready events. Raises EventsLost like `hand_out`."""
         self.ready.check_next()
         lost: list[Lost] = []
         parts: list[Deliveries] = []
@@ -291,5 +291,5 @@ class ReaderSession:
         return batch
 
     def close(self) -> None:
-        """Lets go of the transport."""
+        """Close the transport."""
         self._transport.close()

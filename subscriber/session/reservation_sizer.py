@@ -1,8 +1,8 @@
-"""How many events are promised at a time.
+"""Chooses how many events one delivery reservation covers.
 
-A promise costs some milliseconds, and what it covers is flagged after a crash: so it covers what the application takes
-in a short while. What Kafka takes is not the application's time: else, where a promise takes longer than that while,
-each would cover fewer events than the one before, down to one.
+Writing a reservation takes a few milliseconds, and every event it covers is tagged as redelivered after a crash. So it
+covers about as many events as the application consumes in a short interval. Time spent waiting for Kafka is excluded.
+Otherwise, if a write took longer than that interval, each reservation would shrink, down to one event.
 """
 
 import math
@@ -12,19 +12,19 @@ _MOST_AHEAD = 1 << 20
 
 
 class ReservationSizer:
-    """How quickly the application has taken events since the last promise. Times are seconds."""
+    """Measures how fast the application has consumed events since the last reservation. Times are in seconds."""
 
     def __init__(self) -> None:
         self.ahead = 1
-        """So many events that are ready are promised at a time."""
+        """The number of ready events that the next reservation covers."""
         self._promised_at, self._handed_before, self._waited_s = -math.inf, 0, 0.0
 
     def waited(self, seconds: float) -> None:
-        """So long Kafka was waited for, or events were ordered: who takes a batch at once is quick all the same."""
+        """Exclude time spent waiting for Kafka or ordering events, which is not the application's time."""
         self._waited_s += seconds
 
     def suit(self, now: float, handed: int, least: int) -> None:
-        """A promise of `least` events or more is due, behind delivery number `handed`."""
+        """Size the next reservation, for at least `least` events after delivery number `handed`."""
         took_s, taken = now - self._promised_at - self._waited_s, handed - self._handed_before
         if taken:
             most = min(_MOST_AHEAD, 2 * max(self.ahead, taken))
@@ -32,5 +32,5 @@ class ReservationSizer:
         self.ahead = max(least, self.ahead)
 
     def promised(self, now: float, handed: int) -> None:
-        """That promise is made, or has failed: the application's time begins."""
+        """Restart the measurement after a reservation was written or failed."""
         self._promised_at, self._handed_before, self._waited_s = now, handed, 0.0

@@ -1,4 +1,4 @@
-"""How far events may be handed out: as far as was promised on the log before the last look at grants."""
+"""Delivery reservations: an event is delivered only after a reservation covers it and grants show no takeover."""
 
 from collections.abc import Callable
 
@@ -12,7 +12,10 @@ from totalorder.subscriber.session.reservation_sizer import ReservationSizer
 
 
 class Reservations:
-    """The promises of one process. `handed` is the number of its last delivery, which a look at grants may move."""
+    """The delivery reservations of one process.
+
+    `handed` returns the last delivery number, which may change while grants are read.
+    """
 
     def __init__(
         self,
@@ -28,39 +31,37 @@ class Reservations:
         self._ready, self._positions, self._committer, self._ownership = ready, positions, committer, ownership
         self._pace, self._clock, self._handed = pace, clock, handed
         self.allowed_g = 0
-        """How far events may be handed out."""
+        """Events up to this g may be delivered."""
         self.is_kept_back = False
-        """Whether the application asked for an event that is ready, and it is not certain yet that the id is still this
-        process's."""
+        """Whether a ready event is being withheld because ownership of the id is not confirmed yet."""
 
     def next_g(self) -> int:
-        """How far the next events go that are promised together."""
+        """Return the greatest g that the next reservation should cover."""
         return self._ready.max_g(self._pace.ahead)
 
     def promise(self, least: int) -> bool:
-        """Whether the next events may be handed out."""
+        """Reserve at least `least` events, and return whether the next events may be delivered."""
         self.is_kept_back = not self._promised(least)
         self._pace.promised(self._clock(), self._handed())
         return not self.is_kept_back
 
     def _promised(self, least: int) -> bool:
-        """Sees to it that the next events may be handed out, and that the id is still this process's.
+        """Reserve at least `least` events and confirm that this process still holds the id.
 
-        It covers `least` events, or more. First the promise is put on the log, then grants are read to their end. A
-        process that takes over is granted first, then looks for promises: so it sees this one, or this process sees its
-        grant, and stops.
+        This process writes the reservation and then reads grants to the end. A process that takes over gets its grant
+        and then reads reservations. So either it sees this reservation, or this process sees its grant and stops.
         """
         self._pace.suit(self._clock(), self._handed(), least)
         try:
             if self._ready.first_g > self._positions.promised:
                 self._committer.promise(self.next_g(), TIMED_SEND_S)
         except BrokerUnavailable:
-            # How long an outage is borne, poll decides.
+            # poll enforces the outage timeout.
             return False
         return self.still_holds() and self._ready.first_g <= self.allowed_g
 
     def still_holds(self) -> bool:
-        """See Holding.look."""
+        """Return whether ownership was confirmed, and advance `allowed_g`. See OwnershipCheck.look."""
         behind = self._ownership.look(self._positions.partition, self._positions.promised)
         self.allowed_g = max(self.allowed_g, behind or 0)
         return behind is not None

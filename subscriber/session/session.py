@@ -1,7 +1,7 @@
-"""The work behind a Subscriber: the feeding of the delivery machine, handing out, and what is due by time.
+"""Implements a Subscriber: feeds the delivery machine, delivers its events and runs periodic work.
 
-It carries bytes between a Transport and the machine and keeps times; what may be delivered is the machine's decision
-alone. Nothing here runs by itself: `pump` is called by whoever waits for events.
+The session moves records between a Transport and the machine and keeps the timers. Only the machine decides what may be
+delivered. Nothing runs in the background: the caller that waits for events calls `pump`.
 """
 
 import math
@@ -41,19 +41,20 @@ from totalorder.subscriber.session.startup import StartupState, Takeover
 from totalorder.subscriber.session.subscription import SubscriptionManager
 
 _REFRESH_S = 60.0
-"""Even where each acknowledgement is saved: without events the offsets to resume from would age out of retention."""
+"""The save interval when every `ack` saves. On idle topics, the resume offsets would otherwise fall out of retention.
+"""
 _FOLLOW_S = 2.0
-"""Kafka's position follows that of a store."""
+"""How often the position in Kafka catches up with a position store."""
 _MOST_READY = 4
-"""Of events as many times `max_buffered` may be ready: as many as of four partitions may wait."""
+"""The ready queue holds up to this many times `max_buffered` events."""
 _AT_ONCE_S = 0.001
-"""So long events are handed out one after another without a look at what else is due; receipts tell time by ms."""
+"""For this long, events are delivered without checking for periodic work. Receipts have millisecond resolution."""
 _NEWS_S = 1.0
-"""However much is ready, grants are read and receipts sent this often."""
+"""Grants are read and receipts sent at least this often, however many events are ready."""
 
 
 class Session:
-    """One process's life as a subscriber. After an error only `close` makes sense."""
+    """One process's subscription, from start to close. After an error, only `close` may be called."""
 
     def __init__(
         self,
@@ -66,14 +67,14 @@ class Session:
         stored: StoreSync | None = None,
     ) -> None:
         self.stored = stored
-        """The store that has the acknowledged position, if that is not Kafka."""
+        """The application's position store, if it has one."""
         self.already_done = 0
-        """So many deliveries were dropped, since the store says that they are done."""
+        """The number of deliveries dropped because the store had already committed them."""
         self.ready = ReadyQueue(skips_lost=settings.skips_lost, go_on=GO_ON_WITHOUT)
         self.handed = 0
-        """Number of the last delivery that was handed to the application."""
+        """The number of the last delivery to the application."""
         self.held = False
-        """While true no event partition is read, and what waits stays here."""
+        """Whether delivery is paused. Event partitions are not read, and buffered events are kept."""
         self._transport, self._settings, self._clock, self._wall_clock = transport, settings, clock, wall_clock
         self._names = DomainTopics(domain=settings.domain)
         self._grants = Partition(self._names.grants, 0)
@@ -94,12 +95,12 @@ class Session:
         self._takeover: Takeover | None = Takeover(
             transport, settings, self.subscription, self._waiting, self._receipt_log, nonce=nonce, stored=stored
         )
-        """Until there is a machine for this process."""
+        """Set only until this process has its own delivery machine."""
         self._save_at = self._pump_at = 0.0
         self.handed_g = 0
-        """How far events were handed out."""
+        """The greatest g delivered to the application."""
         self._at_once_until = -math.inf
-        """Until then events are handed out by `at_once`."""
+        """`at_once` may deliver events until this time."""
         self._ownership = OwnershipCheck(
             transport, self._grants, clock=clock, wall_clock=wall_clock, pump=self.pump, given=self._feed.given
         )
@@ -108,10 +109,10 @@ class Session:
     # --- start --------------------------------------------------------------------------------------------------------
 
     def start(self, choice: TopicFilter) -> None:
-        """Takes the id over and subscribes to what is chosen; returns once the sequencer has granted it.
+        """Take over the id, subscribe to the chosen topics and wait for the grant.
 
-        Raises SequencerUnavailable when that takes longer than `start_timeout_s`, Rejected when it is refused, Fenced
-        when yet another process has taken the id over meanwhile.
+        Raises SequencerUnavailable after `start_timeout_s`, Rejected if the sequencer rejects the request, and Fenced
+        if another process takes over in the meantime.
         """
         assert self._takeover is not None
         self._origin, self._positions = self._takeover.prepare(self._wall_clock)
@@ -129,7 +130,7 @@ class Session:
         self.subscription.started()
 
     def _begin(self, taken: StartupState) -> None:
-        """From here on answers go to this process's own machine, those that came before it first."""
+        """Switch to this process's own machine, and replay the responses that arrived before it existed."""
         self._takeover, self._machine, self._committer = None, taken.machine, taken.committer
         self._reservations = Reservations(
             self.ready,
@@ -149,7 +150,7 @@ class Session:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def choose(self, choice: TopicFilter) -> tuple[str, ...]:
-        """The set to change to. SettingsError for a pattern that cannot be meant: then nothing was touched."""
+        """Return the topics to change to. A SettingsError for an unusable pattern leaves the state unchanged."""
         if self.subscription.is_over:
             raise self.subscription.ended()
         self._committer.require_committed()
@@ -159,7 +160,7 @@ class Session:
         return self.subscription.selector.chosen(choice, self.subscription.grant.topics)
 
     def end(self, *, drain: bool) -> None:
-        """Unsubscribes; with `drain` everything before the end is still delivered, else nothing more."""
+        """Unsubscribe. With `drain`, events before the end are still delivered; otherwise they are discarded."""
         if not drain:
             self.ready.clear()
         if not self.subscription.is_over:
@@ -176,20 +177,20 @@ class Session:
         self.save()
 
     def follow(self) -> None:
-        """See Subscribing."""
+        """See SubscriptionManager.follow."""
         self.subscription.follow(self._is_awake)
 
     def _await(self, wait: Wait, why: str = "") -> None:
-        """Lets an answer come, or what else is waited for; see Waiting.check."""
+        """Poll once while waiting for `wait`, and raise on timeout. See RequestDeadline.check."""
         self._waiting.check(why, wait)
         self.pump(WAIT_S, [wait])
 
-    # --- work ---------------------------------------------------------------------------------------------------------
+    # --- polling and delivery -----------------------------------------------------------------------------------------
 
     def pump(self, timeout_s: float, waits: Sequence[Wait] = ()) -> int:
-        """Reads what has come, for at most `timeout_s` when nothing has; does what is due by time.
+        """Run periodic work and process new records, waiting up to `timeout_s` if there are none.
 
-        `waits` is what the caller waits for, besides events. Returns how many records came.
+        `waits` lists what the caller is waiting for besides events. Returns the number of records read.
         """
         self._at_once_until = -math.inf
         self._ownership.note()
@@ -207,8 +208,10 @@ class Session:
         return came
 
     def _waits(self) -> list[Wait]:
-        """What events wait for. While the application has some to take, that nobody stamps others alone counts: what
-        else they wait for is on its way, and not asked for while enough is ready. Where it gets none, that counts.
+        """Return what delivery is waiting for.
+
+        While events are ready, only unstamped events count: other data is not fetched while the queue is full enough.
+        If ready events are being withheld, the reason for that counts instead.
         """
         if (self.ready and self._reservations.is_kept_back) or self._feed.has_gap:
             return [Wait(kind="log", topic=self._names.grants)]
@@ -223,9 +226,9 @@ class Session:
         return [wait for wait in waits if wait.kind == "stamps" and wait.g is None] if self.ready else waits
 
     def tick(self) -> None:
-        """Before an event is taken, or when none will come: looks for news now and then, and does what is due.
+        """Poll and run periodic work if it is due. Called before each delivery and when no event will come.
 
-        The id may be another's by now. With nothing ready, `pump` is about to be called anyway.
+        Polling detects a takeover. If no event is ready, the caller is about to call `pump` anyway.
         """
         self._at_once_until = -math.inf
         if self._gap_recovery is not None and self._machine.is_halted and not self.ready:
@@ -243,7 +246,7 @@ class Session:
             self._keep()
 
     def _keep(self) -> None:
-        """Renews the lease, sends receipts and saves the position when it is time."""
+        """Renew the lease, send receipts and save the position, each if it is due."""
         now = self._clock()
         if self._receipt_log.full:
             self._receipt_log.send()
@@ -254,27 +257,28 @@ class Session:
             if self.subscription.generation and now >= self._save_at:
                 self.save(timeout_s=TIMED_SEND_S)
         except BrokerUnavailable:
-            # Nothing is lost by being late. How long an outage is borne, poll decides; a write that is tried again soon
-            # tells it when that is over.
+            # These writes can be late without losing anything. poll enforces the outage timeout, and an early retry
+            # shows it when the outage is over.
             self._save_at = min(self._save_at, self._clock() + TIMED_SEND_S)
         self._pace.waited(self._clock() - now)
 
     def is_drained(self) -> bool:
-        """Whether all is handed out that was stamped when this was asked first."""
+        """Return whether every event that was stamped before the first call has been delivered."""
         if self._gap_recovery is not None and self._machine.is_halted:
             if not self.ready:
                 self._gap_recovery.drains(self._clock())
             return False
         if self._draining is None:
             self._draining = DrainTracker(self._transport, self._feed, self._grants, lambda: self._machine.known_g)
-            self._pump_at = self._clock()  # however much is ready: what was stamped by now is to be known
+            self._pump_at = self._clock()  # poll even if events are ready, to learn what is stamped by now
         next_g = self.ready.first_g if self.ready and self._machine.follows_order else None
         return self._draining.is_over(handed=self.handed, ready=len(self.ready), next_g=next_g)
 
     def at_once(self) -> Event | None:
-        """The next event, where `tick` and `hand_out` would do nothing but give it; None says nothing of what is ready.
+        """Fast path: return the next event if `tick` and `hand_out` would have nothing else to do.
 
-        They have looked within the last millisecond, and nothing was done since that they look at.
+        That is the case if they ran within the last millisecond and nothing they check has changed. None does not mean
+        that the queue is empty.
         """
         event = self.ready.made
         if event is None and self.ready and self._clock() < self._at_once_until:
@@ -291,9 +295,9 @@ class Session:
         return event
 
     def hand_out(self) -> Event | Lost | None:
-        """The next event that is ready, for the application; None while Kafka is silent, or news are to be told.
+        """Return the next ready event, or None if Kafka is unreachable or a callback must run first.
 
-        EventsLost where a loss stands that is not skipped: at its turn, and again whenever this is called.
+        Raises EventsLost, on every call, if a loss that is not skipped comes next.
         """
         if self.reporter.through is not None and self.reporter.holds_back(self.ready.first_g):
             return None
@@ -312,7 +316,7 @@ class Session:
             self._at_once_until = min(now + _AT_ONCE_S, self._pump_at, self._save_at, self.subscription.renew_at)
 
     def hand_out_batch(self, most: int) -> EventBatch[Any]:
-        """At most `most` of the next events that are ready; none while Kafka is silent, or news are to be told."""
+        """Return up to `most` ready events, or none if Kafka is unreachable or a callback must run first."""
         if self.reporter.through is not None and self.reporter.holds_back(self.ready.first_g):
             return EventBatch((), ())
         self.ready.check_next()
@@ -338,30 +342,30 @@ class Session:
         return batch
 
     def _promise(self, least: int = 1) -> bool:
-        """Whether the next events may be handed out."""
+        """Write a delivery reservation, and return whether the next events may be delivered."""
         self._gather()
         return self._reservations.promise(least)
 
     def _gather(self) -> None:
-        """Of a backlog more is made ready before it is promised: a promise takes as long as some hundred events."""
+        """Fetch more of a backlog before reserving, because a reservation costs as much as a few hundred events."""
         much = max(1, self._settings.max_buffered // 2)
-        for _ in range(2 * _MOST_READY):  # what comes may be of topics that others hold
+        for _ in range(2 * _MOST_READY):  # bounded, because the records may belong to unsubscribed topics
             if len(self.ready) < much or self._is_full or self.pump(0.0) < much:
                 break
 
     def _is_awake(self) -> bool:
-        """Whether something may be asked in the id's name now; see `_require_awake`, which waits for that."""
+        """Return whether it is safe to send a request for the id now. `_require_awake` is the blocking version."""
         self._ownership.note()
         return not self._ownership.slept or self._reservations.still_holds()
 
     def _require_awake(self) -> None:
-        """Behind a long sleep: Fenced where another process has the id by now, before anything is asked in its name."""
+        """After a long suspension, confirm ownership of the id before sending a request. Raises Fenced."""
         self._ownership.note()
         while self._ownership.slept and not self._reservations.still_holds():
             self._await(Wait(kind="log", topic=self._names.positions))
 
     def acknowledge(self, sequence: int) -> None:
-        """Everything through delivery number `sequence` is done with."""
+        """Acknowledge everything up to delivery number `sequence`."""
         self._machine.acknowledge(sequence)
         if self._settings.save_interval_s == 0:
             self.save()
@@ -371,10 +375,13 @@ class Session:
         self._machine.acknowledge(self.handed)
         self._save_at = min(self._save_at, self._clock() + (self._settings.save_interval_s or _FOLLOW_S))
 
-    # --- stamps that are gone -----------------------------------------------------------------------------------------
+    # --- deleted stamps -----------------------------------------------------------------------------------------------
 
     def _halt(self, lost: EventsLost) -> None:
-        """Raises it, unless it is of stamps that may be skipped. The rest is left to `tick`: others may be waiting."""
+        """Halt the machine if skippable stamps were lost; otherwise raise the error.
+
+        `tick` does the recovery, because the current caller may be waiting for something else.
+        """
         gone = sorted(
             (source.partition, end) for source, end in lost.gone.items() if source.topic == self._names.stamps
         )
@@ -389,12 +396,12 @@ class Session:
         self._gap_recovery = StampGapRecovery(self._transport, self._settings, self.subscription, self._machine, lost)
 
     def _leap(self, gap_recovery: StampGapRecovery) -> None:
-        """The next step on the way behind stamps that are gone. All changes of the subscription must be known."""
+        """Take the next step to skip a stamp gap. It needs all changes of the subscription to be known."""
         if self._feed.has_gap or self.subscription.is_asking:
             return
         if gap_recovery.needs_grant:
             if not self._committer.is_committed():
-                raise gap_recovery.stop("a transaction of the application's is open, for which a new grant would wait")
+                raise gap_recovery.stop("a new grant would have to wait for the application's open transaction")
             self.subscription.ask_again(self._is_awake)
         elif (beyond := gap_recovery.beyond(self._while_leaping)) is not None and not self._feed.has_gap:
             self._machine, effects = self._machine.successor(beyond)
@@ -405,10 +412,10 @@ class Session:
         self._waiting.meanwhile(others, came)
         self._keep()
 
-    # --- what the feed gives, and what the machine says to it ---------------------------------------------------------
+    # --- FetchListener, and the machine's effects ---------------------------------------------------------------------
 
     def take_answer(self, answer: Answer, /) -> None:
-        """See Fed."""
+        """See FetchListener."""
         self.subscription.note(answer)
         if self._takeover is None:
             self._apply(self._machine.answer(answer))
@@ -416,26 +423,26 @@ class Session:
             self._takeover.note(answer)
 
     def take_gap(self, *, is_open: bool) -> None:
-        """See Fed."""
+        """See FetchListener."""
         self._apply(self._machine.gap(is_open=is_open))
 
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
-        """See Fed."""
+        """See FetchListener."""
         self.reporter.stamped(batch, self._wall_clock())
         self._apply(self._machine.stamped(batch, offset=offsets.start, next_offset=offsets.stop))
 
     def take_events(self, source: Source, records: list[Record], /) -> None:
-        """See Fed."""
+        """See FetchListener."""
         self._apply(self._machine.events(source, block_of(records, self._machine.topic_by)))
 
     def take_gone(self, source: Source, offset: int, /) -> None:
-        """See Fed."""
+        """See FetchListener."""
         if offset == GONE:
             self.reporter.vanished(source.topic, source.topic_id)
         self._apply(self._machine.gone(source, offset))
 
     def take_others(self, records: list[Record], /) -> None:
-        """Cuts, or what processes of the id have saved."""
+        """Process records of the cuts topic or the positions topic."""
         if records[0].topic == self._names.positions:
             if (later := self._positions.later(records, self.subscription.generation)) is not None:
                 raise self.subscription.fenced(later)
@@ -458,10 +465,10 @@ class Session:
                 self._feed.apply(effect)
 
     def _delivered(self, effect: Deliveries | DeliverLost) -> None:
-        """It is the application's next, but for what a store says that is done."""
+        """Queue deliveries for the application, except those that the store has already committed."""
         done, size = self._committer.done_of(effect), 1 if isinstance(effect, DeliverLost) else len(effect)
         if done:
-            # A former process handed it out, and may have been killed before it told of that.
+            # A previous process delivered these and may have been killed before it sent their receipts.
             self._receipt_log.note(effect, 0, done, self.subscription.generation)
             self.handed = (effect.sequence if isinstance(effect, DeliverLost) else effect.first) + done - 1
             self.already_done += done
@@ -476,7 +483,7 @@ class Session:
             self.ready.append(effect.part(done, size) if done else effect)
 
     def _throttle(self) -> None:
-        """Stops reading events while more is ready than the application takes, or while it is paused."""
+        """Stop reading events while the ready queue is full or delivery is paused."""
         self._feed.hold(holding=self._is_full)
 
     @property
@@ -488,43 +495,43 @@ class Session:
     def _granted(self, granted: Granted) -> None:
         self.subscription.granted(granted)
         self.ready.origin = self._origin if self._machine.follows_order else None
-        # Before anything is delivered under it: a process that dies now leaves a position that knows of its grant.
+        # Save before delivering under this grant, so that a crash leaves a position that includes the grant.
         self._committer.granted(granted, self.ready.origin)
         if not self._committer.begins_anew:
             self.save(always=True)
 
     def save(self, *, always: bool = False, timeout_s: float | None = None) -> None:
-        """Writes the acknowledged position to Kafka, if it has moved."""
+        """Write the acknowledged position to Kafka if it has changed, or unconditionally with `always`."""
         interval = self._settings.save_interval_s or (_REFRESH_S if self.stored is None else _FOLLOW_S)
         try:
             if self.subscription.generation:
                 self._committer.save(self._reservations.next_g, always=always, timeout_s=timeout_s)
         finally:
-            self._save_at = self._clock() + interval  # from its end: else behind a slow one the next is due at once
+            self._save_at = self._clock() + interval  # from the end, so that slow saves do not run back to back
 
     def lag(self) -> tuple[int, float]:
-        """How many events are known of that were not handed out, and how old the oldest is, in seconds."""
+        """Return the number of known undelivered events and the age of the oldest, in seconds."""
         held = self._machine.buffered()
         events = len(self.ready) + max(held.events, held.stamps)
         return events, lag_s(self.ready, self._machine, self.reporter.hold, self._wall_clock())
 
     def may_read(self, topic: str) -> bool:
-        """Whether a topic is of the set in force, or a pattern chooses it when it comes."""
+        """Return whether the topic is subscribed, or would match the pattern if it appeared."""
         return topic in self._machine.topics or self.subscription.selector.may_read(topic)
 
     @property
     def machine(self) -> DeliveryMachine:
-        """The delivery machine, for questions only."""
+        """The delivery machine, for queries only."""
         return self._machine
 
     def close(self, *, save: bool) -> None:
-        """Sends receipts, saves what was acknowledged, and lets go of the transport."""
+        """Send receipts, save the acknowledged position and close the transport."""
         try:
             self._receipt_log.send()
             if save and self.subscription.generation:
                 self._committer.save_last(self.handed_g)
         except BrokerUnavailable as error:
-            # The position saved last still holds: a later process begins there.
+            # The last saved position remains valid, and the next process starts there.
             self.reporter.unsaved(error)
         finally:
             self._transport.close()

@@ -1,4 +1,4 @@
-"""What a Session is told, checked before anything is asked of a broker."""
+"""The settings of a Session, validated before any request goes to a broker."""
 
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -13,7 +13,7 @@ from totalorder.subscriber.validation import check_count, check_lease, check_nam
 
 @dataclass(frozen=True, kw_only=True)
 class SessionSettings:
-    """Settings of one process of a subscriber id; seconds and counts."""
+    """The settings of one subscriber process. See Subscriber for their meaning."""
 
     id: str
     domain: str
@@ -40,17 +40,17 @@ class SessionSettings:
 
     @property
     def place(self) -> Position | datetime | Literal["earliest"] | None:
-        """Where in the order to begin, if that is said."""
+        """The explicit start position, or None for "saved" and "now"."""
         return None if self.start in ("saved", "now") else cast("Position | datetime | Literal['earliest']", self.start)
 
     @property
     def begin_anew(self) -> bool:
-        """Whether what is saved does not count."""
+        """Whether the saved position is ignored."""
         return self.start != "saved"
 
     def signer(self) -> Signer | None:
-        """Who signs what is asked; SettingsError where the key is none of this id."""
+        """Return the signer for requests, if any. Raises SettingsError if the key is not valid for this id."""
         if not self.control_key:
             return None
-        key = next(iter(keys_in(self.control_key)), "")  # it may be given as its file has it
+        key = next(iter(keys_in(self.control_key)), "")  # accept the whole contents of a key file
         return Signer(key=key, domain=self.domain, signer=self.id)

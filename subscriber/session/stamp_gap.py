@@ -1,4 +1,4 @@
-"""A process that may skip what is lost, and whose stamps are gone: its way to those that are left (docs/adr/0032)."""
+"""Finds where to resume after stamps were deleted, for a subscriber with `on_lost="skip"` (docs/adr/0032)."""
 
 import math
 
@@ -14,11 +14,11 @@ from totalorder.subscriber.session.settings import SessionSettings
 from totalorder.subscriber.session.subscription import SubscriptionManager
 
 _MOST_ATTEMPTS = 5
-"""So often in a row retention may take what was found before reading has gone on there."""
+"""The maximum number of attempts. Retention may delete the restart point before reading resumes there."""
 
 
 class StampGapRecovery:
-    """From a loss of stamps, at which `machine` has halted, until `beyond` has found where to go on."""
+    """Tracks the recovery from the moment `machine` halts at a stamp gap until `beyond` finds a restart point."""
 
     def __init__(
         self,
@@ -31,48 +31,48 @@ class StampGapRecovery:
         self._transport, self._settings, self._subscription = transport, settings, subscription
         self._machine, self._lost = machine, lost
         self._too_old = subscription.generation
-        """The stamps of grants through this generation may be gone."""
+        """The stamps for grants up to this generation may have been deleted."""
         self._attempts = 0
         self._drains_until = math.inf
 
     @property
     def needs_grant(self) -> bool:
-        """Only a change of the subscription tells the clock of a topic that has no event left: its end, or a grant."""
+        """Whether a new grant is needed. Only a subscription change gives the clock of a topic without events."""
         changes = self._machine.changes
         has_ended = bool(changes) and not isinstance(changes[-1].answer, Grant)
         return not has_ended and self._subscription.generation == self._too_old
 
     def beyond(self, others: Others) -> StampsAfterGap | None:
-        """What stamps say behind the hole; None where it takes another grant. `others`: see StampsLog."""
+        """Scan the stamps after the gap. Returns None if another grant is needed. For `others`, see StampsScanner."""
         changes = self._machine.changes
         if changes[-1].lapse:
-            raise self.stop("its lease has run out")
+            raise self.stop("its lease has expired")
         self._attempts, self._too_old = self._attempts + 1, self._subscription.generation
         if self._attempts > _MOST_ATTEMPTS:
-            raise self.stop("retention took more each time that it looked for what is left")
+            raise self.stop("retention deleted more stamps during every search for a restart point")
         topics = sorted(set(self._machine.topics).union(*(change.topics.values() for change in changes)))
         partitions = len(self._subscription.stamps_ends())
         beginning = StartLocator(self._transport, self._settings.domain, TopicFilter(tuple(topics)), partitions, others)
         try:
             return beginning.beyond(self._machine.g, [change.answer for change in changes])
         except SequencerUnavailable:
-            raise self.stop("the sequencer has not finished the batch of its last change") from None
+            raise self.stop("the sequencer has not finished the batch with the subscription's last change") from None
         except EventsLost as error:
             if not error.gone:
                 raise
-            return None  # of cuts, say, which a poll steps over
+            return None  # other records were deleted, such as cuts, which the next poll skips
         finally:
             beginning.log.stop()
 
     def drains(self, now: float) -> None:
-        """A process that is to end waits for no job for ever: EventsLost when it has as long as a start would."""
+        """Limit the wait for the job while draining: raise EventsLost after `start_timeout_s`."""
         self._drains_until = min(self._drains_until, now + self._settings.start_timeout_s)
         if now >= self._drains_until:
-            raise self.stop("it is to stop, and has not got the grant that it needs")
+            raise self.stop("it is stopping and has not received the grant that it needs")
 
     def stop(self, why: str) -> EventsLost:
-        """What ends a process that leaves the leap to the next one."""
+        """Return the error that ends this process and leaves the recovery to the next one."""
         return EventsLost(
-            f"{self._lost.what}; this process cannot go on behind them: {why}",
-            remedy="The next Subscriber of this id goes on behind what is gone",
+            f"{self._lost.what}; this process cannot skip the gap: {why}",
+            remedy="Create a new Subscriber with this id; it resumes after the gap",
         )

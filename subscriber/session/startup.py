@@ -1,4 +1,4 @@
-"""The start of a process: its first request, and a machine that goes on where former processes of the id left off."""
+"""Starts a process: sends its first request and builds a machine that resumes where previous processes stopped."""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -24,13 +24,13 @@ from totalorder.subscriber.session.subscription import SubscriptionManager
 from totalorder.subscriber.start import check_place
 
 _RECEIPTS_REMEDY = (
-    "Check that `totalorder sequence` runs; one of an older release keeps no receipts: update it, or go without by "
+    "Check that `totalorder sequence` is running. An older release has no receipts topic: upgrade the job, or set "
     "receipts=False (--no-receipts)"
 )
 
 
 class StartupState(NamedTuple):
-    """What a process begins with: a machine that is not started yet, and the answers that it lacks, in their order."""
+    """The result of a takeover: a machine that is not started yet, and the responses to replay to it, in order."""
 
     machine: DeliveryMachine
     committer: PositionCommitter
@@ -38,7 +38,10 @@ class StartupState(NamedTuple):
 
 
 class Takeover:
-    """`prepare`, then `take_over`, once each. Meanwhile `note` must see all answers on grants, in the log's order."""
+    """Takes over a subscriber id.
+
+    Call `prepare` and then `take_over`, once each. Meanwhile `note` must receive every grants record, in log order.
+    """
 
     def __init__(
         self,
@@ -55,14 +58,14 @@ class Takeover:
         self._subscription, self._waiting, self._receipt_log = subscription, waiting, receipt_log
         self._history = GrantHistory(id=settings.id, nonce=nonce)
         self._ends: dict[int, int] = {}
-        """Of the stamps partitions, before anything is asked: all that is granted lies behind them."""
+        """The end offsets of the stamps partitions before the request. All stamps under the grant come after them."""
 
     def note(self, answer: Answer) -> None:
-        """The next answer on grants."""
+        """Record the next grants record."""
         self._history.note(answer)
 
     def prepare(self, wall_clock: Callable[[], float]) -> tuple[Position, KafkaPositionLog]:
-        """Where positions of the domain count from, and the id's saved ones. Nothing is asked of the sequencer yet."""
+        """Return the origin of the domain's positions and the id's position log. Sends no request to the sequencer."""
         names = DomainTopics(domain=self._settings.domain)
         self._waiting.anew()
         count = self._waiting.partitions(names.stamps)
@@ -82,7 +85,7 @@ class Takeover:
         return origin, positions
 
     def take_over(self, choice: TopicFilter, positions: KafkaPositionLog) -> StartupState:
-        """Subscribes to what is chosen, and finds where former processes have left off."""
+        """Subscribe to the chosen topics and find where previous processes stopped."""
         history = self._history
         topics = self._subscription.selector.chosen(choice, () if self._settings.begin_anew else history.held())
         saved, promised = self._saved_before(self._subscription.subscribe(topics, self._ends), positions)
@@ -110,14 +113,14 @@ class Takeover:
         )
         former = PreviousProgress(g=None if position is None else position.g, promised=promised)
         committer = PositionCommitter(machine, positions, self._receipt_log, self._stored, former, anew=anew)
-        # A gap among them may be closed by now.
+        # Sort them, because they may have arrived out of order during a gap that is now closed.
         return StartupState(machine, committer, sorted(answers, key=lambda answer: answer.g))
 
     def _saved_before(self, generation: int, positions: KafkaPositionLog) -> tuple[SavedPosition | None, int]:
-        """The newest position of former processes, and how far any of them promised to go.
+        """Return the newest position and the furthest delivery reservation of previous processes.
 
-        It is looked at only behind the grant: whatever one of them hands out from here on, it must look at grants
-        before, and finds this process's.
+        This must be read after the grant. Before a previous process delivers beyond that reservation, it reads grants
+        and finds this process's grant.
         """
         saved, promised = None, 0
         self._waiting.anew()
@@ -131,16 +134,16 @@ class Takeover:
         return saved, promised
 
     def _begin_at(self, place: Position | datetime | Literal["earliest"], grant: Grant) -> Progress | None:
-        """What lies between a place in the order and the grant is delivered too, by the stamps that are there.
+        """Return the progress from which events between `place` and the grant are delivered too, using stored stamps.
 
-        None where nothing does: the place is the present. What answers come meanwhile join the others. Receipts tell of
-        nothing before the grant: the id held nothing.
+        Returns None if `place` is the current end of the order. Responses that arrive during the search are added to
+        the history. Events before the grant get no receipts, because the id was not subscribed to them.
         """
         if grant.min_subscriptions != 1:
             raise SettingsError(
-                f"start = {place} needs min_subscriptions = 1: here nothing says in which order others had what lies "
-                "before a subscription",
-                remedy='Begin at the present: start="now"',
+                f"start = {place} needs min_subscriptions = 1: this domain does not record the order in which other "
+                "subscribers received events before a subscription",
+                remedy='Use start="now" to start with new events',
             )
         beginning = StartLocator(
             self._transport,
@@ -152,9 +155,9 @@ class Takeover:
         marks, after = beginning.find(place, self._history.answers)
         if isinstance(place, Position) and after > grant.g:
             raise SettingsError(
-                f"start = {place} comes after g {grant.g}, which is the present", remedy='Begin there: start="now"'
+                f"start = {place} is after the latest stamp, at g {grant.g}", remedy='Use start="now" to start there'
             )
-        if after >= grant.g:  # there is no history; the job's clock may be behind the time that was given
+        if after >= grant.g:  # there is no history; the job's clock may lag the given time
             return None
         begun = beginning.progress(marks, after, grant)
         self._waiting.anew()

@@ -1,4 +1,4 @@
-"""The subscription of one process, from its first request to its end: what it is granted, its changes, its lease."""
+"""Manages one process's subscription: its grant, topic changes, lease and end."""
 
 import math
 from collections.abc import Callable
@@ -18,13 +18,14 @@ from totalorder.subscriber.session.settings import SessionSettings
 from totalorder.subscriber.session.topic_selector import TopicSelector
 
 _GRANT = Wait(kind="grant")
-_UNSIGNED = "the renewal of its lease was refused as not signed with a key that the sequencer has"
+_UNSIGNED = "its lease renewal was rejected because it was not signed with a key that the sequencer accepts"
 
 
 class SubscriptionManager:
-    """`note` must see all answers on grants, in the log's order; `granted` and `finish` tell how far delivery is.
+    """Sends subscription requests and tracks their results.
 
-    `wait` lets records come; it is told for what and why, and raises when it has waited long enough.
+    `note` must receive every grants record, in log order. `granted` and `finish` report the machine's progress. `wait`
+    polls once; it takes what is awaited and a reason for the error, and raises on timeout.
     """
 
     def __init__(
@@ -39,17 +40,17 @@ class SubscriptionManager:
     ) -> None:
         self.finished: Finished | None = None
         self.generation = 0
-        """Of this process, 0 before its first grant."""
+        """This process's generation, or 0 before its first grant."""
         self.grant: Grant | None = None
-        """The last one of this process."""
+        """This process's latest grant."""
         self.ending = False
         """Whether this process has ended the subscription."""
         self.renew_at = math.inf
-        """When the lease is renewed next; never, while there is none."""
+        """When to renew the lease next; infinite while there is no lease."""
         self._renewal: int | None = None
-        """Where the last renewal stands on control: id and nonce anybody could write there."""
+        """The control offset of the last renewal. It identifies the response, since anyone could forge id and nonce."""
         self._is_unsigned = False
-        """Whether the last one that was answered was refused as not signed."""
+        """Whether the last renewal with a response was rejected as unsigned."""
         self._transport, self._settings, self._reporter = transport, settings, reporter
         self._nonce, self._clock, self._names = nonce, clock, DomainTopics(domain=settings.domain)
         self._requests = ControlClient(
@@ -57,7 +58,7 @@ class SubscriptionManager:
             id=settings.id,
             domain=settings.domain,
             nonce=nonce,
-            wait=partial(wait, _GRANT, "it did not answer the request"),
+            wait=partial(wait, _GRANT, "it did not respond to the request"),
             signer=settings.signer(),
         )
         self.selector = TopicSelector(
@@ -68,20 +69,20 @@ class SubscriptionManager:
             stir=self._stir,
         )
 
-    # --- what is asked ------------------------------------------------------------------------------------------------
+    # --- requests -----------------------------------------------------------------------------------------------------
 
     def stamps_ends(self, count: int = 0, *, once: bool = False) -> dict[int, int]:
-        """Of so many partitions, or of those that there are by now: they may have been split."""
+        """Return the end offsets of `count` stamps partitions, or by default of all, whose number a split may raise."""
         count = count or self._transport.partitions(self._names.stamps, once=once)
         partitions = [Partition(self._names.stamps, number) for number in range(count)]
         return {at.number: end for at, end in self._transport.end_offsets(partitions, once=once).items()}
 
     def subscribe(self, topics: tuple[str, ...], ends: dict[int, int]) -> int:
-        """Returns the generation that was granted."""
+        """Subscribe, wait for the grant and return its generation."""
         return self._requests.ask(self._request(topics, ends))
 
     def _request(self, topics: tuple[str, ...], ends: dict[int, int]) -> Callable[[int], Subscribe]:
-        """By its generation."""
+        """Return a function that builds the request for a given generation."""
         return lambda generation: Subscribe(
             id=self._settings.id,
             generation=generation,
@@ -92,22 +93,22 @@ class SubscriptionManager:
         )
 
     def change(self, topics: tuple[str, ...]) -> None:
-        """Re-subscribes with another set; returns once it is granted. What the old set is owed comes first."""
+        """Subscribe to another set and wait for the grant. Pending events of the old set are delivered first."""
         generation = self.subscribe(topics, self.stamps_ends())
         if self.generation != generation:
-            # It came to its end while the answer was under way: nobody would hold what was granted.
+            # The subscription ended while the response was in flight, so no process would use the new grant.
             self.withdraw()
             raise self.ended()
 
     @property
     def is_asking(self) -> bool:
-        """Whether a request that nobody waits for has no answer yet."""
+        """Whether a background request is waiting for its response."""
         return self._requests.is_open
 
     def follow(self, is_awake: Callable[[], bool]) -> None:
-        """Asks for topics that have come to a pattern, and does not wait: they join at their place in the order.
+        """Request topics that newly match the pattern, without waiting. They join at the g of their grant.
 
-        `is_awake` may ask Kafka, so it is called only when there is something to ask for.
+        `is_awake` may contact Kafka, so it is called only if there is something to request.
         """
         if self.selector.pattern is None:
             return
@@ -118,25 +119,25 @@ class SubscriptionManager:
             self._begin(topics, is_awake)
 
     def ask_again(self, is_awake: Callable[[], bool]) -> None:
-        """Asks for the set that was granted last, and does not wait; else as `follow`."""
+        """Request the last granted set again, without waiting. `is_awake` is as in `follow`."""
         assert self.grant is not None
         self._begin(self.grant.topics, is_awake)
 
     def _begin(self, topics: tuple[str, ...], is_awake: Callable[[], bool]) -> None:
         self._requests.check()
         generation = self._requests.latest
-        with suppress(BrokerUnavailable):  # how long an outage is borne, poll decides
-            # That look reads answers: behind a change that it brings, these topics may not be the ones to ask for.
+        with suppress(BrokerUnavailable):  # poll enforces the outage timeout
+            # is_awake reads responses. If one of them changes the subscription, `topics` may be out of date.
             if is_awake() and self._requests.latest == generation:
                 ends = self.stamps_ends(once=True)
                 self._requests.begin(self._request(topics, ends), TIMED_SEND_S)
 
     def _stir(self) -> None:
-        """Has the sequencer make a batch: a process that holds nothing yet is refused, which changes nothing."""
+        """Trigger a sequencer batch by sending a renewal. Without a grant it is rejected, which is harmless."""
         self._requests.renew(self.generation or self._requests.latest + 1, None)
 
     def renew(self, now: float) -> None:
-        """Asks for a longer lease when it is time; behind BrokerUnavailable that is soon again."""
+        """Renew the lease if it is due. After BrokerUnavailable, it is due again soon."""
         if now >= self.renew_at and self.finished is None:
             self.renew_at = now + min(self._settings.lease_s / 3, TIMED_SEND_S)
             self._renewal = self._requests.renew(self.generation, TIMED_SEND_S)
@@ -144,27 +145,27 @@ class SubscriptionManager:
             self.renew_at = now + self._settings.lease_s / 3
 
     def unsubscribe(self) -> None:
-        """Returns once the sequencer has ended it."""
+        """Unsubscribe and wait for the sequencer's response."""
         self._requests.ask(
             lambda generation: Unsubscribe(id=self._settings.id, generation=generation, nonce=self._nonce)
         )
         self.renew_at = math.inf
 
     def withdraw(self) -> None:
-        """See Requests."""
+        """See ControlClient.withdraw."""
         self._requests.withdraw(TIMED_SEND_S)
 
     def started(self) -> None:
-        """The application has the subscription from here on: what it is owed is not taken back with a later request."""
+        """Mark the subscription as in use, so that withdrawing a later request does not discard its pending events."""
         self._requests.vacant = False
 
-    # --- what comes of it ---------------------------------------------------------------------------------------------
+    # --- responses ----------------------------------------------------------------------------------------------------
 
     def note(self, answer: Answer) -> None:
-        """The next answer on grants."""
+        """Process the next grants record."""
         self._requests.note(answer)
         self.selector.note(answer)
-        # A nonce is no secret: another tenant may ask with it under its own id.
+        # A nonce is not secret: another tenant may use it with its own id.
         is_own = (answer.id, answer.nonce) == (self._settings.id, self._nonce)
         if isinstance(answer, Renewed) and is_own:
             self._is_unsigned = False
@@ -176,8 +177,8 @@ class SubscriptionManager:
             self.grant = answer
 
     def granted(self, granted: Granted) -> None:
-        """The machine has taken a grant of this process."""
-        assert self.grant is not None, "it is noted before the machine has it"
+        """Record that the machine has processed a grant of this process."""
+        assert self.grant is not None, "a grant must be noted before the machine processes it"
         self._reporter.granted(granted.g, self.grant.topics, granted.generation, first=not self.generation)
         if self.generation or not self._settings.begin_anew:
             self.selector.say_joined(self.grant)
@@ -186,30 +187,30 @@ class SubscriptionManager:
             self.renew_at = self._clock() + granted.lease_s / 3
 
     def finish(self, finished: Finished) -> None:
-        """The machine has come to the subscription's end."""
+        """Record that the machine has reached the end of the subscription."""
         self.finished, self.renew_at = finished, math.inf
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing can be asked any more; events may still be owed."""
+        """Whether no more requests can be sent. Events may still be pending."""
         return self.ending or self.finished is not None
 
     def fenced(self, generation: int) -> Fenced:
-        """See Requests."""
+        """See ControlClient.fenced."""
         return self._requests.fenced(generation)
 
     def ended(self) -> SubscriptionEnded:
-        """Why nothing more comes."""
+        """Return the error that explains why the subscription ended."""
         at = f" at g {self.finished.g}" if self.finished is not None else ""
         if self.ending:
-            how, remedy = "was unsubscribed by this process", "Make a new Subscriber to subscribe again"
+            how, remedy = "was unsubscribed by this process", "Create a new Subscriber to subscribe again"
         elif self.finished is not None and self.finished.reason == "expired" and self._is_unsigned:
             how, remedy = f"expired{at}: {_UNSIGNED}", GET_A_KEY
         elif self.finished is not None and self.finished.reason == "expired":
-            how = f"expired{at}: nothing renewed its lease of {self._settings.lease_s} s in time"
-            remedy = "Make a new Subscriber to go on; call poll() more often, or give a longer lease_s"
+            how = f"expired{at}: its lease of {self._settings.lease_s} s was not renewed in time"
+            remedy = "Create a new Subscriber to resume. Call poll() more often, or increase lease_s"
         else:
-            how, remedy = f"was unsubscribed{at} by somebody else", "Make a new Subscriber to subscribe again"
+            how, remedy = f"was unsubscribed{at} by another process", "Create a new Subscriber to subscribe again"
         return SubscriptionEnded(
-            f"the subscription of id {self._settings.id!r} in domain {self._settings.domain!r} {how}", remedy=remedy
+            f"Subscription ended: id {self._settings.id!r} in domain {self._settings.domain!r} {how}", remedy=remedy
         )

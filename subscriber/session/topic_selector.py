@@ -1,4 +1,4 @@
-"""Which set of topics a process asks for: what is named, or what a pattern stands for, now and later."""
+"""Chooses the topics that a process requests: the named ones, or those that match a pattern over time."""
 
 from collections.abc import Callable
 
@@ -10,12 +10,14 @@ from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.pattern_matcher import PatternMatcher
 
 _EACH_S = 1.0
-"""Topics that come to a pattern are asked for together, so often at most: each change costs the sequencer some work."""
+"""The minimum interval between requests for newly matching topics. Each change is work for the sequencer."""
 
 
 class TopicSelector:
-    """`wait` lets records of cuts come to `take`; it is told why, and raises when it has waited long enough. `stir` has
-    the sequencer make a batch.
+    """Resolves a topic list or pattern to a set of topics.
+
+    `wait` polls so that cuts records reach `take`; it takes a reason for the error, and raises on timeout. `stir`
+    triggers a sequencer batch.
     """
 
     def __init__(
@@ -30,22 +32,22 @@ class TopicSelector:
         self._transport, self._clock, self._wait, self._stir = transport, clock, wait, stir
         self._matcher = PatternMatcher(domain)
         self._choice: TopicFilter | None = None
-        """By a pattern, where one chooses the topics."""
+        """The pattern's filter, or None if the topics are named."""
         self._due_at = 0.0
 
     @property
     def pattern(self) -> str | None:
-        """What chooses the topics, where they are not named."""
+        """The pattern, or None if the topics are named."""
         return None if self._choice is None else self._choice.pattern
 
     def may_read(self, topic: str) -> bool:
-        """Whether the pattern chooses a topic, when it comes."""
+        """Return whether the pattern would match this topic."""
         return self._choice is not None and self._choice.selects(topic)
 
     def chosen(self, choice: TopicFilter, held: tuple[str, ...]) -> tuple[str, ...]:
-        """The set to ask for, of one that holds these; for a pattern cuts are read to their end.
+        """Return the topics to request, given those already `held`. For a pattern, this reads cuts to the end.
 
-        A pattern that Following refuses leaves what is chosen as it was.
+        If PatternMatcher rejects the pattern, the current choice stays unchanged.
         """
         if choice.pattern is None:
             self._let_go()
@@ -64,14 +66,15 @@ class TopicSelector:
         return wanted
 
     def _let_go(self) -> None:
-        """Cuts are read no longer."""
+        """Stop reading cuts and forget the pattern."""
         self._transport.stop(self._matcher.cuts)
         self._choice = None
 
     def _read_cuts(self, matcher: PatternMatcher, *, is_held: bool) -> None:
-        """From the newest one on that names all topics, through the present end, and on. Where none does yet, or by
-        now, the domain's next batch brings one, which is asked for; but who holds topics that fit goes on with them,
-        and learns of others then.
+        """Read cuts from the newest key cut, which lists all topics, to the current end, and keep reading.
+
+        If there is no key cut, trigger a batch and wait for one. A subscriber that already has matching topics
+        (`is_held`) continues with those and learns of others later.
         """
         at, count, matcher.knows = matcher.cuts, KEY_EVERY, False
         begin, end = (of([at])[at] for of in (self._transport.beginning_offsets, self._transport.end_offsets))
@@ -84,13 +87,13 @@ class TopicSelector:
                     self._transport.read(at, max(begin, end - count))
                 elif is_held:
                     break
-                elif stirred_at != self._transport.position(at):  # again, where retention took a young key cut
+                elif stirred_at != self._transport.position(at):  # repeat if retention deleted the new key cut
                     stirred_at = self._transport.position(at)
                     self._stir()
-            self._wait(f"{at.topic} has no record that names all topics: it comes with the domain's next batch")
+            self._wait(f"{at.topic} has no record that lists all topics; the domain's next batch writes one")
 
     def due(self, held: tuple[str, ...]) -> tuple[str, ...] | None:
-        """The set to ask for now, where a pattern stands for another one than that."""
+        """Return the topics to request now, or None if they equal `held` or no request is due."""
         matcher = self._matcher
         if self._choice is None or not matcher.moved or (now := self._clock()) < self._due_at:
             return None
@@ -100,16 +103,16 @@ class TopicSelector:
         return wanted if matcher.moved else None
 
     def take(self, records: list[Record]) -> None:
-        """The next records of cuts."""
+        """Process records of the cuts topic."""
         self._matcher.take(records)
 
     def note(self, answer: Answer) -> None:
-        """The next answer on grants."""
+        """Process the next grants record."""
         self._matcher.note(answer)
         if self._choice is not None:
             self._matcher.check_by_topic()
 
     def say_joined(self, grant: Grant) -> None:
-        """See Following."""
+        """See PatternMatcher.say_joined."""
         if self._choice is not None:
             self._matcher.say_joined(grant)

@@ -1,4 +1,4 @@
-"""Typed payloads are made when they are asked for: what cannot be read is delivered, and fails where it is handled."""
+"""Payloads are deserialized on access, so an unreadable event is delivered and fails where it is handled."""
 
 import asyncio
 import subprocess
@@ -76,7 +76,7 @@ def test_deserializers_of_confluent_are_told_where_the_value_is_from() -> None:
 
 
 def test_a_registry_that_does_not_answer_is_named() -> None:
-    """The HTTP clients' errors say what happened, and their request where; no password is told."""
+    """The HTTP client's error gives the cause and its request the address. No password may appear."""
 
     class Unanswered(Exception):
         request = SimpleNamespace(url="http://user:secret@registry.example:8081/schemas/ids/1?subject=s")

@@ -1,4 +1,4 @@
-"""Positions: what an application stores beside its data."""
+"""Positions, which an application stores with its data."""
 
 import pickle
 

@@ -1,4 +1,4 @@
-"""A Subscriber for asyncio: what a call that is cancelled leaves, which calls may overlap, where its thread ends."""
+"""AsyncSubscriber: cancellation, concurrent calls, and the lifetime of its thread."""
 
 import asyncio
 import inspect
@@ -47,7 +47,7 @@ def no_thread_is_left() -> Iterator[None]:
 
 
 class Gate:
-    """Holds the thread at its next poll of Kafka."""
+    """Blocks the worker thread at its next Kafka poll."""
 
     def __init__(self, world: World) -> None:
         self.transport = world.transport()
@@ -83,7 +83,7 @@ async def everything(subscriber: AsyncSubscriber[Event]) -> list[Event]:
 
 
 async def leave_some(subscriber: AsyncSubscriber[Event]) -> None:
-    """Cancels calls until events have come for one."""
+    """Cancel polls until one of them has fetched events."""
     while not (await subscriber.metrics()).delivered:
         cut_off = asyncio.ensure_future(subscriber.poll_batch(4, 20))
         await asyncio.sleep(0)
@@ -93,7 +93,7 @@ async def leave_some(subscriber: AsyncSubscriber[Event]) -> None:
 
 
 def test_it_takes_what_a_subscriber_takes() -> None:
-    """To a reader too: help() and editors show the arguments."""
+    """help() and editors must show the arguments too."""
     assert inspect.signature(AsyncSubscriber) == inspect.signature(Subscriber)
     with pytest.raises(TypeError, match="nonsense"):
         AsyncSubscriber(["a"], id="s", domain="d", nonsense=1)  # type: ignore[call-arg]
@@ -133,7 +133,7 @@ def test_nothing_is_asked_of_kafka_before_it_starts() -> None:
             with pytest.raises(Error, match=r"not started.*async with"):
                 await call()
         await subscriber.close()
-        with gate.shut():  # and nothing of it blocks the loop
+        with gate.shut():  # starting must not block the loop
             starting = asyncio.ensure_future(subscriber.start())
             await gate.reached()
             assert not starting.done()
@@ -182,7 +182,7 @@ def test_what_comes_for_a_call_that_was_cancelled_the_next_one_gets(wanted: str)
 
 
 def test_wherever_a_call_is_cancelled_nothing_is_missing_or_repeated() -> None:
-    """At any turn of the loop, those between its end and the awakening of who waits for it too."""
+    """Cancel at every loop iteration, including those between the call's end and the waiter's wake-up."""
     rng, cut_off = random.Random(3), 0
 
     async def life() -> None:
@@ -199,7 +199,7 @@ def test_wherever_a_call_is_cancelled_nothing_is_missing_or_repeated() -> None:
                 for _ in range(rng.randint(0, 4)):
                     await asyncio.sleep(0)
                 if rng.random() < 0.3:
-                    await asyncio.to_thread(lambda: None)  # what the thread does meanwhile is done, perhaps
+                    await asyncio.to_thread(lambda: None)  # give the thread a chance to finish its work
                 call.cancel()
                 try:
                     found = await call
@@ -222,7 +222,7 @@ def test_wherever_a_call_is_cancelled_nothing_is_missing_or_repeated() -> None:
 
 
 def test_one_task_takes_events_and_another_one_acknowledges() -> None:
-    """While the first waits for events that do not come."""
+    """The acknowledgement runs while the first task waits for events that never come."""
     world = World()
 
     async def main() -> None:
@@ -280,7 +280,7 @@ def test_the_end_of_the_subscription_ends_the_iteration(drain: bool) -> None:
 
 @pytest.mark.parametrize("held", [True, False])
 def test_what_a_cancelled_call_has_left_is_given_up_without_drain(held: bool) -> None:
-    """Whether it lies here, or with the thread."""
+    """The leftover events may be in the AsyncSubscriber or still in the thread."""
     world = World()
 
     async def main() -> None:
@@ -330,7 +330,7 @@ def test_what_a_cancelled_call_has_left_is_not_handed_out_once_it_is_fenced() ->
 
 
 def test_what_comes_while_it_is_closed_is_not_handed_out() -> None:
-    """It could not be acknowledged, and would be handled twice."""
+    """Such an event could not be acknowledged and would be handled twice."""
     world = World()
 
     async def main() -> None:
@@ -469,13 +469,13 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("how", ["interrupted", "abandoned"])
 def test_a_process_ends_though_its_subscriber_waits(how: str) -> None:
-    """By Ctrl-C, or by the end of the loop without a word to the subscriber."""
+    """It ends by Ctrl-C, or because the loop ends without closing the subscriber."""
     command = [sys.executable, "-c", _WAITS, how]
-    own = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}  # its folder counts for nothing under PYTHONSAFEPATH
+    own = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}  # PYTHONSAFEPATH omits the script's folder
     with subprocess.Popen(command, env=own, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None
-            assert process.stdout.readline() == b"waits\n"  # imports take a busy machine its time
+            assert process.stdout.readline() == b"waits\n"  # imports are slow on a busy machine
             if how == "interrupted":
                 process.send_signal(signal.SIGINT)
             _, complaints = process.communicate(timeout=BOUND_S)
@@ -539,7 +539,7 @@ def test_callbacks_come_from_the_thread_that_waits_and_reach_the_loop_by_its_own
 
 
 def test_another_event_loop_is_refused_and_takes_nothing_away() -> None:
-    """What is under way for a loop that has ended would be lost to the next call."""
+    """A call in progress on a loop that has ended would be lost to the next call."""
     world = World()
     subscriber = world.async_subscriber("a")
 
@@ -579,7 +579,7 @@ def test_positions_in_a_database_are_for_threads() -> None:
 
 
 def test_who_asks_for_the_position_changes_nothing_under_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two that settle one acknowledgement at once would move the position past events that nobody has acknowledged."""
+    """Two threads that settle one acknowledgement at once would move the position past unacknowledged events."""
     world, settle, callers = World(), AckTracker.settle, set[str]()
 
     def noted(acknowledged: AckTracker) -> None:
@@ -600,7 +600,7 @@ def test_who_asks_for_the_position_changes_nothing_under_the_thread(monkeypatch:
 
 
 async def some_ready(world: World, subscriber: AsyncSubscriber[Event]) -> Event:
-    """An event behind which more are ready and promised."""
+    """Return an event after which more are ready and reserved."""
     published(world, 60)
     await subscriber._do(lambda: await_ready(subscriber._started, 60))
     await subscriber.ack(await subscriber.poll_batch(20, 20))

@@ -1,4 +1,4 @@
-"""Events that are put aside: what is written, when, and what is read again."""
+"""Parked events: what is written to the dead-letter topic, when, and how it is read back."""
 
 import json
 from typing import Any
@@ -36,7 +36,7 @@ def parked(world: World) -> list[ParkedEvent]:
 
 
 def refuse(*values: bytes) -> Any:
-    """A handler that cannot take some events, and stops at the last one, c3."""
+    """Return a handler that fails on some events and stops at the last one, c3."""
 
     def handle(subscriber: Any, event: Event) -> None:
         if event.value == b"c3":
@@ -79,7 +79,7 @@ def test_a_parked_event_has_its_place_and_all_that_it_had_and_the_rest_goes_on(f
 
 @pytest.mark.parametrize("value", [None, b"", b"\x00" * 10])
 def test_values_of_every_kind_come_back(face: Face, value: bytes | None) -> None:
-    """A record without a value would take the event back."""
+    """A record with a null value would be a tombstone."""
     world = world_to_park(0)
     world.kafka.append(Partition("b", 0), value=value)
     world.publish("c", "c3")
@@ -118,7 +118,7 @@ def test_a_crash_before_it_is_acknowledged_parks_it_again_under_the_same_key() -
 
     def handle(event: Event) -> None:
         if event.value == b"b2":
-            transport.crash_in = 2  # it is written, and what comes next is not
+            transport.crash_in = 2  # the parked record is written, but the next write is not
         refuse(b"b2")(subscriber, event)
 
     with pytest.raises(SimCrash):
@@ -166,7 +166,7 @@ def test_after_a_wrong_place_to_park_the_subscriber_goes_on(caplog: pytest.LogCa
     ],
 )
 def test_what_expires_or_has_events_of_its_own_is_not_parked_on(face: Face, policy: str, said: str) -> None:
-    """A topic of another team's events, of this domain or of none, is no place to write to."""
+    """A topic with another team's events must not be written to, whether or not the domain reads it."""
     world = world_to_park(3)
     world.kafka.policies[PARKING] = policy
     with pytest.raises(SettingsError, match=said):

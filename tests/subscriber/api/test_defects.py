@@ -1,4 +1,4 @@
-"""An invariant of ours that does not hold, at each face: a defect of totalorder's; what others assert is theirs."""
+"""Each API reports a failed internal assertion as a Defect, and passes other code's assertions through."""
 
 import asyncio
 import sqlite3
@@ -43,7 +43,7 @@ def only_what_is_always_looked_at() -> Iterator[None]:
 
 
 def broken(world: World, subscriber: Subscriber[Any]) -> None:
-    """What is published from now on is delivered in more rows than are known to wait."""
+    """Corrupt the state so that the next delivery has more rows than are counted as released."""
     for part in subscriber._session.machine._stamps.parts.values():
         part.waiting -= 100
     for topic in "ab":
@@ -51,7 +51,7 @@ def broken(world: World, subscriber: Subscriber[Any]) -> None:
 
 
 def call_of_ours(error: AssertionError) -> NoReturn:
-    """Raised as by a module of the package."""
+    """Raise an AssertionError as if from a module of the package."""
     ours: dict[str, Any] = {"__name__": "totalorder.told", "error": error}
     exec("def fail():\n    raise error", ours)
     ours["fail"]()
@@ -66,7 +66,7 @@ def is_told(error: BaseException, *said: str) -> None:
 
 @pytest.mark.parametrize("name", TAKES)
 def test_a_subscriber_tells_it_again_hands_nothing_out_and_writes_nothing(name: str) -> None:
-    """Who comes next goes on after what was saved."""
+    """The next process resumes from the saved position."""
     world = world_with(3)
     transport = world.transport()
     subscriber = world.subscriber("abc", transport=transport, save_interval_s=1_000)
@@ -121,7 +121,7 @@ def test_run_ends_with_it_and_the_next_one_goes_on(name: str) -> None:
 
 
 def test_what_does_not_hold_while_a_subscriber_begins_is_told_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where the assertion has no words of its own, it is its words."""
+    """An assertion without a message is reported by its source text."""
     start = Session.start
 
     def forgets(session: Session, choice: TopicFilter) -> None:
@@ -168,7 +168,7 @@ def world_to_read() -> World:
 
 
 def lose_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A Reader counts one row less than it holds."""
+    """Make a Reader count one row fewer than it holds."""
     pop = Batches._pop
 
     def miscount(stamps: Batches, part: Any) -> None:
@@ -234,11 +234,11 @@ def test_a_command_that_has_no_subscriber_shows_it_too(
     assert "totalorder: an invariant of totalorder does not hold: no such command (totalorder.told, line 2" in told
 
 
-# --- what is not ours -------------------------------------------------------------------------------------------------
+# --- assertions in other code -----------------------------------------------------------------------------------------
 
 
 def test_what_a_library_or_an_application_asserts_passes_as_it_is() -> None:
-    """A transport stands for whatever is called within, as the application's store or a Kafka client."""
+    """The transport stands in for any foreign code, such as the application's store or a Kafka client."""
     world = World()
     transport = world.transport()
     subscriber = world.subscriber("a", transport=transport)

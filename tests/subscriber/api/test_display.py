@@ -1,4 +1,4 @@
-"""What `repr` says of a Subscriber, an AsyncSubscriber and a Reader, in any state."""
+"""The `repr` of a Subscriber, an AsyncSubscriber and a Reader, in every state."""
 
 import asyncio
 from contextlib import suppress
@@ -78,7 +78,7 @@ def test_a_reader_tells_what_it_reads() -> None:
 
 @pytest.mark.parametrize("kind", [Subscriber, AsyncSubscriber, Reader])
 def test_what_was_never_made_can_be_shown(kind: Any) -> None:
-    """As a debugger does it with what stands in a traceback."""
+    """A debugger does this with the objects in a traceback."""
     made: Any = object.__new__(kind)
     assert repr(made).startswith(f"<{kind.__name__}: not ")
     with suppress(SettingsError, TypeError):

@@ -1,4 +1,4 @@
-"""Events that are handed out without a look at what else is due: nothing that anybody sees is another one by that."""
+"""The fast path, which delivers without checking for periodic work, has no observable effect."""
 
 import random
 from typing import Any
@@ -16,8 +16,9 @@ SETS = ["a", "ab", "bc", "abc"]
 
 
 def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[list[Record]]]:
-    """What an application sees that takes events one by one and in batches, is slow at times, pauses, and wants others;
-    and what is on the domain's topics of it.
+    """Return what an application sees, and what is written to the domain's topics.
+
+    It takes events singly and in batches, is sometimes slow, pauses, and changes its topics.
     """
     world, rng, seen = World(min_subscriptions=m), random.Random(seed), list[Any]()
     subscriber = world.subscriber(
@@ -99,7 +100,7 @@ def test_a_loss_that_somebody_looked_at_still_stops_it() -> None:
     while len(subscriber._session.ready) < 2:
         subscriber._session.pump(0)
     handed += take(subscriber, 1)
-    assert subscriber.metrics().ready > 0  # it asks how old the first one is
+    assert subscriber.metrics().ready > 0  # this builds the first event to get its age
     with pytest.raises(EventsLost):
         subscriber.poll(60)
     assert [event.value for event in handed] == [b"a1", b"a2", b"a3", b"a4"]

@@ -1,4 +1,4 @@
-"""`run`: what is acknowledged, what a failure means, and what ends it; for threads and for asyncio alike."""
+"""`run`, for threads and asyncio: acknowledgement, handler failures and stopping."""
 
 import asyncio
 import logging
@@ -53,7 +53,7 @@ def test_without_a_choice_the_first_failure_ends_it_and_loses_nothing(face: Face
         face.run(world, handle)
     assert isinstance(told.value.__cause__, ValueError)
     assert seen == [b"a1", b"b2"]
-    # What came behind it would be acknowledged with it.
+    # Acknowledging a later event would acknowledge this one too.
     assert isinstance(face.left, HandlerFailed)
     assert "not acknowledged" in str(face.left)
     assert [event.value for event in rest(world)] == [b"b2", b"c3", b"a4"]
@@ -136,7 +136,7 @@ def test_another_process_that_takes_over_ends_the_attempts(face: Face) -> None:
 
 @pytest.mark.parametrize("lapses", [True, False])
 def test_while_a_handler_does_not_return_another_process_goes_on_with_its_event(face: Face, lapses: bool) -> None:
-    """The handler returns at last, for the test's sake: what it did is done twice, and told so."""
+    """The handler eventually returns so that the test can end. Its event is handled twice and tagged."""
     world, others = world_with(3), list[Event]()
 
     def handle(_: Any, event: Event) -> None:
@@ -181,8 +181,9 @@ def test_a_second_signal_does_what_it_did_before(face: Face) -> None:
 
 
 def test_a_signal_says_what_is_waited_for(face: Face, caplog: pytest.LogCaptureFixture) -> None:
-    """As while an acknowledgement waits for a broker that is away: the handler's part is done then. The signal
-    comes to the thread that waits, which need not be the main one.
+    """The signal arrives after the handler, as when an acknowledgement waits for an unreachable broker.
+
+    It goes to the waiting thread, which need not be the main thread.
     """
     world = world_with(2)
     transport = world.transport()

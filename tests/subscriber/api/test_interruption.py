@@ -1,4 +1,4 @@
-"""A call that an exception breaks off, as Ctrl-C does, or a signal handler that raises: at any line of the product."""
+"""A call is interrupted at every line of the product, as by Ctrl-C or a signal handler that raises."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -14,16 +14,16 @@ from totalorder.subscriber import Event, Subscriber
 
 COUNT = 30
 Call = Callable[[Subscriber[Event], list[Event]], None]
-"""Takes what is next, notes it, and acknowledges it."""
+"""Takes the next item, records it and acknowledges it."""
 
 
 class TimeIsOver(Exception):
-    """As the handler of SIGALRM of an application raises it."""
+    """An exception such as an application's SIGALRM handler raises."""
 
 
 @contextmanager
 def broken_off(error: type[BaseException], line: int) -> Iterator[list[str]]:
-    """Raises the error at the line of that number that is run under subscriber/; gives where that was, if it was."""
+    """Raise the error at the given count of executed lines under subscriber/, and report where, if it happened."""
     ran, places = 0, list[str]()
 
     def local(frame: FrameType, event: str, _: Any) -> Any:
@@ -38,7 +38,7 @@ def broken_off(error: type[BaseException], line: int) -> Iterator[list[str]]:
 
     def begun(frame: FrameType, event: str, argument: Any) -> Any:
         is_ours = "/subscriber/" in frame.f_code.co_filename and "/tests/" not in frame.f_code.co_filename
-        # What guards a call is not what is guarded.
+        # Do not interrupt the guard itself.
         return local if is_ours and frame.f_code.co_name not in ("__enter__", "__exit__") else None
 
     former = sys.gettrace()
@@ -63,7 +63,7 @@ def take_one(subscriber: Subscriber[Event], handed: list[Event]) -> None:
 
 
 def life(world: World, call: Call, error: type[BaseException], line: int) -> tuple[list[Event], list[str]]:
-    """What was handed to a process whose third call is broken off at a line; and where that was."""
+    """Return the events delivered to a process whose third call is interrupted at a line, and that location."""
     handed: list[Event] = []
     with suppress(error), world.subscriber("abc") as subscriber:
         await_ready(subscriber, 20)
@@ -75,7 +75,7 @@ def life(world: World, call: Call, error: type[BaseException], line: int) -> tup
 
 
 def test_one_that_was_broken_off_writes_nothing_when_it_is_closed() -> None:
-    """What was under way may have been noted by half: what was saved last holds."""
+    """The state may be half updated, so the last saved position must stand."""
     world = World()
     transport = world.transport()
     subscriber = world.subscriber("a", transport=transport, save_interval_s=1_000)
@@ -95,7 +95,7 @@ def test_one_that_was_broken_off_writes_nothing_when_it_is_closed() -> None:
 
 
 def test_one_that_was_broken_off_says_so_and_hands_nothing_out() -> None:
-    """Records that had come may be nowhere now: what comes behind them would hide that."""
+    """Fetched records may have been dropped, and delivering later ones would hide that."""
     world = World()
     subscriber = world.subscriber("abc")
     for at in range(COUNT):
@@ -110,7 +110,7 @@ def test_one_that_was_broken_off_says_so_and_hands_nothing_out() -> None:
 @pytest.mark.parametrize("call", [take_one, take_some])
 @pytest.mark.parametrize("error", [KeyboardInterrupt, TimeIsOver])
 def test_who_comes_next_goes_on_wherever_a_call_was_broken_off(call: Call, error: type[BaseException]) -> None:
-    """Nothing comes again without a mark, and nothing is missing."""
+    """No event is redelivered without a tag, and none is missing."""
     tried = 0
     for line in range(1, 10_000, 13):
         world = World()

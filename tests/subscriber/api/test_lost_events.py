@@ -1,4 +1,4 @@
-"""Events that Kafka has no longer: stop with their names, or go on without them and nothing else."""
+"""Deleted events: the subscriber either stops and names them, or skips exactly those events."""
 
 from collections.abc import Callable
 
@@ -14,11 +14,11 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost, Subscriber
 
 Take = Callable[[Subscriber[Event | Lost]], list[Event | Lost]]
-"""What comes of one call."""
+"""Returns the result of one call."""
 
 
 def everything(subscriber: Subscriber[Event | Lost]) -> list[Event | Lost]:
-    """All that comes, acknowledged."""
+    """Take and acknowledge all available events."""
     events = []
     while (event := subscriber.poll(20)) is not None:
         subscriber.ack(event)
@@ -31,7 +31,7 @@ def losses(events: list[Event | Lost]) -> list[Lost]:
 
 
 def backlog(gone: int = 5) -> tuple[World, set[tuple[Source, int]]]:
-    """A subscriber away, 40 events of a and 20 of b, stamped; some of a's partition 0 are gone; what is left."""
+    """Stamp 40 events of a and 20 of b while the subscriber is down, delete some of a[0], and return the rest."""
     world = World()
     world.subscriber("ab").close()
     for _ in range(20):
@@ -83,7 +83,7 @@ def take_all(subscriber: Subscriber[Event | Lost], take: Take, handed: list[Even
 def test_a_loss_stops_a_subscriber_at_its_turn_behind_all_that_stands_before_it(
     take: Take, killed: bool, most: int, offset: int
 ) -> None:
-    """However much came with it; and whoever skips begins with it, and is told of nothing that it comes again."""
+    """This holds for any batch size. A later process that skips starts with the loss, not tagged as redelivered."""
     world, _ = backlog(gone=0)
     del world.kafka.logs[Partition("a", 1)][offset]
     handed: list[Event | Lost] = []
@@ -103,7 +103,7 @@ def test_a_loss_stops_a_subscriber_at_its_turn_behind_all_that_stands_before_it(
 
 
 def test_what_is_gone_and_was_no_event_stops_nobody() -> None:
-    """A transaction's marker has an offset of its own: behind it a log may begin whose events have all been read."""
+    """A transaction marker has its own offset, so a log can start after it although all events were read."""
     world = World()
     world.publish("a")
     world.publish("a")
@@ -190,7 +190,7 @@ def test_a_hole_within_a_partition_is_told_at_its_place() -> None:
 
 
 def test_with_m_2_nothing_is_skipped() -> None:
-    """No entries order the topics that only this subscriber holds: the place of what is lost is not known."""
+    """No entries order the topics that only this subscriber has, so the place of the loss is unknown."""
     world = World(min_subscriptions=2)
     world.subscriber("ab").close()
     for _ in range(5):
@@ -204,7 +204,7 @@ def test_with_m_2_nothing_is_skipped() -> None:
 
 
 class AllAtOnce(SimTransport):
-    """Names all partitions that have lost something in one error, as the one over Kafka does."""
+    """Reports all partitions with losses in one error, as the Kafka transport does."""
 
     def poll(self, timeout_s: float) -> list[Record]:
         try:

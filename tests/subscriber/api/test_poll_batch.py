@@ -1,4 +1,4 @@
-"""Many events at once: the same stream as one by one, as columns."""
+"""`poll_batch` delivers the same stream as `poll`, as columns."""
 
 import random
 
@@ -18,7 +18,7 @@ def published(world: World, count: int) -> None:
 
 
 def everything(subscriber: Subscriber[Event | Lost], most: int = 1_000) -> list[Event | Lost]:
-    """All that comes in batches, acknowledged."""
+    """Take and acknowledge all available events in batches."""
     events: list[Event | Lost] = []
     while batch := subscriber.poll_batch(most, 20):
         events += batch
@@ -131,7 +131,7 @@ def test_another_ones_batch_is_not_acknowledged() -> None:
 
 
 def test_what_was_handed_out_and_not_acknowledged_comes_again_with_a_tag() -> None:
-    """A batch goes no further than what is promised: here what the acknowledgement before it has promised."""
+    """A batch ends at the delivery reservation, here the one written by the previous acknowledgement."""
     world = World()
     subscriber = world.subscriber("abc")
     published(world, 9)
@@ -206,7 +206,7 @@ def test_an_error_within_is_told_again() -> None:
 
 @pytest.mark.parametrize("column", ["offset", "n", "g"])
 def test_columns_cannot_be_written_to(column: str) -> None:
-    """What is saved for the next process is made of the same numbers."""
+    """The saved position is computed from the same arrays."""
     world = World()
     subscriber = world.subscriber("abc")
     published(world, 6)
@@ -227,7 +227,7 @@ def test_what_is_acknowledged_leaves_memory_though_no_position_is_saved(monkeypa
 
 
 def test_a_batch_that_is_put_in_line_in_pieces_comes_whole(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of the past, where no entries put in line what is left."""
+    """The batch is history, where no entries can order the remaining rows."""
     monkeypatch.setattr("totalorder.subscriber.delivery.order._MOST", 2)
     world = World(stamps_partitions=4)
     for topic in "ab" * 30:

@@ -1,4 +1,4 @@
-"""What a user sees of a Reader."""
+"""The Reader's public behaviour."""
 
 import itertools
 import logging
@@ -30,12 +30,12 @@ def reader_of(world: World, topics: Any = "abc", transport: SimTransport | None 
 
 
 def read(world: World, topics: Any = "abc", **settings: Any) -> list[Any]:
-    """Everything through now, unless told otherwise."""
+    """Read everything, by default up to now."""
     return list(reader_of(world, topics, **{"until": "now", **settings}))
 
 
 def backlog(rounds: int = 12, **domain: object) -> World:
-    """Events of a, b and c, three a round, and a batch for each two rounds."""
+    """Publish events of a, b and c, three per round, with a batch every two rounds."""
     world = World(**domain)
     world.tick(0)
     for each in range(rounds):
@@ -48,14 +48,14 @@ def backlog(rounds: int = 12, **domain: object) -> World:
 
 
 def taken(reader: Reader[Any]) -> Any:
-    """The next event."""
+    """Return the next event."""
     event = reader.poll(60)
     assert event is not None
     return event
 
 
 def said(events: list[Any]) -> list[tuple[Any, ...]]:
-    """All that a subscriber and a reader have in common of an event."""
+    """Return the event fields that are the same for a subscriber and a reader."""
     return [
         (each.g, each.n, each.topic, each.kafka_topic, each.topic_id, each.partition, each.offset, each.key, each.value,
          each.headers, each.timestamp_ms, each.position)
@@ -145,7 +145,7 @@ def test_nothing_is_written() -> None:
     assert world.kafka.ends == before
 
 
-# --- where it begins and ends -----------------------------------------------------------------------------------------
+# --- start and end ----------------------------------------------------------------------------------------------------
 
 
 def batch_times(world: World) -> list[datetime]:
@@ -252,7 +252,7 @@ def test_a_domain_that_is_not_there_is_told_at_once() -> None:
         reader_of(world)
 
 
-# --- what is gone -----------------------------------------------------------------------------------------------------
+# --- deleted records --------------------------------------------------------------------------------------------------
 
 
 def gone(world: World, topic: str, partition: int, offset: int) -> None:
@@ -323,7 +323,7 @@ def test_a_topic_that_was_deleted_is_lost_and_the_new_one_of_its_name_is_read() 
 
 
 class LastRecords(SimTransport):
-    """The last records of `a` come of the same poll behind which its topic is found to be gone."""
+    """Returns the last records of `a` in the same poll that finds the topic deleted."""
 
     def poll(self, timeout_s: float) -> list[Record]:
         found = super().poll(timeout_s)
@@ -350,7 +350,7 @@ def test_stamps_that_are_gone_are_never_passed_over() -> None:
         with pytest.raises(EventsLost, match=r"d.stamps\[\d\] reaches back to batch 4"):
             read(world, start=start)
     assert said(read(world)) == said(everything[18:])
-    # One partition reaches further back: it tells where the third batch ends.
+    # One partition reaches further back and shows where the third batch ends.
     world = backlog()
     world.kafka.trim(Partition("d.stamps", 0), 3)
     world.kafka.trim(Partition("d.stamps", 1), 2)
@@ -384,7 +384,7 @@ def test_earliest_begins_behind_a_late_repetition_that_retention_left_at_the_fro
 def test_a_late_repetition_misleads_nobody_who_begins_behind_what_is_gone(
     late: tuple[int, ...], kept: tuple[int, int]
 ) -> None:
-    """The log of a partition has batch 3, then the first one once more, then batch 4: the search finds that one."""
+    """A partition has batch 3, a duplicate of batch 1, and then batch 4. The search finds the duplicate."""
     world = backlog(6)
     for number in range(2):
         at = Partition("d.stamps", number)
@@ -418,9 +418,9 @@ def test_a_domain_of_which_all_stamps_expired_goes_on_from_now() -> None:
     assert [taken(reader).n for reader in readers] == [13, 13]
 
 
-@pytest.mark.parametrize("poll", range(6))  # three of the search, three of the walk
+@pytest.mark.parametrize("poll", range(6))  # three polls for the search, three for the scan
 def test_retention_that_moves_while_the_earliest_is_looked_for_is_no_loss(poll: int) -> None:
-    """To find it all stamps are read, which takes its time: what is gone by then is before what is earliest."""
+    """The search reads all stamps, which takes time. Anything deleted meanwhile lies before the result."""
     world = backlog(6, stamps_partitions=1)
     everything, stamps, transport = read(world), Partition("d.stamps", 0), world.transport()
     polls = count()
@@ -450,7 +450,7 @@ def test_stamps_that_vanish_while_they_are_read_are_told() -> None:
         reader.poll(60)
 
 
-# --- the rest ---------------------------------------------------------------------------------------------------------
+# --- other behaviour --------------------------------------------------------------------------------------------------
 
 
 def test_a_pattern_takes_topics_that_come_later_too() -> None:
@@ -519,11 +519,11 @@ def test_topics_of_which_nothing_came_are_warned_of(caplog: pytest.LogCaptureFix
     assert 'no event of topic "ordres" in domain d' in line
 
 
-# --- what is waited for -----------------------------------------------------------------------------------------------
+# --- waits ------------------------------------------------------------------------------------------------------------
 
 
 def silent(reader: Reader[Any], world: World, seconds: int) -> None:
-    """Nothing comes for so long."""
+    """Poll for this long without receiving anything."""
     end = world.now + seconds
     while world.now < end:
         assert reader.poll(1) is None
@@ -622,7 +622,7 @@ def test_an_event_that_is_stamped_and_does_not_come_is_told(caplog: pytest.LogCa
         late._session.pump(0)
     taken(late)
     for at in reads:
-        transport.positions.pop(at)  # as though its leader did not answer
+        transport.positions.pop(at)  # as if its leader did not respond
     while late.poll(1) is not None:
         pass
     silent(late, world, 30)
@@ -664,7 +664,7 @@ def test_a_call_that_was_interrupted_is_not_gone_on_with() -> None:
 
 
 def test_a_position_after_the_present_is_refused() -> None:
-    """What lies between would be passed over without a word, and stored as done."""
+    """Otherwise the events in between would be skipped silently and stored as processed."""
     world = World(stamps_partitions=2)
     other = world.subscriber("ab", id="other")
     for topic in "abab":
@@ -680,7 +680,7 @@ def test_a_position_after_the_present_is_refused() -> None:
 
 
 def write_once_more(world: World, number: int, times: int) -> None:
-    """A process of the job that was replaced writes an early batch late."""
+    """Write a stale duplicate of an early batch, as a replaced job does."""
     at = Partition("d.stamps", number)
     for record in world.kafka.ever(at)[1:2] * times:
         world.kafka.append(at, value=record.value, headers=record.headers)
@@ -689,7 +689,7 @@ def write_once_more(world: World, number: int, times: int) -> None:
 @pytest.mark.parametrize("late", [(0,), (1,), (0, 1)])
 @pytest.mark.parametrize("times", [1, 15])
 def test_the_present_is_not_what_a_replaced_job_wrote_late(late: tuple[int, ...], times: int) -> None:
-    """A Reader would begin with what is past, and a position of what was read would be refused as not there yet."""
+    """Otherwise a Reader would start in the past, and would reject a valid position as lying in the future."""
     world = backlog(stamps_partitions=2)
     last = read(world)[-1]
     for number in late:
@@ -706,7 +706,7 @@ def test_the_present_is_not_what_a_replaced_job_wrote_late(late: tuple[int, ...]
 
 
 def test_now_needs_nothing_of_before_though_one_partition_ends_with_what_was_written_late() -> None:
-    """That one does not say what its next batch follows; the other one does."""
+    """That partition does not show which batch its next one follows, but the other one does."""
     world = backlog(stamps_partitions=2)
     write_once_more(world, 0, 20)
     reader = reader_of(world, None, pattern=".*", start="now")
@@ -722,7 +722,7 @@ def test_now_needs_nothing_of_before_though_one_partition_ends_with_what_was_wri
 def test_a_partition_that_waits_for_one_that_is_read_to_its_end_is_not_waited_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It has a batch more, of many stamps, and behind that what a replaced process of the job has written late."""
+    """It has one more batch with many stamps, followed by a stale duplicate from a replaced job."""
     monkeypatch.setattr(stamps_scanner, "_MOST_WAITING", 1)
     world = backlog(stamps_partitions=2)
     everything = read(world)
@@ -737,7 +737,7 @@ def test_a_partition_that_waits_for_one_that_is_read_to_its_end_is_not_waited_fo
 
 
 def test_what_the_search_missed_is_looked_for_where_stamps_begin_by_then() -> None:
-    """Retention goes on while an application has a Reader and does not ask it."""
+    """Retention continues while the application does not poll its Reader."""
     world = backlog(6, stamps_partitions=1)
     write_once_more(world, 0, 20)
     for topic in "abcabcabc":
@@ -745,6 +745,6 @@ def test_what_the_search_missed_is_looked_for_where_stamps_begin_by_then() -> No
         world.tick(1)
     rest = read(world)[-9:]
     reader = reader_of(world, start=rest[0].position.at(18))
-    assert reader._session.machine._batches._marks[0].offset > 0, "else it reads all from the beginning on"
+    assert reader._session.machine._batches._marks[0].offset > 0, "otherwise it reads everything from the start"
     world.kafka.trim(Partition("d.stamps", 0), 1)
     assert said(list(itertools.islice(reader, 9))) == said(rest)

@@ -1,4 +1,4 @@
-"""A Reader is for one thread of one process, and says so as a Subscriber does."""
+"""A Reader belongs to one thread of one process, and reports misuse like a Subscriber."""
 
 import os
 from collections.abc import Callable
@@ -22,7 +22,7 @@ CALLS: list[Callable[[Reader[Any]], object]] = [
 
 
 def begun() -> tuple[World, SimTransport, Reader[Any]]:
-    """A Reader that is about to read the only event there is."""
+    """Return a Reader that is about to read the only event."""
     world = World()
     world.tick(0)
     world.publish("a")
@@ -35,7 +35,7 @@ def begun() -> tuple[World, SimTransport, Reader[Any]]:
 
 
 def is_whole(world: World, transport: SimTransport, reader: Reader[Any]) -> None:
-    """Nothing was torn."""
+    """Check that the Reader's state is intact."""
     transport.on_poll = world.tick
     event = reader.poll(60)
     assert event is not None

@@ -1,4 +1,4 @@
-"""Topics that are deleted and created again under a subscriber, over Kafka in memory."""
+"""Topics that are deleted and recreated while a subscriber runs, on the in-memory Kafka."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ from totalorder.subscriber import Event, Lost, Subscriber
 
 
 def everything(subscriber: Subscriber[Any]) -> list[Any]:
-    """All that comes, acknowledged."""
+    """Take and acknowledge all available events."""
     events = []
     while (event := subscriber.poll(20)) is not None:
         subscriber.ack(event)
@@ -21,7 +21,7 @@ def everything(subscriber: Subscriber[Any]) -> list[Any]:
 
 
 def recreate(world: World, topic: str, *, retire: bool = True) -> str:
-    """Another topic of the name, which the sequencer notices; returns its id."""
+    """Recreate the topic, let the sequencer notice, and return the new id."""
     world.kafka.delete(topic)
     world.kafka.create(topic, 2)
     if retire:
@@ -31,7 +31,7 @@ def recreate(world: World, topic: str, *, retire: bool = True) -> str:
 
 
 def small_world() -> World:
-    """Whose sequencer knows its topics by their ids."""
+    """Return a simulation whose sequencer tracks topics by id."""
     world = World()
     world.sequencer.retire()
     return world
@@ -76,7 +76,7 @@ def test_what_was_stamped_and_not_read_stops_a_subscriber(away: bool) -> None:
     world = small_world()
     subscriber = world.subscriber("ab", max_buffered=1)
     former = world.kafka.ids["a"]
-    for topic in "a" * 40 + "bb":  # more than is read ahead
+    for topic in "a" * 40 + "bb":  # more than the read-ahead
         world.publish(topic)
     take(subscriber, 1)
     while world.sequencer.run():
@@ -114,7 +114,7 @@ def test_with_skip_it_is_marked_and_the_order_goes_on() -> None:
 
 
 def test_a_later_process_knows_of_topics_that_were_retired_while_nobody_ran() -> None:
-    """The answer that says so is older than those that came last, and is another's."""
+    """The Retired response is older than the latest responses and is not addressed to this id."""
     world = small_world()
     first = world.subscriber("ab")
     world.publish("a")
@@ -132,7 +132,7 @@ def test_a_later_process_knows_of_topics_that_were_retired_while_nobody_ran() ->
 
 
 def test_events_that_the_job_never_saw_hold_nobody_up() -> None:
-    """They were read, and their topic was deleted before the job came to them: they are in no order."""
+    """The events were fetched, but their topic was deleted before the job stamped them."""
     world = small_world()
     subscriber = world.subscriber("ab", max_buffered=2)
     for topic in "aab":
@@ -177,7 +177,7 @@ def test_what_is_ready_when_its_topic_goes_is_still_handed_out() -> None:
 
 
 def test_another_topic_of_the_name_before_the_job_knows_of_it() -> None:
-    """The stamps name the former one: what has its name now, at the same offsets, is never taken for it."""
+    """The stamps name the old topic. Records of the new one at the same offsets must never be used for them."""
     world = small_world()
     subscriber = world.subscriber("a")
     world.publish("a")

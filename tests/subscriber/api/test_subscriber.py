@@ -1,4 +1,4 @@
-"""The Subscriber over Kafka in memory: what a user sees, without a broker."""
+"""The Subscriber's public behaviour, on the in-memory Kafka."""
 
 import subprocess
 import sys
@@ -44,7 +44,7 @@ def values(events: list[Event]) -> list[str]:
 
 
 def drained(subscriber: Subscriber) -> list[Event]:
-    """Everything that comes, acknowledged."""
+    """Take and acknowledge all available events."""
     events = []
     while (event := subscriber.poll(2)) is not None:
         subscriber.ack(event)
@@ -61,7 +61,7 @@ def test_what_was_not_acknowledged_comes_again_with_a_tag() -> None:
     for _ in range(3):
         world.publish("a")
     take(first, 1)
-    world.now += 1  # an application that is so slow is promised one event at a time
+    world.now += 1  # such a slow application reserves one event at a time
     assert first.poll(60) is not None
     second = world.subscriber("a")
     world.publish("a")
@@ -113,7 +113,7 @@ def test_an_event_of_another_subscriber_cannot_be_acknowledged() -> None:
     said = r"ack.. was given a#1 .a.1.@0, g \d+., which subscriber 'other' has not handed out. Acknowledge with the"
     with pytest.raises(Error, match=said):
         second.ack(event)
-    assert second.poll(60) is not None, "it is of use still"
+    assert second.poll(60) is not None, "it is still usable"
     elsewhere = event._replace(origin=Position("elsewhere", "id", 0))
     with pytest.raises(Error, match="which subscriber 'other' has not handed out"):
         second.ack(elsewhere)
@@ -140,7 +140,7 @@ def test_positions_are_saved_from_time_to_time_and_old_ones_deleted() -> None:
     assert keys() == [(b"s/1", False)]
     world.publish("a")
     take(first, 1)
-    assert keys() == [(b"s/1", False)] * 2  # the second promises that no more than this event was handed out
+    assert keys() == [(b"s/1", False)] * 2  # the second record shrinks the reservation to this event
     world.now += 5
     first.poll(0)
     assert keys() == [(b"s/1", False)] * 3
@@ -149,7 +149,7 @@ def test_positions_are_saved_from_time_to_time_and_old_ones_deleted() -> None:
 
 
 def test_a_subscriber_without_events_keeps_its_offsets_from_ageing() -> None:
-    """By key, others' events fill the partition: what retention removed of them must not look like a loss."""
+    """With topics by key, other events fill the partition. Their expiry must not look like a loss."""
     world = World(topic_by="key")
 
     def publish(key: bytes) -> None:
@@ -170,7 +170,7 @@ def test_a_subscriber_without_events_keeps_its_offsets_from_ageing() -> None:
 
 
 def test_what_could_not_be_saved_in_time_is_tried_again_soon() -> None:
-    """However seldom it is saved: else nobody would know for long that Kafka takes records again."""
+    """The save interval must not delay the retry, or the end of an outage would go unnoticed for long."""
     world = World()
     transport = world.transport()
     subscriber = world.subscriber("a", transport=transport)
@@ -242,7 +242,7 @@ def test_unsubscribing_by_someone_else_ends_it_after_what_is_owed() -> None:
         subscriber.poll(60)
 
 
-# --- the subscription's end -------------------------------------------------------------------------------------------
+# --- ending the subscription ------------------------------------------------------------------------------------------
 
 
 def test_topics_can_be_left_one_after_the_other() -> None:
@@ -253,7 +253,7 @@ def test_topics_can_be_left_one_after_the_other() -> None:
             world.publish(topic, f"{topic}{number}")
     world.tick(0)
     subscriber.unsubscribe(["a"])
-    subscriber.unsubscribe(["b"])  # of what was granted last, which delivery has not reached yet
+    subscriber.unsubscribe(["b"])  # from the last granted set, which delivery has not reached yet
     for topic in "abc":
         world.publish(topic, f"{topic}3")
     events = take(subscriber, 10)
@@ -391,7 +391,7 @@ def test_changes_its_topics_at_one_position(topic_by: str) -> None:
 
 
 class GrantsFirst(SimTransport):
-    """Gives all that there is at each poll, grants before anything else."""
+    """Returns all available records at each poll, grants first."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world.kafka, world.rng, world.tick, most=50, fair=True)
@@ -401,7 +401,7 @@ class GrantsFirst(SimTransport):
 
 
 def test_what_was_fetched_before_a_partition_is_read_again_counts_for_nothing() -> None:
-    """The new topic's events were let pass, and a later one comes along with the grant."""
+    """The new topic's events were discarded, and a later one arrives together with the grant."""
     world = World(topic_by="key")
 
     def publish(key: bytes) -> None:
@@ -444,7 +444,7 @@ def test_pause_holds_everything_back_and_resume_lets_it_come() -> None:
     assert values(take(subscriber, 5)) == ["a1", "a2", "a3", "a4", "a5"]
 
 
-# --- refusals ---------------------------------------------------------------------------------------------------------
+# --- rejections -------------------------------------------------------------------------------------------------------
 
 
 def test_wrong_settings_are_refused_before_anything_is_sent() -> None:
@@ -533,7 +533,7 @@ def test_trimmed_partitions_stop_it_by_name() -> None:
 
 
 def test_a_broker_that_is_gone_does_not_hide_what_went_wrong_before(caplog: pytest.LogCaptureFixture) -> None:
-    """Closing saves the position; when that fails, the one saved before still holds and the block's error is seen."""
+    """If the save on close fails, the previous position stands and the block's own error propagates."""
     world = World()
 
     def work() -> None:

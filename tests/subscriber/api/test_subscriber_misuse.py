@@ -1,4 +1,4 @@
-"""What a programmer can do wrong: each is told by its name, in place, and as an error of totalorder's."""
+"""Programming mistakes raise a totalorder error that names the mistake, at the call that makes it."""
 
 import os
 from collections.abc import Callable
@@ -107,7 +107,7 @@ def test_a_second_thread_is_told_which_rule_it_breaks(call: Callable[[Subscriber
 
 
 def test_a_signal_handler_is_told_which_rule_it_breaks() -> None:
-    """It runs in the thread that polls, in the middle of that."""
+    """The handler runs in the polling thread, in the middle of a poll."""
     world = World()
     transport = world.transport()
     subscriber = world.subscriber("a", transport=transport)
@@ -126,7 +126,7 @@ def test_a_setting_that_cannot_be_ends_a_subscriber_only_where_something_was_tou
     assert guard.failure is None
     with pytest.raises(SettingsError), guard:
         raise error
-    assert guard.failure is error, "also the one that was spared"
+    assert guard.failure is error, "even the error that was not fatal before"
 
 
 @pytest.mark.parametrize("timeout_s", [NAN, None, "1"])
@@ -139,7 +139,7 @@ def test_a_time_to_wait_is_a_number(timeout_s: Any) -> None:
 
 
 def test_in_a_fork_of_its_process_a_subscriber_is_refused_and_close_leaves_kafka_alone() -> None:
-    """Its connections are the other process's, and the threads of a client are not there to end."""
+    """The connections belong to the parent process, and the client's threads do not exist in the fork."""
     world = World()
     subscriber = world.subscriber("a")
     world.publish("a")
@@ -166,7 +166,7 @@ def test_in_a_fork_of_its_process_a_subscriber_is_refused_and_close_leaves_kafka
 
 
 def test_the_position_is_not_told_amid_another_call() -> None:
-    """To tell it changes what a call in another thread works on."""
+    """Reading the position mutates state that the other thread's call is using."""
     subscriber = World().subscriber("a")
     with subscriber._guard, pytest.raises(Error, match="in the middle of another call"):
         _ = subscriber.position
@@ -193,7 +193,7 @@ def test_close_in_a_callback_ends_the_iterator() -> None:
 
 def test_a_callback_that_nobody_would_await_is_refused() -> None:
     async def on_change(_: object) -> None:
-        """It would never run."""
+        """An async callback would never run."""
 
     with pytest.raises(SettingsError, match="on_change is `async def`"):
         World().subscriber("a", on_change=on_change)

@@ -1,4 +1,4 @@
-"""The delivery machine alone: what it lets through, in which order, and what it refuses."""
+"""The delivery machine in isolation: what it delivers, in which order, and what it rejects."""
 
 import json
 from collections.abc import Callable
@@ -47,7 +47,7 @@ def test_begins_at_its_grant() -> None:
 
 
 def test_an_entry_that_is_passed_is_met() -> None:
-    """`>=` and not `==`: b1 asks for a >= 0 and comes when a has gone on to 1 long ago."""
+    """The test is `>=`, not `==`: b1 needs a >= 0 and arrives long after a has reached 1."""
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 3, 0, {"a": 0}))
     assert feed.events(("a", 0), ("b", 0)) == [("a", 1), ("b", 1)]
@@ -115,7 +115,7 @@ ZERO, ONE = (next(c for c in "abcdefgh" if stamps_partition(c, 2) == number) for
 
 
 def test_a_lapse_is_healed_in_the_order_of_frontiers() -> None:
-    """Between lapse and new grant stamps may lack entries: the least g goes first, once all is known through it."""
+    """Between expiry and new grant, stamps may lack entries. The smallest g goes first once all before it is known."""
     both = (ZERO, ONE)
     feed = Feed(position=positioned(both, partitions=2), partitions=2)
     feed.answer(ended("expired", generation=1, g=3, clock=dict.fromkeys(both, 0)))
@@ -127,10 +127,11 @@ def test_a_lapse_is_healed_in_the_order_of_frontiers() -> None:
 
 
 def test_frontiers_are_those_of_the_set_in_force() -> None:
-    """The former set's stamps lie in another partition, which is read no longer: nothing waits for it."""
+    """The previous set's stamps are in a partition that is no longer read, so nothing may wait for it."""
     feed = Feed(position=positioned((ZERO,), partitions=2), partitions=2)
     feed.answer(grant((ONE,), former=(ZERO,), g=2, generation=2, clock={ZERO: 0, ONE: 0}, partitions=2))
-    feed.answer(grant((ONE,), former=(ONE,), g=6, generation=4, clock={ONE: 1}, partitions=2))  # a link is missing
+    # An earlier grant is missing.
+    feed.answer(grant((ONE,), former=(ONE,), g=6, generation=4, clock={ONE: 1}, partitions=2))
     feed.stamps((ONE, 1, 5, 0, {}), partition=1, control_g=6, g=8)
     assert feed.events((ONE, 0)) == [(ONE, 1)]
 
@@ -275,7 +276,7 @@ def test_a_lost_stamp_and_a_lost_batch_have_names() -> None:
         feed.again(replace(stamped([], partition=0), batch=4, g=9).sealed())
 
 
-# --- repetitions ------------------------------------------------------------------------------------------------------
+# --- duplicates -------------------------------------------------------------------------------------------------------
 
 
 def test_a_part_of_what_is_delivered_has_its_own_numbers() -> None:
@@ -306,7 +307,7 @@ def test_what_is_older_than_the_grant_is_passed_over_and_what_is_newer_than_the_
 
 
 def test_a_repetition_does_not_move_the_place_to_go_on() -> None:
-    """It may end between the parts of the next batch, which a later process needs from the first part on."""
+    """The duplicate may end between the parts of the next batch, all of which a later process needs."""
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}))
     feed.events(("a", 0))
@@ -424,7 +425,7 @@ def test_a_position_must_hold_what_it_needs() -> None:
 
 
 def test_waits_with_a_new_event_partition_until_its_first_offset_is_certain() -> None:
-    """Two topics share an event partition that is seen for the first time; the stamps of the later one come first."""
+    """Two topics share a newly seen event partition, and the stamps of the later event arrive first."""
     both, source = (ZERO, ONE), src("k")
     feed = Feed(m=2, partitions=2)
     feed.answer(grant(both, g=1, clock=dict.fromkeys(both, 0), m=2, partitions=2))
@@ -446,8 +447,9 @@ def test_waits_with_a_new_event_partition_until_its_first_offset_is_certain() ->
 
 
 def test_an_event_partition_waits_for_no_stamps_behind_its_first_offset() -> None:
-    """Its first stamps come from a partition that is ahead. The other one is paused until what it holds is delivered:
-    nothing may wait for that one's next batch.
+    """Its first stamps come from a partition that is ahead.
+
+    The other stamps partition is paused until its rows are delivered, so nothing may wait for its next batch.
     """
     both, source = (ZERO, ONE), src("all")
     feed = Feed(partitions=2, max_waiting=2)
@@ -473,14 +475,14 @@ def test_an_event_partition_waits_for_no_stamps_behind_its_first_offset() -> Non
 
 
 def test_a_stopped_stamps_partition_is_read_again_from_where_it_was_released() -> None:
-    """Until the change of the set is acknowledged, a later process goes through the old set's partitions once more."""
+    """Until the set change is acknowledged, a later process rereads the old set's partitions."""
     both = (ZERO, ONE)
     feed = Feed(position=positioned(both, partitions=2), partitions=2)
     feed.answer(grant(both, former=both, g=2, generation=2, clock=dict.fromkeys(both, 0), partitions=2))
     feed.events((ONE, 0))
     feed.stamps((ONE, 1, 3, 0, {}), partition=1, g=3, control_g=2)
     feed.stamps(partition=0, g=3, control_g=2)
-    feed.stamps(partition=0, g=9, control_g=9)  # not released: answers are known through 4
+    feed.stamps(partition=0, g=9, control_g=9)  # not released: responses are known up to g 4
     feed.answer(grant((ONE,), former=both, g=4, generation=3, clock={ZERO: 0, ONE: 1}, partitions=2))
     assert StopStamps(partition=0) in feed.last_effects
     mark = feed.machine.position().stamps[0]
@@ -488,7 +490,7 @@ def test_a_stopped_stamps_partition_is_read_again_from_where_it_was_released() -
 
 
 def test_with_m_2_a_clock_may_be_past_an_entry() -> None:
-    """When X leaves the sequencing group of T, T's next event carries X's clock once more; X need not wait for it."""
+    """When X leaves the sequencing group of T, T's next event repeats X's clock. X need not wait for that event."""
     feed = Feed.granted(AB, m=2)
     feed.stamps(("b", 1, 2, 0, {}), ("a", 1, 3, 0, {"b": 1}), ("b", 2, 4, 1, {}))
     assert feed.events(("b", 0), ("b", 1)) == [("b", 1), ("b", 2)]
@@ -499,7 +501,7 @@ def test_with_m_2_an_event_waits_for_its_entries_and_for_what_is_before_it_in_it
     one, other, feed = src("k"), src("l"), Feed(m=2)
     first = grant("abc", g=1, clock=dict.fromkeys("abc", 0), next_offsets={one: 0, other: 0}, m=2)
     feed.answer(replace(first, topic_by="key"))
-    # a waits for b, which lies in another Kafka partition; c waits for nothing, but lies behind a.
+    # a waits for b, which is in another Kafka partition. c has no entry to wait for, but comes after a.
     made = stamped([("a", 1, 3, 0, {"b": 1}), ("b", 1, 2, 0, {}), ("c", 1, 4, 1, {})], partition=0, m=2)
     rows = replace(made.rows, source=np.array([0, 1, 0]))
     feed.again(replace(made, rows=rows, sources=(one, other), ends=(2, 1)).sealed())

@@ -1,4 +1,4 @@
-"""Changes of the set while events are under way, and what a later process needs to know of them."""
+"""Topic set changes with events in flight, and what a later process needs to know about them."""
 
 from dataclasses import replace
 
@@ -17,7 +17,7 @@ BOTH = (ZERO, ONE)
 
 
 def test_a_topic_that_left_and_came_back_is_read_from_where_it_came_back() -> None:
-    """Both changes are known when the first is acknowledged: the events between them belong to nobody."""
+    """Both changes are known when the first is acknowledged. The events between them belong to no set."""
     feed = Feed.granted(AB)
     feed.answer(grant(("b",), former=AB, g=3, generation=2, clock={"a": 1, "b": 0}))
     back = grant(AB, former=("b",), g=6, generation=3, clock={"a": 3, "b": 0}, next_offsets={src("a"): 3})
@@ -36,7 +36,7 @@ def test_a_topic_that_left_and_came_back_is_read_from_where_it_came_back() -> No
 
 
 def test_a_shared_event_partition_is_read_from_where_another_of_its_topics_joined() -> None:
-    """By key: what lies before the change, of a topic that was not in the set, has no stamp for this subscriber."""
+    """With topics by key, a topic's events from before it joined the set have no stamp for this subscriber."""
     source, feed = src("k"), Feed()
     first = grant(("a",), g=1, clock={"a": 0}, next_offsets={source: 0})
     feed.answer(replace(first, topic_by="key"))
@@ -50,11 +50,11 @@ def test_a_shared_event_partition_is_read_from_where_another_of_its_topics_joine
 
 
 def test_a_stamps_partition_that_is_read_again_holds_no_position_back() -> None:
-    """What was not released when it was stopped is never released: it must not be waited for."""
+    """Batches that were not released when it stopped never will be, so nothing may wait for them."""
     both = (ZERO, ONE)
     feed = Feed(position=positioned(both, partitions=2), partitions=2)
     feed.answer(grant(both, former=both, g=2, generation=2, clock=dict.fromkeys(both, 0), partitions=2))
-    feed.stamps(partition=0, g=9, control_g=9)  # not released: answers are known through 4
+    feed.stamps(partition=0, g=9, control_g=9)  # not released: responses are known up to g 4
     feed.answer(grant((ONE,), former=both, g=4, generation=3, clock=dict.fromkeys(both, 0), partitions=2))
     assert StopStamps(partition=0) in feed.last_effects
     back = grant(both, former=(ONE,), g=11, generation=4, clock=dict.fromkeys(both, 0), partitions=2)
@@ -65,7 +65,7 @@ def test_a_stamps_partition_that_is_read_again_holds_no_position_back() -> None:
 
 
 def test_a_stamps_partition_that_is_read_again_is_loaded_with_nothing() -> None:
-    """What it held when it was stopped counts no more: else it would be paused, and never resumed."""
+    """Rows from before the stop must not count, or the partition would be paused and never resumed."""
     feed = Feed(position=positioned(BOTH, partitions=2), partitions=2, max_waiting=2)
     feed.answer(grant(BOTH, former=BOTH, g=2, generation=2, clock=dict.fromkeys(BOTH, 0), partitions=2))
     feed.stamps((ZERO, 1, 8, 0, {}), (ZERO, 2, 9, 1, {}), partition=0, g=9, control_g=9)
@@ -82,7 +82,7 @@ def test_a_stamps_partition_that_is_read_again_is_loaded_with_nothing() -> None:
 
 
 def test_a_stamps_partition_that_is_read_no_longer_holds_no_offset_back() -> None:
-    """Else the offset of an event partition in which nothing happens for us would age out of retention."""
+    """Otherwise the offset of an event partition without events for us would fall out of retention."""
     feed = Feed(position=positioned(BOTH, partitions=2), partitions=2)
     feed.answer(grant((ONE,), former=BOTH, g=2, generation=2, clock=dict.fromkeys(BOTH, 0), partitions=2))
     feed.stamps(partition=1, g=9, control_g=2, next_offsets={src(ONE): 40})
@@ -103,7 +103,7 @@ def test_a_position_knows_where_the_stamps_of_a_coming_set_lie() -> None:
 
 
 def test_a_change_that_lies_ahead_outlives_its_answer() -> None:
-    """Compaction keeps an id's last answer only: that c joined at 4 is known from the position alone."""
+    """Compaction keeps only an id's last response, so only the position records that c joined at g 4."""
     feed = Feed(position=positioned(AB))
     feed.answer(grant(("b", "c"), former=AB, g=4, generation=2, clock={"a": 1, "b": 0, "c": 0}))
     later = Feed(position=feed.machine.position())
@@ -114,7 +114,7 @@ def test_a_change_that_lies_ahead_outlives_its_answer() -> None:
 
 
 def test_what_waits_from_before_a_topic_joined_its_event_partition_is_kept() -> None:
-    """By key: the partition is read anew for the topic that joins, and the old one's event lies before that."""
+    """With topics by key, the partition is reread for the joining topic, and the old topic's event comes earlier."""
     source, feed = src("k"), Feed()
     first = grant(("a",), g=1, clock={"a": 0}, next_offsets={source: 0})
     feed.answer(replace(first, topic_by="key"))
@@ -133,7 +133,7 @@ def test_what_waits_from_before_a_topic_joined_its_event_partition_is_kept() -> 
 
 
 def test_what_a_topic_had_before_it_joined_is_let_pass_though_it_is_read_behind_the_change() -> None:
-    """By key: the partition is read anew from an event of the old topic on, and with that the change is passed."""
+    """With topics by key, the partition is reread from an event of the old topic, which completes the change."""
     source, feed = src("k"), Feed()
     feed.answer(replace(grant(("a",), g=1, clock={"a": 0}, next_offsets={source: 0}), topic_by="key"))
     for offset, topic in enumerate("abb"):
@@ -158,7 +158,7 @@ def test_what_joins_is_counted_from_the_change_on_also_where_order_is_by_pairs()
 
 
 def test_what_lies_behind_a_change_waits_for_it_also_where_order_is_by_pairs() -> None:
-    """With m = 2 nothing else would hold it: its entries tell of nothing that is missing."""
+    """With m = 2 nothing else would hold the event back, because its entries are all satisfied."""
     feed = Feed.granted(AB, m=2)
     feed.answer(grant(AB, former=AB, g=3, generation=2, clock={"a": 1, "b": 0}, m=2))
     feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 4, 0, {}), g=4, control_g=3)
@@ -167,7 +167,7 @@ def test_what_lies_behind_a_change_waits_for_it_also_where_order_is_by_pairs() -
 
 
 def test_what_waits_for_a_stamps_partition_goes_on_when_that_is_dropped() -> None:
-    """No batch may follow for hours: nothing else would set it going."""
+    """The next batch may be hours away, and nothing else would restart delivery."""
     feed = Feed(partitions=2)
     feed.answer(grant(BOTH, g=1, clock=dict.fromkeys(BOTH, 0), next_offsets={src(ZERO): 0}, partitions=2))
     feed.answer(grant((ONE,), former=BOTH, g=3, generation=2, clock={ZERO: 1, ONE: 0}, partitions=2))

@@ -1,4 +1,4 @@
-"""What was lost before it was stamped, as a subscriber's machine tells it: at its place, once, to whom it concerns."""
+"""The machine reports a loss of unstamped records once, in order, and only to affected subscribers."""
 
 from dataclasses import replace
 from typing import Any
@@ -25,7 +25,7 @@ def skipped(g: int, begin: int, end: int, topic: str = "a") -> Skipped:
 
 
 def told(feed: Feed) -> list[tuple[int, str]]:
-    """(g, what) in the order of delivery."""
+    """Return (g, item) in delivery order."""
     return [(each.g, "lost" if isinstance(each, DeliverLost) else str(each.topic)) for each in feed.all]
 
 
@@ -34,7 +34,7 @@ def test_it_comes_behind_all_that_lies_before_it_and_before_all_behind_it() -> N
     feed.answer(skipped(4, 1, 9))
     feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 3, 0, {"a": 1}), ("b", 2, 5, 1, {}), ("a", 2, 6, 9, {"b": 2}), control_g=4)
     assert feed.events(("a", 0)) == [("a", 1)]
-    assert told(feed) == [(2, "a")], "b 1 lies before it and has not come"
+    assert told(feed) == [(2, "a")], "b 1 precedes it and has not arrived"
     feed.events(("b", 0))
     assert told(feed) == [(2, "a"), (3, "b"), (4, "lost")]
     feed.events(("a", 9), ("b", 1))
@@ -73,12 +73,13 @@ def test_who_does_not_hold_the_topic_is_told_nothing() -> None:
 
 @pytest.mark.parametrize(("before", "holds"), [(True, True), (False, False)])
 def test_the_set_in_force_at_its_place_decides(before: bool, holds: bool) -> None:
-    """A change to b alone lies behind it, or before it."""
+    """A change to only b comes either after or before the loss."""
     feed = Feed.granted(AB)
     change_g, loss_g = (4, 3) if before else (3, 4)
     change = grant(["b"], g=change_g, clock={"a": 1, "b": 0}, former=AB, generation=2, next_offsets={B: 0})
     answers: list[Answer] = [skipped(loss_g, 1, 9), change]
-    for answer in sorted(answers, key=lambda answer: answer.g):  # they come before what lies before them
+    # The responses arrive before the stamps that precede them.
+    for answer in sorted(answers, key=lambda answer: answer.g):
         feed.answer(answer)
     feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 5, 0, {}), control_g=4, g=5)
     feed.events(("b", 0), ("a", 0))
@@ -123,7 +124,7 @@ def test_a_repeated_answer_is_one() -> None:
 
 @pytest.mark.parametrize("first", [True, False])
 def test_what_was_read_before_it_was_gone_is_forgotten(first: bool) -> None:
-    """It has no stamp, though stamps are complete behind it; and it makes room."""
+    """The event has no stamp although stamps are complete past it. Dropping it frees buffer space."""
     feed = Feed.granted(AB, max_buffered=2)
     if first:
         feed.events(("a", 0), ("a", 1))
@@ -182,7 +183,7 @@ def test_dropping_the_subscription_drops_it_too() -> None:
 
 
 def test_where_frontiers_put_events_in_order_it_is_in_that_order_too() -> None:
-    """The lease had run out, and the id was granted anew at g 6."""
+    """The lease expired, and the id was granted again at g 6."""
     feed = Feed.granted(AB)
     feed.events(("b", 0), ("b", 1), ("a", 9))
     feed.answer(skipped(3, 0, 9))

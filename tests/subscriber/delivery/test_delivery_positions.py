@@ -1,4 +1,4 @@
-"""Where a later process goes on, to the offset: neither behind anything that is owed, nor before what is done with."""
+"""A later process resumes at exactly the right offsets: it skips no pending event and rereads no finished one."""
 
 import json
 from dataclasses import replace
@@ -22,14 +22,14 @@ NONE_YET = dict.fromkeys(BOTH, 0)
 
 
 def going_on() -> Feed:
-    """A later process of one that was granted BOTH, each stamped in a partition of its own."""
+    """Return the successor of a process that was granted BOTH, whose topics use different stamps partitions."""
     feed = Feed(position=positioned(BOTH, partitions=2), partitions=2)
     feed.answer(grant(BOTH, former=BOTH, g=2, generation=2, clock=NONE_YET, partitions=2))
     return feed
 
 
 def in_one_source(batch: StampedBatch, source: Source, end: int) -> StampedBatch:
-    """The batch with all its events in one event partition, as where they are named by key."""
+    """Return the batch with all its events in one event partition, as with topics by key."""
     rows = replace(batch.rows, source=batch.rows.source * 0)
     return replace(batch, rows=rows, sources=(source,), ends=(end,)).sealed()
 
@@ -62,7 +62,7 @@ def test_an_event_waits_for_one_before_it_in_its_partition_whose_stamp_is_still_
 
 
 def test_behind_an_acknowledged_event_reading_goes_on() -> None:
-    """Though another stamps partition has not told how far the event partition has come."""
+    """This holds even if another stamps partition has not reported the event partition's frontier."""
     feed = going_on()
     feed.stamps((ZERO, 1, 3, 0, {}), partition=0, g=3, control_g=2)
     feed.events((ZERO, 0))
@@ -84,7 +84,7 @@ def test_of_what_comes_in_one_block_any_part_may_be_acknowledged() -> None:
 
 
 def test_what_one_stamps_partition_knows_is_not_known_of_all() -> None:
-    """The other may have a stamp of what lies before."""
+    """The other stamps partition may still stamp an earlier offset."""
     feed = going_on()
     feed.stamps(partition=0, g=9, control_g=2, next_offsets={src(ONE): 9})
     assert feed.machine.position().sources[src(ONE)] == 0
@@ -93,7 +93,7 @@ def test_what_one_stamps_partition_knows_is_not_known_of_all() -> None:
 
 
 def test_one_that_is_over_is_deposed_too() -> None:
-    """What it has ready may be handed out only while nobody else begins with it."""
+    """Its ready events must not be delivered once another process has started with them."""
     feed = Feed.granted(AB)
     feed.answer(ended("unsubscribed", generation=2, g=3, clock={"a": 0, "b": 0}))
     feed.stamps(g=3, control_g=3)
@@ -103,7 +103,7 @@ def test_one_that_is_over_is_deposed_too() -> None:
 
 @pytest.mark.parametrize(("reason", "generation"), [("expired", 2), ("unsubscribed", 3)])
 def test_the_end_of_what_another_process_was_granted_deposes_too(reason: str, generation: int) -> None:
-    """Compaction may have left nothing else of it."""
+    """Compaction may have left nothing else of that grant."""
     feed = Feed.granted(AB)
     with pytest.raises(Fenced, match=f"generation {generation}"):
         feed.answer(ended(reason, generation=generation, g=5, nonce="other", clock={"a": 0, "b": 0}))
@@ -116,7 +116,7 @@ def test_who_only_ends_a_subscription_deposes_nobody() -> None:
 
 
 def test_a_topic_that_left_and_came_back_counts_from_where_it_came_back() -> None:
-    """Both changes are known when its next stamp comes; what was between them was for others."""
+    """Both changes are known when its next stamp arrives. The stamps between them were for other subscribers."""
     feed = Feed(position=positioned(("a",)))
     feed.answer(grant(AB, former=("a",), g=5, generation=2, clock={"a": 1, "b": 3}))
     feed.answer(grant(("a",), former=AB, g=10, generation=3, clock={"a": 1, "b": 3}))
@@ -127,7 +127,7 @@ def test_a_topic_that_left_and_came_back_counts_from_where_it_came_back() -> Non
 
 
 def test_a_change_that_was_known_does_not_set_reading_back() -> None:
-    """A former process knew more of the event partition than was known at the change."""
+    """A previous process had read further in the event partition than the change records."""
     change = grant(AB, former=AB, g=5, generation=2, clock={"a": 0, "b": 0}, next_offsets={src("a"): 3, src("b"): 0})
     feed = Feed(position=replace(positioned(AB), sources={src("a"): 40, src("b"): 0}, pending=(change,)))
     feed.answer(grant(AB, former=AB, g=6, generation=3, clock={"a": 0, "b": 0}))
@@ -138,7 +138,7 @@ def test_a_change_that_was_known_does_not_set_reading_back() -> None:
 
 
 def test_what_lies_behind_a_lapse_is_owed_to_the_process_that_heals_it() -> None:
-    """It stood in the same batch as what came before the lapse, and in the same event partition."""
+    """The event shares its batch and its event partition with events from before the lease expiry."""
     feed = Feed.granted(AB)
     feed.answer(ended("expired", generation=1, g=3, clock={"a": 1, "b": 0}))
     feed.events(("a", 0), ("a", 1))
@@ -166,7 +166,7 @@ def test_another_numbering_of_topics_is_a_contradiction(names: dict[int, str]) -
 
 
 def test_an_event_that_is_read_twice_waits_once() -> None:
-    """Else its second copy would stand before all that follows, for ever."""
+    """Otherwise the duplicate would block all later events forever."""
     feed = Feed.granted(AB)
     assert feed.events(("a", 0), ("a", 0), ("a", 1)) == []
     assert feed.delivered(feed.stamps(("a", 1, 2, 0, {}), ("a", 2, 3, 1, {}))) == [("a", 1), ("a", 2)]
@@ -178,7 +178,7 @@ def saved(generation: int, g: int, switched_g: int = 1) -> SavedPosition:
 
 
 def test_the_newest_position_is_that_of_the_newest_process_and_not_the_furthest() -> None:
-    """A process that was deposed may still save what it acknowledged, and knows of no change since."""
+    """A fenced process may still save its acknowledgements, and knows of no later change."""
     ascending = [saved(1, 9), saved(2, 3), saved(2, 4, 1), saved(2, 4, 4), saved(2, 5, 1)]
     descending = ascending[::-1]
     assert sorted(descending, key=lambda one: one.age) == ascending
@@ -197,9 +197,9 @@ def test_only_changes_may_be_pending() -> None:
 
 
 def test_what_entries_put_in_line_waits_for_frontiers_once_links_are_missing() -> None:
-    """Behind a link that is gone entries may leave out what this one is owed."""
+    """After a missing grant, entries may omit events that this subscriber needs."""
     feed = going_on()
-    assert feed.stamps((ONE, 1, 5, 0, {}), partition=1, g=5, control_g=2) == [], "its event has not come"
+    assert feed.stamps((ONE, 1, 5, 0, {}), partition=1, g=5, control_g=2) == [], "its event has not arrived"
     feed.answer(
         grant(BOTH, former=BOTH, g=9, generation=4, clock={ZERO: 0, ONE: 1}, continuous=False, partitions=2, nonce="me")
     )
@@ -208,7 +208,7 @@ def test_what_entries_put_in_line_waits_for_frontiers_once_links_are_missing() -
 
 
 def test_what_lies_behind_a_change_counts_for_entries_behind_it_too() -> None:
-    """Known by its entries before the change is passed, it is in line only then: the change brings its own clock."""
+    """The row joins the line only after the change, because the change brings its own clock."""
     feed = going_on()
     feed.answer(grant(BOTH, former=BOTH, g=4, generation=3, clock={ZERO: 1, ONE: 0}, partitions=2))
     feed.stamps((ONE, 1, 5, 0, {}), partition=1, g=5, control_g=4)
@@ -220,7 +220,7 @@ def test_what_lies_behind_a_change_counts_for_entries_behind_it_too() -> None:
 
 
 def test_what_comes_before_something_that_was_delivered_contradicts_it() -> None:
-    """Here an entry is missing: nothing told the one partition that the other has something before."""
+    """An entry is missing here, so nothing showed that the other partition has an earlier event."""
     feed = going_on()
     feed.stamps((ONE, 1, 11, 0, {}), partition=1, g=11, control_g=2)
     assert feed.events((ONE, 0)) == [(ONE, 1)]

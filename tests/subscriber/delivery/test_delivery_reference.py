@@ -1,4 +1,4 @@
-"""The machine against a dumb twin: the real engine's stamps in any interleaving against π counted from scratch."""
+"""Compares the machine, fed the real engine's stamps in any interleaving, with an independently computed order."""
 
 import random
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ events = st.builds(Event, st.sampled_from(TOPICS))
 
 
 def _worlds(*kinds: st.SearchStrategy[Item]) -> st.SearchStrategy[list[Item]]:
-    """Of most a subscriber has something: where it comes late, or never, there is little to compare."""
+    """Generate mostly runs in which the subscriber gets events. A late or absent one gives little to compare."""
     first = st.lists(st.builds(Change, st.just(ME), sets), max_size=1)
     some, many = (st.lists(st.one_of(events, events, *kinds), min_size=least, max_size=40) for least in (1, 15))
     return st.builds(list.__add__, first, st.one_of(some, many))
@@ -36,9 +36,9 @@ whole_worlds, worlds = _worlds(changes), _worlds(changes, losses)
 
 
 class Logs:
-    """What the engine wrote, and one machine that reads it in an order that the seed says.
+    """The engine's output, and one machine that reads it in an order chosen by the seed.
 
-    With `ghosts` the machine reads some of what is lost before it is gone.
+    With `ghosts`, the machine reads some lost records before they are deleted.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Logs:
                 log[:] = sorted([*log, *more], key=lambda row: row.offset)
 
     def lost(self) -> list[tuple[Source, int, int]]:
-        """What was lost, in the order of its positions."""
+        """Return the losses in g order."""
         return [
             (Source(answer.topic, answer.topic_id, partition), begin, end)
             for answer in self.answers
@@ -77,7 +77,7 @@ class Logs:
         ]
 
     def deliver(self, rng: random.Random, machine: DeliveryMachine) -> list[Deliver | DeliverLost]:
-        """Everything that the machine delivers when it reads to all ends."""
+        """Read all logs to the end and return the machine's deliveries."""
         delivered: list[Deliver | DeliverLost] = []
         reading: dict[object, int] = {"grants": 0}
         effects: Sequence[object] = plain(machine.start())
@@ -149,7 +149,10 @@ def test_with_m_2_each_topic_is_whole_and_common_pairs_agree(
 @settings(max_examples=100, deadline=None)
 @given(worlds, st.lists(st.integers(0, 40), max_size=5), st.data())
 def test_goes_on_from_any_acknowledged_place(items: list[Item], cuts: list[int], data: st.DataObject) -> None:
-    """A second machine from a position of the first delivers exactly the rest, with the chain known or read again."""
+    """A second machine that starts from a position of the first delivers exactly the rest.
+
+    The set changes either come from the position or are read again.
+    """
     cuts = [min(cut, len(items)) for cut in cuts]
     rng = random.Random(data.draw(st.integers(0, 2**32)))
     first = DeliveryMachine(id=ME, nonce="n", domain=DOMAIN, max_buffered=10**6)

@@ -1,4 +1,4 @@
-"""Kafka topics that go away under a subscriber: what is owed of them, what is not, and what is forgotten when."""
+"""Kafka topics that are deleted under a subscriber: which events stay pending, and which are discarded when."""
 
 import random
 import re
@@ -38,12 +38,12 @@ def retired(source: Source, g: int) -> Retired:
 
 
 def new_event(feed: Feed, offset: int) -> list[Effect]:
-    """An event of the topic that was made again."""
+    """Feed an event of the recreated topic."""
     return feed._keep(one_event(feed.machine, source=NEW, offset=offset, topic="a", crc=0, handle=("new", offset)))
 
 
 def new_stamps(feed: Feed, *places: tuple[int, int, int], **fields: object) -> list[Effect]:
-    """Stamps (n, g, offset) of the topic that was made again."""
+    """Feed stamps (n, g, offset) of the recreated topic."""
     rows: list[Row] = [("a", n, g, offset, {}) for n, g, offset in places]
     made = stamped(rows, partition=0, batch=len(feed.log) + 2, previous=feed.last.digest, **fields)  # type: ignore[arg-type]
     ends = {NEW if source == OLD else source: end for source, end in made.next_offsets.items()}
@@ -110,7 +110,7 @@ def test_what_is_gone_comes_as_lost_and_then_the_new_ones() -> None:
 
 
 def test_what_is_gone_before_its_first_offset_is_certain_is_told_once_it_is() -> None:
-    """The stamps of the other partition come last, and nothing of the topic follows."""
+    """The other partition's stamps arrive last, and the topic gets no further records."""
     both, source = (ZERO, ONE), src("k")
     feed = Feed(partitions=2)
     feed.answer(grant(both, g=1, clock=dict.fromkeys(both, 0), partitions=2))
@@ -152,7 +152,7 @@ def test_a_retired_topic_is_read_for_as_long_as_something_is_owed() -> None:
 
 
 def test_events_that_are_forgotten_make_room() -> None:
-    """A partition that was paused for them holds nothing that is owed."""
+    """A partition that was paused for these events has no pending event."""
     feed = Feed.granted(AB, max_buffered=2)
     feed.answer(retired(OLD, 3))
     feed.events(("a", 0), ("a", 1))
@@ -188,7 +188,7 @@ def test_a_position_forgets_a_retired_topic_when_all_of_it_is_acknowledged() -> 
 
 
 def test_a_later_process_goes_on_from_a_position_with_a_topic_that_is_gone() -> None:
-    """Both of one name are in the position; nothing of the former one is owed any more, or one event of it."""
+    """The position has both topics of the same name. The old one has no pending event, or one."""
     for owed in (0, 1):
         position = replace(positioned(AB), sources={OLD: 1, NEW: 0, src("b"): 0}, clock={0: 1, 1: 0})
         saved = SavedPosition(id="s", generation=1, nonce="x", delivered_through=0, position=position)
@@ -209,7 +209,7 @@ def test_a_later_process_goes_on_from_a_position_with_a_topic_that_is_gone() -> 
 
 
 def test_who_stamps_an_event_of_a_former_topic_never_gets_one_of_the_present() -> None:
-    """The new topic's event comes first, at the same offset: it is another's."""
+    """The new topic's event arrives first, at the same offset, and must not be matched to the stamp."""
     feed = Feed.granted(AB)
     one_event(feed.machine, source=NEW, offset=0, topic="a", crc=0, handle="wrong")
     feed.stamps(("a", 1, 2, 0, {}))
@@ -218,11 +218,11 @@ def test_who_stamps_an_event_of_a_former_topic_never_gets_one_of_the_present() -
     assert handles(feed) == [("a", 0)]
 
 
-# --- the frontier, which is told in steps -----------------------------------------------------------------------------
+# --- the frontier, which batches report incrementally -----------------------------------------------------------------
 
 
 def frontier_batches(rng: random.Random) -> tuple[list[dict[Source, int]], list[dict[Source, int]]]:
-    """What each batch advances, and what all partitions are at behind it."""
+    """Return the offsets that each batch advances, and all partitions' offsets after it."""
     pool = [OLD, NEW, src("b"), src("b", 1)]
     ends: dict[Source, int] = {}
     steps, full = [], []
@@ -240,7 +240,7 @@ def part_read(mark: int, steps: Sequence[dict[Source, int]], digests: dict[int, 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_steps_add_up_to_the_frontier_that_each_batch_once_told_whole(seed: int) -> None:
-    """Also in a partition that is read from a later batch on than another one: what it skipped the other tells."""
+    """This also holds for a partition read from a later batch, which learns the skipped offsets from the other."""
     rng = random.Random(seed)
     steps, full = frontier_batches(rng)
     batches, previous = [], ""
@@ -269,7 +269,7 @@ def test_steps_add_up_to_the_frontier_that_each_batch_once_told_whole(seed: int)
 
 
 def test_a_machine_learns_what_its_partition_skipped_from_the_other_one() -> None:
-    """Else the offset of an event partition in which nothing happens again would age out of retention."""
+    """Otherwise the offset of an event partition that stays idle would fall out of retention."""
     zero, one = (next(c for c in "abcdefgh" if stamps_partition(c, 2) == number) for number in (0, 1))
     source = src("all")
     position = replace(

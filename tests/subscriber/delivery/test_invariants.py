@@ -1,4 +1,4 @@
-"""Dear invariants of a subscriber's machine: what breaks is named at the next input."""
+"""The delivery machine's expensive invariants: the next input reports any corruption."""
 
 from collections.abc import Callable
 from typing import Any
@@ -17,7 +17,7 @@ from totalorder.subscriber.delivery.stamps import Stamps
 
 
 def half_way() -> Feed:
-    """a1 is delivered and not acknowledged; a2 waits for b1, which has not come."""
+    """Return a machine where a1 is delivered but unacknowledged, and a2 waits for b1, which has not arrived."""
     feed = Feed.granted(("a", "b"))
     feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 3, 0, {"a": 1}), ("a", 2, 4, 1, {"b": 1}))
     assert feed.events(("a", 0), ("a", 1)) == [("a", 1)]
@@ -25,7 +25,7 @@ def half_way() -> Feed:
 
 
 def look(machine: DeliveryMachine) -> None:
-    """An input that changes nothing."""
+    """Feed an input that changes nothing."""
     with invariants.looking(1):
         machine.gone(src("elsewhere"), 1)
 
@@ -72,7 +72,7 @@ def test_what_is_broken_is_named(named: str) -> None:
 
 
 def nothing(*_: object) -> None:
-    """Does nothing."""
+    """Do nothing."""
 
 
 FAULTS: list[tuple[type, str, str]] = [

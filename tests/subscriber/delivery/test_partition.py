@@ -1,4 +1,4 @@
-"""A stamps partition over restarts and changes: what is refused, and from where a later process reads on."""
+"""A stamps partition across restarts and changes: what it rejects and where a later process resumes."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -16,13 +16,13 @@ FIRST = stamped([("a", 1, 2, 0, {})], partition=0, batch=5)
 
 
 class Log:
-    """A partition, and batches that follow each other in its log."""
+    """A partition and the consecutive batches in its log."""
 
     def __init__(self, part: StampsPartition, last: StampedBatch) -> None:
         self.part, self.last, self.offset = part, last, part.next_offset
 
     def follow(self, *rows: Row, g: int | None = None, control_g: int = 1) -> StampedBatch:
-        """The next batch, unread."""
+        """Return the next batch without reading it."""
         number, at = self.last.batch + 1, self.last.g + 1 if g is None else g
         return stamped(rows, partition=0, batch=number, g=at, control_g=control_g, previous=self.last.digest)
 
@@ -35,7 +35,7 @@ class Log:
 
 @pytest.fixture
 def resumed() -> Log:
-    """Read on behind batch 5."""
+    """Return a log that resumes after batch 5."""
     mark = StampsMark(offset=BEGIN, batch=FIRST.batch, digest=FIRST.digest)
     return Log(StampsPartition("d", 0, mark), FIRST)
 
@@ -69,13 +69,13 @@ def test_the_latest_batches_are_those_that_are_remembered(resumed: Log) -> None:
     for _ in range(REMEMBERED_BATCHES + 3):
         assert resumed.read(resumed.follow())
     assert not resumed.read(resumed.last)
-    assert not resumed.read(replace(FIRST, time_ms=1).sealed())  # long ago
+    assert not resumed.read(replace(FIRST, time_ms=1).sealed())  # a duplicate of a much older batch
     with pytest.raises(Contradiction, match="twice"):
         resumed.read(replace(resumed.last, time_ms=1).sealed())
 
 
 def test_a_batch_that_waits_for_answers_is_read_again_by_a_later_process(resumed: Log) -> None:
-    """None of its rows is counted yet: it must not pass for one that is done with."""
+    """None of its rows is counted yet, so it must not be mistaken for a finished batch."""
     assert resumed.read(resumed.follow(("a", 2, 7, 1, {}), control_g=1))
     assert resumed.read(resumed.follow(("a", 3, 9, 2, {}), control_g=8))
     assert resumed.part.release(1, partitions=4) is not None

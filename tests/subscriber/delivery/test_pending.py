@@ -1,4 +1,4 @@
-"""What is owed of an event partition, beside a plain list."""
+"""Compares PendingOffsets with a plain list."""
 
 import random
 import tracemalloc
@@ -11,7 +11,7 @@ from totalorder.subscriber.delivery.pending import PendingOffsets
 
 @pytest.mark.parametrize("seed", range(20))
 def test_it_does_what_a_list_does(seed: int) -> None:
-    """Long enough for room to be made many times, with anything delivered and acknowledged by then."""
+    """The run is long enough to grow the table many times, in any state of delivery and acknowledgement."""
     rng, owed = random.Random(seed), PendingOffsets()
     rows: list[tuple[int, int, int]] = []
     acknowledged = delivered = offset = 0
@@ -22,7 +22,7 @@ def test_it_does_what_a_list_does(seed: int) -> None:
                 for _ in range(rng.randint(1, 12)):
                     offset += rng.randint(1, 3)
                     more.append((offset, rng.randint(0, 3), 10 * offset))
-                # Several stamps partitions tell of one event partition, each in its own order.
+                # Several stamps partitions stamp one event partition, each in its own order.
                 parts = [more[::2], more[1::2]] if len(more) > 1 else [more]
                 for part in rng.sample(parts, len(parts)):
                     assert owed.add(np.array(part, dtype=np.int64).T) is None
@@ -53,14 +53,14 @@ def test_offsets_and_g_that_do_not_rise_together_are_told() -> None:
 
 
 def test_what_owes_nothing_keeps_no_room() -> None:
-    """A subscriber may have thousands of partitions, each of which was behind once."""
+    """A subscriber may have thousands of partitions, each of which once had a backlog."""
     owed, count = PendingOffsets(), 100_000
     tracemalloc.start()
     try:
         owed.add(np.arange(3 * count).reshape(3, count))
         owed.deliver(count)
         owed.acknowledge(count - 1)
-        assert tracemalloc.get_traced_memory()[0] > count, "else it is not seen"
+        assert tracemalloc.get_traced_memory()[0] > count, "otherwise the test cannot see the memory"
         owed.acknowledge(1)
         assert tracemalloc.get_traced_memory()[0] < count
     finally:

@@ -1,4 +1,4 @@
-"""The machine of columns beside the one that takes event by event: the same in every step, however it is fed."""
+"""Compares the columnar machine with an event-by-event reference at every step, for any input order."""
 
 import random
 from collections.abc import Sequence
@@ -39,7 +39,7 @@ from totalorder.subscriber.delivery.events import GONE, EventBlock
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 
 TOPICS = [next(c for c in ascii_lowercase if stamps_partition(c, 4) == number) for number in range(4)]
-"""Each has its stamps in another partition."""
+"""Each topic has its stamps in a different partition."""
 ME = "me"
 TOLD = Deliver | DeliverLost | Switched | Finished | Granted
 
@@ -51,7 +51,7 @@ begins = st.builds(Change, st.just(ME), st.frozensets(st.sampled_from(TOPICS), m
 
 
 def worlds(*kinds: st.SearchStrategy[Item]) -> st.SearchStrategy[list[Item]]:
-    """π that begins with a subscription of ours; half of all that follows are events."""
+    """Generate an order that starts with our subscription. Half of the later items are events."""
     rest = st.lists(st.one_of(*[events] * len(kinds), *kinds), min_size=1, max_size=60)
     return st.builds(lambda first, items: [first, *items], begins, rest)
 
@@ -61,7 +61,7 @@ whole_worlds = worlds(changes)
 
 
 class World:
-    """What the engine wrote, and both machines, which read it as the seed says."""
+    """The engine's output and both machines, which read it in an order chosen by the seed."""
 
     def __init__(
         self,
@@ -112,13 +112,13 @@ class World:
         self.both("start")
 
     def _forget_links(self) -> None:
-        """Compaction takes own grants that a later one follows: entries cannot be trusted over the hole."""
+        """Compact away superseded grants of this id. Entries cannot be trusted across the gap."""
         own = [answer for answer in self.answers if isinstance(answer, Grant) and answer.id == ME]
         taken = [answer for answer in own[1:-1] if self.rng.random() < 0.5]
         self.answers = [answer for answer in self.answers if answer not in taken]
 
     def both(self, call: str, *arguments: Any, **named: Any) -> None:
-        """One call of both machines, with the same outcome."""
+        """Make one call on both machines and check that the outcomes match."""
         found: list[list[Any]] = []
         errors: list[Error | None] = []
         for machine in self.machines:
@@ -163,7 +163,7 @@ class World:
             self._carry_out(effect)
 
     def _compare_unordered(self) -> None:
-        """With m = 2 either may hand out first what nothing puts in order; each topic and partition is in order."""
+        """With m = 2 the machines may order independent events differently, but each topic and partition is in order."""
         one, other = ([each for each in told if isinstance(each, Deliver)] for told in self.told)
         assert sorted(each[:-1] for each in map(_bare, one)) == sorted(each[:-1] for each in map(_bare, other))
         for key in ("topic", "source"):
@@ -190,7 +190,7 @@ class World:
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def read_on(self, *, most: int = 5, faults: bool = True) -> bool:
-        """One step; False when all is read."""
+        """Take one step. Returns False when everything has been read."""
         todo = [key for key, at in self.reading.items() if at < len(self._log(key)) and key not in self.paused]
         if not todo:
             return False
@@ -222,7 +222,7 @@ class World:
             self.both("events", key, block_of(log))
 
     def _repeat(self) -> None:
-        """A batch, or events, that were read come once more."""
+        """Feed a batch or events that were already read."""
         number = self.rng.choice(list(self.stamps))
         read = self.reading.get(number, 0)
         if read:
@@ -236,7 +236,7 @@ class World:
                 self.both("events", source, block_of(log[start:end]))
 
     def trim(self) -> None:
-        """Kafka loses the oldest of a partition, or the whole of it."""
+        """Delete the oldest records of a partition, or all of them."""
         source = self.rng.choice(list(self.events))
         if source not in self.reading:
             return
@@ -248,7 +248,7 @@ class World:
         self.both("gone", source, offset)
 
     def live(self, *, trims: bool = False) -> None:
-        """To all ends, or to the first error."""
+        """Run to the end of all logs, or to the first error."""
         while self.failed is None and self.read_on():
             if trims and self.failed is None and self.events and self.rng.random() < 0.05:
                 self.trim()
@@ -261,7 +261,7 @@ def block_of(log: Sequence[Row]) -> EventBlock:
 
 
 def _told(effect: Any) -> Any:
-    """How far reading had gone on behind a loss hangs on how much was fed at a time."""
+    """Normalize an effect: the offset at which reading resumed after a loss depends on the size of each input."""
     return effect._replace(found=0) if isinstance(effect, DeliverLost) else effect
 
 
@@ -275,7 +275,7 @@ def _bare(deliver: Deliver) -> tuple[Any, ...]:
 
 @pytest.fixture(autouse=True, params=["narrow", "as it is"])
 def looks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """How much is looked at, kept and counted together, also as little as can be."""
+    """Vary the block sizes for examining, merging and counting, down to the minimum."""
     if request.param == "narrow":
         for module, name, value in (
             (order, "_LOOK_AHEAD", 2),
@@ -363,7 +363,7 @@ def test_both_go_on_alike_from_any_position(items: list[Item], shards: int, limi
 
 
 def test_it_would_see_a_difference() -> None:
-    """A machine that forgets one event of a block does not pass."""
+    """A machine that drops one event of a block must fail the comparison."""
 
     class Careless(DeliveryMachine):
         def events(self, source: Source, block: EventBlock) -> Any:

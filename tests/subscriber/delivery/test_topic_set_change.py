@@ -1,4 +1,4 @@
-"""When the stamps before a change may be trusted to order the set that ends there, and when they may not."""
+"""When the stamps before a set change can be trusted to order the previous set."""
 
 from collections.abc import Mapping, Sequence
 
@@ -16,10 +16,10 @@ AB = {0: "a", 1: "b"}
     [
         (AB, 2, "ab", True, True),
         (AB, 2, "abc", True, True),
-        (AB, 3, "ab", True, False),  # a link between is gone: nobody knows what set it brought
-        (AB, 2, "ab", False, False),  # the lease had run out
-        (AB, 2, "a", True, False),  # nothing is known of b at the change
-        ({}, 2, "a", False, True),  # nothing was held: there is nothing to order
+        (AB, 3, "ab", True, False),  # a grant in between is missing, so its set is unknown
+        (AB, 2, "ab", False, False),  # the lease had expired
+        (AB, 2, "a", True, False),  # the change has no clock for b
+        ({}, 2, "a", False, True),  # the previous set is empty, so there is nothing to order
     ],
 )
 def test_a_grant_is_exact_where_it_follows_the_set(
@@ -40,7 +40,7 @@ def test_a_grant_is_exact_where_it_follows_the_set(
         ("expired", 1, "ab", True),
         ("expired", 2, "ab", False),
         ("unsubscribed", 2, "a", False),
-        ("unsubscribed", 2, "abc", True),  # c is not of the set: it is of no account
+        ("unsubscribed", 2, "abc", True),  # c is not in the set and is ignored
     ],
 )
 def test_an_end_is_exact_where_it_follows_the_set(

@@ -1,4 +1,4 @@
-"""What the machine says that it waits for, at each step of a delivery."""
+"""The waits that the machine reports at each step of a delivery."""
 
 from builders.delivery_input import Feed, grant
 from builders.sources import src

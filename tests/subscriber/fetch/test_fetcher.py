@@ -1,4 +1,4 @@
-"""What is given to a machine of what comes, and what is read for it: above all, what is on its way when it turns."""
+"""What the Fetcher reads and passes to a machine, especially records in flight when the machine repositions."""
 
 import random
 from collections.abc import Callable
@@ -22,7 +22,7 @@ GRANT = grant("a", g=1, clock={"a": 0})
 
 
 class Taker:
-    """Stands for the machine: writes down what it is given, and answers by `then`."""
+    """Stands in for the machine: records its inputs and reacts with `then`."""
 
     def __init__(self) -> None:
         self.kafka = SimKafka()
@@ -65,7 +65,7 @@ class Taker:
             self.kafka.append(Partition("orders", 0), value=b"v")
 
     def write_stamps(self, batch: StampedBatch, most_bytes: int = 10_000) -> int:
-        """In how many parts."""
+        """Write a batch of stamps and return its number of parts."""
         parts = encode_stamps(batch, most_bytes)
         for part in parts:
             self.kafka.append(STAMPS, value=part.value, headers=part.headers)
@@ -73,7 +73,7 @@ class Taker:
 
 
 def test_events_that_are_on_their_way_when_the_machine_turns_are_not_given() -> None:
-    """They are not what it asked for, and come once more where they are."""
+    """They are not from the requested offset, and are fetched again in their proper place."""
     taker = Taker()
     taker.publish(3)
     taker.read(1)
@@ -81,7 +81,7 @@ def test_events_that_are_on_their_way_when_the_machine_turns_are_not_given() -> 
     taker.kafka.append(GRANTS, value=encode_answer(GRANT))
     records = taker.kafka.records(GRANTS, 0, 1) + taker.transport.poll(0)
     taker.feed.give(records)
-    assert taker.given == [1], "the answer"
+    assert taker.given == [1], "only the response"
     taker.then = lambda: None
     taker.feed.pump(0)
     assert taker.given == [1, [0, 1, 2]]
@@ -100,7 +100,7 @@ def test_stamps_that_are_on_their_way_when_the_machine_turns_are_not_given() -> 
 
 
 def test_a_batch_lies_where_all_its_parts_lie() -> None:
-    """Whoever reads it again must begin at the first."""
+    """A process that rereads the batch must start at its first part."""
     taker = Taker()
     taker.write_stamps(stamped([], partition=0, batch=2))
     rows: list[Row] = [("a", n, n + 1, n - 1, {}) for n in (1, 2, 3)]
@@ -149,12 +149,12 @@ def test_a_topic_that_has_vanished_is_told_behind_its_last_records() -> None:
     taker.feed.pump(0)
     taker.feed.pump(0)
     assert taker.given == [[0, 1], (taker.source, GONE)]
-    taker.feed.apply(PauseEvents(source=taker.source))  # the machine may say that yet
+    taker.feed.apply(PauseEvents(source=taker.source))  # the machine may still request this
     assert taker.feed.event_partitions == {}
 
 
 def test_records_of_the_domains_own_are_counted_one_by_one() -> None:
-    """Whoever reads them to their end sees by that whether some were missing."""
+    """A reader that reads to the end uses the count to detect missing records."""
     taker = Taker()
     taker.publish(2)
     taker.read()

@@ -1,4 +1,4 @@
-"""Stamps get more partitions while subscribers and Readers run, lag, or are away: all have what they would have had."""
+"""Splitting the stamps partitions does not change what running, lagging or stopped clients receive."""
 
 import random
 from functools import partial
@@ -15,7 +15,7 @@ from totalorder.subscriber.session.settings import SessionSettings
 
 
 def published(world: World, topics: str) -> list[bytes]:
-    """An event for each letter, in one batch."""
+    """Publish one event per letter, in one batch."""
     values = []
     for topic in topics:
         world.publish(topic)
@@ -102,7 +102,7 @@ def test_who_was_away_comes_back_with_other_topics(ended: bool) -> None:
 def test_a_partition_that_goes_on_at_a_split_holds_back_no_other_that_is_before_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Behind a lapse frontiers decide, and that one has none yet; the other has no room to come to the split."""
+    """After a lease expiry frontiers decide. One partition has none yet; the other is too full to reach the split."""
     world = World(stamps_partitions=4)
     with world.subscriber("ab", lease_s=1_000) as first:
         expected = [value for _ in range(30) for value in published(world, "aa")]
@@ -126,7 +126,7 @@ def test_a_drain_has_what_was_stamped_behind_a_split() -> None:
 def test_whatever_is_done_around_splits_each_event_comes_once_and_in_order(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With so little room that each partition waits for the others, and leases that run out: then frontiers decide."""
+    """Buffers are so small that each partition waits for the others, and leases expire so that frontiers decide."""
     monkeypatch.setattr("totalorder.subscriber.api.subscriber.SessionSettings", partial(SessionSettings, max_waiting=2))
     rng, world, topics = random.Random(seed), World(stamps_partitions=3 + seed % 3), "abc"
     begin = partial(world.subscriber, max_buffered=1, lease_s=1_000)
@@ -152,7 +152,7 @@ def test_reading_begins_at_any_place_before_and_behind_splits() -> None:
     expected = published(world, "abc")
     for _ in range(2):
         split(world, 2)
-        assert values(list(reader(world, until="now"))) == expected, "also while the new ones are empty"
+        assert values(list(reader(world, until="now"))) == expected, "even while the new partitions are empty"
         expected += published(world, "cba")
     for at, event in enumerate(reader(world, until="now"), 1):
         assert values(list(reader(world, start=event.position, until="now"))) == expected[at:]
@@ -189,8 +189,8 @@ def test_what_retention_took_of_new_partitions_is_missed_by_those_who_need_it_al
         rest(world.subscriber("abc"))
 
 
-# --- retention, and late writes ---------------------------------------------------------------------------------------
-# Topics a, b, c lie in stamps partition 1 of 2; in 3, 1, 3 of 4; in 7, 5, 3 of 8. A split by 1 is none.
+# --- retention and stale duplicates -----------------------------------------------------------------------------------
+# Topics a, b, c use stamps partition 1 of 2; 3, 1, 3 of 4; and 7, 5, 3 of 8. A split by 1 changes nothing.
 
 with_and_without = pytest.mark.parametrize("by", [1, 4])
 
@@ -277,7 +277,7 @@ def test_who_has_not_come_to_a_split_adds_a_topic_of_a_partition_that_has_lost_i
     subscriber = world.subscriber("a")
     split(world)
     expected = published(world, "ab")[:1]
-    expire(world, range(5, 6))  # of b, before anybody asked for it
+    expire(world, range(5, 6))  # stamps of b, from before anyone subscribed to it
     subscriber.subscribe(list("ab"))
     expected += published(world, "ab")
     assert rest(world.subscriber("ab") if restarts else subscriber) == expected
@@ -289,7 +289,7 @@ def test_a_drain_ends_where_the_job_died_twice_in_the_first_batch_behind_a_split
     subscriber = world.subscriber("ab")
     take(subscriber, len(published(world, "ab")))
     split(world, by)
-    world.kafka.hold(stamps(1))  # the batch is not written here
+    world.kafka.hold(stamps(1))  # the batch is not written to this partition
     published(world, "ab")
     world.running = False
     rest(subscriber)
@@ -338,7 +338,7 @@ def test_the_earliest_lies_behind_two_splits_where_all_between_them_is_gone(who:
 def test_stamps_before_a_split_are_not_walked_in_vain_where_new_partitions_have_lost_their_beginnings(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Walks are few, and for what retention takes meanwhile."""
+    """The few allowed scans are reserved for stamps that retention deletes during the search."""
     monkeypatch.setattr("totalorder.subscriber.fetch.seek._MOST_WALKS", 1)
     world = World()
     published(world, "abc")

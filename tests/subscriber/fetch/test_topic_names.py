@@ -1,4 +1,4 @@
-"""Which topic an event belongs to, as the sequencer's projection sees it."""
+"""An event's pub/sub topic is the one that the sequencer's projection computes."""
 
 import zlib
 

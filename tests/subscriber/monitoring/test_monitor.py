@@ -1,4 +1,4 @@
-"""What is told, and how often, by a clock of the test's own."""
+"""What the Monitor reports and how often, on a simulated clock."""
 
 import logging
 from itertools import pairwise
@@ -14,7 +14,7 @@ EVENT = Wait(kind="event", topic="b", source=src("b"), offset=3, g=9)
 
 
 class Watched:
-    """A watch that is looked at once in a second; nothing but what it tells is kept."""
+    """A Monitor that is checked once a second. Only its reports are kept."""
 
     def __init__(self) -> None:
         self.watch = Monitor(id="s", domain="d", stalled_after_s=10.0)
@@ -22,7 +22,7 @@ class Watched:
         self.said: list[tuple[float, LogEntry]] = []
 
     def look(self, *waits: Wait, seconds: int = 1, silent_s: float = 0.0) -> list[LogEntry]:
-        """What is said meanwhile."""
+        """Advance the clock and return the reports made meanwhile."""
         before = len(self.said)
         for _ in range(seconds):
             self.said += [(self.now, word) for word in self.watch.look(self.now, waits, silent_s=silent_s)]
@@ -39,7 +39,7 @@ def test_what_comes_in_time_is_not_spoken_of(watched: Watched) -> None:
     for offset in range(200):
         wait = Wait(kind="stamps", topic="a", source=src("a"), offset=offset, stamps_partition=0)
         assert watched.look(wait, seconds=3) == []
-    assert watched.look(seconds=3_600) == []  # a quiet topic owes nothing
+    assert watched.look(seconds=3_600) == []  # an idle topic is not a stall
     assert watched.watch.hold is None
 
 
@@ -124,7 +124,7 @@ def test_a_renewal_without_an_answer_is_no_sign_of_life(watched: Watched) -> Non
     watched.look()
     watched.watch.asked()
     watched.look(seconds=5)
-    watched.watch.asked()  # it is sent again: it is waited for since the first one
+    watched.watch.asked()  # a repeated renewal does not restart the wait
     words = watched.look(seconds=7)
     assert "10 s for the sequencer's answer to the renewal of the lease. Check that" in words[-1].text
     watched.watch.answered()
@@ -153,7 +153,7 @@ def test_a_recovered_sequencer_is_told_once(watched: Watched) -> None:
 
 
 def test_what_is_far_behind_waits_for_nobody(watched: Watched) -> None:
-    """A backlog of stamps is read: until it is, nobody can know what was not written."""
+    """While a backlog of stamps is being read, it is unknown whether any are missing."""
     other = Wait(kind="stamps", topic="b", source=src("b"), offset=7, stamps_partition=0)
     for _ in range(60):
         watched.watch.stamped(1, 1, 3_600.0)
@@ -161,7 +161,7 @@ def test_what_is_far_behind_waits_for_nobody(watched: Watched) -> None:
     words = watched.look(STAMPS, seconds=11)
     assert [word.news for word in words if word.news] == [Stalled(wait=STAMPS, for_s=10, stamps_s=10)]
     for _ in range(60):
-        watched.watch.stamped(1, 1, 9.0)  # live: it is not among them
+        watched.watch.stamped(1, 1, 9.0)  # fresh stamps that do not include the awaited ones
         watched.watch.stamped(1, 0, 3_600.0)
         watched.look(STAMPS, other)
     assert watched.watch.hold is not None

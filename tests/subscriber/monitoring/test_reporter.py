@@ -1,4 +1,4 @@
-"""What a Subscriber shows of itself: its log, its callbacks and its metrics."""
+"""A Subscriber's log, callbacks and metrics."""
 
 import logging
 from collections.abc import Iterable
@@ -17,7 +17,7 @@ from totalorder.subscriber import Changed, Event, Granted, Lost, Stalled, Subscr
 
 
 class Told:
-    """What callbacks were told, among the events that were handed out, in order."""
+    """Records callback notifications and delivered events, in order."""
 
     def __init__(self, world: World, **settings: Any) -> None:
         self.all: list[Any] = []
@@ -61,11 +61,11 @@ def test_events_that_come_while_no_sequencer_runs_are_a_stall_and_silence_is_non
     assert (metrics.hold.wait.offset, metrics.hold.wait.stamps_partition) == (1, home)
     assert metrics.hold.for_s >= 20
     assert metrics.lag_events == metrics.buffered_events == 1
-    assert metrics.lag_s > 1_000  # its record is of the year 1970
+    assert metrics.lag_s > 1_000  # the record's timestamp is in 1970
     world.running = True
     told.poll(5)
     over, event = told.all[5:]
-    assert isinstance(over, Stalled), "told before the event that came with it is handed out"
+    assert isinstance(over, Stalled), "reported before the event that ended the stall is delivered"
     assert over.over
     assert event.g == 4
     metrics = told.subscriber.metrics()
@@ -210,7 +210,7 @@ def test_of_a_topic_that_nobody_stamped_yet_a_dead_sequencer_is_seen_too(absent:
     world.sequencer.event_topics = ["b", "c"]
     told = Told(world)
     told.poll(100)
-    assert told.all[1:] == []  # it was warned of: the domain may begin behind what is there
+    assert told.all[1:] == []  # a warning was logged: the domain may start after existing records
     if absent:
         world.kafka.create("a", 2)
     world.kafka.append(Partition("a", 0), value=b"new", timestamp_ms=0)
@@ -221,7 +221,7 @@ def test_of_a_topic_that_nobody_stamped_yet_a_dead_sequencer_is_seen_too(absent:
 
 @pytest.mark.parametrize("seen", [True, False])
 def test_a_topic_that_nobody_stamps_any_more_is_told_while_events_of_others_come(seen: bool) -> None:
-    """As where the job was started again with fewer topics; `seen`: the domain had events of it before."""
+    """The job may have restarted with fewer topics. With `seen`, the domain had stamped the topic before."""
     world = World()
     told = Told(world, topics="ab")
     if seen:
@@ -242,7 +242,7 @@ def test_a_topic_that_nobody_stamps_any_more_is_told_while_events_of_others_come
 
 @pytest.mark.parametrize("is_read", [False, True])
 def test_a_partition_that_was_never_stamped_is_seen_though_others_of_its_topic_were(is_read: bool) -> None:
-    """As under a job that is dead, or that was given too few partitions; `is_read`: it lives, and takes its time."""
+    """The job is dead or has too few partitions. With `is_read`, it is alive but slow."""
     world = World()
     first, second = Partition("a", 0), Partition("a", 1)
     told = Told(world, topics="a")
@@ -275,7 +275,7 @@ def test_what_lay_in_a_partition_before_the_subscription_and_was_never_stamped_i
 
 
 def test_an_application_that_takes_its_time_is_no_stall() -> None:
-    """What is not here yet comes when it takes more: nothing else was asked for meanwhile."""
+    """Missing records arrive when the application takes more events, because nothing was fetched meanwhile."""
     world = World()
     told = Told(world, topics="ab", max_buffered=20, transport=SimTransport(world.kafka, world.rng, world.tick, most=2))
     for _ in range(100):
@@ -386,7 +386,7 @@ def test_time_that_is_not_positive_is_no_stall() -> None:
 
 
 def test_a_callback_cannot_end_the_iteration() -> None:
-    """StopIteration out of `__next__` would be taken for the end of the subscription."""
+    """StopIteration from `__next__` would look like the end of the subscription."""
     world = World()
 
     def tell(_: Granted) -> None:
@@ -400,7 +400,7 @@ def test_a_callback_cannot_end_the_iteration() -> None:
 
 
 class Deaf(SimTransport):
-    """While it is, nobody hears what is asked in a hurry; records come."""
+    """While deaf, requests with a short timeout fail but records still arrive."""
 
     is_deaf = False
 

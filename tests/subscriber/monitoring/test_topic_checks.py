@@ -1,4 +1,4 @@
-"""Topics from which nothing comes: a mistyped name is told in the log, and a quiet topic is not."""
+"""A mistyped topic name causes a warning, and an idle topic does not."""
 
 from collections.abc import Callable, Iterable
 
@@ -15,7 +15,7 @@ EXACT = "(a name fits itself alone; for a pattern there is pattern=, --pattern)"
 
 @pytest.fixture
 def said(caplog: pytest.LogCaptureFixture) -> Said:
-    """What the library has warned of since the last time."""
+    """Return the library's warnings since the last call."""
 
     def take() -> list[str]:
         lines = by_us(caplog)
@@ -65,7 +65,7 @@ def test_of_many_a_few_are_named(said: Said) -> None:
 
 
 def test_asking_about_topics_that_nobody_stamps_holds_no_poll_for_longer_than_one_of_them_takes() -> None:
-    """Brokers may take seconds for each answer, and nothing else is done meanwhile; each topic has its turn."""
+    """Each broker response may take seconds and blocks the poll, so topics are checked one at a time."""
     world = World()
     transport = SlowTransport(world)
     names = [f"t{at}" for at in range(9)]
@@ -78,10 +78,10 @@ def test_asking_about_topics_that_nobody_stamps_holds_no_poll_for_longer_than_on
         asked = len(transport.asked)
         assert subscriber.poll(1.0) is None
         held.append(len(transport.asked) - asked)
-        assert len(subscriber._session._unread._due) < len(names), "a turn is over before the next one begins"
+        assert len(subscriber._session._unread._due) < len(names), "a round must end before the next one starts"
     assert max(held) <= 2
     assert {name for name, _ in transport.asked} == set(names)
-    assert all(once for _, once in transport.asked), "an outage is borne for a minute, and poll() does not last so long"
+    assert all(once for _, once in transport.asked), "retries last a minute, which is too long for poll()"
 
 
 def test_of_many_topics_that_nobody_stamps_each_has_its_turn() -> None:
@@ -94,7 +94,7 @@ def test_of_many_topics_that_nobody_stamps_each_has_its_turn() -> None:
 
 
 class SlowTransport(SimTransport):
-    """Answers each question about a topic after two seconds."""
+    """Responds to each request about a topic after two seconds."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world.kafka, world.rng, world.tick)

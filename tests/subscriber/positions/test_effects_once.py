@@ -1,7 +1,7 @@
-"""A process that is killed by kill -9 at every step of its way: each event has its effect once, in order.
+"""Kills a process with kill -9 at every step, and checks that each event takes effect once, in order.
 
-The database is a real SQLite file, by either store, and the kill a real one. Kafka and the sequencer are in memory, and
-on disk after each record that is written, so that the next process finds them as a broker would be found.
+The kill and the SQLite file are real, and both stores are tested. Kafka and the sequencer run in memory and are saved
+to disk after each record, so the next process finds them as it would find a broker.
 """
 
 import multiprocessing
@@ -28,16 +28,16 @@ EVENTS = 3
 _FORK = multiprocessing.get_context("fork")
 _EFFECT = "INSERT INTO effects VALUES (?, ?)"
 Handling = Callable[[Event], AbstractContextManager[object]]
-"""A transaction that has the effect of an event, and is committed at its end."""
+"""A transaction that applies an event's effect and commits at the end."""
 Store = Callable[[Path, type[sqlite3.Connection]], tuple[PositionStore, Handling]]
 
 
 def _nothing() -> None:
-    """The default is a lambda, which cannot be written to disk."""
+    """Replace the default, a lambda, which cannot be pickled."""
 
 
 def new_world(path: Path) -> None:
-    """One with a sequencer that runs, and nothing published."""
+    """Return a simulation with a running sequencer and no events."""
     world = World()
     world.sequencer.meanwhile = _nothing
     save(world, path)
@@ -50,7 +50,7 @@ def save(world: World, path: Path) -> None:
 
 
 class Steps:
-    """Kills the process at its k-th step; with 0 never."""
+    """Kills the process at its k-th step, or never if k is 0."""
 
     def __init__(self, killed_at: int) -> None:
         self.killed_at, self.count = killed_at, 0
@@ -62,7 +62,7 @@ class Steps:
 
 
 class KilledTransport(SimTransport):
-    """A step before and after each record that is written."""
+    """Counts a step before and after each written record."""
 
     step: Steps
     save: Callable[[], None]
@@ -76,8 +76,9 @@ class KilledTransport(SimTransport):
 
 
 def stepping(step: Steps) -> type[sqlite3.Connection]:
-    """Connections with a step before and after each statement that writes, and each commit. What is only read leaves
-    everything as it was at the step before.
+    """Make connections count a step before and after each write and commit.
+
+    Reads need no step, because they change nothing.
     """
 
     class SteppingCursor(sqlite3.Cursor):
@@ -93,7 +94,7 @@ def stepping(step: Steps) -> type[sqlite3.Connection]:
     class Stepping(sqlite3.Connection):
         def __init__(self, *given: Any, **named: Any) -> None:
             super().__init__(*given, **named)
-            self.execute("PRAGMA synchronous = OFF")  # that is for a loss of power, and takes time
+            self.execute("PRAGMA synchronous = OFF")  # syncing only protects against power loss, and is slow
 
         def cursor(self, _: Any = None) -> SteppingCursor:  # type: ignore[override]
             return super().cursor(SteppingCursor)
@@ -150,7 +151,7 @@ def by_sqlalchemy(database: Path, kind: type[sqlite3.Connection]) -> tuple[Posit
 
 
 def live(store: Store, world_path: Path, database: Path, killed_at: int) -> None:
-    """A process of the application: it handles what comes until all is done."""
+    """Run one application process, which handles events until all are done."""
     world: World = pickle.loads(world_path.read_bytes())
     step = Steps(killed_at)
     positions, handling = store(database, stepping(step))
@@ -171,13 +172,13 @@ def live(store: Store, world_path: Path, database: Path, killed_at: int) -> None
 
 
 def effects(database: Path) -> list[tuple[int, bytes]]:
-    """What was done, in order."""
+    """Return the applied effects in order."""
     with closing(sqlite3.Connection(database)) as connection:
         return connection.execute("SELECT g, value FROM effects ORDER BY rowid").fetchall()
 
 
 def run(*given: Any) -> int:
-    """Its exit code: 7 when it came to its end, -9 when it was killed."""
+    """Run a process and return its exit code: 7 if it finished, -9 if it was killed."""
     process = _FORK.Process(target=live, args=given)
     process.start()
     process.join(60)
@@ -187,7 +188,7 @@ def run(*given: Any) -> int:
 
 @pytest.mark.parametrize("store", [by_sqlite, by_sqlalchemy])
 def test_each_event_has_its_effect_once_wherever_a_process_was_killed(tmp_path: Path, store: Store) -> None:
-    warm = World()  # what is compiled is loaded once, and not in each process
+    warm = World()  # load compiled modules once instead of in each process
     warm.publish("a")
     warm.tick(0)
     create_engine("sqlite://").dispose()

@@ -1,4 +1,4 @@
-"""Receipts as the Subscriber sends them, over Kafka in memory."""
+"""The receipts that a Subscriber sends, on the in-memory Kafka."""
 
 import pytest
 from sim.receipts import Receipt, receipts_of
@@ -14,7 +14,7 @@ GONE = {"d.receipts": BrokerUnavailable("gone")}
 
 
 def unacknowledged(subscriber: Subscriber, count: int) -> list[Event]:
-    """The next events, not acknowledged."""
+    """Take the next events without acknowledging them."""
     events = [subscriber.poll(60) for _ in range(count)]
     return [event for event in events if event is not None]
 
@@ -26,7 +26,7 @@ def assert_receipts(receipts: list[Receipt], events: list[Event]) -> None:
 
 
 def saved_g(world: World) -> int:
-    """The newest saved position of s."""
+    """Return the g of the newest saved position of s."""
     logs = [world.kafka.logs.get(Partition("d.positions", number), []) for number in range(2)]
     return max(decode_saved(record.value).position.g for log in logs for record in log if record.value is not None)
 
@@ -237,8 +237,8 @@ def test_after_a_crash_what_comes_again_is_told_again_as_redelivered() -> None:
     for _ in range(3):
         world.publish("a")
     events = take(first, 1)
-    world.now += 1  # an application that is so slow is promised one event at a time
-    lost = unacknowledged(first, 1)  # the process is killed before it can tell
+    world.now += 1  # such a slow application reserves one event at a time
+    lost = unacknowledged(first, 1)  # the process is killed before it sends the receipt
     second = world.subscriber("a", nonce="n2")
     events += take(second, 2)
     receipts = receipts_of(world.kafka, "s")
@@ -276,7 +276,7 @@ def test_what_a_dropped_subscription_did_not_hand_out_has_no_receipt() -> None:
     assert_receipts(receipts_of(world.kafka, "s"), events)
 
 
-# --- without ----------------------------------------------------------------------------------------------------------
+# --- receipts disabled ------------------------------------------------------------------------------------------------
 
 
 def test_without_receipts_nothing_is_sent_and_no_topic_is_needed() -> None:

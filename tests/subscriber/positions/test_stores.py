@@ -1,4 +1,4 @@
-"""Positions in an application's database: each event has its effect once, whatever is rolled back or restored."""
+"""Position stores: each event takes effect once, across rollbacks and restores."""
 
 import shutil
 import sqlite3
@@ -30,7 +30,7 @@ TABLE = "totalorder_positions"
 
 
 class Shop:
-    """An application's database, and its effects: a row for each event. A file of SQLite's, or a server's."""
+    """An application's database (a SQLite file or a server) with one row of effects per event."""
 
     def __init__(self, path: Path, kind: str, url: str = "") -> None:
         self.path, self.kind = path, kind
@@ -53,15 +53,16 @@ class Shop:
                 yield begun
 
     def work(self, connection: Any, *events: Any) -> None:
-        """The effects of events."""
+        """Apply the effects of events."""
         for event in events:
             statement = "INSERT INTO effects (value) VALUES (:value)"
             values = {"value": event.value.decode() if isinstance(event, Event) and event.value else "lost"}
             connection.execute(statement if self.kind == "sqlite" else sqlalchemy.text(statement), values)
 
     def commit(self, subscriber: Subscriber[Any], *events: Any, fails: bool = False) -> None:
-        """The effects of events, and the position behind the last one, in one transaction; one that `fails` is rolled
-        back by a ZeroDivisionError.
+        """Apply events and acknowledge the last one in one transaction.
+
+        With `fails`, a ZeroDivisionError rolls it back.
         """
         with self.transaction() as connection:
             self.work(connection, *events)
@@ -81,14 +82,14 @@ class Shop:
             return list(connection.execute(sqlalchemy.text(statement)))
 
     def change(self, statement: str, **values: str) -> None:
-        """In a transaction of its own, as by somebody else."""
+        """Run a statement in a separate transaction, as another client would."""
         with self.engine.begin() as connection:
             connection.execute(sqlalchemy.text(statement), values)
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Callable[[], str]]:
-    """Gives the URL of a new database."""
+    """Provide the URL of a new database."""
     pytest.importorskip("psycopg")
     try:
         with postgres() as folder:
@@ -119,7 +120,7 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
 
 @pytest.fixture(params=["sqlite", "sqlalchemy"])
 def file(request: pytest.FixtureRequest, tmp_path: Path) -> Shop:
-    """One that can be copied, and locked as a whole."""
+    """Provide a database that can be copied and locked as a whole."""
     return Shop(tmp_path / "shop.db", request.param)
 
 
@@ -128,14 +129,14 @@ def subscriber(world: World, shop: Shop, **settings: Any) -> Subscriber[Any]:
 
 
 def polled(subscriber: Subscriber[Any]) -> Any:
-    """The next event."""
+    """Return the next event."""
     event = subscriber.poll(60)
     assert event is not None
     return event
 
 
 def handle(shop: Shop, subscriber: Subscriber[Any], count: int) -> list[Any]:
-    """Handles some events, each in a transaction."""
+    """Handle some events, each in its own transaction."""
     events = []
     for _ in range(count):
         event = polled(subscriber)
@@ -156,12 +157,12 @@ def _fail(shop: Shop, connection: Any, subscriber: Subscriber[Any], batch: Any) 
 
 
 def kill(subscriber: Subscriber[Any]) -> None:
-    """As kill -9 does: nothing more is saved."""
+    """Simulate kill -9: nothing more is saved."""
     subscriber._transport.close()
 
 
 def saved_g(world: World) -> int:
-    """Where Kafka has the id."""
+    """Return the g of the id's position in Kafka."""
     from totalorder.sequencer.wire.position import decode_saved
 
     records = [record for (at, log) in world.kafka.logs.items() if at.topic == "d.positions" for record in log]
@@ -215,13 +216,13 @@ def test_what_is_rolled_back_is_not_done_and_what_comes_behind_it_cannot_be_comm
     with pytest.raises(NotCommitted, match="rolled back"):
         shop.commit(mine, later)
     assert shop.effects == ["1"]
-    for each in (event, later):  # in order, it can be done again
+    for each in (event, later):  # the events can be repeated in order
         shop.commit(mine, each)
     assert shop.effects == [*"123"]
 
 
 def test_what_is_done_and_done_again_is_refused(shop: Shop) -> None:
-    """As after a commit whose answer was lost."""
+    """This happens after a commit whose response was lost."""
     world = World()
     mine = subscriber(world, shop)
     publish(world, *"12")
@@ -316,7 +317,7 @@ ORDER = Position("d", "log", 0)
 
 
 def stored(shop: Shop, generation: int, nonce: str = "n") -> StoreSync:
-    """The store of a process by itself, which begins at the beginning of an order."""
+    """Return one process's StoreSync, starting at the beginning of an order."""
     made = StoreSync(shop.store(), nonce=nonce, **HELD)
     made.begin(generation=generation, kafka=ORDER, handed_g=0, granted_g=100, anew=False)
     return made
@@ -332,7 +333,8 @@ def test_who_claims_late_takes_nothing_from_a_later_generation(shop: Shop) -> No
         later.write(connection, 1, ORDER.at(1))
     assert later.committed() == 1
     stored(shop, 4, "another")
-    with pytest.raises(Fenced, match="with generation 4; this one, of generation 3"):  # whose topics change meanwhile
+    # A process that changes its topics meanwhile.
+    with pytest.raises(Fenced, match="with generation 4; this one, of generation 3"):
         later.begin(generation=3, kafka=ORDER.at(1), handed_g=0, granted_g=100, anew=False)
 
 
@@ -341,14 +343,14 @@ def test_who_claims_late_takes_nothing_from_a_later_generation(shop: Shop) -> No
 def test_of_two_that_begin_an_id_in_the_same_moment_the_later_goes_on(
     shop: Shop, generation: int, anew: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both have found no row, and the other one, of generation 2, makes it."""
+    """Both find no row, and the other one, of generation 2, inserts it."""
     begin, others = PositionStore.begin, list[StoreSync]()
 
     def other_begins(store: PositionStore, holder: Holder, position: Position) -> bool:
         monkeypatch.setattr(PositionStore, "begin", begin)
         others.append(stored(shop, 2, "other"))
         with shop.transaction() as connection:
-            others[0].write(connection, 1, ORDER.at(200))  # farther than the order went when this one was granted
+            others[0].write(connection, 1, ORDER.at(200))  # beyond the end of the order at this process's grant
         return begin(store, holder, position)
 
     monkeypatch.setattr(PositionStore, "begin", other_begins)
@@ -372,7 +374,7 @@ def test_of_two_that_begin_an_id_in_the_same_moment_the_later_goes_on(
 def test_a_first_grant_of_which_only_the_store_knows_is_not_passed_over(
     file: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two processes die between the store and Kafka, and compaction takes the first one's grant."""
+    """Two processes die between writing the store and Kafka, and compaction removes the first one's grant."""
     world = World()
 
     def dies(*_: object, **__: object) -> None:
@@ -446,7 +448,7 @@ def test_it_goes_on_through_changes_and_ends_of_the_subscription(shop: Shop) -> 
     world.publish("b", "3")
     handle(shop, mine, 2)
     mine.close()
-    for _ in range(3):  # the position passes grants without an event
+    for _ in range(3):  # the position advances over grants without any event
         subscriber(world, shop).close()
     mine = subscriber(world, shop)
     publish(world, "4")
@@ -462,7 +464,7 @@ def test_it_goes_on_through_changes_and_ends_of_the_subscription(shop: Shop) -> 
 
 
 def test_topics_do_not_change_while_a_transaction_is_open(shop: Shop) -> None:
-    """The change claims the row, which that transaction has locked: in the same thread nobody would ever give way."""
+    """The change claims the row that the transaction has locked, which would deadlock in one thread."""
     world = World()
     mine = subscriber(world, shop)
     publish(world, *"12")
@@ -515,7 +517,7 @@ def test_a_restored_database_is_refused_with_what_it_lacks(file: Shop, tmp_path:
     assert f"{one.position}, and it had been at {three.position}: the database is older" in str(told.value)
     assert "Reader" in told.value.remedy
     store = file.store()
-    with file.transaction() as connection:  # as with a Reader
+    with file.transaction() as connection:  # as a replay with a Reader would
         file.work(connection, *[three._replace(value=value) for value in (b"2", b"3")])
         store.repair(connection, id="s", before=one.position, position=three.position)
     mine = subscriber(world, file)
@@ -540,7 +542,7 @@ def test_a_database_restored_while_kafka_knew_no_more_than_it_goes_on(file: Shop
 
 
 def test_a_restart_with_nothing_owed_does_not_hide_that_a_database_was_restored(file: Shop, tmp_path: Path) -> None:
-    """Kafka's position passes the grant, and the database's with it: an older copy is behind both."""
+    """Both positions advance past the grant, so an older copy of the database lags both."""
     world = World()
     subscriber(world, file).close()
     publish(world, "1")
@@ -569,7 +571,7 @@ def test_an_id_without_a_row_that_was_handed_events_is_refused_or_adopted(shop: 
 
 
 def half_done(shop: Shop) -> World:
-    """One in which a process has done one of two events, and was killed."""
+    """Return a simulation in which a process handled one of two events and was killed."""
     world = World()
     mine = subscriber(world, shop)
     publish(world, *"12")
@@ -587,7 +589,7 @@ def test_who_begins_anew_gives_up_what_was_owed_in_the_database_too(shop: Shop) 
 
 
 class Killed(BaseException):
-    """As kill -9 does: nobody handles it."""
+    """Simulates kill -9: nothing catches it."""
 
 
 @pytest.mark.parametrize("has_row", [False, True])
@@ -595,7 +597,7 @@ class Killed(BaseException):
 def test_who_is_killed_while_it_begins_anew_leaves_nothing_that_looks_done(
     shop: Shop, after: bool, has_row: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before or after its row is where it begins: nobody has had what was given up, and no receipt says so."""
+    """It is killed before or after resetting its row. The skipped events were not delivered and get no receipts."""
     world = half_done(shop)
     if not has_row:
         shop.change(f"DELETE FROM {TABLE}")
@@ -615,9 +617,10 @@ def test_who_is_killed_while_it_begins_anew_leaves_nothing_that_looks_done(
         publish(world, "3")
         (three,) = handle(shop, mine, 1)
     assert shop.effects == [*"13"]
-    assert [receipt.n for receipt in receipts_of(world.kafka, "s")] == [3]  # 1 was done, and untold when it was killed
+    # Event 1 was committed, but its receipt was unsent at the kill.
+    assert [receipt.n for receipt in receipts_of(world.kafka, "s")] == [3]
     assert shop.rows()[0][0] == str(three.position)
-    with subscriber(world, shop) as mine:  # which is not to begin anew any more
+    with subscriber(world, shop) as mine:  # this process must not reset the store again
         publish(world, "4")
         handle(shop, mine, 1)
     assert shop.effects == [*"134"]
@@ -626,7 +629,7 @@ def test_who_is_killed_while_it_begins_anew_leaves_nothing_that_looks_done(
 def test_who_is_taken_over_while_it_begins_anew_leaves_the_database_to_the_other(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The other one has looked for positions before that of the beginning was there, and goes on with what is owed."""
+    """The other process read the positions before the reset was recorded, and resumes with the pending events."""
     world = half_done(shop)
     save, claim = KafkaPositionLog.save, PositionStore.claim
     has_looked, may_claim = threading.Event(), threading.Event()
@@ -694,7 +697,7 @@ def test_a_store_that_is_locked_or_fails_says_so_and_nothing_is_torn(file: Shop)
 def test_who_writes_to_the_file_for_a_moment_stops_no_change_of_topics(
     file: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The row is claimed, and then moved on: another service's transaction of the same file comes between."""
+    """Another service's transaction on the same file comes between claiming the row and advancing it."""
     world = World()
     mine = subscriber(world, file)
     publish(world, "1")
@@ -710,7 +713,7 @@ def test_who_writes_to_the_file_for_a_moment_stops_no_change_of_topics(
         return row
 
     def moves(*given: Any, **named: Any) -> None:
-        waits.append(named["waits"])  # the other may have committed by the time it asks
+        waits.append(named["waits"])  # the other transaction may have committed by then
         is_moved.set()
         move(*given, **named)
 
@@ -734,7 +737,7 @@ def test_who_writes_to_the_file_for_a_moment_stops_no_change_of_topics(
 def test_a_row_that_is_locked_is_waited_for_with_a_bound(
     server: Callable[[], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As by a process of the id that is stopped amid a transaction: who takes over must not stand still for ever."""
+    """A process of the id may be suspended in a transaction. The one that takes over must not hang."""
     monkeypatch.setattr(sqlalchemy_positions, "_WAIT_S", 0.2)
     shop = Shop(tmp_path, "postgresql", server())
     held = stored(shop, 1)
@@ -761,7 +764,7 @@ def test_two_that_make_the_table_at_once_both_begin(server: Callable[[], str], t
 
 
 def test_an_id_that_has_a_store_is_not_opened_without_it(shop: Shop) -> None:
-    """As by a colleague who looks on: what is committed would come again, and Kafka's position pass the store's."""
+    """A colleague might do this to watch. Committed events would repeat, and Kafka's position pass the store's."""
     world = World()
     first = subscriber(world, shop, save_interval_s=1_000)
     publish(world, *"123")
@@ -783,7 +786,7 @@ def test_an_id_that_has_a_store_is_not_opened_without_it(shop: Shop) -> None:
 
 
 def test_a_connection_to_another_file_is_told_as_that(file: Shop, tmp_path: Path) -> None:
-    """A relative path, and a process that was started elsewhere."""
+    """This happens with a relative path and another working directory."""
     world = World()
     mine = subscriber(world, file)
     publish(world, "1")
@@ -822,7 +825,7 @@ def test_losses_take_their_place_like_events(shop: Shop) -> None:
 
 
 def test_what_is_done_and_lost_since_stops_nobody(shop: Shop) -> None:
-    """Kafka's position follows the store's, so a process may be owed by the one what the other says is done."""
+    """Kafka's position lags the store's, so an event can be pending in Kafka and committed in the store."""
     world = World()
     mine = subscriber(world, shop)
     publish(world, *"1234")
@@ -870,7 +873,7 @@ def test_what_is_called_wrongly_is_told(file: Shop, tmp_path: Path) -> None:
     [{"isolation_level": "AUTOCOMMIT"}, {"connect_args": {"isolation_level": None}}],
 )
 def test_an_engine_that_commits_each_statement_is_refused(tmp_path: Path, settings: dict[str, Any]) -> None:
-    """What is rolled back would have its position moved on all the same."""
+    """Otherwise the position would advance even for rolled-back effects."""
     world, path = World(), tmp_path / "shop.db"
     engine = sqlalchemy.create_engine(f"sqlite:///{path}", **settings)
     mine = world.subscriber("a", positions=SqlAlchemyPositions(engine))
@@ -905,7 +908,7 @@ def test_an_application_may_have_its_rows_made_into_anything(tmp_path: Path) -> 
 
 
 def test_handlers_are_not_run_where_each_event_needs_a_transaction(shop: Shop) -> None:
-    """They would have their effects before the acknowledgement fails."""
+    """Otherwise the handler's effects would happen before the acknowledgement fails."""
     world = World()
     mine = subscriber(world, shop)
     publish(world, "a1")

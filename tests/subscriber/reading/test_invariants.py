@@ -1,4 +1,4 @@
-"""Dear invariants of a Reader's machine: what breaks is named at the next input."""
+"""The reader machine's expensive invariants: the next input reports any corruption."""
 
 from collections.abc import Callable
 from typing import Any
@@ -18,7 +18,7 @@ FIRST = stamped([("a", 1, 2, 0, {}), ("b", 1, 3, 0, {}), ("a", 2, 4, 1, {})], pa
 
 
 def half_way() -> ReaderMachine:
-    """a1 is delivered; b1 has not come, for which a2 waits."""
+    """Return a machine where a1 is delivered, and a2 waits for b1, which has not arrived."""
     marks = {0: StampsMark(offset=0, batch=0)}
     machine = ReaderMachine(domain="d", partitions=1, choice=TopicFilter(pattern="[ab]"), marks=marks)
     machine.stamped(FIRST)
@@ -28,7 +28,7 @@ def half_way() -> ReaderMachine:
 
 
 def look(machine: ReaderMachine) -> None:
-    """An input that changes nothing."""
+    """Feed an input that changes nothing."""
     with invariants.looking(1):
         machine.gone(src("elsewhere"), 1)
 

@@ -1,4 +1,4 @@
-"""The machine of a Reader, where no broker shows it: what waits for what, and what cannot be."""
+"""The reader machine in isolation: its waits, and the inputs that it rejects."""
 
 import re
 from typing import Any
@@ -30,7 +30,7 @@ Row = tuple[str, int, int, int]
 
 
 class Feed:
-    """A Reading of a and b, whose stamps are in partitions 0 and 1, with all that comes out of it."""
+    """A ReaderMachine for a and b, whose stamps are in partitions 0 and 1, with all its effects."""
 
     def __init__(self, **settings: Any) -> None:
         marks = {number: StampsMark(offset=0, batch=0) for number in range(2)}
@@ -64,7 +64,7 @@ class Feed:
 
     @property
     def handed(self) -> list[Any]:
-        """Handles in order, and g of what is lost."""
+        """Return the delivered handles in order, with the g of each loss."""
         found: list[Any] = []
         for effect in self.effects:
             found += effect.handles if isinstance(effect, Deliveries) else []

@@ -1,4 +1,4 @@
-"""A compacted partition is read as far as it goes just now, whatever is written and compacted meanwhile."""
+"""A compacted partition is read to its current end despite concurrent writes and compaction."""
 
 import random
 from collections.abc import Callable, Iterable
@@ -18,7 +18,7 @@ AT = Partition("saved", 0)
 
 
 class Busy(SimTransport):
-    """Whenever it is asked for the end of a topic, `meanwhile` runs before."""
+    """Runs `meanwhile` before each request for a topic's end offset."""
 
     def __init__(self, world: World, topic: str, meanwhile: Callable[[], None]) -> None:
         super().__init__(world.kafka, world.rng, world.tick)
@@ -32,14 +32,14 @@ class Busy(SimTransport):
 
 
 class Late(Busy):
-    """And its records come some time after they were written."""
+    """Also delays each record for some time after it is written."""
 
     late_s = 3.0
 
     def __init__(self, world: World, topic: str, meanwhile: Callable[[], None]) -> None:
         super().__init__(world, topic, meanwhile)
         self.world, self.written = world, list[float]()
-        """When each record was written, or a little later."""
+        """When each record was written, or slightly later."""
 
     def _take(self, partition: Partition) -> list[Record]:
         if partition.topic != self.topic:
@@ -52,18 +52,18 @@ class Late(Busy):
 
 
 class Bounded(SimTransport):
-    """May not be asked for an end again and again, where nothing comes any more."""
+    """Fails if end offsets are requested endlessly although nothing more arrives."""
 
     asked = 0
 
     def end_offsets(self, partitions: Iterable[Partition], *, once: bool = False) -> dict[Partition, int]:
         self.asked += 1
-        assert self.asked < 200, "it comes to an end"
+        assert self.asked < 200, "the read must terminate"
         return super().end_offsets(partitions, once=once)
 
 
 def read(kafka: SimKafka, between: Callable[[], None], rng: random.Random) -> dict[bytes | None, int]:
-    """By key the newest offset that was read; `between` runs before each poll."""
+    """Return the newest offset read for each key. `between` runs before each poll."""
     transport, records = Bounded(kafka, rng, lambda _: between()), list[Record]()
     transport.read(AT, 0)
     for _ in read_compacted_to_end(transport, AT, records.__len__):
@@ -88,8 +88,9 @@ def test_what_others_write_all_the_time_does_not_put_it_off() -> None:
 
 
 def test_what_is_missing_is_looked_for_behind_the_end_as_it_was() -> None:
-    """Each time that the end is reached, what lay before it has been taken by compaction, for a newer one; and what
-    comes of others beyond it does not make up for that.
+    """Each time the end is reached, compaction has replaced the earlier record with a newer one.
+
+    Records of other keys beyond the end do not make up for it.
     """
     kafka, left = SimKafka(), 3
     kafka.create(AT.topic, 1)
@@ -111,7 +112,7 @@ def test_what_is_missing_is_looked_for_behind_the_end_as_it_was() -> None:
 
 @given(st.integers(0, 2**32), st.integers(1, 40))
 def test_the_newest_of_each_key_is_read(seed: int, writes: int) -> None:
-    """Of what was there at the begin, or a newer one; for as long as there are writes, each may compact."""
+    """Each key's initial record or a newer one is read. Any write may trigger compaction."""
     rng, kafka, left = random.Random(seed), SimKafka(), writes
     kafka.create(AT.topic, 1)
 
@@ -134,10 +135,10 @@ def test_the_newest_of_each_key_is_read(seed: int, writes: int) -> None:
 
 
 class Silent(SimTransport):
-    """No broker says where a partition ends. A question that is asked once has no answer; others would wait for it."""
+    """No broker returns end offsets. A single-attempt request fails, and any other would hang."""
 
     def end_offsets(self, partitions: Iterable[Partition], *, once: bool = False) -> dict[Partition, int]:
-        assert once, "it waits for ever"
+        assert once, "this request would wait forever"
         raise BrokerUnavailable("no broker answers", remedy="")
 
 
@@ -172,7 +173,7 @@ def test_a_subscriber_begins_and_goes_on_while_others_save_and_are_answered_all_
 
 
 def test_what_is_there_may_take_longer_to_be_read_than_a_start_may_wait() -> None:
-    """Of a domain with many subscriptions. What does not come is another matter."""
+    """A domain may have many subscriptions. Only a lack of progress is a timeout."""
     world = World(stamps_partitions=1)
     other = world.subscriber("b", id="other")
     for _ in range(60):
@@ -212,7 +213,7 @@ def test_a_reader_waits_for_its_beginning_while_something_comes_and_not_for_ever
 
 
 def test_a_subscriber_whom_answers_reach_late_begins_and_goes_on_while_others_are_answered_all_the_time() -> None:
-    """A look at grants ends sooner than they come, and when the next one begins there are more."""
+    """An ownership check times out before the responses arrive, and there are more by the next check."""
     world = World(stamps_partitions=1)
     other = world.subscriber("b", id="other")
 
@@ -229,7 +230,7 @@ def test_a_subscriber_whom_answers_reach_late_begins_and_goes_on_while_others_ar
 
 
 def test_a_look_that_goes_on_covers_nothing_that_was_promised_since() -> None:
-    """Another process that was granted the id between the look's begin and that promise did not see the promise."""
+    """A process that was granted the id between the start of the check and the reservation has not seen it."""
     world = World(stamps_partitions=1)
     other = world.subscriber("b", id="other")
 
@@ -245,7 +246,7 @@ def test_a_look_that_goes_on_covers_nothing_that_was_promised_since() -> None:
     got: list[Event | Lost] = []
 
     def take_next() -> None:
-        if (event := first._session.hand_out()) is not None:  # `poll` would look more than once
+        if (event := first._session.hand_out()) is not None:  # `poll` would run more than one check
             got.append(event)
 
     while not (got and grants in holding._begun):

@@ -1,4 +1,4 @@
-"""`stop(drain=True)`: what is there by then comes, and the end does too."""
+"""`stop(drain=True)` delivers the events that are already stamped, and then ends."""
 
 import asyncio
 import itertools
@@ -15,7 +15,7 @@ from totalorder.subscriber import Event, Subscriber
 
 
 def drained(subscriber: Subscriber[Any]) -> list[Any]:
-    """What comes until the end, acknowledged; the end comes, and before it no minute without an event."""
+    """Take and acknowledge events until iteration ends. No minute may pass without an event."""
     found = []
     subscriber.stop(drain=True)
     while (event := subscriber.poll(60)) is not None:
@@ -48,7 +48,7 @@ def test_all_that_is_stamped_comes_and_then_the_end(min_subscriptions: int, max_
 
 @pytest.mark.parametrize("min_subscriptions", [1, 2])
 def test_it_ends_though_more_comes_all_the_time(min_subscriptions: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that something is ready at each moment, news are read before each event."""
+    """The subscriber polls before each event, so that some event is always ready."""
     monkeypatch.setattr("totalorder.subscriber.session.session._NEWS_S", 0.0)
     world = World(min_subscriptions=min_subscriptions)
     world.subscriber("ab", id="other")
@@ -65,7 +65,7 @@ def test_it_ends_though_more_comes_all_the_time(min_subscriptions: int, monkeypa
 
 
 def test_who_takes_slowly_is_not_kept_by_what_has_come_since() -> None:
-    """As with an acknowledgement for each event: more comes than is taken, and much of that is ready at each moment."""
+    """With one ack per event, events arrive faster than they are taken, and many are always ready."""
     world = World()
     transport = SimTransport(world.kafka, world.rng, world.tick, most=1_000, fair=True)
     subscriber = world.subscriber("ab", transport=transport)
@@ -105,7 +105,7 @@ def test_no_sequencer_needs_to_run() -> None:
 
 
 def test_events_that_nobody_stamps_are_not_waited_for() -> None:
-    """However many there are: what waits is paused."""
+    """This holds for any number of them, even if their partition is paused."""
     world = World()
     subscriber = world.subscriber("ab", max_buffered=3)
     published(world, 6)
@@ -178,7 +178,7 @@ def test_batches_end_too() -> None:
 
 
 class GrantsLast(SimTransport):
-    """Answers come late: what stamps wait for is on the log, and not read yet."""
+    """Delays responses, so that stamps wait for a record that is written but not yet read."""
 
     def __init__(self, world: World, after: int) -> None:
         super().__init__(world.kafka, world.rng, world.tick, most=100, fair=True)

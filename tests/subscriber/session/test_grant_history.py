@@ -1,4 +1,4 @@
-"""What a process that starts makes of the answers that stand on grants."""
+"""How a starting process interprets the existing records of the grants topic."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -35,7 +35,7 @@ def history(*answers: Answer) -> GrantHistory:
 
 
 def test_a_machine_hears_of_its_id_of_what_nobody_is_owed_and_of_the_last_answer() -> None:
-    """The last one says how far grants have come, whose ever it is."""
+    """The last response shows how far grants reach, whichever id it is for."""
     kept: list[Answer] = [granted(2), RETIRED, SKIPPED, over(6, "expired")]
     assert history(of_another(1), *kept, of_another(7)).answers == [*kept, of_another(7)]
     assert history(of_another(1), *kept, of_another(7), granted(8)).answers == [*kept, granted(8)]
@@ -49,7 +49,7 @@ def test_a_machine_hears_of_its_id_of_what_nobody_is_owed_and_of_the_last_answer
         ([granted(2), over(3, "expired"), granted(4, generation=2)], 2),
         ([granted(2), over(3, "unsubscribed"), granted(4), granted(5, generation=2)], 4),
         ([granted(2), over(3, "unsubscribed")], None),
-        # A job that was replaced repeats what it has said, also behind what its successor says.
+        # A replaced job repeats its responses, even after those of its successor.
         ([granted(2), over(3, "unsubscribed"), granted(2)], None),
         ([of_another(2)], None),
     ],

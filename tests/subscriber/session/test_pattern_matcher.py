@@ -1,4 +1,4 @@
-"""Which topics a pattern stands for, by what cuts and answers say in whatever order."""
+"""Which topics match a pattern, given cuts and responses in any order."""
 
 import logging
 from collections.abc import Collection
@@ -18,7 +18,7 @@ NAMES = ("a1", "a2", "b1")
 
 
 def cut_record(names: Collection[str], *, number: int = 1, is_key: bool = True, domain: str = "d") -> Record:
-    """A cut in which nothing advances; `a1/2` is the second topic of the name a1."""
+    """Return a cut in which no offset advances. `a1/2` is the second topic named a1."""
     places = [name.partition("/") for name in names]
     sources = [Source(name, f"id-{again or 1}", 0) for name, _, again in places]
     zeros = [0] * len(sources)

@@ -1,4 +1,4 @@
-"""A subscription by a pattern, as its application sees it."""
+"""Pattern subscriptions, as the application sees them."""
 
 import asyncio
 import logging
@@ -25,7 +25,7 @@ def subscriber_of(
 
 
 def begun(**domain: object) -> World:
-    """A domain that has made a batch."""
+    """Return a domain that has run one batch."""
     world = World(**domain)
     world.publish("c")
     world.tick(0)
@@ -33,7 +33,7 @@ def begun(**domain: object) -> World:
 
 
 def admit(world: World, topic: str) -> None:
-    """A new Kafka topic, which the domain reads from now on."""
+    """Create a Kafka topic that the domain reads from now on."""
     world.kafka.create(topic, 2)
     world.sequencer.event_topics.append(topic)
 
@@ -43,7 +43,7 @@ def own(world: World) -> list[Grant]:
 
 
 def until(subscriber: Subscriber[Any], met: Callable[[], bool]) -> list[Any]:
-    """What comes before something is so."""
+    """Return the events delivered until a condition holds."""
     found: list[Any] = []
     for _ in range(200):
         if met():
@@ -53,7 +53,7 @@ def until(subscriber: Subscriber[Any], met: Callable[[], bool]) -> list[Any]:
 
 
 def owed(world: World) -> list[tuple[int, str, int]]:
-    """What grants and a Reader say that the id is to have: of each event whether the set at its place has its topic."""
+    """Return the events that the id must receive: those of a Reader whose topic was granted at their g."""
     everything: Reader[Any] = Reader(
         pattern=".*",
         domain="d",
@@ -76,7 +76,7 @@ def told(events: list[Event]) -> list[tuple[int, str, int]]:
 
 
 def taken(subscriber: Subscriber[Any], timeout_s: float) -> list[Any]:
-    """The next event, acknowledged, if there is one."""
+    """Take and acknowledge the next event, if there is one."""
     event = subscriber.poll(timeout_s)
     if event is None:
         return []
@@ -85,14 +85,14 @@ def taken(subscriber: Subscriber[Any], timeout_s: float) -> list[Any]:
 
 
 def rest(subscriber: Subscriber[Any]) -> list[Any]:
-    """All that is there, acknowledged."""
+    """Take and acknowledge all available events."""
     found: list[Any] = []
     while more := taken(subscriber, 3):
         found += more
     return found
 
 
-# --- what it has ------------------------------------------------------------------------------------------------------
+# --- delivered events -------------------------------------------------------------------------------------------------
 
 
 def test_it_has_what_fits_now_and_what_comes() -> None:
@@ -138,7 +138,7 @@ def test_callbacks_tell_of_the_new_set_before_its_first_event() -> None:
 
 
 def test_events_go_on_while_the_answer_is_awaited() -> None:
-    """However long that takes: a sequencer that is away costs the old topics nothing."""
+    """An unreachable sequencer must not delay the existing topics, however long it is down."""
     world = begun()
     subscriber = subscriber_of(world)
     admit(world, "d1")
@@ -153,7 +153,7 @@ def test_events_go_on_while_the_answer_is_awaited() -> None:
     assert len(got) == 5
     for _ in range(20):
         subscriber.poll(1)
-    assert world.kafka.end(Partition("d.control", 0)) == control  # it is asked once
+    assert world.kafka.end(Partition("d.control", 0)) == control  # the request is sent once
     world.running = True
     until(subscriber, lambda: "d1" in subscriber.topics)
 
@@ -171,7 +171,7 @@ def test_many_topics_come_with_few_changes() -> None:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_each_event_is_delivered_whose_topic_is_of_the_set_at_its_place(seed: int) -> None:
-    """Topics come while events do, processes end and begin again; grants and a Reader say what is owed."""
+    """Topics appear while events flow and processes restart. Grants and a Reader give the expected events."""
     rng = random.Random(seed)
     world = begun(stamps_partitions=rng.choice([1, 3]))
     world.rng.seed(seed)
@@ -205,7 +205,7 @@ def test_each_event_is_delivered_whose_topic_is_of_the_set_at_its_place(seed: in
     assert fitting == {event.topic for event in got}
 
 
-# --- a life -----------------------------------------------------------------------------------------------------------
+# --- restarts ---------------------------------------------------------------------------------------------------------
 
 
 def test_a_topic_that_came_while_nobody_ran_joins_when_somebody_does(caplog: pytest.LogCaptureFixture) -> None:
@@ -283,7 +283,7 @@ def test_a_topic_that_came_and_went_leaves_little_behind() -> None:
 
 
 def test_it_may_begin_in_the_past() -> None:
-    """All that fits by now comes from there on, whenever it came; and cuts go on to be read meanwhile."""
+    """Every matching topic is delivered from that point, whenever it appeared, and cuts are still read meanwhile."""
     world = World()
     for topic in "abcab":
         world.publish(topic)
@@ -299,7 +299,7 @@ def test_it_may_begin_in_the_past() -> None:
 
 
 class Growing(SimTransport):
-    """A new topic comes to the domain whenever Kafka is first asked for records of this one's."""
+    """Adds a topic to the domain when records of the given topic are first requested."""
 
     def __init__(self, world: World, at: str) -> None:
         super().__init__(world.kafka, world.rng, world.tick, most=1, fair=True)
@@ -321,7 +321,7 @@ def test_no_topic_is_overlooked_that_comes_while_a_process_begins(at: str, start
     for number in range(20):
         world.publish("a")
         world.tick(0)
-        # so that positions take a while to be read
+        # Make the positions topic slow to read.
         world.kafka.append(Partition("d.positions", number % 2), key=b"other/7", value=b"{}")
     subscriber = subscriber_of(world, transport=Growing(world, at), start=start)
     world.publish("a")
@@ -358,7 +358,7 @@ def test_cuts_are_read_from_further_back_until_one_names_the_topics() -> None:
 
 
 def test_cuts_that_are_gone_before_they_were_read_stop_nobody() -> None:
-    """Later ones name all topics too."""
+    """Later cuts also list all topics."""
     world = begun()
     subscriber = subscriber_of(world)
     admit(world, "d1")
@@ -378,7 +378,7 @@ def test_cuts_that_are_gone_while_a_process_begins_stop_nobody() -> None:
     subscriber_of(world).close()
 
     class Trimming(SimTransport):
-        """What was read of cuts by then, and more, is gone when positions are read."""
+        """Deletes the cuts read so far, and more, when positions are read."""
 
         def read(self, partition: Partition, offset: int) -> None:
             super().read(partition, offset)
@@ -407,7 +407,7 @@ def test_names_take_the_place_of_a_pattern_and_a_pattern_that_of_names() -> None
     for _ in range(5):
         world.publish("a")
         subscriber.poll(1)
-    assert own(world)[-1].topics == ("b", "c"), "the former pattern asks for nothing any more"
+    assert own(world)[-1].topics == ("b", "c"), "the old pattern must cause no more requests"
     subscriber.subscribe(["a"])
     admit(world, "b2")
     world.publish("a")
@@ -427,7 +427,7 @@ def test_a_change_to_a_pattern_that_nothing_fits_is_refused() -> None:
 
 
 def test_a_change_waits_for_the_answer_to_what_was_asked_before() -> None:
-    """Two requests of one generation would be one to the sequencer."""
+    """The sequencer would treat two requests with the same generation as one."""
     world = begun()
     subscriber = subscriber_of(world)
     admit(world, "d1")
@@ -464,7 +464,7 @@ def test_some_topics_of_a_pattern_cannot_be_left() -> None:
     assert subscriber.topics == ("a", "b")
 
 
-# --- what goes wrong --------------------------------------------------------------------------------------------------
+# --- failures ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("written", [True, False])
@@ -529,7 +529,7 @@ def test_after_its_lease_ran_out_nothing_more_is_asked() -> None:
     world.tick(0)
     while not subscriber._session.subscription._requests.lapsed:
         subscriber._session.pump(0)
-    assert subscriber._session.subscription.finished is None  # what is owed before has not come
+    assert subscriber._session.subscription.finished is None  # earlier pending events have not arrived
     admit(world, "d1")
     world.publish("c")
     for _ in range(20):
@@ -540,7 +540,7 @@ def test_after_its_lease_ran_out_nothing_more_is_asked() -> None:
 
 
 def test_who_slept_asks_for_nothing_before_he_knows_that_he_holds_the_id() -> None:
-    """Another process has taken over meanwhile, and compaction has taken its grant, but not what it saved."""
+    """Another process has taken over, and compaction has removed its grant but not its position."""
     world = begun()
     first = subscriber_of(world, lease_s=0)
     subscriber_of(world, lease_s=0)
@@ -626,7 +626,7 @@ def test_who_holds_topics_begins_also_where_retention_has_taken_the_cut_that_nam
 def test_a_batch_is_asked_for_where_retention_has_taken_the_cut_that_names_all(
     id_: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Nothing was published for as long as cuts are kept: nobody else would bring a batch about."""
+    """Nothing was published during the retention of cuts, so nothing else would trigger a batch."""
     world = begun()
     if id_ != "new":
         other = subscriber_of(world, None, topics=["c"], id=id_)
@@ -675,7 +675,7 @@ def test_topics_that_keys_name_have_no_pattern() -> None:
         subscriber_of(world)
     for _ in range(3):
         world.tick(0)
-    assert isinstance(world.sequencer.answers[-1], Ended)  # what was granted before that was known is taken back
+    assert isinstance(world.sequencer.answers[-1], Ended)  # the grant from before that was known is withdrawn
     asked = world.kafka.end(Partition("d.control", 0))
     with pytest.raises(SettingsError, match="topic_by = 'key'"):
         subscriber_of(world, id="t")
@@ -731,11 +731,11 @@ def test_no_topic_that_fits_can_be_parked_on() -> None:
         subscriber_of(world).run(print, park="d.parked.x")
 
 
-# --- other faces ------------------------------------------------------------------------------------------------------
+# --- other APIs -------------------------------------------------------------------------------------------------------
 
 
 def test_topics_join_while_a_handler_is_retried() -> None:
-    """Nothing is delivered meanwhile; what comes then is of the new topic too."""
+    """Nothing is delivered during the retries. The events afterwards include the new topic."""
     world = begun()
     subscriber = subscriber_of(world)
     got: list[str] = []
@@ -778,7 +778,7 @@ def test_an_async_subscriber_has_a_pattern_too() -> None:
 
 
 def test_batches_are_asked_for_until_a_cut_names_all_topics() -> None:
-    """The job makes a key cut at once only where its last one is old, and retention may be shorter than that."""
+    """The job writes a key cut immediately only if its last one is old, and retention may be shorter than that."""
     world, cuts = World(), Partition("d.cuts", 0)
     world.publish("a")
     world.tick(0)

@@ -1,4 +1,4 @@
-"""How many events a promise covers goes by the application's pace, and not by the broker's. All time is simulated."""
+"""The size of a reservation follows the application's speed, not the broker's. All time is simulated."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -14,7 +14,7 @@ EVENTS, EACH_S = 2_000, 0.001
 
 
 class Distant(SimTransport):
-    """Each write, and each question for ends, takes so long."""
+    """Adds a fixed latency to each write and each request for end offsets."""
 
     def __init__(self, world: World, trip_s: float) -> None:
         super().__init__(world.kafka, world.rng, world.tick, most=EVENTS, fair=True)
@@ -34,8 +34,9 @@ class Distant(SimTransport):
 @pytest.mark.parametrize("save_interval_s", [0.1, 1])
 @pytest.mark.parametrize("trip_s", [0.001, 0.06, 0.3])
 def test_a_distant_broker_takes_no_more_trips_than_a_near_one(trip_s: float, save_interval_s: float) -> None:
-    """A hundred events are taken in a tenth of a second: twenty promises, as many again where a save has promised a
-    part, and some to come to that pace. One for each event would be 2,000.
+    """The application takes 100 events per 0.1 s, which needs 20 reservations instead of 2,000.
+
+    Allow as many again for partial reservations made by saves, and a few to reach that size.
     """
     world = World()
     transport = Distant(world, trip_s)

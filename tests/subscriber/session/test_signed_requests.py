@@ -1,4 +1,4 @@
-"""A domain that takes signed requests alone, as its subscribers see it."""
+"""A domain that accepts only signed requests, as its subscribers see it."""
 
 import pytest
 from sim.recovery import recover
@@ -25,7 +25,7 @@ def signed_world() -> World:
 
 @pytest.mark.parametrize("key", [KEY, OWN, PAIR.line, f"{PAIR.line}\n# as in its file\n"])
 def test_who_has_a_key_lives_as_ever(key: str) -> None:
-    """Subscribes, renews, changes, is taken over, ends."""
+    """The subscriber subscribes, renews, changes topics, is taken over and unsubscribes."""
     world = signed_world()
     first = world.subscriber("a", control_key=key, lease_s=60)
     world.publish("a")
@@ -66,7 +66,7 @@ def test_another_tenant_cannot_end_it() -> None:
 
 
 def another_tenant_holds(world: World, *topics: str) -> str:
-    """Under its own id and key, and the nonce of id s, which stands on grants for all to read; returns that."""
+    """Subscribe another tenant with its own id and key but the public nonce of id s. Returns that nonce."""
     (nonce,) = {answer.nonce for answer in world.sequencer.answers if answer.id == "s"}
     another_tenant_asks(world, Subscribe(id="t", generation=1, nonce=nonce, topics=topics, lease_s=0, stamps_ends={}))
     return nonce
@@ -121,7 +121,7 @@ def test_no_key_is_shown() -> None:
 
 
 def test_whose_key_is_taken_back_is_told_why_its_lease_is_not_renewed(caplog: pytest.LogCaptureFixture) -> None:
-    """The sequencer runs and answers, and poll() is called all the time."""
+    """The sequencer is running and responding, and poll() is called continuously."""
     world = signed_world()
     one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
     world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
@@ -143,7 +143,7 @@ def test_a_renewal_that_another_has_forged_frightens_nobody(caplog: pytest.LogCa
 
 
 def test_a_recovery_does_not_grant_what_was_refused_before_its_key_was_known() -> None:
-    """The tenant tries before the job has its line, and once more behind that."""
+    """The tenant tries once before the job has its key, and once after."""
     world = World()
     world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
     with pytest.raises(Rejected):
@@ -153,4 +153,4 @@ def test_a_recovery_does_not_grant_what_was_refused_before_its_key_was_known() -
     for _ in range(3):
         world.publish("a")
         take(one, 1)
-    assert recover(world.sequencer, 1)  # it compares what is recovered with what was lost
+    assert recover(world.sequencer, 1)  # this compares the recovered state with the lost state

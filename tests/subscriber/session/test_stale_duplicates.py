@@ -1,4 +1,4 @@
-"""Answers that a replaced job has written once more, behind later ones."""
+"""Stale duplicates of responses, which a replaced job writes after newer ones."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,7 +17,7 @@ GRANTS = Partition("d.grants", 0)
 
 
 class Sleeping(SimTransport):
-    """Behind its next request the process sleeps while `meanwhile` runs."""
+    """Suspends the process after its next request while `meanwhile` runs."""
 
     meanwhile: Callable[[], None] | None = None
 
@@ -34,7 +34,7 @@ def sleeping(world: World, most: int = 1) -> Sleeping:
 
 
 def left_late(world: World, record: Record, others: int = 0) -> None:
-    """Of this answer only a copy is left, behind those to so many others."""
+    """Leave only a duplicate of this response, after the responses to a given number of other ids."""
     for number in range(others):
         world.subscriber("c", id=f"other{number}", lease_s=0).close()
     world.kafka.append(GRANTS, key=record.key, value=record.value)
@@ -42,7 +42,7 @@ def left_late(world: World, record: Record, others: int = 0) -> None:
 
 
 def lose(world: World, topic: str) -> Record:
-    """An event is gone before it is stamped; the answer that tells of it."""
+    """Delete an event before it is stamped, and return the response that reports the loss."""
     world.sequencer.minds_losses = world.sequencer.records_losses = True
     at = Partition(topic, 0)
     world.kafka.trim(at, world.kafka.append(at, value=b"gone") + 1)
@@ -175,7 +175,7 @@ def test_who_is_held_by_a_gap_says_that_it_waits_for_grants(who: str, caplog: py
 
 
 def test_a_copy_of_a_change_that_comes_when_the_gap_is_closed_is_refused() -> None:
-    """An older copy had taken its place, so that the log had nothing of it for a while."""
+    """An older duplicate had replaced the change, so it was missing from the log for a while."""
     world = World()
     one = world.subscriber("a", lease_s=600)
     older = world.kafka.logs[GRANTS][-1]
@@ -191,7 +191,7 @@ def test_a_copy_of_a_change_that_comes_when_the_gap_is_closed_is_refused() -> No
 
 
 def test_a_late_copy_during_a_start_does_not_hide_how_far_answers_go() -> None:
-    """Nothing is compacted, and nobody sleeps."""
+    """This case involves no compaction and no suspended process."""
     world, found = World(), list[str]()
     world.subscriber("c", id="former").close()
     former, transport = world.kafka.logs[GRANTS][-1], sleeping(world, most=100)
@@ -229,7 +229,7 @@ def test_a_late_loss_is_told_where_its_gap_was_closed_before_there_was_a_machine
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 def test_a_start_does_not_end_within_a_gap(is_compacted: bool) -> None:
-    """No copy, and nobody sleeps: another one is answered just behind this one."""
+    """There is no duplicate or suspension: another id simply gets a response right after this one."""
     world = World()
     for _ in range(2):
         world.subscriber("a", lease_s=0).close()
@@ -242,7 +242,7 @@ def test_a_start_does_not_end_within_a_gap(is_compacted: bool) -> None:
 
 
 def test_a_rejection_does_not_hide_the_late_copy_of_a_grant_that_nobody_could_save() -> None:
-    """Anybody who writes to control can be refused in the id's name, as is a process that lost a race for it."""
+    """Anyone who can write to the control topic can cause a rejection for the id, as can a process that lost a race."""
     world, found = World(), list[str]()
     transport = sleeping(world)
 

@@ -1,4 +1,4 @@
-"""Stamps that Kafka has no longer: stop, or go on behind one notice for all that has no order any more."""
+"""Deleted stamps: the subscriber stops, or continues after one notice for all events that cannot be ordered."""
 
 import json
 import sqlite3
@@ -21,14 +21,14 @@ from totalorder.subscriber import Changed, Event, Lost, PassedOver, SqlitePositi
 
 
 def publish(world: World, topics: str) -> None:
-    """A batch for each event; its value is its topic and its number among all."""
+    """Publish each event in its own batch. Its value is its topic and its overall number."""
     for topic in topics:
         world.publish(topic)
         world.tick(0)
 
 
 def expire(world: World) -> None:
-    """All stamps so far."""
+    """Delete all stamps so far."""
     for number in range(world.kafka.topics["d.stamps"]):
         at = Partition("d.stamps", number)
         world.kafka.trim(at, world.kafka.end(at))
@@ -44,7 +44,7 @@ def rest(subscriber: Subscriber[Any], *, acks: bool = True) -> list[Any]:
 
 
 def told(events: list[Event | Lost]) -> list[Any]:
-    """Values, and of a notice its topics."""
+    """Return the values of events and the topics of notices."""
     return [
         (one.passed_over and one.passed_over.topics) if isinstance(one, Lost) else (one.value or b"").decode()
         for one in events
@@ -52,7 +52,10 @@ def told(events: list[Event | Lost]) -> list[Any]:
 
 
 def away(**domain: object) -> World:
-    """A subscriber of a and b has had a1; stamps of a2, b3, c4 and a5 are gone, those of b6 and a7 are there."""
+    """Set up a subscriber of a and b that has received a1.
+
+    The stamps of a2, b3, c4 and a5 are deleted, and those of b6 and a7 remain.
+    """
     world = World(**domain)
     with world.subscriber("ab") as subscriber:
         publish(world, "a")
@@ -411,7 +414,7 @@ def test_counts_do_not_go_back() -> None:
 
 
 def test_no_stall_is_told_of_a_grant_that_nobody_has_asked_for() -> None:
-    """While run() waits between two attempts."""
+    """The gap is found while run() waits between two attempts."""
     world, stalls = World(), list[Stalled]()
     subscriber = world.subscriber("ab", on_lost="skip", on_stalled=stalls.append)
     outrun(world)

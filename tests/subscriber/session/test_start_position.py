@@ -1,4 +1,4 @@
-"""Where a Subscriber begins: at a place in the order, also long before it was subscribed."""
+"""A Subscriber can start at any point in the order, even long before it subscribed."""
 
 import logging
 from datetime import UTC, datetime
@@ -17,7 +17,7 @@ from totalorder.subscriber import Event, Lost, Position, Reader, Subscriber
 
 
 def history(rounds: int = 10, **domain: object) -> World:
-    """Events of a, b and c, a batch for each two rounds; another subscriber had them all."""
+    """Publish events of a, b and c, with a batch every two rounds. Another subscriber has received them all."""
     world = World(**domain)
     other = world.subscriber("abc", id="other")
     for each in range(rounds):
@@ -43,7 +43,7 @@ def said(events: list[Any]) -> list[tuple[Any, ...]]:
 
 
 def taken(subscriber: Subscriber[Any]) -> list[Any]:
-    """All that comes, acknowledged."""
+    """Take and acknowledge all available events."""
     events = []
     while (event := subscriber.poll(30)) is not None:
         subscriber.ack(event)
@@ -93,13 +93,13 @@ def test_earliest_and_a_time_and_now() -> None:
 
 @pytest.mark.parametrize("count", [0, 1, 5, 14, 16, 18])
 def test_it_is_killed_and_goes_on_with_the_rest_by_what_it_saved(count: int) -> None:
-    """Within the history, at its end and behind it."""
+    """It is killed within the history, at its end, and after it."""
     world = history()
     known = everything(world)
     first = world.subscriber("ab", start=known[8].position)
     for topic in "abab":
         world.publish(topic)
-    got = take(first, count)  # and killed
+    got = take(first, count)  # then it is killed
     second = world.subscriber("ab")
     rest = taken(second)
     assert said(got + rest) == said([event for event in everything(world, "ab") if event.g > known[8].g])
@@ -134,7 +134,7 @@ def test_an_application_that_stores_positions_begins_where_its_data_are_whatever
     known = everything(world)
     first = world.subscriber("ab", start=known[2].position)
     got = take(first, 6)
-    stored = got[3].position  # its database was restored to this
+    stored = got[3].position  # its database was restored to this position
     second = world.subscriber("abc", start=Position.parse(str(stored)))
     rest = taken(second)
     assert said(rest) == said([event for event in known if event.g > stored.g])
@@ -205,7 +205,7 @@ def test_places_that_cannot_be_are_refused_and_nothing_is_asked() -> None:
 
 @pytest.mark.parametrize("is_time", [False, True])
 def test_a_place_that_is_the_present_has_no_history(is_time: bool) -> None:
-    """A time that the job's clock has not reached yet, where that is behind, is the present too."""
+    """A time that a lagging job clock has not reached yet also counts as now."""
     world = history()
     log = everything(world)[0].position.log
     place: Any = datetime.fromtimestamp(world.sequencer.time_ms / 1000 + 60, UTC)
@@ -259,7 +259,7 @@ def test_keys_name_topics_and_old_and_new_events_of_one_partition_are_told_apart
 
 
 class SlowLine(SimTransport):
-    """Each second poll brings nothing."""
+    """Returns nothing on every second poll."""
 
     _polls = 0
 
@@ -272,7 +272,7 @@ class SlowLine(SimTransport):
 
 
 def test_a_long_history_over_a_slow_line_is_begun(caplog: pytest.LogCaptureFixture) -> None:
-    """What comes at all is not waited for in vain, however often nothing does; and it is said, but not as a stall."""
+    """Any progress prevents a timeout, however many polls are empty. The wait is logged, but not as a stall."""
     caplog.set_level(logging.INFO)
     world = World(stamps_partitions=1)
     for _ in range(100):
@@ -287,7 +287,7 @@ def test_a_long_history_over_a_slow_line_is_begun(caplog: pytest.LogCaptureFixtu
 
 @pytest.mark.parametrize("most", [1, 2, 50])
 def test_old_batches_that_a_replaced_job_wrote_once_more_are_no_loss(most: int) -> None:
-    """They mislead the search; what came with the record behind the gap is read once more, and not now."""
+    """They mislead the search. Records fetched with the one after the gap are dropped and read again later."""
     world = World(stamps_partitions=1)
     stamps = Partition("d.stamps", 0)
     for _ in range(60):
@@ -309,7 +309,7 @@ def test_old_batches_that_a_replaced_job_wrote_once_more_are_no_loss(most: int) 
 def test_stamps_of_the_grant_that_come_behind_it_where_all_others_expired_are_the_beginning(
     is_killed_at_once: bool,
 ) -> None:
-    """What begins so goes on, and leaves a position that a later process can read."""
+    """A subscriber that starts this way continues, and saves a position that a later process can read."""
     world = World(stamps_partitions=2)
     for topic in "abc":
         world.publish(topic)

@@ -1,4 +1,4 @@
-"""Processes of one id that overlap: what one does while another is stalled at a call to Kafka."""
+"""Overlapping processes of one id: what one does while another is stalled in a Kafka call."""
 
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -15,7 +15,7 @@ from totalorder.subscriber import Event, Subscriber
 
 
 class Stalling(SimTransport):
-    """Before its first record to `topic`, the process stalls while `meanwhile` runs."""
+    """Stalls the process before its first record to `topic` while `meanwhile` runs."""
 
     def __init__(self, world: World, topic: str, meanwhile: Callable[[], None], *, after: bool = False) -> None:
         super().__init__(world.kafka, world.rng, world.tick)
@@ -44,7 +44,7 @@ def told(events: list[Event]) -> list[tuple[str, str | None]]:
 
 
 def everything(subscriber: Subscriber) -> list[tuple[str, str | None]]:
-    """All that comes, acknowledged."""
+    """Take and acknowledge all available events."""
     events = []
     while (event := subscriber.poll(20)) is not None:
         subscriber.ack(event)
@@ -57,7 +57,7 @@ def last_answer(world: World) -> object:
     return [answer for answer in answers if answer.id == "s"][-1]
 
 
-# --- twice without a flag ---------------------------------------------------------------------------------------------
+# --- no untagged redelivery -------------------------------------------------------------------------------------------
 
 
 def test_who_was_granted_and_stalls_before_it_saves_stops_when_another_has_begun() -> None:
@@ -94,7 +94,7 @@ def test_who_was_granted_and_stalls_while_a_later_process_lives_and_ends_is_told
     world = World()
 
     def another_lives_and_ends() -> None:
-        world.tick(0)  # the first one is granted
+        world.tick(0)  # the first process gets its grant
         publish(world, 2)
         with world.subscriber("a") as later:
             assert everything(later) == [("a1", None), ("a2", None)]
@@ -104,7 +104,7 @@ def test_who_was_granted_and_stalls_while_a_later_process_lives_and_ends_is_told
 
 
 def test_a_promise_that_nobody_saw_is_not_used() -> None:
-    """The process stalls before it puts its promise on the log; who takes over meanwhile cannot know of it."""
+    """The process stalls before writing its reservation, so one that takes over meanwhile cannot see it."""
     world = World()
     found = []
 
@@ -122,7 +122,7 @@ def test_a_promise_that_nobody_saw_is_not_used() -> None:
 
 
 def test_a_promise_holds_for_all_who_follow() -> None:
-    """The second process dies before it hands anything out: what the first one handed out is flagged by the third."""
+    """The second process dies before delivering anything. The third tags the events that the first delivered."""
     world = World()
     first = world.subscriber("a")
     publish(world, 3)
@@ -133,7 +133,7 @@ def test_a_promise_holds_for_all_who_follow() -> None:
 
 
 def test_every_promise_is_believed() -> None:
-    """Also of one that was replaced and does not know: it saves what it acknowledged, and promises what is next."""
+    """This includes a process that has not noticed the takeover, and still saves and reserves events."""
     world = World()
     first = world.subscriber("a")
     publish(world, 3)
@@ -146,7 +146,7 @@ def test_every_promise_is_believed() -> None:
 
 
 def test_a_promise_covers_what_the_application_takes_in_a_tenth_of_a_second() -> None:
-    """Whatever else is ready: what it covers is flagged after a crash."""
+    """The number of ready events must not matter, because every reserved event is tagged after a crash."""
     world = World()
     transport = world.transport()
     first = world.subscriber("a", transport=transport, save_interval_s=1_000)
@@ -162,7 +162,7 @@ def test_a_promise_covers_what_the_application_takes_in_a_tenth_of_a_second() ->
 
 
 def test_an_application_that_waits_for_events_gets_a_batch_by_one_promise() -> None:
-    """However batches differ: only what the application itself takes its time for counts."""
+    """Batch sizes may vary: only the application's own processing time counts."""
     world = World()
     transport = world.transport()
     subscriber = world.subscriber("a", transport=transport, save_interval_s=1_000)
@@ -207,7 +207,7 @@ def test_a_save_keeps_the_promise_of_what_is_not_acknowledged() -> None:
 
 
 def test_after_a_close_only_what_was_handed_out_is_flagged() -> None:
-    """At one moment of the clock each promise covers twice as many as the one before: 1, 2, 4."""
+    """While the clock is frozen, each reservation covers twice as many events as the last: 1, 2, 4."""
     world = World()
     with world.subscriber("a", save_interval_s=1_000) as first:
         publish(world, 7)
@@ -219,7 +219,7 @@ def test_after_a_close_only_what_was_handed_out_is_flagged() -> None:
 
 
 def test_one_that_was_replaced_saves_nothing_when_it_is_closed() -> None:
-    """What it promised last is more than it has handed out, and another's to say now."""
+    """Its last reservation exceeds its deliveries, but only the new owner may change that now."""
     world = World()
     transport = world.transport()
     first = world.subscriber("a", transport=transport, save_interval_s=1_000)
@@ -329,7 +329,7 @@ def test_a_restart_that_timed_out_leaves_the_subscription_as_it_was() -> None:
 
 
 class Failing(Stalling):
-    """Its request number `at` ends in `error`, after it was written or without."""
+    """Fails request number `at` with `error`, either after writing it or without writing it."""
 
     def __init__(
         self,
@@ -366,7 +366,7 @@ def test_a_request_whose_sending_ended_in_an_error_is_taken_back(error: type[Bas
 
 @pytest.mark.parametrize("written", [True, False])
 def test_what_is_taken_back_is_never_the_subscription_of_somebody_else(written: bool) -> None:
-    """Another process got the generation that was asked for; the next request fails."""
+    """Another process got the requested generation, and the next request fails."""
     world = World()
     others = []
 
@@ -385,7 +385,7 @@ def test_what_is_taken_back_is_never_the_subscription_of_somebody_else(written: 
 
 
 def test_who_lost_the_race_for_a_new_id_unawares_takes_nothing_from_the_winner() -> None:
-    """Both ask for the first generation while the job is away, and the second one gives up."""
+    """Both request the first generation while the job is down, and the second one gives up."""
     world = World()
 
     def another_gives_up() -> None:
@@ -400,7 +400,7 @@ def test_who_lost_the_race_for_a_new_id_unawares_takes_nothing_from_the_winner()
 
 
 def test_a_change_that_a_lapse_overtakes_takes_nothing_back() -> None:
-    """The end of the lease is read when `subscribe` is called, and reached before it is answered."""
+    """The lease expiry is read when `subscribe` is called, and takes effect before the response arrives."""
     world = World()
     transport = world.transport()
     first = world.subscriber("a", lease_s=15, transport=transport)
@@ -472,7 +472,7 @@ def test_what_nobody_could_save_is_owed_though_its_lease_ran_out() -> None:
 
 
 def test_the_last_answer_before_a_process_begins_counts_whosever_it_is() -> None:
-    """Stamps say up to which answer they are complete, and that one is read before there is a machine to hear it."""
+    """Stamps name the last response that they depend on, and that one is read before the machine exists."""
     world = World()
 
     def another_asks() -> None:
@@ -485,7 +485,7 @@ def test_the_last_answer_before_a_process_begins_counts_whosever_it_is() -> None
     assert everything(subscriber) == [("a1", None), ("a2", None)]
 
 
-# --- answers that compaction took -------------------------------------------------------------------------------------
+# --- responses removed by compaction ----------------------------------------------------------------------------------
 
 
 def compacted(world: World) -> None:
@@ -523,7 +523,7 @@ def test_a_grant_of_which_only_another_processs_is_left_is_none() -> None:
 
 
 def test_an_old_grant_that_came_late_and_is_the_last_one_left_hides_no_newer_one() -> None:
-    """As of a process of the job that was replaced: compaction keeps what came last, and drops the newer grant."""
+    """A replaced job wrote the duplicate. Compaction keeps the last record and drops the newer grant."""
     world = World()
     world.subscriber("a")
     old = world.kafka.logs[Partition("d.grants", 0)][-1]
@@ -541,7 +541,7 @@ def test_an_old_grant_that_came_late_and_is_the_last_one_left_hides_no_newer_one
 
 
 def test_an_old_grant_that_is_repeated_is_not_the_last_one() -> None:
-    """As by a process of the job that was replaced."""
+    """A replaced job writes such duplicates."""
     world = World()
     first = world.subscriber("a")
     old = world.kafka.logs[Partition("d.grants", 0)][-1]
@@ -556,7 +556,7 @@ def test_an_old_grant_that_is_repeated_is_not_the_last_one() -> None:
 
 @pytest.mark.parametrize("reason", ["expired", "unsubscribed"])
 def test_one_that_was_replaced_is_told_by_the_end_of_what_replaced_it(reason: str) -> None:
-    """Nothing else is left of that: the two have handed the same events out, and only one of them flagged."""
+    """Nothing else is left of the other process. Both delivered the same events, and only one tagged them."""
     world = World()
     first = world.subscriber("a", lease_s=15)
     publish(world, 2)
@@ -578,8 +578,9 @@ def test_one_that_was_replaced_is_told_by_the_end_of_what_replaced_it(reason: st
 
 
 def test_one_that_was_replaced_is_told_by_a_renewal_where_only_its_own_grant_is_left() -> None:
-    """It slept for longer than grants are kept from compaction, and a replaced job had written its grant once more,
-    behind the newer one: so that is the last one of the id.
+    """The process was suspended for longer than the compaction lag.
+
+    A replaced job wrote its grant again after the newer one, so that duplicate is the id's last record.
     """
     world = World()
     first = world.subscriber("a", lease_s=15)
@@ -597,8 +598,10 @@ def test_one_that_was_replaced_is_told_by_a_renewal_where_only_its_own_grant_is_
 
 
 def asleep(world: World, *, suspended: bool = False) -> Subscriber:
-    """A process that slept for longer than grants are kept whole, and does not know that another one has taken
-    all: that had no lease to renew, and a replaced job had written the sleeper's grant once more, behind the newer one.
+    """Return a process that was suspended for longer than the compaction lag and missed a takeover.
+
+    The other process received all events and had no lease to renew. A replaced job wrote the suspended process's grant
+    again, after the newer one.
     """
     first = world.subscriber("a", lease_s=0)
     old = world.kafka.logs[Partition("d.grants", 0)][-1]
@@ -634,8 +637,9 @@ def test_one_that_was_replaced_in_its_sleep_is_told_by_what_the_other_saved(doin
 
 @pytest.mark.parametrize("seed", range(40))
 def test_who_meets_its_own_grant_only_as_a_late_copy_has_all_in_order(seed: int) -> None:
-    """It sleeps behind its request for a and b. Answers that come first say nothing of the change, and by them alone a3
-    would be ready without b2.
+    """The process is suspended after requesting a and b.
+
+    The responses that it reads first omit the change, and would make a3 ready without b2.
     """
     world, grants = World(), Partition("d.grants", 0)
     world.rng.seed(seed)
@@ -659,7 +663,7 @@ def test_who_meets_its_own_grant_only_as_a_late_copy_has_all_in_order(seed: int)
 
 
 def test_who_is_told_only_that_it_repeats_itself_asks_for_the_next_generation() -> None:
-    """A late copy of a former grant has replaced its own. It asks once more, and nobody else asks anything."""
+    """A stale duplicate of an earlier grant replaced its own. It sends one more request, and no other process does."""
     world, grants = World(), Partition("d.grants", 0)
     world.subscriber("a", lease_s=0).close()
     former = world.kafka.logs[grants][-1]
@@ -683,7 +687,7 @@ def test_a_key_that_somebody_else_wrote_is_no_generation() -> None:
         world.kafka.append(saved, key=b"s/" + odd, value=b"{}")
     transport = first._session._transport
     assert isinstance(transport, SimTransport)
-    transport.most, transport.fair = 50, True  # all come at once
+    transport.most, transport.fair = 50, True  # all records arrive together
     with pytest.raises(Fenced, match="generation 2"):
         first.poll(60)
 
@@ -695,7 +699,7 @@ def test_a_machine_that_was_suspended_slept() -> None:
 
 
 def test_who_slept_reads_positions_as_long_as_it_takes_before_it_hands_anything_out() -> None:
-    """Kafka is slow: what it sends in the time of one look is not all, and the next look goes on."""
+    """Kafka is too slow for one ownership check to read everything, so the next check continues."""
     world = World()
     first = world.subscriber("a", lease_s=0, save_interval_s=1e6)
     publish(world, 1)
@@ -716,7 +720,7 @@ def test_who_slept_reads_positions_as_long_as_it_takes_before_it_hands_anything_
 
 
 def test_who_waits_for_events_did_not_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else each event of a quiet topic would cost a look at all positions."""
+    """Otherwise each event of a quiet topic would cause a read of all positions."""
     world = World()
     first = world.subscriber("a", lease_s=0)
     for _ in range(30):
@@ -739,13 +743,13 @@ def test_renewals_of_former_processes_fence_nobody() -> None:
     renewed = next(record for record in world.kafka.logs[grants] if (record.key or b"").startswith(b"renew/"))
     publish(world, 1)
     second = world.subscriber("a", lease_s=15)
-    world.kafka.append(grants, key=renewed.key, value=renewed.value)  # of a job that was replaced, late
+    world.kafka.append(grants, key=renewed.key, value=renewed.value)  # a stale duplicate from a replaced job
     assert [value for value, _ in everything(second)] == ["a1", "a2"]
     assert second.metrics().generation == 2
 
 
 class AtEnds(SimTransport):
-    """Reads record by record. When the end of a topic was asked for, it stalls while `meanwhile` runs, once."""
+    """Returns one record at a time, and stalls once after an end offset request while `meanwhile` runs."""
 
     def __init__(self, world: World, topic: str, meanwhile: Callable[[], None]) -> None:
         super().__init__(world.kafka, world.rng, world.tick, most=1, fair=True)
@@ -759,7 +763,7 @@ class AtEnds(SimTransport):
 
 
 def test_a_position_that_is_saved_and_compacted_while_positions_are_read_is_found() -> None:
-    """Before the end as it was, there are other ids' alone by then; what took the place of ours lies behind it."""
+    """Only other ids' records remain before the fetched end offset. Our newer position lies after it."""
     world = World()
     first = world.subscriber("a")
     publish(world, 4)
@@ -781,7 +785,7 @@ def test_a_position_that_is_saved_and_compacted_while_positions_are_read_is_foun
 
 
 def test_a_grant_that_is_compacted_while_grants_are_read_still_tells_that_another_has_begun() -> None:
-    """Where it was there is a record of somebody else's; the newer grant lies behind the end as it was."""
+    """Another id's record is in its place, and the newer grant lies after the fetched end offset."""
     world = World()
     found: list[list[tuple[str, str | None]]] = []
 
@@ -789,7 +793,7 @@ def test_a_grant_that_is_compacted_while_grants_are_read_still_tells_that_anothe
         began = world.now
         found.append(everything(world.subscriber("a")))
         compacted(world)
-        world.now = began  # else it would have taken too long, and nothing is handed out then
+        world.now = began  # otherwise the check would time out and nothing would be delivered
 
     transport = AtEnds(world, "d.grants", a_third_begins)
     a_third, transport.meanwhile = transport.meanwhile, []
@@ -826,7 +830,7 @@ def test_while_no_broker_says_where_grants_end_nothing_is_handed_out_and_nobody_
     assert told(take(first, 1)) == [("a1", None)]
 
 
-# --- stamps that are written once more --------------------------------------------------------------------------------
+# --- duplicate stamps -------------------------------------------------------------------------------------------------
 
 
 def test_an_old_batch_that_is_repeated_behind_the_noted_ends_is_passed_over() -> None:
