@@ -43,7 +43,7 @@ class ReadyQueue:
 
     @property
     def skips_lost(self) -> bool:
-        """Whether losses are delivered as notices. With `min_subscriptions = 2` they have no fixed place and are not."""
+        """Whether losses are delivered as notices. That needs `min_subscriptions = 1`, which fixes their place."""
         return self._skips_lost and self.origin is not None
 
     def check_next(self) -> None:

@@ -47,8 +47,8 @@ def test_positions_of_one_order_compare_by_g() -> None:
 @pytest.mark.parametrize(
     ("other", "why"),
     [
-        (Position("store", LOG, 1), "is one of domain 'store', and not of 'shop'"),
-        (Position("shop", "other", 1), "is of another incarnation of domain 'shop'"),
+        (Position("store", LOG, 1), "is from domain 'store', not 'shop'"),
+        (Position("shop", "other", 1), "belongs to another incarnation of domain 'shop'"),
     ],
 )
 def test_positions_of_two_orders_do_not_compare(other: Position, why: str) -> None:
@@ -83,5 +83,5 @@ def test_where_subscribers_do_not_follow_one_order_there_is_no_position() -> Non
     world.publish("a")
     (event,) = take(subscriber, 1)
     for wanted in (event, subscriber):
-        with pytest.raises(Error, match="min_subscriptions = 2 has no positions"):
+        with pytest.raises(Error, match="Positions are not available with min_subscriptions = 2"):
             wanted.position  # noqa: B018

@@ -138,7 +138,7 @@ def test_nothing_is_asked_of_kafka_before_it_starts() -> None:
             await gate.reached()
             assert not starting.done()
         assert await starting is subscriber
-        with pytest.raises(Error, match="started already"):
+        with pytest.raises(Error, match="already started"):
             await subscriber.start()
         await subscriber.close()
         await subscriber.close()
@@ -233,7 +233,7 @@ def test_one_task_takes_events_and_another_one_acknowledges() -> None:
             with gate.shut():
                 waiting = asyncio.ensure_future(subscriber.poll(1e9))
                 await gate.reached()
-                with pytest.raises(Error, match="two tasks wait for events"):
+                with pytest.raises(Error, match="two tasks are waiting for events"):
                     await subscriber.poll(0)
                 acknowledging = asyncio.ensure_future(subscriber.ack(batch))
             await acknowledging
@@ -384,7 +384,7 @@ def test_errors_are_those_of_a_subscriber() -> None:
         with pytest.raises(SettingsError, match="start = 'tomorrow' is unknown"):
             await world.async_subscriber("abc", start="tomorrow").start()
         async with world.async_subscriber("abc") as subscriber:
-            with pytest.raises(Error, match="takes an event or a batch"):
+            with pytest.raises(Error, match="needs an event or batch"):
                 await subscriber.ack("event")  # type: ignore[arg-type]
             with pytest.raises(SettingsError, match="timeout_s = 'soon'"):
                 await subscriber.poll("soon")  # type: ignore[arg-type]
@@ -574,7 +574,7 @@ async def _first(subscriber: Any, count: int) -> Any:
 
 
 def test_positions_in_a_database_are_for_threads() -> None:
-    with pytest.raises(SettingsError, match="another thread's"):
+    with pytest.raises(SettingsError, match="belong to another thread"):
         World().async_subscriber("a", positions=object())
 
 

@@ -132,7 +132,7 @@ def test_a_crash_before_it_is_acknowledged_parks_it_again_under_the_same_key() -
 def test_without_a_place_to_park_nothing_begins(face: Face) -> None:
     world = world_to_park(3)
     for park, said in (
-        ("nowhere", "there is no Kafka topic 'nowhere'.*totalorder parked create nowhere"),
+        ("nowhere", "Dead-letter topic does not exist: 'nowhere'.*totalorder parked create nowhere"),
         ("a", "which the subscriber reads"),
         ("d.control", "or the domain writes"),
         ("", "park is ''"),
@@ -182,7 +182,7 @@ def test_who_may_not_see_whether_it_expires_is_told_once(face: Face, caplog: pyt
     assert len(parked(world)) == 1
     said = [line for line in by_us(caplog) if "ACLs" in line]
     assert said == [
-        "ACLs hide the settings of Kafka topic 's.parked': if it is not compacted, what is parked there expires"
+        "ACLs hide the settings of Kafka topic 's.parked': if it is not compacted, parked events will expire"
     ]
 
 
@@ -195,7 +195,7 @@ def test_a_notice_of_loss_is_not_parked(face: Face) -> None:
         if isinstance(event, Lost):
             raise ValueError("lost")
 
-    with pytest.raises(HandlerFailed, match="what is lost of b"):
+    with pytest.raises(HandlerFailed, match="the loss notice for b"):
         face.run(world, handle, settings={"on_lost": "skip"}, park=PARKING)
 
 
@@ -262,20 +262,20 @@ def with_head(**changes: Any) -> Record:
         (good()._replace(headers=((KEY_HEADER, b"k"), (HEADER, b'"' + b"x" * 2_000_000))), "may have 1048576"),
         (good()._replace(headers=((KEY_HEADER, b"k"), (HEADER, b"[1]"))), "not of version 1"),
         (with_head(v=2), "not of version 1"),
-        (good()._replace(key=b"s/b/i/0/5"), "its key is another event's"),
-        (good()._replace(key=None), "its key is another event's"),
+        (good()._replace(key=b"s/b/i/0/5"), "its key does not match the event"),
+        (good()._replace(key=None), "its key does not match the event"),
         (with_head(offset=-4), "-4 is not an integer"),
         (with_head(g=1.5), "1.5 is not an integer"),
-        (with_head(timestamp_ms=1.5), "1.5 is no time"),
+        (with_head(timestamp_ms=1.5), "1.5 is not a timestamp"),
         (with_head(topic=7), "7 is not text"),
-        (with_head(error="absent"), "says nothing of 'error'"),
-        (with_head(null_value=True), "null which is not empty"),
-        (with_head(null_value=1), "does not say what was null"),
-        (with_head(null_headers=[1]), "null which is not empty"),
-        (with_head(null_headers=[2]), "null which is not empty"),
-        (with_head(null_headers=[-1]), "null which is not empty"),
-        (with_head(null_headers=["0"]), "does not say what was null"),
-        (with_head(null_headers=0), "does not say what was null"),
+        (with_head(error="absent"), "lacks the field 'error'"),
+        (with_head(null_value=True), "marks a non-empty field as null"),
+        (with_head(null_value=1), "has no valid null_value and null_headers"),
+        (with_head(null_headers=[1]), "marks a non-empty field as null"),
+        (with_head(null_headers=[2]), "marks a non-empty field as null"),
+        (with_head(null_headers=[-1]), "marks a non-empty field as null"),
+        (with_head(null_headers=["0"]), "has no valid null_value and null_headers"),
+        (with_head(null_headers=0), "has no valid null_value and null_headers"),
     ],
 )
 def test_what_is_none_of_ours_is_told_with_the_reason(record: Record, said: str) -> None:

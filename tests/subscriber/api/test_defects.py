@@ -30,9 +30,9 @@ TAKES: dict[str, Take] = {
 }
 SAID = (
     "an invariant of totalorder does not hold: d.stamps[",
-    "] has delivered more rows than waited (totalorder.subscriber.delivery.stamps, line ",
-    "This is a defect of totalorder, and none of your application. Nothing more is delivered, and no position is ",
-    "Make a new Subscriber: it goes on after what was saved. Report this message, the traceback of its cause",
+    "] delivered more rows than it released (totalorder.subscriber.delivery.stamps, line ",
+    "This is a defect of totalorder, and none of your application. No more events are delivered and no position is ",
+    "Create a new Subscriber: it resumes from the saved position. Report this message, the traceback of its cause",
 )
 
 
@@ -180,8 +180,8 @@ def lose_count(monkeypatch: pytest.MonkeyPatch) -> None:
 
 READ = (
     "an invariant of totalorder does not hold: stamps partition ",
-    " has given more rows than it held (totalorder.subscriber.reading.stamps, line ",
-    "Make a new Reader: it begins behind the last position that you have",
+    " released more rows than it held (totalorder.subscriber.reading.stamps, line ",
+    "Create a new Reader: start it from the last position that you stored",
 )
 
 
@@ -252,7 +252,7 @@ def test_what_a_library_or_an_application_asserts_passes_as_it_is() -> None:
         subscriber.poll(20)
     assert failed.value is theirs
     assert theirs.__cause__ is None
-    with pytest.raises(Error, match="a call was interrupted by AssertionError"):
+    with pytest.raises(Error, match="A call was interrupted by AssertionError"):
         subscriber.poll(20)
 
 

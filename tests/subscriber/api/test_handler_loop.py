@@ -193,14 +193,15 @@ def test_a_signal_says_what_is_waited_for(face: Face, caplog: pytest.LogCaptureF
         if partition.topic == "d.positions" and seen == [b"a1"]:
             seen.append(None)
             signal.raise_signal(signal.SIGTERM)
-            wait_until(lambda: "run() ends" in caplog.text, "the signal is heard")
+            wait_until(lambda: "run() will return" in caplog.text, "the signal is heard")
         return send(partition, *arguments, **settings)
 
     transport.send = slow  # type: ignore[method-assign]
     seen: list[bytes | None] = []
     face.run(world, lambda _, event: seen.append(event.value), settings={"transport": transport})
-    assert [line for line in by_us(caplog) if "run() ends" in line] == [
-        "SIGTERM: run() ends when a#1 (a[1]@0, g 2) is handled and acknowledged; a second signal ends it at once"
+    assert [line for line in by_us(caplog) if "run() will return" in line] == [
+        "SIGTERM: run() will return after a#1 (a[1]@0, g 2) is handled and acknowledged; "
+        "a second signal ends it immediately"
     ]
     assert [event.value for event in rest(world)] == [b"b2"]
 
@@ -258,7 +259,7 @@ def test_a_notice_of_loss_goes_to_the_handler(face: Face) -> None:
         if isinstance(event, Lost):
             raise ValueError("lost")
 
-    with pytest.raises(HandlerFailed, match=r"what is lost of b\[0\]@0, g 3"):
+    with pytest.raises(HandlerFailed, match=r"the loss notice for b\[0\]@0, g 3"):
         face.run(world, handle, settings={"on_lost": "skip"})
     assert seen == [Event, Lost]
 
@@ -269,7 +270,7 @@ def test_a_coroutine_that_nobody_awaits_is_not_acknowledged() -> None:
     async def handler(event: Event) -> None:
         pass
 
-    with world.subscriber("abc") as subscriber, pytest.raises(Error, match="awaits nothing"):
+    with world.subscriber("abc") as subscriber, pytest.raises(Error, match="does not await it"):
         subscriber.run(handler)
     assert len(rest(world)) == 1
 
@@ -281,7 +282,7 @@ def test_a_handler_that_holds_up_the_loop_is_told_so() -> None:
         async with world.async_subscriber("abc") as subscriber:
             await subscriber.run(lambda event: None)  # type: ignore[arg-type,return-value]
 
-    with pytest.raises(Error, match="nothing to await"):
+    with pytest.raises(Error, match="did not return an awaitable"):
         asyncio.run(main())
     assert len(rest(world)) == 1
 
@@ -313,7 +314,7 @@ def test_a_cancelled_run_leaves_the_event_at_hand() -> None:
     ("given", "said"),
     [
         ({"times": 0}, "times = 0 must be at least 1"),
-        ({"times": 1.5}, "times = 1.5 is no whole number"),
+        ({"times": 1.5}, "times = 1.5 is not an integer"),
         ({"first_s": 0}, "first_s = 0 must be more than 0"),
         ({"most_s": float("nan")}, "most_s = nan must be more than 0"),
     ],

@@ -102,7 +102,7 @@ def test_one_that_was_broken_off_says_so_and_hands_nothing_out() -> None:
         world.publish("abc"[at % 3])
     with pytest.raises(TimeIsOver), broken_off(TimeIsOver, 60):
         subscriber.poll(20)
-    with pytest.raises(Error, match="a call was interrupted by TimeIsOver"):
+    with pytest.raises(Error, match="A call was interrupted by TimeIsOver"):
         subscriber.poll(20)
     subscriber.close()
 

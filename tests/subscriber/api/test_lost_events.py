@@ -55,7 +55,7 @@ def test_lost_events_stop_a_subscriber_that_was_not_told_to_go_on() -> None:
     world, _ = backlog()
     subscriber = world.subscriber("ab")
     with pytest.raises(
-        EventsLost, match=r"a\[0\]@0 of topic 'a' is stamped \(g \d+, n \d+\), but Kafka has it no longer"
+        EventsLost, match=r"a\[0\]@0 of topic 'a' is stamped \(g \d+, n \d+\), but Kafka no longer has it"
     ):
         everything(subscriber)
 

@@ -207,18 +207,18 @@ def test_an_empty_domain_has_a_beginning_and_an_end() -> None:
 @pytest.mark.parametrize(
     ("settings", "why"),
     [
-        ({"start": Position("store", "id7", 3)}, "is one of domain 'store', and not of 'd'"),
-        ({"until": Position("d", "other", 3)}, "is of another incarnation of domain 'd'"),
+        ({"start": Position("store", "id7", 3)}, "is from domain 'store', not 'd'"),
+        ({"until": Position("d", "other", 3)}, "belongs to another incarnation of domain 'd'"),
         ({"start": "new"}, "start = 'new' is unknown"),
         ({"start": "d/id7/3"}, "start = 'd/id7/3' is unknown.*Position.parse"),
         ({"start": 3}, "start = 3 is unknown"),
         ({"until": "earliest"}, "until = 'earliest' is unknown"),
         ({"start": datetime(2026, 11, 30)}, "has no time zone"),  # noqa: DTZ001
         ({"start": datetime(2126, 11, 30, tzinfo=UTC)}, "is in the future"),
-        ({"start": Position("d", "id7", 3), "until": Position("d", "id7", 2)}, "lies before start"),
-        ({"topics": None}, "wants topics or a pattern"),
-        ({"pattern": "a"}, "wants topics or a pattern"),
-        ({"topics": None, "pattern": "("}, "is no regular expression"),
+        ({"start": Position("d", "id7", 3), "until": Position("d", "id7", 2)}, "is before start"),
+        ({"topics": None}, "needs either topics or a pattern"),
+        ({"pattern": "a"}, "needs either topics or a pattern"),
+        ({"topics": None, "pattern": "("}, "is not a regular expression"),
         ({"topics": ()}, "0 topics"),
         ({"on_lost": "ignore"}, "on_lost = 'ignore' is unknown"),
         ({"max_buffered": 0}, "must be at least 1"),
@@ -241,14 +241,14 @@ def test_a_domain_that_was_begun_anew_refuses_its_former_positions() -> None:
     anew.kafka.made += 20
     anew.kafka.delete("d.stamps")
     anew.kafka.create("d.stamps", 2)
-    with pytest.raises(SettingsError, match="another incarnation of domain 'd': its stamps are id"):
+    with pytest.raises(SettingsError, match=r"another incarnation of domain 'd': .* now has id id"):
         reader_of(anew, start=Position.parse(stored))
 
 
 def test_a_domain_that_is_not_there_is_told_at_once() -> None:
     world = World()
     world.kafka.delete("d.stamps")
-    with pytest.raises(Error, match="there is no domain 'd' on this broker"):
+    with pytest.raises(Error, match="Domain not found: 'd' has no topic"):
         reader_of(world)
 
 
@@ -276,7 +276,7 @@ def test_what_is_gone_stops_a_reader_or_is_told_in_its_place() -> None:
     beginning = everything[0].position.at(0)
     gone(world, "a", 1, 2)
     lost = [event for event in everything if (event.topic, event.partition) == ("a", 1) and event.offset < 2]
-    with pytest.raises(EventsLost, match=r"a\[1\]@0 of topic 'a' is stamped \(g \d+, n \d+\), but Kafka has it no"):
+    with pytest.raises(EventsLost, match=r"a\[1\]@0 of topic 'a' is stamped \(g \d+, n \d+\), but Kafka no longer has"):
         read(world, start=beginning)
     got = read(world, start=beginning, on_lost="skip")
     assert [event.g for event in got] == [event.g for event in everything]
@@ -304,7 +304,9 @@ def test_a_loss_stops_a_reader_at_its_turn_behind_all_that_stands_before_it(most
     reader = reader_of(world, start=beginning, transport=transport, until="now")
     got: list[Any] = []
     for _ in range(2):
-        with pytest.raises(EventsLost, match=r"a\[1\]@3 of topic 'a' is stamped .* start=.earliest. begins behind it"):
+        with pytest.raises(
+            EventsLost, match=r"a\[1\]@3 of topic 'a' is stamped .* start=.earliest. starts after the loss"
+        ):
             take_all(reader, size, got)
     assert said(got) == said([event for event in everything if event.g < lost.g])
     assert reader.position == got[-1].position
@@ -507,7 +509,7 @@ def test_a_record_that_is_not_what_was_stamped_reaches_nobody() -> None:
     world = backlog()
     at = Partition("b", 0)
     world.kafka.logs[at][2] = world.kafka.logs[at][2]._replace(value=b"forged")
-    with pytest.raises(Contradiction, match=r"b\[0\]@2 has a value with crc32 .*; its stamp says"):
+    with pytest.raises(Contradiction, match=r"b\[0\]@2 has a value with crc32 .*, but its stamp has"):
         read(world)
 
 
@@ -544,7 +546,7 @@ def test_a_long_way_to_the_beginning_is_said(caplog: pytest.LogCaptureFixture) -
     slow = SimTransport(world.kafka, world.rng, world.tick, most=1, fair=True)
     Reader(["a"], domain="d", transport=slow, clock=lambda: world.now, wall_clock=lambda: 2_000.0)
     (line,) = by_us(caplog)
-    assert "a reader of domain 'd' waits for what it looks for in d.stamps, which is read, for 3 s" in line
+    assert "a reader of domain 'd' has been waiting 3 s for the search of d.stamps to finish" in line
 
 
 @pytest.mark.parametrize("grants", [False, True])
@@ -564,13 +566,13 @@ def test_events_that_nobody_stamps_are_told_and_silence_is_not(caplog: pytest.Lo
     silent(follows, world, 30)
     first, *again = words(caplog)
     assert "a reader of domain 'd' has waited 10 s for the stamps of event a[" in first
-    assert "Check that `totalorder sequence` runs for domain 'd' and reads topic 'a'" in first
+    assert "Check that `totalorder sequence` is running for domain 'd' and reads topic 'a'" in first
     assert len(again) == 1
     world.running = True
     assert taken(follows).n == 13
     silent(follows, world, 30)
     (over,) = words(caplog)
-    assert "a reader of domain 'd' waits no longer for the stamps of event a[" in over
+    assert "a reader of domain 'd' is no longer waiting for the stamps of event a[" in over
     silent(follows, world, 1_000)
     assert words(caplog) == []
 
@@ -675,7 +677,7 @@ def test_a_position_after_the_present_is_refused() -> None:
         if start == last:
             assert list(Reader(["a"], start=start, until="now", **settings)) == []
         else:
-            with pytest.raises(SettingsError, match=f"comes after g {last.g}, which is the present"):
+            with pytest.raises(SettingsError, match=f"is after the latest stamp, at g {last.g}\\."):
                 Reader(["a"], start=start, until="now", **settings)
 
 

@@ -47,7 +47,10 @@ def is_whole(world: World, transport: SimTransport, reader: Reader[Any]) -> None
 @pytest.mark.parametrize("call", CALLS)
 def test_a_second_thread_is_told_which_rule_it_breaks(call: Callable[[Reader[Any]], object]) -> None:
     world, transport, reader = begun()
-    with within(reader.poll, transport), pytest.raises(Error, match=r"two threads call one Reader at once.*only stop"):
+    with (
+        within(reader.poll, transport),
+        pytest.raises(Error, match=r"two threads called one Reader at the same time.*Only stop"),
+    ):
         call(reader)
     is_whole(world, transport, reader)
 
@@ -60,7 +63,7 @@ def test_a_signal_handler_is_told_which_rule_it_breaks(call: Callable[[Reader[An
         call(reader)
 
     transport.on_poll = break_in
-    with pytest.raises(Error, match=r"a Reader was called in the middle of another call.*only stop"):
+    with pytest.raises(Error, match=r"called a Reader during another call.*Only stop"):
         reader.poll(0)
     is_whole(world, transport, reader)
 
@@ -81,7 +84,7 @@ def test_in_a_fork_of_its_process_a_reader_is_refused_and_close_leaves_kafka_alo
         return " ".join(said)
 
     said = in_a_fork(tried)
-    assert said.count(f"a Reader of process {os.getpid()} was called in process ") == 3
+    assert said.count(f"this Reader belongs to process {os.getpid()}, not process ") == 3
     is_whole(world, transport, reader)
 
 

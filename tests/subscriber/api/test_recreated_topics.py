@@ -87,7 +87,7 @@ def test_what_was_stamped_and_not_read_stops_a_subscriber(away: bool) -> None:
     world.publish("a")
     if away:
         subscriber = world.subscriber("ab")
-    with pytest.raises(EventsLost, match=f"Kafka topic a with id {former} was deleted, or created again") as told:
+    with pytest.raises(EventsLost, match=f"Kafka topic a with id {former} was deleted or recreated") as told:
         everything(subscriber)
     assert "--on-lost skip" in told.value.remedy
 

@@ -110,12 +110,12 @@ def test_an_event_of_another_subscriber_cannot_be_acknowledged() -> None:
     world.publish("a")
     event = first.poll(60)
     assert event is not None
-    said = r"ack.. was given a#1 .a.1.@0, g \d+., which subscriber 'other' has not handed out. Acknowledge with the"
+    said = r"ack.. was given a#1 .a.1.@0, g \d+., which subscriber 'other' has not delivered. Acknowledge an event with"
     with pytest.raises(Error, match=said):
         second.ack(event)
     assert second.poll(60) is not None, "it is still usable"
     elsewhere = event._replace(origin=Position("elsewhere", "id", 0))
-    with pytest.raises(Error, match="which subscriber 'other' has not handed out"):
+    with pytest.raises(Error, match="which subscriber 'other' has not delivered"):
         second.ack(elsewhere)
     assert second.metrics().unacknowledged == 1
 
@@ -266,8 +266,8 @@ def test_topics_can_be_left_one_after_the_other() -> None:
     ("given", "drain", "why"),
     [
         (["a", "b"], True, "no topic would be left"),
-        (["a", "x"], True, "x: not of this subscription"),
-        (["a"], False, "drain=False is for the end"),
+        (["a", "x"], True, "Not subscribed to: x"),
+        (["a"], False, "drain=False is allowed only when ending"),
         ("a", True, "topics is 'a'"),
         ([], True, "0 topics"),
     ],
@@ -528,7 +528,7 @@ def test_trimmed_partitions_stop_it_by_name() -> None:
     first.close()
     for number in range(2):
         world.kafka.trim(Partition("a", number), 2)
-    with pytest.raises(EventsLost, match=r"of topic 'a' is stamped .* but Kafka has it no longer"):
+    with pytest.raises(EventsLost, match=r"of topic 'a' is stamped .* but Kafka no longer has it"):
         world.subscriber("a").poll(60)
 
 
@@ -546,7 +546,9 @@ def test_a_broker_that_is_gone_does_not_hide_what_went_wrong_before(caplog: pyte
 
     with pytest.raises(RuntimeError, match="mine"):
         work()
-    assert "subscriber 's' of domain 'd' was closed unsaved: what was acknowledged since" in caplog.text
+    assert (
+        "subscriber 's' of domain 'd' was closed without saving its position: events acknowledged since" in caplog.text
+    )
     assert caplog.text.count("gone") == 1
 
 

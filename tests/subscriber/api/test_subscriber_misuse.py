@@ -21,37 +21,37 @@ NAN = float("nan")
 @pytest.mark.parametrize(
     ("settings", "said"),
     [
-        ({"lease_s": 1.5}, "lease_s = 1.5 is no whole number"),
-        ({"lease_s": True}, "lease_s = True is no whole number"),
-        ({"lease_s": "60"}, "lease_s = '60' is no whole number"),
-        ({"lease_s": -1}, "lease_s = -1 is not 0 (never ends) to"),
-        ({"lease_s": 1 << 40}, "is not 0 (never ends) to"),
+        ({"lease_s": 1.5}, "lease_s = 1.5 is not an integer"),
+        ({"lease_s": True}, "lease_s = True is not an integer"),
+        ({"lease_s": "60"}, "lease_s = '60' is not an integer"),
+        ({"lease_s": -1}, "lease_s = -1 must be between 0 (never expires) and"),
+        ({"lease_s": 1 << 40}, "must be between 0 (never expires) and"),
         ({"max_buffered": 0}, "max_buffered = 0 must be at least 1"),
-        ({"max_buffered": 1.0}, "max_buffered = 1.0 is no whole number"),
+        ({"max_buffered": 1.0}, "max_buffered = 1.0 is not an integer"),
         ({"start_timeout_s": 0}, "start_timeout_s = 0 must be more than 0"),
         ({"start_timeout_s": NAN}, "start_timeout_s = nan must be more than 0"),
-        ({"start_timeout_s": "1"}, "start_timeout_s = '1' is no number"),
-        ({"start_timeout_s": None}, "start_timeout_s = None is no number"),
+        ({"start_timeout_s": "1"}, "start_timeout_s = '1' is not a number"),
+        ({"start_timeout_s": None}, "start_timeout_s = None is not a number"),
         ({"outage_timeout_s": 0.0}, "outage_timeout_s = 0.0 must be more than 0"),
-        ({"outage_timeout_s": True}, "outage_timeout_s = True is no number"),
+        ({"outage_timeout_s": True}, "outage_timeout_s = True is not a number"),
         ({"save_interval_s": -0.5}, "save_interval_s = -0.5 must be at least 0"),
         ({"id": None}, "subscriber id None is not usable"),
         ({"domain": None}, "domain None is not a usable name"),
-        ({"topics": None}, "a Subscriber wants topics or a pattern"),
+        ({"topics": None}, "a Subscriber needs either topics or a pattern"),
         ({"topics": "orders"}, "topics is 'orders'"),
         ({"topics": ["a", None]}, "None cannot name a topic"),
         ({"topics": []}, "0 topics"),
         ({"start": "then"}, "start = 'then' is unknown"),
         ({"on_lost": None}, "on_lost = None is unknown"),
-        ({"bootstrap_servers": ["localhost:9092"]}, "bootstrap_servers is ['localhost:9092'], and no text"),
-        ({"bootstrap_servers": None}, "bootstrap_servers is None, and no text"),
+        ({"bootstrap_servers": ["localhost:9092"]}, "bootstrap_servers must be a string, not ['localhost:9092']"),
+        ({"bootstrap_servers": None}, "bootstrap_servers must be a string, not None"),
         ({"bootstrap_servers": "http://localhost:9092"}, "'http://localhost:9092' is not HOST:PORT"),
-        ({"positions": "shop.db"}, "positions is 'shop.db'. Give a store"),
+        ({"positions": "shop.db"}, "positions is not a PositionStore: 'shop.db'. Pass a store"),
         ({"on_granted": 5}, "on_granted is 5"),
         ({"on_change": "print"}, "on_change is 'print'"),
         ({"on_stalled": ()}, "on_stalled is ()"),
-        ({"kafka": ["security.protocol=SSL"]}, "kafka is ['security.protocol=SSL'], and no table"),
-        ({"kafka": {"security.protocol": "SASL-SSL"}}, "kafka.security.protocol='SASL-SSL' is not known here"),
+        ({"kafka": ["security.protocol=SSL"]}, "kafka must be a mapping, not ['security.protocol=SSL']"),
+        ({"kafka": {"security.protocol": "SASL-SSL"}}, "Unsupported value: kafka.security.protocol='SASL-SSL'"),
     ],
 )
 @pytest.mark.parametrize("client", CLIENTS)
@@ -76,7 +76,7 @@ def test_a_start_without_a_broker_takes_no_longer_than_told(client: Client) -> N
 def test_only_events_are_acknowledged(given: Any) -> None:
     world = World()
     subscriber = world.subscriber("a")
-    with pytest.raises(Error, match=r"ack\(\) takes an event or a batch that .* gave, and not"):
+    with pytest.raises(Error, match=r"ack\(\) needs an event or batch from .* the iterator, not"):
         subscriber.ack(given)
     world.publish("a")
     take(subscriber, 1)
@@ -97,7 +97,7 @@ def test_a_second_thread_is_told_which_rule_it_breaks(call: Callable[[Subscriber
     world = World()
     transport = world.transport()
     subscriber = world.subscriber("a", transport=transport)
-    with within(subscriber.poll, transport), pytest.raises(Error, match=r"two threads .*at once.*only stop"):
+    with within(subscriber.poll, transport), pytest.raises(Error, match=r"two threads .*at the same time.*Only stop"):
         call(subscriber)
     transport.on_poll = world.tick
     world.publish("a")
@@ -112,7 +112,7 @@ def test_a_signal_handler_is_told_which_rule_it_breaks() -> None:
     transport = world.transport()
     subscriber = world.subscriber("a", transport=transport)
     transport.on_poll = lambda _: subscriber.close()
-    with pytest.raises(Error, match=r"in the middle of another call.*only stop"):
+    with pytest.raises(Error, match=r"during another call.*Only stop"):
         subscriber.poll(0)
     transport.on_poll = world.tick
     world.publish("a")
@@ -133,7 +133,7 @@ def test_a_setting_that_cannot_be_ends_a_subscriber_only_where_something_was_tou
 def test_a_time_to_wait_is_a_number(timeout_s: Any) -> None:
     subscriber = World().subscriber("a")
     for call in (subscriber.poll, lambda given: subscriber.poll_batch(1, given)):
-        with pytest.raises(SettingsError, match=r"timeout_s = .* is no number"):
+        with pytest.raises(SettingsError, match=r"timeout_s = .* is not a number"):
             call(timeout_s)
     assert subscriber.poll(-1) is None
 
@@ -159,7 +159,7 @@ def test_in_a_fork_of_its_process_a_subscriber_is_refused_and_close_leaves_kafka
         return " ".join(said)
 
     said = in_a_fork(tried)
-    assert said.count(f"a Subscriber of process {os.getpid()} was called in process ") == 4
+    assert said.count(f"this Subscriber belongs to process {os.getpid()}, not process ") == 4
     assert [event.value for event in take(subscriber, 1)] == [b"a1"]
     subscriber.close()
     assert transport.closed
@@ -168,7 +168,7 @@ def test_in_a_fork_of_its_process_a_subscriber_is_refused_and_close_leaves_kafka
 def test_the_position_is_not_told_amid_another_call() -> None:
     """Reading the position mutates state that the other thread's call is using."""
     subscriber = World().subscriber("a")
-    with subscriber._guard, pytest.raises(Error, match="in the middle of another call"):
+    with subscriber._guard, pytest.raises(Error, match="during another call"):
         _ = subscriber.position
     assert subscriber.position.g == subscriber.granted_g
 
@@ -180,7 +180,7 @@ def test_a_later_event_of_another_subscriber_acknowledges_nothing() -> None:
         world.publish(topic)
         world.tick(0)
     assert [mine.poll(20) is not None for _ in range(2)] == [True, True]
-    with pytest.raises(Error, match="has not handed out"):
+    with pytest.raises(Error, match="has not delivered"):
         mine.ack(take(other, 2)[-1])
     mine.close()
     assert [event.value for event in take(world.subscriber("a", id="mine"), 2)] == [b"a1", b"a2"]
@@ -195,5 +195,5 @@ def test_a_callback_that_nobody_would_await_is_refused() -> None:
     async def on_change(_: object) -> None:
         """An async callback would never run."""
 
-    with pytest.raises(SettingsError, match="on_change is `async def`"):
+    with pytest.raises(SettingsError, match="on_change cannot be `async def`"):
         World().subscriber("a", on_change=on_change)

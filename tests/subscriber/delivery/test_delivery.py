@@ -141,7 +141,7 @@ def test_with_m_2_a_lapse_stops_the_subscriber_after_what_came_before_it() -> No
     feed.answer(ended("expired", generation=1, g=3, clock={"a": 1, "b": 0}))
     feed.answer(grant(AB, g=6, generation=2, continuous=False, clock={"a": 1, "b": 1}, m=2))
     feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 5, 0, {}), control_g=6, g=8)
-    with pytest.raises(EventsLost, match="lease ran out at g 3"):
+    with pytest.raises(EventsLost, match="lease expired at g 3"):
         feed.events(("a", 0), ("b", 0))
 
 
@@ -234,9 +234,9 @@ def another_number_for_a_topic(feed: Feed) -> None:
         (no_stamp_for_a_late_event, r"a\[0\]@2 of topic 'a' has no stamp"),
         (another_topic, "one of 'b'"),
         (no_topic, "one of None"),
-        (order_run_backwards, "has g 3, and by its entries others with a greater g come first"),
+        (order_run_backwards, "has g 3, but its entries put events with a greater g before it"),
         (another_domain, "domain"),
-        (another_number_for_a_topic, "another number for topic 'a'"),
+        (another_number_for_a_topic, "a different id for topic 'a'"),
     ],
 )
 def test_contradictions_stop_it_and_deliver_nothing_more(scene: Callable[[Feed], None], says: str) -> None:

@@ -107,7 +107,7 @@ def test_one_that_comes_only_behind_its_batch_is_not_passed_over() -> None:
     feed = Feed.granted(AB)
     feed.answer(skipped(3, 0, 9))
     feed.stamps(g=3, control_g=3)
-    with pytest.raises(Contradiction, match="meets the answer of g 2 behind later ones"):
+    with pytest.raises(Contradiction, match="found the response for g 2 after later ones"):
         feed.answer(skipped(2, 0, 4, "b"))
 
 
@@ -140,7 +140,7 @@ def test_what_was_read_before_it_was_gone_is_forgotten(first: bool) -> None:
 def test_who_stamps_what_was_called_lost_contradicts_itself() -> None:
     feed = Feed.granted(AB)
     feed.answer(skipped(3, 0, 9))
-    with pytest.raises(Contradiction, match=r"a\[0\]@4 is stamped, as g 4, and was told as lost before that"):
+    with pytest.raises(Contradiction, match=r"a\[0\]@4 is stamped as g 4, but was already reported as lost"):
         feed.stamps(("a", 1, 4, 4, {}), control_g=3)
 
 

@@ -161,7 +161,7 @@ def test_one_stamp_that_is_missing_is_a_loss() -> None:
 @pytest.mark.parametrize("names", [{0: "x"}, {7: "a"}])
 def test_another_numbering_of_topics_is_a_contradiction(names: dict[int, str]) -> None:
     feed = Feed.granted(AB)
-    with pytest.raises(Contradiction, match="has another number for topic"):
+    with pytest.raises(Contradiction, match="has a different id for topic"):
         feed.again(replace(stamped([], partition=0), names=names).sealed())
 
 

@@ -39,24 +39,24 @@ def held(machine: DeliveryMachine) -> EventPartition:
 
 
 BREAKS: dict[str, Callable[[Any], Any]] = {
-    "2 rows of d.stamps[0] are in the order, and 3 are counted": lambda it: setattr(part(it), "waiting", 3),
-    "holds 0 rows, and counts 1": lambda it: setattr(part(it), "held_rows", 1),
-    "is paused, and only 2 rows wait": lambda it: setattr(part(it), "paused", True),
-    "of the set in force is not read": lambda it: setattr(part(it), "reading", False),
-    "miscounted by batches": lambda it: it._acked._waiting.clear(),
-    "is paused for 1 events": lambda it: setattr(held(it), "paused", True),
-    "other events than it has handles of": lambda it: held(it).handles.clear(),
-    "holds what has not come": lambda it: setattr(held(it), "received_to", 1),
-    "holds an event that no set wants": lambda it: setattr(held(it), "delivered_to", 2),
-    "waits for a batch, or does not": lambda it: it._events._unready.add(src("b")),
-    "is not what is owed of it": lambda it: held(it).owed.pending.__setitem__((0, 0), 7),
-    "owes an event and is not read": lambda it: it._events.read.pop(src("b")),
-    "the line has come to": lambda it: it._order._clock.update({0: 9}),
-    "deliveries wait": lambda it: setattr(it._acked, "delivered", 2),
-    "and as they wait to": lambda it: it._acked.clock.update({0: 1}),
-    "is acknowledged, and 2 delivered": lambda it: setattr(it._acked, "g", 3),
-    "a set has a topic without its name": lambda it: it._sets.names.pop(1),
-    "names and numbers of topics differ": lambda it: it._sets.ids.update(z=25),
+    "2 rows of d.stamps[0] are queued, but 3 are counted": lambda it: setattr(part(it), "waiting", 3),
+    "holds 0 rows but counts 1": lambda it: setattr(part(it), "held_rows", 1),
+    "is paused with only 2 rows": lambda it: setattr(part(it), "paused", True),
+    "of the active set is not read": lambda it: setattr(part(it), "reading", False),
+    "counts of unacknowledged rows are wrong": lambda it: it._acked._waiting.clear(),
+    "is paused with only 1 events": lambda it: setattr(held(it), "paused", True),
+    "different numbers of events and handles": lambda it: held(it).handles.clear(),
+    "buffers an offset that has not arrived": lambda it: setattr(held(it), "received_to", 1),
+    "buffers an event that no set needs": lambda it: setattr(held(it), "delivered_to", 2),
+    "disagrees with the unready set": lambda it: it._events._unready.add(src("b")),
+    "differ from its pending events": lambda it: held(it).owed.pending.__setitem__((0, 0), 7),
+    "has a pending event but is not read": lambda it: it._events.read.pop(src("b")),
+    "the line's clock is": lambda it: it._order._clock.update({0: 9}),
+    "deliveries are unsettled": lambda it: setattr(it._acked, "delivered", 2),
+    "but the rows give": lambda it: it._acked.clock.update({0: 1}),
+    "is acknowledged, but only 2 is delivered": lambda it: setattr(it._acked, "g", 3),
+    "a set has a topic with no name": lambda it: it._sets.names.pop(1),
+    "topic names and ids disagree": lambda it: it._sets.ids.update(z=25),
     "is not counted": lambda it: it._sets._expected.pop(1),
 }
 
@@ -77,10 +77,10 @@ def nothing(*_: object) -> None:
 
 FAULTS: list[tuple[type, str, str]] = [
     (Stamps, "deliver", "are counted"),
-    (PendingOffsets, "deliver", "is not what is owed of it"),
-    (Line, "switch", "the line has come to"),
-    (AckTracker, "switch", "deliveries have come to"),
-    (Events, "_resume", "is paused for 0 events"),
+    (PendingOffsets, "deliver", "differ from its pending events"),
+    (Line, "switch", "the line's clock is"),
+    (AckTracker, "switch", "the delivered clock is"),
+    (Events, "_resume", "is paused with only 0 events"),
 ]
 
 

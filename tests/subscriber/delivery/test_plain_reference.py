@@ -163,7 +163,7 @@ class World:
             self._carry_out(effect)
 
     def _compare_unordered(self) -> None:
-        """With m = 2 the machines may order independent events differently, but each topic and partition is in order."""
+        """With m = 2 the machines may order independent events differently, but not within a topic or partition."""
         one, other = ([each for each in told if isinstance(each, Deliver)] for told in self.told)
         assert sorted(each[:-1] for each in map(_bare, one)) == sorted(each[:-1] for each in map(_bare, other))
         for key in ("topic", "source"):

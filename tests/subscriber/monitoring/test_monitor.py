@@ -57,8 +57,8 @@ def test_a_wait_is_told_after_some_seconds_then_as_a_stall_then_more_and_more_se
     (over,) = watched.look(EVENT)
     assert over.news == Stalled(wait=STAMPS, for_s=7_200, stamps_s=None, over=True)
     assert over.text == (
-        "subscriber 's' of domain 'd' waits no longer for the stamps of event a[0]@7 of topic 'a', in stamps partition "
-        "1; that took 7200 s"
+        "subscriber 's' of domain 'd' is no longer waiting for the stamps of event a[0]@7 of topic 'a', in stamps "
+        "partition 1; the wait took 7200 s"
     )
     assert watched.look(seconds=100) == []
 
@@ -68,8 +68,8 @@ def test_a_stall_says_what_where_since_when_and_what_to_look_at(watched: Watched
     watched.watch.stamped(1, 0, 0.0)
     _, stall = watched.look(STAMPS, seconds=11)
     assert stall.text == (
-        "subscriber 's' of domain 'd' has waited 10 s for the stamps of event a[0]@7 of topic 'a', in stamps partition "
-        "1. The last ones came 11 s ago. Check that `totalorder sequence` runs for domain 'd' and reads topic 'a'"
+        "subscriber 's' of domain 'd' has waited 10 s for the stamps of event a[0]@7 of topic 'a', in stamps "
+        "partition 1. The last stamps arrived 11 s ago. Check that `totalorder sequence` is running for domain 'd' and reads topic 'a'"
     )
     assert stall.news == Stalled(wait=STAMPS, for_s=10, stamps_s=11)
     assert watched.watch.stalled
@@ -115,7 +115,9 @@ def test_a_broker_that_is_silent_explains_all_other_waits(watched: Watched) -> N
     watched.watch.asked()
     words = watched.look(STAMPS, seconds=15, silent_s=1)
     assert [word.news.wait.kind for word in words if isinstance(word.news, Stalled)] == ["broker"]
-    assert [word.text for word in words][-1].endswith("for a Kafka broker that answers. Check that it runs")
+    assert [word.text for word in words][-1].endswith(
+        "for a response from a Kafka broker. Check that the broker is running"
+    )
     words = watched.look(STAMPS, seconds=5)
     assert [word.news for word in words] == [Stalled(wait=Wait(kind="broker"), for_s=15, stamps_s=None, over=True)]
 
@@ -126,7 +128,7 @@ def test_a_renewal_without_an_answer_is_no_sign_of_life(watched: Watched) -> Non
     watched.look(seconds=5)
     watched.watch.asked()  # a repeated renewal does not restart the wait
     words = watched.look(seconds=7)
-    assert "10 s for the sequencer's answer to the renewal of the lease. Check that" in words[-1].text
+    assert "10 s for the sequencer's response to the lease renewal. Check that" in words[-1].text
     watched.watch.answered()
     (over,) = watched.look(seconds=5)
     assert isinstance(over.news, Stalled)
@@ -142,7 +144,7 @@ def test_grants_and_changes_are_told_to_the_log_and_to_callbacks(watched: Watche
     (changed,) = watched.watch.changed(9, ())
     assert changed == LogEntry(
         level=logging.INFO,
-        text="subscriber 's' of domain 'd' goes on behind g 9 with topics none",
+        text="subscriber 's' of domain 'd' continues after g 9 with topics none",
         news=Changed(g=9, topics=()),
     )
 
@@ -174,6 +176,6 @@ def test_what_is_far_behind_waits_for_nobody(watched: Watched) -> None:
 
 def test_losses_are_counted_and_told_once_in_a_minute(watched: Watched) -> None:
     said = [(at, word.text) for at in range(130) for word in watched.watch.lost(f"a[0]@{at}", float(at))]
-    begin = "subscriber 's' of domain 'd' skips what Kafka has no longer: "
-    more = ", and 59 times more since the last word"
+    begin = "subscriber 's' of domain 'd' skips records that Kafka has deleted: "
+    more = ", and 59 more losses since the last report"
     assert said == [(0, f"{begin}a[0]@0"), (60, f"{begin}a[0]@60{more}"), (120, f"{begin}a[0]@120{more}")]

@@ -311,11 +311,11 @@ def test_a_start_without_a_sequencer_says_what_it_waits_for(caplog: pytest.LogCa
     world.subscriber("a").close()
     world.running = False
     caplog.clear()
-    with pytest.raises(Exception, match="no answer from the sequencer"):
+    with pytest.raises(Exception, match="No response from the sequencer"):
         world.subscriber("a", start_timeout_s=25)
     waits, stall, again = by_us(caplog)
     assert "waits for the sequencer's grant, for 3 s" in waits
-    assert "s for the sequencer's grant. Check that `totalorder sequence` runs for domain 'd'" in stall
+    assert "s for the sequencer's grant. Check that `totalorder sequence` is running for domain 'd'" in stall
     assert "has waited 2" in again
 
 
@@ -359,12 +359,12 @@ def test_losses_are_in_the_log(on_lost: str, caplog: pytest.LogCaptureFixture) -
         with pytest.raises(EventsLost):
             subscriber.poll(5)
         assert "has stopped: a[1]@0 of topic 'a' is stamped" in by_us(caplog, logging.ERROR)[0]
-        assert "skips what" not in caplog.text
+        assert "skips records" not in caplog.text
         return
     found = [subscriber.poll(5) for _ in range(8)]
     assert sum(isinstance(event, Lost) for event in found) == 4
     (line,) = by_us(caplog, logging.WARNING)
-    assert line == "subscriber 's' of domain 'd' skips what Kafka has no longer: a[1]@0, at g 2"
+    assert line == "subscriber 's' of domain 'd' skips records that Kafka has deleted: a[1]@0, at g 2"
 
 
 def test_a_kafka_topic_that_is_replaced_is_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
@@ -376,7 +376,7 @@ def test_a_kafka_topic_that_is_replaced_is_in_the_log(caplog: pytest.LogCaptureF
     world.running = False
     world.kafka.delete("a")
     subscriber.poll(1)
-    said = "Kafka topic 'a' with id id1 was deleted, or replaced by another of its name"
+    said = "Kafka topic 'a' with id id1 was deleted or recreated"
     assert [line for line in by_us(caplog) if line.startswith("Kafka topic")] == [said]
 
 
@@ -421,7 +421,7 @@ def test_events_that_are_kept_back_since_grants_cannot_be_read_to_their_end_are_
     transport.is_deaf = True
     assert subscriber.poll(30) is None
     assert {str(stall.wait) for stall in stalls} == {"the end of d.grants"}
-    assert "the end of d.grants. Look at the broker, and at what else this machine has to do" in caplog.text
+    assert "the end of d.grants. Check the broker and the load on this machine" in caplog.text
     transport.is_deaf = False
     assert subscriber.poll(5) is not None
     assert subscriber.poll(1) is None

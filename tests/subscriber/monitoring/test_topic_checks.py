@@ -10,7 +10,7 @@ from sim.small_domain import World
 from totalorder.kafka.transport import Partition
 
 Said = Callable[[], list[str]]
-EXACT = "(a name fits itself alone; for a pattern there is pattern=, --pattern)"
+EXACT = "(names match exactly; use pattern= or --pattern for a regular expression)"
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def said(caplog: pytest.LogCaptureFixture) -> Said:
 def test_a_kafka_topic_that_is_not_there_is_warned_of_once(said: Said) -> None:
     subscriber = World().subscriber(["a", "ordres", "ord.*"])
     absent = [
-        f'no Kafka topic "{name}" on this broker: nothing comes until there is {EXACT}' for name in ("ord.*", "ordres")
+        f'no Kafka topic "{name}" on this broker: waiting for it to be created {EXACT}' for name in ("ord.*", "ordres")
     ]
     assert said() == absent
     subscriber.subscribe(["b", "ordres", "paymnets"])
@@ -47,7 +47,9 @@ def test_events_that_the_sequencer_does_not_read_are_told(said: Said) -> None:
     world.kafka.create("other", 2)
     world.kafka.append(Partition("other", 1), value=b"", timestamp_ms=0)
     world.subscriber(["other"])
-    assert said() == ['Kafka topic "other" holds events, and domain d none of them: does its sequencer read it?']
+    assert said() == [
+        'Kafka topic "other" has events, but domain d has stamped none: check that its sequencer reads the topic'
+    ]
 
 
 def test_by_key_a_topic_without_an_event_is_doubtful(said: Said) -> None:
@@ -55,7 +57,7 @@ def test_by_key_a_topic_without_an_event_is_doubtful(said: Said) -> None:
     world.kafka.append(Partition("a", 0), key=b"JFK", value=b"", timestamp_ms=0)
     world.sequencer.run()
     first = world.subscriber(["JFK", "a"])
-    assert said() == [f'no event of topic "a" in domain d so far: nothing comes until there is {EXACT}']
+    assert said() == [f'no event of topic "a" in domain d so far: waiting for the first one {EXACT}']
     assert first.granted_g == 2
 
 

@@ -227,7 +227,7 @@ def test_what_is_done_and_done_again_is_refused(shop: Shop) -> None:
     mine = subscriber(world, shop)
     publish(world, *"12")
     (event,) = handle(shop, mine, 1)
-    with pytest.raises(AlreadyDone, match="and its effects are there"):
+    with pytest.raises(AlreadyDone, match=r"Event already processed: .* and its effects"):
         shop.commit(mine, event)
     handle(shop, mine, 1)
     assert shop.effects == [*"12"]
@@ -264,7 +264,7 @@ def test_an_event_of_another_subscriber_does_not_move_the_position_past_what_is_
     publish(world, *"12")
     world.publish("b")
     own, foreign = polled(mine), polled(other)
-    with pytest.raises(Error, match="has not handed out"):
+    with pytest.raises(Error, match="has not delivered"):
         shop.commit(mine, foreign)
     shop.commit(mine, own)
     kill(mine)
@@ -303,7 +303,7 @@ def test_an_old_process_that_wakes_commits_nothing(shop: Shop) -> None:
     handle(shop, old, 1)
     event = polled(old)
     new = subscriber(world, shop)
-    with pytest.raises(Fenced, match="with generation 2; this one, of generation 1, commits nothing"):
+    with pytest.raises(Fenced, match=r"with generation 2; this process .generation 1. can no longer commit"):
         shop.commit(old, event)
     assert shop.effects == ["1"]
     handle(shop, new, 2)
@@ -325,16 +325,16 @@ def stored(shop: Shop, generation: int, nonce: str = "n") -> StoreSync:
 
 def test_who_claims_late_takes_nothing_from_a_later_generation(shop: Shop) -> None:
     later = stored(shop, 2)
-    with pytest.raises(Fenced, match="with generation 2; this one, of generation 1"):
+    with pytest.raises(Fenced, match=r"with generation 2; this process .generation 1"):
         stored(shop, 1, "late")
-    with pytest.raises(Fenced, match="with generation 2; this one, of generation 2"):
+    with pytest.raises(Fenced, match=r"with generation 2; this process .generation 2"):
         stored(shop, 2, "odd")
     with shop.transaction() as connection:
         later.write(connection, 1, ORDER.at(1))
     assert later.committed() == 1
     stored(shop, 4, "another")
     # A process that changes its topics meanwhile.
-    with pytest.raises(Fenced, match="with generation 4; this one, of generation 3"):
+    with pytest.raises(Fenced, match=r"with generation 4; this process .generation 3"):
         later.begin(generation=3, kafka=ORDER.at(1), handed_g=0, granted_g=100, anew=False)
 
 
@@ -360,7 +360,7 @@ def test_of_two_that_begin_an_id_in_the_same_moment_the_later_goes_on(
         made.begin(generation=generation, kafka=ORDER, handed_g=0, granted_g=300, anew=anew)
 
     if generation == 1:
-        with pytest.raises(Fenced, match="with generation 2; this one, of generation 1"):
+        with pytest.raises(Fenced, match=r"with generation 2; this process .generation 1"):
             starts()
         assert shop.rows() == [(str(ORDER.at(200)), 2)]
         return
@@ -388,7 +388,7 @@ def test_a_first_grant_of_which_only_the_store_knows_is_not_passed_over(
             world.publish("a")
             world.tick(0)
     world.kafka.compact(Partition("d.grants", 0))
-    with pytest.raises(StateError, match=r"Read what it lacks with a Reader, from \S+\b1 through \S+\b3,"):
+    with pytest.raises(StateError, match=r"Read the missing events with a Reader, from \S+\b1 through \S+\b3,"):
         subscriber(world, file)
 
 
@@ -396,14 +396,14 @@ def test_who_was_fenced_is_told_so_however_far_the_order_went_since(shop: Shop) 
     later = stored(shop, 2)
     with shop.transaction() as connection:
         later.write(connection, 1, ORDER.at(200))
-    with pytest.raises(Fenced, match="with generation 2; this one, of generation 1"):
+    with pytest.raises(Fenced, match=r"with generation 2; this process .generation 1"):
         stored(shop, 1, "late")
 
 
 def test_a_process_of_another_cluster_takes_nothing_away_unless_it_begins_anew(shop: Shop) -> None:
     mine, other = stored(shop, 2), StoreSync(shop.store(), nonce="other", **HELD)
     elsewhere: dict[str, Any] = {"kafka": Position("d", "elsewhere", 9), "handed_g": 0, "granted_g": 100}
-    with pytest.raises(StateError, match="of another incarnation of domain 'd'"):
+    with pytest.raises(StateError, match="to another incarnation of domain 'd'"):
         other.begin(generation=3, anew=False, **elsewhere)
     with shop.transaction() as connection:
         mine.write(connection, 1, ORDER.at(1))
@@ -479,7 +479,7 @@ def test_topics_do_not_change_while_a_transaction_is_open(shop: Shop) -> None:
     two = polled(mine)
     with pytest.raises(ZeroDivisionError):
         shop.commit(mine, two, fails=True)
-    with pytest.raises(SettingsError, match="or do its events again"):
+    with pytest.raises(SettingsError, match="or process its events again"):
         mine.subscribe(["a", "b"])
     shop.commit(mine, two)
     mine.subscribe(["a", "b"])
@@ -514,7 +514,7 @@ def test_a_restored_database_is_refused_with_what_it_lacks(file: Shop, tmp_path:
     shutil.copy(tmp_path / "backup.db", file.path)
     with pytest.raises(StateError) as told:
         subscriber(world, file)
-    assert f"{one.position}, and it had been at {three.position}: the database is older" in str(told.value)
+    assert f"{one.position}, but Kafka has {three.position}. The database may have been restored" in str(told.value)
     assert "Reader" in told.value.remedy
     store = file.store()
     with file.transaction() as connection:  # as a replay with a Reader would
@@ -553,7 +553,7 @@ def test_a_restart_with_nothing_owed_does_not_hide_that_a_database_was_restored(
     mine.poll(5)
     mine.close()
     shutil.copy(tmp_path / "backup.db", file.path)
-    with pytest.raises(StateError, match="the database is older"):
+    with pytest.raises(StateError, match="Stored position is out of date"):
         subscriber(world, file)
 
 
@@ -563,7 +563,7 @@ def test_an_id_without_a_row_that_was_handed_events_is_refused_or_adopted(shop: 
     publish(world, *"123")
     mine.ack(polled(mine))
     mine.close()
-    with pytest.raises(StateError, match=r"has no position of subscriber 's', which may have been handed events"):
+    with pytest.raises(StateError, match=r"has no position for subscriber 's', which may have received events"):
         subscriber(world, shop)
     with subscriber(world, shop, positions=shop.store(adopt=True)) as mine:
         handle(shop, mine, 2)
@@ -667,11 +667,11 @@ def test_a_position_of_a_domain_that_was_begun_anew_or_of_another_is_refused(sho
     ((place, _),) = shop.rows()
     for other in (place.replace("/id", "/other"), place.replace("d/", "e/"), f"{place.rpartition('/')[0]}/99"):
         shop.change(f"UPDATE {TABLE} SET place = :other", other=other)
-        with pytest.raises(StateError, match=r"does not fit|order ends at g") as told:
+        with pytest.raises(StateError, match=r"does not match the domain|order ends at g") as told:
             subscriber(world, shop)
         assert 'start="now"' in told.value.remedy
     shop.change(f"UPDATE {TABLE} SET place = 'x'")
-    with pytest.raises(SettingsError, match="is no position"):
+    with pytest.raises(SettingsError, match="Invalid position"):
         subscriber(world, shop)
 
 
@@ -684,7 +684,7 @@ def test_a_store_that_is_locked_or_fails_says_so_and_nothing_is_torn(file: Shop)
         other.execute("BEGIN IMMEDIATE")
         connection = own if file.kind == "sqlite" else None
         if connection is not None:
-            with pytest.raises(StoreUnavailable, match=r"cannot take a position: database is locked"):
+            with pytest.raises(StoreUnavailable, match=r"cannot write a position: database is locked"):
                 mine.ack(event, within=connection)
         other.execute("DROP TABLE totalorder_positions")
         other.commit()
@@ -745,7 +745,7 @@ def test_a_row_that_is_locked_is_waited_for_with_a_bound(
         held.write(connection, 1, ORDER.at(1))
         with pytest.raises(StoreUnavailable, match=r"cannot be claimed: .*lock timeout") as told:
             stored(shop, 2, "later")
-    assert "One that is locked has another transaction open" in told.value.remedy
+    assert "If the database is locked, another transaction is open" in told.value.remedy
     stored(shop, 2, "later")
     assert shop.rows() == [("d/log/1", 2)]
 
@@ -770,7 +770,9 @@ def test_an_id_that_has_a_store_is_not_opened_without_it(shop: Shop) -> None:
     publish(world, *"123")
     handle(shop, first, 2)
     kill(first)
-    with pytest.raises(SettingsError, match=r"keeps its position in a store .*Give the store; or another id") as told:
+    with pytest.raises(
+        SettingsError, match=r"keeps its position in a store .*Pass the store, or use another id"
+    ) as told:
         world.subscriber("a")
     assert 'start="now"' in told.value.remedy
     with subscriber(world, shop) as again:
@@ -792,7 +794,7 @@ def test_a_connection_to_another_file_is_told_as_that(file: Shop, tmp_path: Path
     publish(world, "1")
     event = polled(mine)
     other = Shop(tmp_path / "other.db", file.kind)
-    with pytest.raises(StoreUnavailable, match="the connection is to another database"):
+    with pytest.raises(StoreUnavailable, match="the connection uses another database"):
         other.commit(mine, event)
     assert other.effects == []
     file.commit(mine, event)
@@ -805,7 +807,7 @@ def test_a_row_that_is_gone_ends_the_subscriber(shop: Shop) -> None:
     publish(world, "1")
     event = polled(mine)
     shop.change(f"DELETE FROM {TABLE}")
-    with pytest.raises(StateError, match="is gone from its store"), shop.transaction() as connection:
+    with pytest.raises(StateError, match="the store has no row for subscriber"), shop.transaction() as connection:
         mine.ack(event, within=connection)
     with pytest.raises(StateError):
         mine.poll(0)
@@ -844,15 +846,15 @@ def test_what_is_called_wrongly_is_told(file: Shop, tmp_path: Path) -> None:
     event, other = polled(mine), polled(plain)
     wrong: list[tuple[Subscriber[Any], Any, Any, str]] = [
         (mine, event, None, "ack.event, within=connection"),
-        (mine, event, "x", "is no sqlite3.Connection|is no sqlalchemy.Connection"),
-        (plain, other, "x", "Give it a store"),
+        (mine, event, "x", "is not a sqlite3.Connection|is not a sqlalchemy.Connection"),
+        (plain, other, "x", "Pass a position store"),
     ]
     for which, what, within, said in wrong:
         with pytest.raises(SettingsError, match=said):
             which.ack(what, within=within)
     with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as connection:
         if file.kind == "sqlite":
-            with pytest.raises(SettingsError, match="commits each statement"):
+            with pytest.raises(SettingsError, match="in autocommit mode"):
                 mine.ack(event, within=connection)
             connection.execute("BEGIN")
             mine.ack(event, within=connection)
@@ -860,11 +862,11 @@ def test_what_is_called_wrongly_is_told(file: Shop, tmp_path: Path) -> None:
     handled: Callable[[], AbstractContextManager[Any]] = file.transaction
     with handled() as connection:
         mine.ack(event, within=connection)
-    with pytest.raises(SettingsError, match="is no file"):
+    with pytest.raises(SettingsError, match="is not a file"):
         SqlitePositions(":memory:")
-    with pytest.raises(SettingsError, match="in memory"):
+    with pytest.raises(SettingsError, match="in-memory"):
         SqlAlchemyPositions(sqlalchemy.create_engine("sqlite://"))
-    with pytest.raises(SettingsError, match=r"is no sqlalchemy\.Engine"):
+    with pytest.raises(SettingsError, match=r"is not a sqlalchemy\.Engine"):
         SqlAlchemyPositions("sqlite://")  # type: ignore[arg-type]
 
 
@@ -879,7 +881,7 @@ def test_an_engine_that_commits_each_statement_is_refused(tmp_path: Path, settin
     mine = world.subscriber("a", positions=SqlAlchemyPositions(engine))
     publish(world, "a1")
     first = polled(mine)
-    with engine.begin() as connection, pytest.raises(SettingsError, match="commits each statement"):
+    with engine.begin() as connection, pytest.raises(SettingsError, match="in autocommit mode"):
         mine.ack(first, within=connection)
     mine.close()
     assert polled(world.subscriber("a", positions=SqlAlchemyPositions(engine))).value == b"a1"
@@ -887,7 +889,7 @@ def test_an_engine_that_commits_each_statement_is_refused(tmp_path: Path, settin
 
 def test_an_engine_of_one_connection_is_refused(tmp_path: Path) -> None:
     engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sqlalchemy.StaticPool)
-    with pytest.raises(SettingsError, match="one connection for all"):
+    with pytest.raises(SettingsError, match="shares a single connection"):
         SqlAlchemyPositions(engine)
 
 
@@ -913,7 +915,7 @@ def test_handlers_are_not_run_where_each_event_needs_a_transaction(shop: Shop) -
     mine = subscriber(world, shop)
     publish(world, "a1")
     given: list[Event | Lost] = []
-    with pytest.raises(SettingsError, match="outside of transactions"):
+    with pytest.raises(SettingsError, match="outside your transactions"):
         mine.run(given.append)
     assert given == []
     handle(shop, mine, 1)
@@ -921,6 +923,6 @@ def test_handlers_are_not_run_where_each_event_needs_a_transaction(shop: Shop) -
 
 
 def test_the_pairwise_mode_has_no_positions(shop: Shop) -> None:
-    with pytest.raises(Error, match="min_subscriptions = 2 has no positions"):
+    with pytest.raises(Error, match="Positions are not available with min_subscriptions = 2"):
         subscriber(World(min_subscriptions=2), shop)
     assert Position.parse("d/x/1").g == 1

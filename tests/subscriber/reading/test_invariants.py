@@ -42,16 +42,16 @@ def held(machine: Any) -> Any:
 
 
 BREAKS: dict[str, Callable[[Any], Any]] = {
-    "holds 0 rows, and counts 1": lambda it: setattr(part(it), "rows", 1),
-    "is paused, and 2 rows wait": lambda it: setattr(part(it), "paused", True),
-    "names and numbers of topics differ": lambda it: it._batches._ids.clear(),
-    "is paused for 1 events": lambda it: setattr(held(it), "paused", True),
-    "other events than it has handles of": lambda it: held(it).handles.clear(),
-    "holds what has not come": lambda it: setattr(held(it), "received_to", 1),
-    "owes other events than are in line": lambda it: held(it).owed.deliver(1),
-    "holds an event that is not chosen": lambda it: held(it).held.__setitem__((0, 0), 0),
-    "is read no longer, and holds events": lambda it: it._events._over.add(src("a")),
-    "has passed, and 3 waits": lambda it: setattr(it, "g", 4),
+    "holds 0 rows but counts 1": lambda it: setattr(part(it), "rows", 1),
+    "is paused with only 2 rows": lambda it: setattr(part(it), "paused", True),
+    "topic names and ids disagree": lambda it: it._batches._ids.clear(),
+    "is paused with only 1 events": lambda it: setattr(held(it), "paused", True),
+    "different numbers of events and handles": lambda it: held(it).handles.clear(),
+    "buffers an offset that has not arrived": lambda it: setattr(held(it), "received_to", 1),
+    "differ from the queued rows": lambda it: held(it).owed.deliver(1),
+    "buffers an event that is not chosen": lambda it: held(it).held.__setitem__((0, 0), 0),
+    "is no longer read but has buffered events": lambda it: it._events._over.add(src("a")),
+    "but g 3 is still queued": lambda it: setattr(it, "g", 4),
 }
 
 
@@ -70,7 +70,7 @@ def test_an_event_that_is_not_let_go_is_seen(monkeypatch: pytest.MonkeyPatch) ->
     machine = half_way()
     machine.events(src("a"), EventBlock([2], [], [0], ["not stamped"]))
     second = stamped([("a", 3, 5, 3, {})], partition=0, batch=2, g=5, control_g=0, previous=FIRST.digest)
-    with invariants.looking(1), pytest.raises(AssertionError, match="holds an event that is not chosen"):
+    with invariants.looking(1), pytest.raises(AssertionError, match="buffers an event that is not chosen"):
         machine.stamped(second)
 
 

@@ -112,7 +112,7 @@ def test_a_loss_that_comes_only_behind_its_batch_is_not_passed_over() -> None:
     for partition in range(2):
         feed.stamps(1, partition, g=2, control_g=2)
     feed.machine.answer(skipped("a", 2, 4, 6))
-    with pytest.raises(Contradiction, match="meets a loss of 'b' at g 1 behind later answers"):
+    with pytest.raises(Contradiction, match="found a loss of 'b' at g 1 after later responses"):
         feed.machine.answer(skipped("b", 1, 0, 3))
 
 
@@ -173,7 +173,7 @@ def test_what_the_search_missed_is_found_from_the_beginning_on_and_else_it_is_lo
     ("second", "why"),
     [
         ([("b", 1, 1, 0)], "one position is stamped twice"),
-        ([("b", 1, 9, 0)], "batch 1 ends at g 3 behind 0, and stamps another one"),
+        ([("b", 1, 9, 0)], "batch 1 covers g after 0 through 3, but has a stamp outside"),
     ],
 )
 def test_stamps_that_contradict_each_other_reach_nobody(second: list[Row], why: str) -> None:
@@ -195,7 +195,7 @@ def test_what_has_passed_is_not_stamped_again() -> None:
 def test_partitions_that_tell_of_another_end_of_a_batch_contradict() -> None:
     feed = Feed()
     feed.stamps(1, 0, ("a", 1, 1, 0), g=3)
-    with pytest.raises(Contradiction, match="tell of batch 1 that it ends at g 3, of 1 at 4"):
+    with pytest.raises(Contradiction, match="batch 1 ends at g 3 in the first, batch 1 at g 4"):
         feed.stamps(1, 1, g=4)
 
 

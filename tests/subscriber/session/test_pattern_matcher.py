@@ -128,14 +128,14 @@ def test_a_subscription_whose_last_topic_was_retired_goes_on() -> None:
 
 
 def test_a_pattern_that_nothing_fits_is_refused() -> None:
-    with pytest.raises(SettingsError, match="no topic that domain 'd' reads so far fits the pattern 'x'"):
+    with pytest.raises(SettingsError, match="No topic matches the pattern 'x' among those that domain 'd'"):
         wanted(following(), pattern="x")
 
 
 def test_a_pattern_that_too_much_fits_is_refused() -> None:
     most = [f"a{number}" for number in range(1_000)]
     assert len(wanted(following(most))) == 1_000
-    with pytest.raises(SettingsError, match="1001 topics of domain 'd' fit the pattern"):
+    with pytest.raises(SettingsError, match="1001 topics of domain 'd' match the pattern"):
         wanted(following([*most, "a"]))
 
 
@@ -161,6 +161,6 @@ def test_a_word_on_what_a_topic_had_before_it_joined(caplog: pytest.LogCaptureFi
     made.say_joined(grant(["a1", "a2"], ["a1"], n=5))
     made.say_joined(grant([f"a{number}" for number in range(20)], ["b"], n=1))
     said = by_us(caplog, logging.WARNING)
-    assert said[0].startswith('topic "a2" fits the pattern and joined at g 7: what it had before, 5 events,')
+    assert said[0].startswith('topic "a2" matches the pattern and joined at g 7: its 5 earlier events')
     assert len(said) == 12
-    assert said[-1] == "the like of 10 other topics"
+    assert said[-1] == "10 more topics joined with earlier events that are not delivered"

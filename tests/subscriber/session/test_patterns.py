@@ -49,7 +49,7 @@ def until(subscriber: Subscriber[Any], met: Callable[[], bool]) -> list[Any]:
         if met():
             return found
         found += taken(subscriber, 0.3)
-    raise AssertionError("it does not come to that")
+    raise AssertionError("the condition was never met")
 
 
 def owed(world: World) -> list[tuple[int, str, int]]:
@@ -124,7 +124,7 @@ def test_what_a_topic_had_before_it_joined_is_told_and_not_delivered(caplog: pyt
     assert [event.n for event in take(subscriber, 1)] == [3]
     said = [line for line in by_us(caplog) if "joined" in line]
     assert len(said) == 1
-    assert "2 events, is not delivered" in said[0]
+    assert "2 earlier events are not delivered" in said[0]
 
 
 def test_callbacks_tell_of_the_new_set_before_its_first_event() -> None:
@@ -219,7 +219,7 @@ def test_a_topic_that_came_while_nobody_ran_joins_when_somebody_does(caplog: pyt
     second = subscriber_of(world)
     world.publish("d1")
     assert [(event.topic, event.n) for event in take(second, 2)] == [("a", 1), ("d1", 2)]
-    assert "1 events, is not delivered" in caplog.text
+    assert "1 earlier events are not delivered" in caplog.text
 
 
 def test_a_topic_that_is_held_and_that_no_cut_names_stays() -> None:
@@ -421,7 +421,7 @@ def test_names_take_the_place_of_a_pattern_and_a_pattern_that_of_names() -> None
 def test_a_change_to_a_pattern_that_nothing_fits_is_refused() -> None:
     world = begun()
     subscriber = subscriber_of(world)
-    with pytest.raises(SettingsError, match="fits the pattern 'x'"):
+    with pytest.raises(SettingsError, match="No topic matches the pattern 'x'"):
         subscriber.subscribe(pattern="x")
     assert [grant.topics for grant in own(world)] == [("a", "b")]
 
@@ -459,7 +459,7 @@ def test_an_end_waits_for_it_too() -> None:
 
 def test_some_topics_of_a_pattern_cannot_be_left() -> None:
     subscriber = subscriber_of(begun())
-    with pytest.raises(SettingsError, match=r"those that fit '\[ab\]\|d\.\*'"):
+    with pytest.raises(SettingsError, match=r"uses the pattern '\[ab\]\|d\.\*'"):
         subscriber.unsubscribe(["a"])
     assert subscriber.topics == ("a", "b")
 
@@ -560,7 +560,7 @@ def test_who_slept_asks_for_nothing_before_he_knows_that_he_holds_the_id() -> No
 
 def test_a_pattern_that_nothing_fits_is_refused_before_anything_is_asked() -> None:
     world = begun()
-    with pytest.raises(SettingsError, match="no topic that domain 'd' reads so far fits the pattern 'x'"):
+    with pytest.raises(SettingsError, match="No topic matches the pattern 'x' among those that domain 'd'"):
         subscriber_of(world, "x")
     assert own(world) == []
     assert Partition("d.control", 0) not in world.kafka.logs
@@ -570,9 +570,9 @@ def test_a_pattern_that_nothing_fits_is_refused_before_anything_is_asked() -> No
 def test_a_later_pattern_that_nothing_fits_leaves_the_subscription_as_it_was(before: dict[str, Any]) -> None:
     world = begun()
     subscriber = subscriber_of(world, **before)
-    with pytest.raises(SettingsError, match="no topic that domain 'd' reads so far fits the pattern 'x'"):
+    with pytest.raises(SettingsError, match="No topic matches the pattern 'x' among those that domain 'd'"):
         subscriber.subscribe(pattern="x")
-    with pytest.raises(SettingsError, match="is no regular expression"):
+    with pytest.raises(SettingsError, match="is not a regular expression"):
         subscriber.subscribe(pattern="(")
     assert len(own(world)) == 1
     admit(world, "x")
@@ -590,7 +590,7 @@ def test_a_later_pattern_that_nothing_fits_leaves_the_subscription_as_it_was(bef
 def test_a_domain_that_has_made_no_batch_makes_its_first() -> None:
     world = World()
     world.running = False
-    with pytest.raises(SequencerUnavailable, match=r"d\.cuts has no record that names all topics: it comes with"):
+    with pytest.raises(SequencerUnavailable, match=r"d\.cuts has no record that lists all topics; the domain's next"):
         subscriber_of(world, start_timeout_s=3)
     transport = world.transport()
     tick = transport.on_poll
@@ -609,7 +609,7 @@ def test_who_holds_topics_begins_also_where_retention_has_taken_the_cut_that_nam
     cuts = Partition("d.cuts", 0)
     world.kafka.trim(cuts, world.kafka.end(cuts))
     world.running = False
-    with pytest.raises(SequencerUnavailable, match=r"it comes with the domain's next batch"):
+    with pytest.raises(SequencerUnavailable, match=r"the domain's next batch writes one"):
         subscriber_of(world, id="new", start_timeout_s=3)
     world.running = True
     subscriber = subscriber_of(world, start_timeout_s=3)
@@ -646,9 +646,9 @@ def test_a_batch_is_asked_for_where_retention_has_taken_the_cut_that_names_all(
     world.running = False
     world.kafka.trim(cuts, world.kafka.end(cuts))
     caplog.set_level(logging.INFO)
-    with pytest.raises(SequencerUnavailable, match=r"d\.cuts has no record that names all topics: it comes with the"):
+    with pytest.raises(SequencerUnavailable, match=r"d\.cuts has no record that lists all topics; the domain's next"):
         subscriber_of(world, id="another")
-    assert "waits for a record on d.cuts that names all topics, which the domain's next batch brings" in caplog.text
+    assert "s for a record on d.cuts that lists all topics, which the domain's next batch writes" in caplog.text
 
 
 def test_a_topic_that_was_retired_before_the_pattern_came_is_not_of_it() -> None:
@@ -709,12 +709,12 @@ def test_what_was_read_of_cuts_for_a_former_pattern_is_not_all_for_a_later_one()
 @pytest.mark.parametrize(
     ("given", "why"),
     [
-        ({"pattern": None}, "a Subscriber wants topics or a pattern"),
-        ({"topics": ["a"]}, "a Subscriber wants topics or a pattern"),
-        ({"pattern": "("}, "is no regular expression"),
-        ({"pattern": 7}, "is no regular expression"),
-        ({"pattern": b"a"}, "is no regular expression. Give it as a str"),
-        ({"positions": SqlitePositions("nowhere.db")}, "which would wait for the application's own open transaction"),
+        ({"pattern": None}, "a Subscriber needs either topics or a pattern"),
+        ({"topics": ["a"]}, "a Subscriber needs either topics or a pattern"),
+        ({"pattern": "("}, "is not a regular expression"),
+        ({"pattern": 7}, "is not a regular expression"),
+        ({"pattern": b"a"}, "is not a regular expression. Pass a string"),
+        ({"positions": SqlitePositions("nowhere.db")}, "so it would wait for the application's own open transaction"),
     ],
 )
 def test_what_cannot_be_meant_is_refused(given: dict[str, Any], why: str) -> None:

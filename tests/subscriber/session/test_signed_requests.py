@@ -46,7 +46,7 @@ def test_who_has_none_or_another_s_is_told() -> None:
     world = signed_world()
     with pytest.raises(Rejected, match=r"not signed with the control key of this id \(control_key\)"):
         world.subscriber("a")
-    with pytest.raises(Rejected, match=r"not signed.*the public key of your pair"):
+    with pytest.raises(Rejected, match=r"not signed.*your public key"):
         world.subscriber("a", control_key="x" * 40)
     with pytest.raises(SettingsError, match="control_key is that of id 's', and not of id 't'"):
         world.subscriber("a", id="t", control_key=OWN)
@@ -111,7 +111,7 @@ def test_another_tenant_with_its_nonce_does_not_renew_for_it() -> None:
     assert one.poll(1) is None
     world.sequencer.time_ms += 60_000
     world.publish("c")
-    with pytest.raises(SubscriptionEnded, match="refused as not signed"):
+    with pytest.raises(SubscriptionEnded, match="rejected because it was not signed"):
         one.poll(5)
 
 
@@ -125,10 +125,10 @@ def test_whose_key_is_taken_back_is_told_why_its_lease_is_not_renewed(caplog: py
     world = signed_world()
     one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
     world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
-    with pytest.raises(SubscriptionEnded, match="refused as not signed"):
+    with pytest.raises(SubscriptionEnded, match="rejected because it was not signed"):
         one.poll(120)
-    assert "will end with its lease: the renewal of its lease was refused as not signed" in caplog.text
-    assert "Check that `totalorder sequence` runs" not in caplog.text
+    assert "stop when its lease expires: its lease renewal was rejected because it was not signed" in caplog.text
+    assert "Check that `totalorder sequence` is running" not in caplog.text
 
 
 def test_a_renewal_that_another_has_forged_frightens_nobody(caplog: pytest.LogCaptureFixture) -> None:

@@ -186,7 +186,7 @@ def test_a_copy_of_a_change_that_comes_when_the_gap_is_closed_is_refused() -> No
     left_late(world, older, others=1)
     take_all(one, [])
     world.kafka.append(GRANTS, key=end.key, value=end.value)
-    with pytest.raises(Contradiction, match="a late copy"):
+    with pytest.raises(Contradiction, match="Response out of order"):
         one.poll(20)
 
 

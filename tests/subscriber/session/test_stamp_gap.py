@@ -73,7 +73,7 @@ def source(world: World, topic: str, partition: int) -> Source:
 def test_stamps_that_are_gone_stop_who_was_not_told_to_go_on() -> None:
     with pytest.raises(EventsLost, match=r"d\.stamps") as raised:
         rest(away().subscriber("ab"))
-    assert "events of topics a, b after g 2 have no order" in raised.value.what
+    assert "order of events of topics a, b after g 2 is unknown" in raised.value.what
     assert 'on_lost="skip"' in raised.value.remedy
 
 
@@ -94,7 +94,7 @@ def test_one_notice_stands_for_all_until_stamps_are_whole_again(caplog: pytest.L
     assert (lost.kafka_topic, lost.first_offset, lost.last_offset) == ("d.stamps", 2, 5)
     assert (lost.topic, lost.n, lost.g, lost.sequence) == (None, None, events[0].g - 1, 1)
     assert sum(receipt.is_of(lost) for receipt in receipts_of(world.kafka, "s")) == 1
-    assert "so events of topics a, b after g 2 through g 6 have no order" in caplog.text
+    assert "so the order of events of topics a, b after g 2 through g 6 is unknown" in caplog.text
     assert rest(world.subscriber("ab")) == []
 
 
@@ -242,7 +242,7 @@ def test_a_subscription_that_somebody_ends_meanwhile_is_not_begun_again() -> Non
     subscriber._session.pump(0)
     world.kafka.append(Partition("d.control", 0), value=encode_request(Unsubscribe(id="s", generation=2, nonce="x")))
     assert isinstance(subscriber.poll(20), Lost)
-    with pytest.raises(SubscriptionEnded, match="by somebody else"):
+    with pytest.raises(SubscriptionEnded, match="by another process"):
         rest(subscriber)
     assert sum(isinstance(answer, Grant) for answer in world.sequencer.answers) == 1
 
@@ -256,7 +256,7 @@ def test_a_lease_that_has_run_out_leaves_the_leap_to_the_next_process() -> None:
     expire(world)
     for _ in range(20):
         subscriber._session.pump(0)
-    with pytest.raises(EventsLost, match="its lease has run out"):
+    with pytest.raises(EventsLost, match="its lease has expired"):
         rest(subscriber)
     assert told(rest(world.subscriber("ab", on_lost="skip"))) == [("a", "b")]
 
@@ -269,7 +269,7 @@ def test_an_open_transaction_leaves_the_leap_to_the_next_process(tmp_path: Path)
         subscriber.ack(rest(subscriber, acks=False)[0], within=connection)
         publish(world, "b")
         expire(world)
-        with pytest.raises(EventsLost, match="a transaction of the application's is open"):
+        with pytest.raises(EventsLost, match="wait for the application's open transaction"):
             rest(subscriber)
         connection.commit()
         subscriber.close()
@@ -305,7 +305,7 @@ def test_retention_that_is_always_quicker_ends_with_an_error() -> None:
         expire(world)
 
     transport.on_poll = tick
-    with pytest.raises(EventsLost, match="retention took more each time"):
+    with pytest.raises(EventsLost, match="retention deleted more stamps during every search"):
         rest(subscriber)
 
 
@@ -346,7 +346,7 @@ def test_a_stop_that_drains_waits_for_no_job_for_ever() -> None:
     outrun(world)
     world.running = False
     subscriber.stop(drain=True)
-    with pytest.raises(EventsLost, match="has not got the grant"):
+    with pytest.raises(EventsLost, match="has not received the grant"):
         subscriber.poll(3_600)
 
 

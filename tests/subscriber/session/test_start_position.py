@@ -175,7 +175,7 @@ def test_what_is_gone_of_the_history_is_told() -> None:
     world = history()
     known = everything(world, "ab")
     world.kafka.trim(Partition("a", 0), 3)
-    with pytest.raises(EventsLost, match="Kafka has it no longer"):
+    with pytest.raises(EventsLost, match="Kafka no longer has it"):
         taken(world.subscriber("ab", id="x", start=known[0].position))
     got = taken(world.subscriber("ab", id="y", start=known[0].position, on_lost="skip"))
     assert [event.g for event in got] == [event.g for event in known[1:]]
@@ -191,7 +191,7 @@ def test_places_that_cannot_be_are_refused_and_nothing_is_asked() -> None:
     before = world.kafka.end(Partition("d.control", 0))
     for start, why in (
         (Position("d", "other", 3), "another incarnation"),
-        (Position("e", "id7", 3), "one of domain 'e'"),
+        (Position("e", "id7", 3), "from domain 'e'"),
         (datetime(2126, 1, 1, tzinfo=UTC), "in the future"),
         ("new", "start = 'new' is unknown"),
     ):
@@ -199,7 +199,7 @@ def test_places_that_cannot_be_are_refused_and_nothing_is_asked() -> None:
             world.subscriber("ab", start=start)
     assert world.kafka.end(Partition("d.control", 0)) == before
     log = world.kafka.ids["d.stamps"]
-    with pytest.raises(SettingsError, match="comes after g 32, which is the present"):
+    with pytest.raises(SettingsError, match="is after the latest stamp, at g 32\\."):
         world.subscriber("ab", start=Position("d", log, 99))
 
 
@@ -240,7 +240,7 @@ def test_stamps_of_the_grant_that_do_not_come_are_waited_for_no_longer_than_the_
         return [r for r in kept(partition) if not (r.topic == "d.stamps" and r.partition == 1 and r.offset >= end)]
 
     transport._take = hides  # type: ignore[method-assign]
-    with pytest.raises(SequencerUnavailable, match="stamps do not go as far as its answer"):
+    with pytest.raises(SequencerUnavailable, match="has not written the stamps up to its response"):
         world.subscriber("abc", transport=transport, start=known[3].position)
 
 
@@ -281,7 +281,7 @@ def test_a_long_history_over_a_slow_line_is_begun(caplog: pytest.LogCaptureFixtu
     slow = SlowLine(world.kafka, world.rng, world.tick, most=2, fair=True)
     late = world.subscriber("a", transport=slow, start="earliest", start_timeout_s=3)
     assert len(taken(late)) == 100
-    assert "subscriber 's' of domain 'd' waits for what it looks for in d.stamps, which is read, for" in caplog.text
+    assert "subscriber 's' of domain 'd' has been waiting 3 s for the search of d.stamps to finish" in caplog.text
     assert not by_us(caplog, logging.WARNING)
 
 

@@ -350,7 +350,7 @@ class Failing(Stalling):
             raise self.error("before a request was written")
         offset = super().send(partition, key, value, **rest)
         if fails:
-            raise self.error("behind a request")
+            raise self.error("after a request")
         return offset
 
 
@@ -727,7 +727,7 @@ def test_who_waits_for_events_did_not_sleep(monkeypatch: pytest.MonkeyPatch) -> 
         assert first.poll(20) is None
     transport = first._session._transport
     assert isinstance(transport, SimTransport)
-    monkeypatch.setattr(transport, "beginning_offsets", lambda _: pytest.fail("it looks at positions"))
+    monkeypatch.setattr(transport, "beginning_offsets", lambda _: pytest.fail("the positions topic was read"))
     publish(world, 1)
     assert told(take(first, 1)) == [("a1", None)]
 
