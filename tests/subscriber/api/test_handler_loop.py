@@ -200,8 +200,10 @@ def test_a_signal_says_what_is_waited_for(face: Face, caplog: pytest.LogCaptureF
     seen: list[bytes | None] = []
     face.run(world, lambda _, event: seen.append(event.value), settings={"transport": transport})
     assert [line for line in by_us(caplog) if "run() will return" in line] == [
-        "SIGTERM: run() will return after a#1 (a[1]@0, g 2) is handled and acknowledged; "
-        "a second signal ends it immediately"
+        (
+            "SIGTERM: run() will return after a#1 (a[1]@0, g 2) is handled and acknowledged; "
+            "a second signal ends it immediately"
+        )
     ]
     assert [event.value for event in rest(world)] == [b"b2"]
 

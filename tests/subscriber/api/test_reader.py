@@ -219,7 +219,7 @@ def test_an_empty_domain_has_a_beginning_and_an_end() -> None:
         ({"topics": None}, "needs either topics or a pattern"),
         ({"pattern": "a"}, "needs either topics or a pattern"),
         ({"topics": None, "pattern": "("}, "is not a regular expression"),
-        ({"topics": ()}, "0 topics"),
+        ({"topics": ()}, "number of topics: got 0"),
         ({"on_lost": "ignore"}, "on_lost = 'ignore' is unknown"),
         ({"max_buffered": 0}, "must be at least 1"),
     ],

@@ -269,7 +269,7 @@ def test_topics_can_be_left_one_after_the_other() -> None:
         (["a", "x"], True, "Not subscribed to: x"),
         (["a"], False, "drain=False is allowed only when ending"),
         ("a", True, "topics is 'a'"),
-        ([], True, "0 topics"),
+        ([], True, "number of topics: got 0"),
     ],
 )
 def test_what_cannot_be_left_changes_nothing(given: Any, drain: bool, why: str) -> None:

@@ -69,7 +69,8 @@ def test_a_stall_says_what_where_since_when_and_what_to_look_at(watched: Watched
     _, stall = watched.look(STAMPS, seconds=11)
     assert stall.text == (
         "subscriber 's' of domain 'd' has waited 10 s for the stamps of event a[0]@7 of topic 'a', in stamps "
-        "partition 1. The last stamps arrived 11 s ago. Check that `totalorder sequence` is running for domain 'd' and reads topic 'a'"
+        "partition 1. The last stamps arrived 11 s ago. "
+        "Check that `totalorder sequence` is running for domain 'd' and reads topic 'a'"
     )
     assert stall.news == Stalled(wait=STAMPS, for_s=10, stamps_s=11)
     assert watched.watch.stalled
