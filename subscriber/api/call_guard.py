@@ -11,11 +11,11 @@ from totalorder.errors import Defect, Error, SettingsError
 from totalorder.subscriber.monitoring.reporter import LOG
 
 
-class MisuseError(Error):
+class Misused(Error):
     """A call was made during another call, or from a forked process."""
 
 
-class InterruptedCall(Error):
+class Interrupted(Error):
     """An exception interrupted a call and may have left the state inconsistent."""
 
 
@@ -57,15 +57,15 @@ class CallGuard:
             raise self._misused()
         self._thread = threading.get_ident()
 
-    def _misused(self) -> MisuseError:
+    def _misused(self) -> Misused:
         if self.is_forked:
-            return MisuseError(
+            return Misused(
                 f"Call from a forked process: this {self._kind} belongs to process {self._process}, not process "
                 f"{_Here.id}",
                 remedy=f"Create the {self._kind} in the process that uses it",
             )
         here = self._thread == threading.get_ident()
-        return MisuseError(
+        return Misused(
             f"Reentrant call: a signal handler called a {self._kind} during another call"
             if here
             else f"Concurrent calls: two threads called one {self._kind} at the same time",
@@ -108,7 +108,7 @@ class CallGuard:
 
     def _note(self, error: BaseException) -> None:
         spared, self._spared = self._spared, None
-        if error is spared or isinstance(error, MisuseError):
+        if error is spared or isinstance(error, Misused):
             return
         if isinstance(error, Error):
             self.failure = error
@@ -116,7 +116,7 @@ class CallGuard:
                 LOG.error("a %s has stopped: %s", self._kind, error)
         else:
             # Fetched records or part of an acknowledgement may have been lost.
-            self.failure = InterruptedCall(
+            self.failure = Interrupted(
                 f"A call was interrupted by {type(error).__name__} and may have left the state inconsistent",
                 remedy=f"Create a new {self._kind}: {self._goes_on}. A signal handler may call stop(), but must not "
                 "raise",

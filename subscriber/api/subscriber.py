@@ -19,7 +19,7 @@ from totalorder.errors import (
 from totalorder.kafka.factory import CLIENTS, Client, transport_of
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.subscriber.api.call_guard import CallGuard, InterruptedCall
+from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
 from totalorder.subscriber.api.dead_letter import DeadLetterWriter
 from totalorder.subscriber.api.display import format_repr
 from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
@@ -707,7 +707,7 @@ class Subscriber(Generic[Handed]):
             return
         with self._guard:
             self._closed = True
-            if isinstance(self._guard.failure, InterruptedCall | Defect):
+            if isinstance(self._guard.failure, Interrupted | Defect):
                 self._transport.close()  # the last saved position remains valid
             else:
                 self._session.close(save=not isinstance(self._guard.failure, Fenced))
