@@ -203,7 +203,7 @@ class TypedEvent(Event, Generic[P]):
             return self._deserializer(self)
         except Exception as error:
             raise PayloadError(
-                f"Cannot deserialize the payload of {place(self)}: {told(error)}",
+                f"Cannot deserialize the payload of {place(self)}: {describe_error(error)}",
                 remedy="The raw bytes are in `value`. With run(), use retry= to try again or park= to move such "
                 "events to a dead-letter topic",
             ) from error
@@ -214,7 +214,7 @@ def with_payload(found: Event | Lost | None, deserializer: Callable[[Event], obj
     return TypedEvent.of(found, deserializer) if isinstance(found, Event) else found
 
 
-def told(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Format an error's type and message, truncated to fit a log line or a record."""
     what = error.what if isinstance(error, Error) else error  # the remedy is meant only for the caller
     words = f"{type(error).__name__}: {what}"[:_MOST_ERROR_CHARS]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from urllib.parse import urlsplit
 
 from totalorder.errors import EnvironmentProblem
-from totalorder.subscriber.event import Event, told
+from totalorder.subscriber.event import Event, describe_error
 
 if TYPE_CHECKING:
     from confluent_kafka.serialization import SerializationContext
@@ -91,7 +91,9 @@ def confluent(deserializer: "Callable[[bytes | None, SerializationContext], P]")
         except Exception as error:
             if (registry := _asked_by(error)) is None:
                 raise
-            raise ConnectionError(f"the schema registry at {registry} did not respond: {told(error)}") from error
+            raise ConnectionError(
+                f"the schema registry at {registry} did not respond: {describe_error(error)}"
+            ) from error
 
     return read
 

@@ -32,11 +32,11 @@ def _with_arguments_of(
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
     """Give the decorated method the signature of Subscriber, for documentation, editors and type checkers."""
 
-    def told(init: Any) -> Any:
+    def decorate(init: Any) -> Any:
         init.__signature__ = inspect.signature(Subscriber.__init__)
         return init
 
-    return told
+    return decorate
 
 
 class AsyncSubscriber(Generic[Handed]):
@@ -99,7 +99,7 @@ class AsyncSubscriber(Generic[Handed]):
         subscriber: Subscriber[Handed] | None = getattr(self, "_subscriber", None)
         if subscriber is None:
             return "<AsyncSubscriber: not started>"
-        return subscriber._shown("AsyncSubscriber", stopped=self.stopped)
+        return subscriber._format_repr("AsyncSubscriber", stopped=self.stopped)
 
     # --- start and shutdown -------------------------------------------------------------------------------------------
 

@@ -93,7 +93,7 @@ class CallGuard:
             raise defect from error
 
     @contextmanager
-    def told(self) -> Iterator[None]:
+    def reporting_defects(self) -> Iterator[None]:
         """Convert a failed internal assertion to a Defect, in code that runs outside the guard."""
         try:
             yield

@@ -13,7 +13,7 @@ from totalorder.errors import BrokerUnavailable, Error, SettingsError, WireError
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
-from totalorder.subscriber.event import Event, Lost, place, told
+from totalorder.subscriber.event import Event, Lost, describe_error, place
 from totalorder.subscriber.monitoring.reporter import LOG
 
 VERSION = 1
@@ -181,7 +181,7 @@ class DeadLetterWriter:
             domain=self._domain,
             id=self._id,
             attempts=attempts,
-            error=told(error),
+            error=describe_error(error),
             parked_ms=int(self._wall_clock() * 1000),
             **{name: getattr(event, name) for name in names},
         )

@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 
 from totalorder.errors import Error
 from totalorder.subscriber.api.failure_policy import FailurePolicy
-from totalorder.subscriber.event import Event, Handed, Lost, place, told
+from totalorder.subscriber.event import Event, Handed, Lost, describe_error, place
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -56,7 +56,7 @@ def run(
     hand: list[Event | Lost] = []
     with _ended_by_signals(subscriber.stop if signals else None, hand):
         for event in subscriber:
-            with _at_hand(subscriber, event, hand) as done:
+            with _in_progress(subscriber, event, hand) as done:
                 if not _handled(subscriber, event, handler, plan):
                     return
                 subscriber.ack(event)
@@ -79,7 +79,7 @@ def _handled(
             _refuse_awaitable(given)
             return True
         if wait_s is None:
-            _tell_parked(event, subscriber._park(event, failed, attempts), failed, attempts)
+            _log_parked(event, subscriber._park(event, failed, attempts), failed, attempts)
             return True
         subscriber._rest(wait_s)
         if subscriber.stopped:
@@ -98,7 +98,7 @@ async def run_async(
     hand: list[Event | Lost] = []
     with _ended_by_signals(subscriber.stop if signals else None, hand), _waking() if signals else nullcontext():
         async for event in subscriber:
-            with _at_hand(subscriber, event, hand) as done:
+            with _in_progress(subscriber, event, hand) as done:
                 if not await _handled_async(subscriber, event, handler, plan):
                     return
                 await subscriber.ack(event)
@@ -125,7 +125,7 @@ async def _handled_async(
             _require_awaitable(given)
             return True
         if wait_s is None:
-            _tell_parked(event, await subscriber._park(event, failed, attempts), failed, attempts)
+            _log_parked(event, await subscriber._park(event, failed, attempts), failed, attempts)
             return True
         await subscriber._rest(wait_s)
         if subscriber.stopped:
@@ -137,13 +137,17 @@ def _after(event: Event | Lost, error: Exception, attempts: int, plan: FailurePo
     wait_s = plan.after(event, error, attempts)
     if wait_s is not None:
         _LOG.warning(
-            "the handler failed on %s at attempt %d: %s; retrying in %g s", place(event), attempts, told(error), wait_s
+            "the handler failed on %s at attempt %d: %s; retrying in %g s",
+            place(event),
+            attempts,
+            describe_error(error),
+            wait_s,
         )
     return wait_s
 
 
-def _tell_parked(event: Event | Lost, where: str, error: Exception, attempts: int) -> None:
-    _LOG.warning("parked %s as %s after attempt %d: %s", place(event), where, attempts, told(error))
+def _log_parked(event: Event | Lost, where: str, error: Exception, attempts: int) -> None:
+    _LOG.warning("parked %s as %s after attempt %d: %s", place(event), where, attempts, describe_error(error))
 
 
 def _refuse_awaitable(given: object) -> None:
@@ -166,7 +170,7 @@ def _require_awaitable(given: object) -> None:
 
 
 @contextmanager
-def _at_hand(subscriber: _Stoppable, event: Event | Lost, hand: list[Event | Lost]) -> Iterator[Callable[[], None]]:
+def _in_progress(subscriber: _Stoppable, event: Event | Lost, hand: list[Event | Lost]) -> Iterator[Callable[[], None]]:
     """Track the event as in progress until the yielded function is called. Exiting before that is fatal."""
     hand.append(event)
     try:

@@ -145,7 +145,7 @@ class Reader(Generic[Handed]):
         self._reporter = Reporter(watch, clock, lambda: transport.silent_s)
         self._session = ReaderSession(transport, settings, clock=clock, wall_clock=wall_clock, reporter=self._reporter)
         try:
-            with self._guard.told():
+            with self._guard.reporting_defects():
                 self._session.start()
         except BaseException:
             self._session.close()
@@ -223,13 +223,13 @@ class Reader(Generic[Handed]):
 
     def _next_event(self) -> Event | Lost | None:
         if self._selection is None:
-            return self._session.hand_out()
-        return self._selection.next_event(self._session.hand_out, len(self._session.ready))
+            return self._session.deliver_next()
+        return self._selection.next_event(self._session.deliver_next, len(self._session.ready))
 
     def _next_batch(self, most: int) -> EventBatch[Any]:
-        batch = self._session.hand_out_batch(most)
+        batch = self._session.deliver_batch(most)
         while self._selection is not None and not (batch := self._selection.of_batch(batch)) and self._session.ready:
-            batch = self._session.hand_out_batch(most)
+            batch = self._session.deliver_batch(most)
         return batch
 
     def _look(self) -> None:

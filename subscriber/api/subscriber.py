@@ -230,7 +230,7 @@ class Subscriber(Generic[Handed]):
         self._dead_letters = DeadLetterWriter(transport, domain=domain, id=id, wall_clock=wall_clock)
         self._looked_at: set[str] = set()
         try:
-            with self._guard.told():
+            with self._guard.reporting_defects():
                 self._session.start(choice)
                 self._warn_of_unseen()
         except BaseException:
@@ -239,9 +239,9 @@ class Subscriber(Generic[Handed]):
         self._begun = True
 
     def __repr__(self) -> str:
-        return self._shown("Subscriber", stopped=self._begun and self._stopped)
+        return self._format_repr("Subscriber", stopped=self._begun and self._stopped)
 
-    def _shown(self, kind: str, *, stopped: bool) -> str:
+    def _format_repr(self, kind: str, *, stopped: bool) -> str:
         """Format the repr. Safe to call at any time. It omits the settings, which may contain secrets."""
         if not self._begun:
             return f"<{kind}: not started>"
@@ -309,17 +309,17 @@ class Subscriber(Generic[Handed]):
 
     def _next_event(self) -> Event | Lost | None:
         if self._selection is None:
-            return self._session.hand_out()
+            return self._session.deliver_next()
         try:
-            return self._selection.next_event(self._session.hand_out, len(self._session.ready))
+            return self._selection.next_event(self._session.deliver_next, len(self._session.ready))
         finally:
             self._acknowledge_dropped(self._selection)
 
     def _next_batch(self, most: int) -> EventBatch[Any]:
         if self._selection is None:
-            return self._session.hand_out_batch(most)
+            return self._session.deliver_batch(most)
         while True:
-            batch = self._session.hand_out_batch(most)
+            batch = self._session.deliver_batch(most)
             selected = self._selection.of_batch(batch)
             self._acknowledge_dropped(self._selection)
             if selected or not batch or not self._session.ready:
@@ -330,21 +330,21 @@ class Subscriber(Generic[Handed]):
         if self._session.stored is None and self._acknowledged >= selection.returned:
             self._session.acknowledge_filtered()
 
-    def _await(self, hand_out: Callable[[], Any], nothing: T, timeout_s: float) -> T:
-        """Return the first true result of `hand_out`, or the false value `nothing` on timeout."""
+    def _await(self, deliver_next: Callable[[], Any], nothing: T, timeout_s: float) -> T:
+        """Return the first true result of `deliver_next`, or the false value `nothing` on timeout."""
         deadline = self._clock() + timeout_s
         pumped, was_closed = False, self._closed
         reporter = self._session.reporter
         while True:
             if reporter.news:
-                self._tell()
+                self._run_callbacks()
                 if self._closed and not was_closed:
                     return nothing
             self._check()
             with self._guard:
                 while not reporter.news:
                     handed = self._session.handed
-                    if found := self._next(hand_out, nothing):
+                    if found := self._next(deliver_next, nothing):
                         return found
                     if reporter.news:
                         break
@@ -356,7 +356,7 @@ class Subscriber(Generic[Handed]):
                     self._session.pump(wait_s if self._session.handed == handed else 0.0)
                     pumped = True
 
-    def _tell(self) -> None:
+    def _run_callbacks(self) -> None:
         """Run the queued callbacks outside the call guard, so that nothing they do or raise can corrupt the state."""
         while self._session.reporter.news:
             news = self._session.reporter.news.popleft()
@@ -366,7 +366,7 @@ class Subscriber(Generic[Handed]):
                 except (StopIteration, StopAsyncIteration) as error:  # these would end the caller's loop silently
                     raise RuntimeError(f"a callback raised {type(error).__name__}") from error
 
-    def _next(self, hand_out: Callable[[], Any], nothing: T) -> T:
+    def _next(self, deliver_next: Callable[[], Any], nothing: T) -> T:
         session = self._session
         session.tick()
         if self._drains and self._is_drained():
@@ -375,7 +375,7 @@ class Subscriber(Generic[Handed]):
         if not session.ready or session.held:
             self._check_end()
             return nothing
-        found: T = hand_out()
+        found: T = deliver_next()
         return found
 
     def _is_drained(self) -> bool:
@@ -453,7 +453,7 @@ class Subscriber(Generic[Handed]):
                 remedy="Call ack(event, within=connection) in the transaction that holds the event's effects",
             )
         try:
-            with self._guard.told():
+            with self._guard.reporting_defects():
                 stored.write(within, event.sequence, event.position)
         except (Fenced, StateError, Defect) as error:
             self._guard.failure = error

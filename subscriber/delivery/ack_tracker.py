@@ -112,7 +112,7 @@ class AckTracker:
         offsets = {}
         for source, acked_to in self.sources.items():
             known = min((frontier.get(source, 0) for frontier in frontiers), default=0)
-            owed = self._events.oldest_owed(source)
+            owed = self._events.oldest_pending(source)
             if source in self._events.closed and owed is None:
                 continue
             offsets[source] = max(acked_to, known if owed is None else min(known, owed))

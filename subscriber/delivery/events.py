@@ -103,7 +103,7 @@ class EventPartition:
         assert not self.paused or len(offsets) > max_buffered // 2, f"{name} is paused with only {len(offsets)} events"
         self.owed.check_whole()
 
-    def found_behind(self, offset: int) -> int:
+    def found_after(self, offset: int) -> int:
         """Return the known offset at which reading resumed after a lost one, or GONE if the topic was deleted."""
         at = int(np.searchsorted(self.held[0], offset))
         return int(self.held[0, at]) if at < len(self.handles) else self.received_to
@@ -179,7 +179,7 @@ class Events:
         """The handle of the first buffered event of each partition that has one."""
         return [state.handles[0] for state in self.read.values() if state.handles]
 
-    def oldest_owed(self, source: Source) -> int | None:
+    def oldest_pending(self, source: Source) -> int | None:
         """Return the first stamped offset that is not acknowledged."""
         number = self._numbers.get(source)
         return None if number is None else self.owed[number].oldest
@@ -314,9 +314,9 @@ class Events:
     def owe(self, rows: Rows, batch: int) -> None:
         """Mark the events of a batch's rows as pending, and make sure that their partitions are read."""
         for number, at in groups(rows.source):
-            self._owe(self.sources[number], number, rows.table[_OFFSET_TOPIC_G][:, at], batch)
+            self._add_pending(self.sources[number], number, rows.table[_OFFSET_TOPIC_G][:, at], batch)
 
-    def _owe(self, source: Source, number: int, stamped: Ints, batch: int) -> None:
+    def _add_pending(self, source: Source, number: int, stamped: Ints, batch: int) -> None:
         offsets = stamped[0]
         disorder = self.owed[number].add(stamped)
         if disorder is not None:
@@ -414,9 +414,9 @@ class Events:
                 f"{place(state.source, offset)} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}"
             )
 
-    def found_behind(self, number: int, offset: int) -> int:
-        """Call EventPartition.found_behind for partition `number`."""
-        return self.read[self.sources[number]].found_behind(offset)
+    def found_after(self, number: int, offset: int) -> int:
+        """Call EventPartition.found_after for partition `number`."""
+        return self.read[self.sources[number]].found_after(offset)
 
     # --- set changes and retired topics -------------------------------------------------------------------------------
 

@@ -241,7 +241,7 @@ class DeliveryMachine:
         if former.acknowledged_sequence < delivered:
             self._former, self._former_through = former, delivered
         if passed := [switch for switch in former.changes if switch.g <= self._g]:
-            self._tell_switch(passed[-1])
+            self._emit_switch(passed[-1])
         self._advance()
 
     # --- queries ------------------------------------------------------------------------------------------------------
@@ -364,7 +364,7 @@ class DeliveryMachine:
         own = answer.nonce == self._nonce
         if answer.g <= self._sets.chain_g:
             return  # a duplicate, or history from before the position
-        if self._live and not own and self._is_anothers(answer):
+        if self._live and not own and self._is_takeover(answer):
             # This applies even to a finished machine: its ready events must not be delivered after a takeover.
             raise Fenced(
                 f"another process took over subscriber id {self._id!r} with generation {answer.generation}, at g "
@@ -392,7 +392,7 @@ class DeliveryMachine:
                 "domain's topics. To receive the events again, start a new Subscriber from an earlier Position",
             )
 
-    def _is_anothers(self, answer: Link) -> bool:
+    def _is_takeover(self, answer: Link) -> bool:
         """Return whether another process was granted the id. Compaction may have left only the end of its grant."""
         return isinstance(answer, Grant) or answer.reason == "expired" or answer.generation > self._sets.generation + 1
 
@@ -443,9 +443,9 @@ class DeliveryMachine:
         self._events.switched(switch.g, switch.next_offsets)
         self._order.switch(self._clock)
         self._settle()  # the set of partitions being read has changed
-        self._tell_switch(switch)
+        self._emit_switch(switch)
 
-    def _tell_switch(self, switch: TopicSetChange) -> None:
+    def _emit_switch(self, switch: TopicSetChange) -> None:
         if not switch.topics and not self._sets.switches:
             self._finish(switch)
         else:
@@ -467,7 +467,7 @@ class DeliveryMachine:
             if notice is not None:
                 if not self._is_due(notice):
                     return
-                self._tell(notice)
+                self._report_loss(notice)
             elif not self._switch_due():
                 return
             elif self._sets.switches[0].lapse:
@@ -508,7 +508,7 @@ class DeliveryMachine:
     def _deliver(self, rows: Rows, found: Found) -> None:
         lost = np.flatnonzero(found == LOST)
         self._follow(rows)
-        behind = [self._events.found_behind(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()]
+        behind = [self._events.found_after(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()]
         first = self._acked.count(rows)
         handles, partitions = self._events.release(rows, found == HERE)
         assert len(handles) == len(rows) == self._acked.delivered - first + 1, (
@@ -591,7 +591,7 @@ class DeliveryMachine:
         first = self._order.first_g
         return (first is None or first >= notice.g) and self._stamps.complete_g >= notice.g
 
-    def _tell(self, notice: Skipped) -> None:
+    def _report_loss(self, notice: Skipped) -> None:
         self._notices.popleft()
         self._g = max(self._g, notice.g)
         for sequence, (source, begin, end) in enumerate(ranges(notice), self._acked.count(notice)):

@@ -93,13 +93,13 @@ class Line:
 
     def __init__(self, clock: Clock) -> None:
         self._placed: deque[Rows] = deque()
-        self._behind: dict[int, deque[Rows]] = {}
+        self._unplaced: dict[int, deque[Rows]] = {}
         """The rows that have not joined the line yet, by stamps partition."""
         self._clock = dict(clock)
         """The clock at the end of the line."""
 
     def __len__(self) -> int:
-        return sum(map(len, self._placed)) + sum(len(rows) for queue in self._behind.values() for rows in queue)
+        return sum(map(len, self._placed)) + sum(len(rows) for queue in self._unplaced.values() for rows in queue)
 
     @property
     def first_g(self) -> int | None:
@@ -109,18 +109,18 @@ class Line:
     @property
     def first(self) -> Rows | None:
         """See Order."""
-        heads = [queue[0] for queue in (self._placed, *self._behind.values()) if queue]
+        heads = [queue[0] for queue in (self._placed, *self._unplaced.values()) if queue]
         first = min(heads, key=lambda rows: int(rows.g[0]), default=None)
         return None if first is None else first.part(0, 1)
 
     @property
     def rows(self) -> Rows:
         """See Order."""
-        return _merged([*self._placed, *(rows for queue in self._behind.values() for rows in queue)])
+        return _merged([*self._placed, *(rows for queue in self._unplaced.values() for rows in queue)])
 
     def check_whole(self, delivered: Clock) -> None:
         """See Order."""
-        for queue in (self._placed, *self._behind.values()):
+        for queue in (self._placed, *self._unplaced.values()):
             assert all(map(len, queue)), "the line contains an empty block"
             g = Rows.joined(list(queue)).g
             assert (g[1:] >= g[:-1]).all(), "the line is not in g order"
@@ -131,7 +131,7 @@ class Line:
 
     def add(self, partition: int, rows: Rows) -> None:
         """See Order."""
-        self._behind.setdefault(partition, deque()).append(rows)
+        self._unplaced.setdefault(partition, deque()).append(rows)
 
     def switch(self, clock: Clock) -> None:
         """See Order."""
@@ -154,7 +154,7 @@ class Line:
 
         A large batch is taken in pieces, because a merge needs several times the memory of its rows.
         """
-        queues = [queue for queue in self._behind.values() if queue]
+        queues = [queue for queue in self._unplaced.values() if queue]
         through = min([certain, *(int(queue[0].g[_MOST - 1]) for queue in queues if len(queue[0]) > _MOST)])
         return [front for queue in queues for front in _fronts(queue, through)]
 
@@ -169,13 +169,13 @@ class Line:
     def _place_by_entries(self, last: int) -> bool:
         """Queue some rows on the basis of their entries. Returns whether more may follow."""
         # Entries protect the rows beyond the look-ahead in the same way as rows that are not known yet.
-        heads = [queue[0].part(0, _LOOK_AHEAD) for queue in self._behind.values() if queue]
+        heads = [queue[0].part(0, _LOOK_AHEAD) for queue in self._unplaced.values() if queue]
         merged = _merged(heads)
         count = self._certain(merged, last)
         if not count:
             return False
         through = int(merged.g[count - 1])
-        for queue in self._behind.values():
+        for queue in self._unplaced.values():
             _fronts(queue, through)
         self._place(merged.part(0, count))
         return True

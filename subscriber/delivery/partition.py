@@ -96,7 +96,7 @@ class StampsPartition:
         self.complete_g, self.complete_batch = batch.g, batch.batch
         self.frontier |= batch.next_offsets
 
-    def behind_split(self, number: int) -> StampsMark:
+    def after_split(self, number: int) -> StampsMark:
         """Return where partition `number`, which is this one or one split from it, continues after the split."""
         batch, mark = self.held[0]
         if number != self.partition:
@@ -114,8 +114,8 @@ class StampsPartition:
         This is valid because a batch has the same event offsets in every stamps partition.
         """
         if batch.batch <= self._skipped:
-            told = batch.next_offsets.items()
-            self.frontier |= {source: max(end, self.frontier.get(source, 0)) for source, end in told}
+            offsets = batch.next_offsets.items()
+            self.frontier |= {source: max(end, self.frontier.get(source, 0)) for source, end in offsets}
 
     def check_whole(self, max_waiting: int) -> None:
         """Check expensive invariants (sequencer/wire/invariants.py)."""

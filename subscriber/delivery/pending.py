@@ -54,7 +54,7 @@ class PendingOffsets:
 
         Returns the first two adjacent pending columns whose offset and g do not both increase, or None.
         """
-        self._make_room(more.shape[1])
+        self._grow(more.shape[1])
         before = self._end > self._delivered and self._table[0, self._end - 1] >= more[0, 0]
         start, self._end = self._end, self._end + more.shape[1]
         self._table[:, start : self._end] = more
@@ -88,7 +88,7 @@ class PendingOffsets:
         kept = self._table[::2, self._acknowledged : self._end]
         assert (kept[:, 1:] > kept[:, :-1]).all(), "pending offsets and their g do not increase together"
 
-    def _make_room(self, count: int) -> None:
+    def _grow(self, count: int) -> None:
         if self._end + count <= self._table.shape[1]:
             return
         kept = self._table[:, self._acknowledged : self._end]

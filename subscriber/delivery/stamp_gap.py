@@ -109,8 +109,8 @@ def _missed(
 
 def _clock_at(beyond: StampsAfterGap, later: Sequence[TopicSetChange]) -> dict[int, int]:
     """Return the clock after the gap: each topic's next n minus one, or without an event, a later change's value."""
-    told = {topic: n for switch in later for topic, n in switch.clock.items()}
-    return told | {topic: n - 1 for topic, n in beyond.first_n.items()}
+    clock = {topic: n for switch in later for topic, n in switch.clock.items()}
+    return clock | {topic: n - 1 for topic, n in beyond.first_n.items()}
 
 
 def _next_offsets(later: Sequence[TopicSetChange]) -> dict[Source, int]:

@@ -81,7 +81,7 @@ class Stamps:
             moved = False
             while released := part.release(answers_g, self._sets.stamps_partitions):
                 batch, mark = released
-                rows = self._owed(batch, number_of)
+                rows = self._pending_rows(batch, number_of)
                 if len(rows):
                     self._mark(part, mark, rows)
                 yield part.partition, batch.batch, rows
@@ -99,7 +99,7 @@ class Stamps:
         mark.outstanding = len(rows)
         part.waiting += len(rows)
 
-    def _owed(self, batch: StampedBatch, number_of: Callable[[Source], int]) -> Rows:
+    def _pending_rows(self, batch: StampedBatch, number_of: Callable[[Source], int]) -> Rows:
         rows = batch.rows
         wanted = np.flatnonzero(among(rows.topic, self._sets.names))
         if not len(wanted):
@@ -152,7 +152,7 @@ class Stamps:
         sets, before = self._sets, self._sets.stamps_partitions
         needed = partitions_of(topics_within(before, sets.topics, sets.switches), partitions)
         parents = {number: self.parts[number % before] for number in sorted(needed)}
-        marks = {number: parent.behind_split(number) for number, parent in parents.items()}
+        marks = {number: parent.after_split(number) for number, parent in parents.items()}
         self.forget_dropped(set())
         self._former[before], self.parts, sets.stamps_partitions = self.parts, {}, partitions
         for number, parent in parents.items():
@@ -242,8 +242,8 @@ class Stamps:
             waiting[self._marks[number][0]] += count
         for part in self.parts.values():
             part.check_whole(self._max_waiting)
-            told = f"{waiting[part]} rows of {part.name} are queued, but {part.waiting} are counted"
-            assert waiting[part] == part.waiting, told
+            message = f"{waiting[part]} rows of {part.name} are queued, but {part.waiting} are counted"
+            assert waiting[part] == part.waiting, message
         outstanding = {number: mark.outstanding for number, (_, mark) in self._marks.items()}
         assert dict(counts(unacknowledged)) == outstanding, "the batches' counts of unacknowledged rows are wrong"
         of_set = {part.partition for part in self.of_set}

@@ -54,10 +54,10 @@ class Wait:
             return f"the stamps of {of}, in stamps partition {self.stamps_partition}"
         if self.kind == "answers":
             return f"responses on the grants topic that precede the stamps in partition {self.stamps_partition}"
-        return _SAID[self.kind].format(topic=self.topic)
+        return _DESCRIPTIONS[self.kind].format(topic=self.topic)
 
 
-_SAID = {
+_DESCRIPTIONS = {
     "grant": "the sequencer's grant",
     "renewal": "the sequencer's response to the lease renewal",
     "broker": "a response from a Kafka broker",

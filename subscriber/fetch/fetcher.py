@@ -102,10 +102,10 @@ class Fetcher:
         for partition in gone:
             self._fed.take_gone(partition.source, GONE)
         if self.has_gap:
-            self._look_behind_gap()
+            self._close_gap()
         return count
 
-    def _look_behind_gap(self) -> None:
+    def _close_gap(self) -> None:
         grants = Partition(self._names.grants, 0)
         self._closing = self._closing or read_compacted_to_end(
             self._transport, grants, lambda: self.given[grants], once=True

@@ -13,11 +13,11 @@ from typing import Final
 from totalorder.subscriber.delivery.waits import Wait as Wait
 from totalorder.text import few
 
-WORD_S: Final = 3.0
+LOG_WAIT_S: Final = 3.0
 """A wait of at least this many seconds is logged."""
 _AGAIN_S, _MOST_AGAIN_S = 10.0, 600.0
 """The first and the longest interval between reports of a continuing stall."""
-_WORDS_APART_S = 60.0
+_LOG_INTERVAL_S = 60.0
 _MOST_NAMED = 10
 _STEP_S = 2.0
 """At most this much time counts between two checks, because an application that is not polling is not waiting."""
@@ -94,7 +94,7 @@ class Hold:
 
 
 @dataclass(kw_only=True)
-class _Told:
+class _ReportedStall:
     """A reported stall that has not ended."""
 
     wait: Wait
@@ -114,15 +114,15 @@ class Monitor:
         self._since: dict[Wait, float] = {}
         """When each wait started, in observed time."""
         self._asked_at: float | None = None
-        self._word_at = -_WORDS_APART_S
-        self._told: _Told | None = None
+        self._logged_at = -_LOG_INTERVAL_S
+        self._reported: _ReportedStall | None = None
         self._quiet_until = 0.0
         """After a stall ends, the waits queued after it get until this time before they count as a stall."""
         self._incarnation = 0
         self._vanished = ""
         """The id of the last topic reported as deleted."""
         self._stamped_at: float | None = None
-        self._behind_at: dict[int, float] = {}
+        self._lagged_at: dict[int, float] = {}
         """When old stamps last arrived, by partition. They show that this process is catching up, which is no stall."""
         self._lost = 0
         self._lost_at: float | None = None
@@ -144,7 +144,7 @@ class Monitor:
         """Record that a batch arrived in a stamps partition, `age_s` seconds after it was stamped."""
         self._stamped_at = self._seen_s
         if age_s > self._stalled_after_s:
-            self._behind_at[partition] = self._seen_s
+            self._lagged_at[partition] = self._seen_s
         before, self._incarnation = self._incarnation, max(incarnation, self._incarnation)
         if self._id is None or not 0 < before < incarnation:
             return []  # for a Reader, a recovery is just history
@@ -162,7 +162,7 @@ class Monitor:
     def lost(self, what: str, now: float) -> list[LogEntry]:
         """Report a skipped loss, at most once a minute."""
         self._lost += 1
-        if self._lost_at is not None and now < self._lost_at + _WORDS_APART_S:
+        if self._lost_at is not None and now < self._lost_at + _LOG_INTERVAL_S:
             return []
         more = f", and {self._lost - 1} more losses since the last report" if self._lost > 1 else ""
         self._lost, self._lost_at = 0, now
@@ -204,11 +204,11 @@ class Monitor:
         if self._asked_at is not None and not silent_s:
             since[Wait(kind="renewal")] = self._asked_at
         self._since = since
-        return self._words()
+        return self._due_entries()
 
     def _read_since(self, wait: Wait) -> float:
         """Return when this process last lagged in the stamps partition that could end the wait."""
-        return 0.0 if wait.stamps_partition is None else self._behind_at.get(wait.stamps_partition, 0.0)
+        return 0.0 if wait.stamps_partition is None else self._lagged_at.get(wait.stamps_partition, 0.0)
 
     @property
     def hold(self) -> Hold | None:
@@ -221,41 +221,41 @@ class Monitor:
     @property
     def stalled(self) -> bool:
         """Whether a reported stall is still in progress."""
-        return self._told is not None
+        return self._reported is not None
 
-    def _words(self) -> list[LogEntry]:
-        words = []
-        if self._told is not None and self._since.get(self._told.wait) != self._told.since:
-            words.append(self._stall(self._told, over=True))
-            self._told, self._quiet_until = None, self._seen_s + self._stalled_after_s
+    def _due_entries(self) -> list[LogEntry]:
+        entries = []
+        if self._reported is not None and self._since.get(self._reported.wait) != self._reported.since:
+            entries.append(self._stall(self._reported, over=True))
+            self._reported, self._quiet_until = None, self._seen_s + self._stalled_after_s
         hold = self.hold
-        if self._told is not None:
-            if self._seen_s >= self._told.again_at:
-                words.append(self._stall(self._told))
+        if self._reported is not None:
+            if self._seen_s >= self._reported.again_at:
+                entries.append(self._stall(self._reported))
         elif hold is not None and self._is_stall(hold) and self._seen_s >= self._quiet_until:
-            self._told = _Told(wait=hold.wait, since=self._since[hold.wait], again_at=self._seen_s)
-            words.append(self._stall(self._told))
-        elif hold is not None and hold.for_s >= WORD_S and self._seen_s >= self._word_at + _WORDS_APART_S:
-            self._word_at = self._seen_s
-            words.append(
+            self._reported = _ReportedStall(wait=hold.wait, since=self._since[hold.wait], again_at=self._seen_s)
+            entries.append(self._stall(self._reported))
+        elif hold is not None and hold.for_s >= LOG_WAIT_S and self._seen_s >= self._logged_at + _LOG_INTERVAL_S:
+            self._logged_at = self._seen_s
+            entries.append(
                 LogEntry(level=logging.INFO, text=f"{self._who} has been waiting {hold.for_s:.0f} s for {hold.wait}")
             )
-        return words
+        return entries
 
     def _is_stall(self, hold: Hold) -> bool:
         """Return whether a wait is a stall. Reading history never is, however long it takes."""
         return hold.for_s >= self._stalled_after_s and hold.wait.kind != "history"
 
-    def _stall(self, told: _Told, *, over: bool = False) -> LogEntry:
-        for_s = self._seen_s - told.since
+    def _stall(self, stall: _ReportedStall, *, over: bool = False) -> LogEntry:
+        for_s = self._seen_s - stall.since
         stamps_s = None if self._stamped_at is None else self._seen_s - self._stamped_at
-        news = Stalled(wait=told.wait, for_s=for_s, stamps_s=stamps_s, over=over)
+        news = Stalled(wait=stall.wait, for_s=for_s, stamps_s=stamps_s, over=over)
         if over:
-            text = f"{self._who} is no longer waiting for {told.wait}; the wait took {for_s:.0f} s"
+            text = f"{self._who} is no longer waiting for {stall.wait}; the wait took {for_s:.0f} s"
         else:
-            told.again_at = self._seen_s + told.pause_s
-            told.pause_s = min(2 * told.pause_s, _MOST_AGAIN_S)
-            text = f"{self._who} has waited {for_s:.0f} s for {told.wait}. {self._remedy(told.wait, stamps_s)}"
+            stall.again_at = self._seen_s + stall.pause_s
+            stall.pause_s = min(2 * stall.pause_s, _MOST_AGAIN_S)
+            text = f"{self._who} has waited {for_s:.0f} s for {stall.wait}. {self._remedy(stall.wait, stamps_s)}"
         return LogEntry(level=logging.WARNING, text=text, news=news)
 
     def _remedy(self, wait: Wait, stamps_s: float | None) -> str:

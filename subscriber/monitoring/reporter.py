@@ -26,11 +26,11 @@ class Reporter:
         """Topic changes that delivery to the application has not passed yet."""
         self._in_force: tuple[str, ...] = ()
 
-    def _say(self, words: Iterable[LogEntry]) -> None:
-        for word in words:
-            LOG.log(word.level, "%s", word.text)
-            if word.news is not None:
-                self.news.append(word.news)
+    def _emit(self, entries: Iterable[LogEntry]) -> None:
+        for entry in entries:
+            LOG.log(entry.level, "%s", entry.text)
+            if entry.news is not None:
+                self.news.append(entry.news)
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -40,7 +40,7 @@ class Reporter:
 
     def granted(self, g: int, topics: tuple[str, ...], generation: int, *, first: bool) -> None:
         """Report a grant. `first` is true for this process's first one."""
-        self._say(self._watch.granted(g, topics, generation, generation - 1 if first else 0))
+        self._emit(self._watch.granted(g, topics, generation, generation - 1 if first else 0))
         self._in_force = self._in_force or topics
 
     def switched(self, effect: Switched | Finished) -> None:
@@ -52,7 +52,7 @@ class Reporter:
 
     def stamped(self, batch: StampedBatch, now_s: float) -> None:
         """Record that a batch of stamps arrived at wall-clock time `now_s`."""
-        self._say(self._watch.stamped(batch.incarnation, batch.partition, now_s - batch.time_ms / 1000))
+        self._emit(self._watch.stamped(batch.incarnation, batch.partition, now_s - batch.time_ms / 1000))
 
     def lost(self, effect: DeliverLost) -> None:
         """Report a skipped loss."""
@@ -64,15 +64,15 @@ class Reporter:
                 f"so the order of events of {named(passed.topics)} after g {passed.after_g} through g {effect.g} is "
                 "unknown"
             )
-        self._say(self._watch.lost(f"{place}{more}, {at}", self._clock()))
+        self._emit(self._watch.lost(f"{place}{more}, {at}", self._clock()))
 
     def unsaved(self, error: Error) -> None:
         """Report that the position could not be saved on close."""
-        self._say(self._watch.unsaved(str(error)))
+        self._emit(self._watch.unsaved(str(error)))
 
     def vanished(self, topic: str, topic_id: str) -> None:
         """Report a deleted topic."""
-        self._say(self._watch.vanished(topic, topic_id))
+        self._emit(self._watch.vanished(topic, topic_id))
 
     def asked(self) -> None:
         """Record that a lease renewal was sent."""
@@ -84,13 +84,13 @@ class Reporter:
 
     def refused(self, why: str) -> None:
         """Report that the renewal was rejected."""
-        self._say(self._watch.refused(why))
+        self._emit(self._watch.refused(why))
 
     def holds_back(self, next_g: int | None) -> bool:
         """Report the changes before `next_g` (all changes if None), and return whether there were any."""
         due = 0
         while self._changes and (next_g is None or self._changes[0][0] < next_g):
-            self._say(self._watch.changed(*self._changes.popleft()))
+            self._emit(self._watch.changed(*self._changes.popleft()))
             due += 1
         return bool(due)
 
@@ -110,7 +110,7 @@ class Reporter:
         now = self._clock()
         if now >= self._look_at:
             self._look_at = now + _LOOK_S
-            self._say(self._watch.look(now, waits(), silent_s=self._silent_s()))
+            self._emit(self._watch.look(now, waits(), silent_s=self._silent_s()))
 
     @property
     def hold(self) -> Hold | None:

@@ -33,7 +33,7 @@ def warn_of_unseen(grant: Grant, topics: Collection[str], *, domain: str, transp
             )
         return
     read = {source.topic for source in grant.next_offsets}
-    absent, present = _looked_for([name for name in unseen if name not in read], transport)
+    absent, present = _missing_and_present([name for name in unseen if name not in read], transport)
     for name in absent:
         _LOG.warning('no Kafka topic "%s" on this broker: waiting for it to be created %s', name, _EXACT)
     held = {at.topic for at, end in transport.end_offsets(present).items() if end} if present else set()
@@ -45,7 +45,7 @@ def warn_of_unseen(grant: Grant, topics: Collection[str], *, domain: str, transp
         )
 
 
-def _looked_for(names: Sequence[str], transport: Transport) -> tuple[list[str], list[Partition]]:
+def _missing_and_present(names: Sequence[str], transport: Transport) -> tuple[list[str], list[Partition]]:
     """Return the missing topics and the partitions of the existing ones. Each missing topic costs a round trip."""
     absent: list[str] = []
     present: list[Partition] = []

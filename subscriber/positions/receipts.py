@@ -66,7 +66,7 @@ class ReceiptLog:
         self._transport, self._domain, self._id, self._nonce = transport, domain, id, nonce
         self._clock, self._wall_clock = clock, wall_clock
         self._partition: Partition | None = None
-        self.behind_g = 0
+        self.after_g = 0
         """Events up to this g precede the subscription and get no receipts."""
         self._waiting: list[_Span] = []
         self._count = 0
@@ -82,7 +82,7 @@ class ReceiptLog:
 
     def note(self, item: Deliveries | DeliverLost, start: int, end: int, generation: int) -> None:
         """Record that events `start:end` of a block, or a loss, are being delivered under `generation`."""
-        if self._partition is None or (self.behind_g and _g(item, start) <= self.behind_g):
+        if self._partition is None or (self.after_g and _g(item, start) <= self.after_g):
             return
         if not self._count:
             self._send_at = self._clock() + _SEND_AFTER_S
@@ -96,7 +96,7 @@ class ReceiptLog:
 
     def note_next(self, item: Deliveries | DeliverLost, at: int, generation: int) -> None:
         """Record one event. If it directly follows the previous one in its block, reuse that delivery time."""
-        if self._last is item and self._end == at and self._generation == generation and not self.behind_g:
+        if self._last is item and self._end == at and self._generation == generation and not self.after_g:
             self._end += 1
             self._count += 1
         else:

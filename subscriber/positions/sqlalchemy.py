@@ -112,8 +112,8 @@ def _commits_at_once(connection: Connection) -> bool:
     driver: Any = connection.connection.dbapi_connection
     if isinstance(driver, sqlite3.Connection):
         return driver.isolation_level is None and not driver.in_transaction
-    told = getattr(driver, "get_autocommit", None)
-    return (told() if callable(told) else getattr(driver, "autocommit", False)) is True
+    getter = getattr(driver, "get_autocommit", None)
+    return (getter() if callable(getter) else getattr(driver, "autocommit", False)) is True
 
 
 def _executing(connection: Connection) -> Execute:

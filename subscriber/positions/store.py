@@ -112,12 +112,12 @@ class PositionStore(ABC):
     def __str__(self) -> str: ...
 
     @contextmanager
-    def _told(self, doing: str, remedy: str = _LOCKED) -> Iterator[None]:
+    def _wrapping_errors(self, doing: str, remedy: str = _LOCKED) -> Iterator[None]:
         try:
             yield
         except self._failures as error:
-            said = str(getattr(error, "orig", error))  # SQLAlchemy adds the statement, which names the table too
-            is_other = _TABLE in said and any(absent in said for absent in _ABSENT)
+            message = str(getattr(error, "orig", error))  # SQLAlchemy adds the statement, which names the table too
+            is_other = _TABLE in message and any(absent in message for absent in _ABSENT)
             raise StoreUnavailable(f"{self} cannot {doing}: {error}", remedy=_OTHER if is_other else remedy) from error
 
     def claim(self, holder: Holder, order: Position) -> PositionRow | None:
@@ -131,9 +131,9 @@ class PositionStore(ABC):
             The row after the attempt, with its position unchanged, or None if there is no row.
         """
         values = {**vars(holder), "order": _pattern(order)}
-        with self._told("create its table", _NOT_BEGUN):
+        with self._wrapping_errors("create its table", _NOT_BEGUN):
             self._prepare()
-        with self._told("be claimed", _NOT_BEGUN), self._own(waits=True) as execute:
+        with self._wrapping_errors("be claimed", _NOT_BEGUN), self._own(waits=True) as execute:
             execute(_CLAIM, values)
             return _row(execute, values)
 
@@ -148,7 +148,7 @@ class PositionStore(ABC):
             False if another process inserted the row first, otherwise True.
         """
         try:
-            with self._told("write a position", _NOT_BEGUN), self._own(waits=True) as execute:
+            with self._wrapping_errors("write a position", _NOT_BEGUN), self._own(waits=True) as execute:
                 execute(_INSERT, {**vars(holder), "place": str(position)})
         except StoreUnavailable:
             with suppress(StoreUnavailable):
@@ -171,9 +171,9 @@ class PositionStore(ABC):
             Fenced: Another process owns the row.
         """
         values = {**vars(holder), "place": str(position), "order": _pattern(position)}
-        with self._told("create its table", _NOT_BEGUN):
+        with self._wrapping_errors("create its table", _NOT_BEGUN):
             self._prepare()
-        with self._told("write a position", _NOT_BEGUN), self._own(waits=True) as execute:
+        with self._wrapping_errors("write a position", _NOT_BEGUN), self._own(waits=True) as execute:
             if execute(_RESET, values)[0] == 1:
                 return True
             row = _row(execute, values)
@@ -183,7 +183,7 @@ class PositionStore(ABC):
 
     def read(self, holder: Holder) -> PositionRow | None:
         """Return the committed row of the holder's id, or None if there is none."""
-        with self._told("be read"), self._own(waits=False) as execute:
+        with self._wrapping_errors("be read"), self._own(waits=False) as execute:
             return _row(execute, vars(holder))
 
     def move(self, holder: Holder, before: Position, position: Position, *, waits: bool) -> None:
@@ -195,7 +195,7 @@ class PositionStore(ABC):
             position: The new position.
             waits: Whether to wait if the database is locked.
         """
-        with self._told("write a position"), self._own(waits=waits) as execute:
+        with self._wrapping_errors("write a position"), self._own(waits=waits) as execute:
             self._move(execute, holder, before, position)
 
     def write(self, connection: Any, holder: Holder, before: Position, position: Position) -> None:
@@ -212,7 +212,7 @@ class PositionStore(ABC):
             AlreadyDone: `position` is already committed.
             NotCommitted: `before` is not committed, because the transaction that acknowledged it was rolled back.
         """
-        with self._told("write a position"):
+        with self._wrapping_errors("write a position"):
             self._move(self._within(connection), holder, before, position)
 
     def _move(self, execute: Execute, holder: Holder, before: Position, position: Position) -> None:
@@ -252,7 +252,7 @@ class PositionStore(ABC):
         """
         before.check_order(position)
         values = {"domain": position.domain, "id": id, "place": str(position), "before": str(before)}
-        with self._told("write a position"):
+        with self._wrapping_errors("write a position"):
             if self._within(connection)(_REPAIR, values)[0] != 1:
                 raise NotCommitted(
                     f"Cannot repair: {self} does not have {before} for subscriber {id!r}",

@@ -37,34 +37,34 @@ def place_to_go_on(
             raise StateError(
                 f"Stored position is missing: {store} has no position for {who}, which may have received events up "
                 f"to g {handed_g}",
-                remedy=f"Check whether the database was replaced or restored from a backup. {_ANEW}. If the id had "
-                f"no store before, adopt=True resumes after its acknowledged position, {kafka}",
+                remedy=f"Check whether the database was replaced or restored from a backup. {_START_NOW}. If the id "
+                f"had no store before, adopt=True resumes after its acknowledged position, {kafka}",
             )
         return None
     place = Position.parse(row.position)
     try:
         place.check_order(kafka)
     except SettingsError as error:
-        raise StateError(f"Stored position does not match the domain, in {store}: {error}", remedy=_ANEW) from None
+        raise StateError(f"Stored position does not match the domain, in {store}: {error}", remedy=_START_NOW) from None
     if row.generation > holder.generation:
         check_held(holder, row)
     if place.g > granted_g:
         raise StateError(
             f"Stored position is ahead of the domain: {store} has {who} at {place}, but the domain's order ends at g "
             f"{granted_g}",
-            remedy=f"Check whether Kafka or the database was restored from a backup. {_ANEW}",
+            remedy=f"Check whether Kafka or the database was restored from a backup. {_START_NOW}",
         )
     if place < kafka:
         raise StateError(
             f"Stored position is out of date: {store} has {who} at {place}, but Kafka has {kafka}. The database may "
             "have been restored from a backup. Events in between will not be redelivered",
             remedy=f"Read the missing events with a Reader, from {place} through {kafka}, and call repair() in each "
-            f"transaction to advance the position. Then restart. {_ANEW}",
+            f"transaction to advance the position. Then restart. {_START_NOW}",
         )
     return place
 
 
-_ANEW = 'start="now" (--start now) discards all pending events and starts with new ones'
+_START_NOW = 'start="now" (--start now) discards all pending events and starts with new ones'
 
 
 def without_store(id: str) -> SettingsError:  # noqa: A002
@@ -73,7 +73,7 @@ def without_store(id: str) -> SettingsError:  # noqa: A002
         f"Position store required: subscriber {id!r} keeps its position in a store (positions=), but none was given. "
         "Events committed there and not yet saved to Kafka would be redelivered",
         remedy="Pass the store, or use another id to observe the events. To stop using the store, pass "
-        f"start=Position.parse(place), with the place from the id's row in totalorder_positions. {_ANEW}",
+        f"start=Position.parse(place), with the place from the id's row in totalorder_positions. {_START_NOW}",
     )
 
 

@@ -49,11 +49,11 @@ class Sources:
             for at, rows_of_it in groups(rows.source.copy()):
                 number = self._number(whole.sources[at], int(rows.offset[rows_of_it][0]))
                 rows.source[rows_of_it] = number
-                self._owe(number, rows.table[_OFFSET_TOPIC_G][:, rows_of_it], whole.ends[at])
+                self._add_pending(number, rows.table[_OFFSET_TOPIC_G][:, rows_of_it], whole.ends[at])
         for source, end in zip(whole.sources, whole.ends, strict=True):
             if source in self._numbers:
                 self._known_to[source] = end
-                self._let_go(self._states[self._numbers[source]])
+                self._discard_unchosen(self._states[self._numbers[source]])
         return rows
 
     def _number(self, source: Source, offset: int) -> int:
@@ -65,7 +65,7 @@ class Sources:
             self._effects.append(ReadEvents(source=source, offset=offset))
         return number
 
-    def _owe(self, number: int, stamped: Ints, end: int) -> None:
+    def _add_pending(self, number: int, stamped: Ints, end: int) -> None:
         state, source = self._states[number], self.sources[number]
         offsets = stamped[0]
         disorder = state.owed.add(stamped)
@@ -77,7 +77,7 @@ class Sources:
         if source in self._over:
             raise self._contradicts(f"{place(source, int(offsets[0]))} is stamped after its topic was retired")
 
-    def _let_go(self, state: EventPartition) -> None:
+    def _discard_unchosen(self, state: EventPartition) -> None:
         """Discard buffered events that the stamps now show are not chosen."""
         if state.handles:
             offsets = state.held[0]
@@ -167,9 +167,9 @@ class Sources:
         """Return the offset below which every record has either arrived or is known to be missing."""
         return self._states[self._numbers[source]].received_to
 
-    def found_behind(self, number: int, offset: int) -> int:
+    def found_after(self, number: int, offset: int) -> int:
         """See delivery.events.Events."""
-        return self._states[number].found_behind(offset)
+        return self._states[number].found_after(offset)
 
     def check_whole(self, rows: Rows) -> None:
         """Check expensive invariants (sequencer/wire/invariants.py). `rows` are the queued rows."""

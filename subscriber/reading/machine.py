@@ -263,7 +263,7 @@ class ReaderMachine:
             first = self._line.first_g
             if not self._notices or (first is not None and first < through):
                 break
-            self._tell(self._notices.popleft())
+            self._report_loss(self._notices.popleft())
         self._batches.regulate(len(self._line))
         if self._all_known and not self._stopped and not self._notices and not len(self._line):
             self._stopped = True
@@ -275,7 +275,7 @@ class ReaderMachine:
         lost = np.flatnonzero(found == LOST)
         if int(rows.g[0]) <= self.g:
             raise self._contradicts(f"g {rows.g[0]} comes after {self.g}")
-        behind = [self._events.found_behind(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()]
+        behind = [self._events.found_after(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()]
         handles = self._events.release(rows, found == HERE)
         start = 0
         for end, found_at in zip([*lost.tolist(), len(rows)], [*behind, 0], strict=True):
@@ -319,7 +319,7 @@ class ReaderMachine:
             )
         )
 
-    def _tell(self, notice: Skipped) -> None:
+    def _report_loss(self, notice: Skipped) -> None:
         for source, begin, end in ranges(notice):
             topic = source.topic if self._topic_by == "topic" else None
             self._lose(topic, source, (begin, end), 0, notice.g, end)

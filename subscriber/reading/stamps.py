@@ -82,7 +82,7 @@ class Batches:
         self._after = after
         self.g = 0
         """The end of the last batch returned."""
-        self._behind = max((mark.batch for mark in marks.values()), default=0)
+        self._last_batch = max((mark.batch for mark in marks.values()), default=0)
         self._marks: dict[int, StampsMark] = {}
         self.anew: dict[int, int] = {}
         """For each partition whose mark was misleading or UNKNOWN, the batch after which it continues.
@@ -117,7 +117,7 @@ class Batches:
         if part.chain is None:
             self.anew[part.number] = batch.batch - 1
             part.chain = Chain(self._domain, part.number, batch=batch.batch - 1, digest="")
-            self._behind = max(self._behind, batch.batch - 1)
+            self._last_batch = max(self._last_batch, batch.batch - 1)
         try:
             if not part.chain.admit(batch):
                 return
@@ -143,7 +143,7 @@ class Batches:
         assert part.chain is not None
         part.chain.go_on_behind(batch.batch, batch.digest)
         self.anew[part.number] = batch.batch
-        self._behind = max(self._behind, batch.batch)
+        self._last_batch = max(self._last_batch, batch.batch)
         self._next_n.clear()  # topic sequence numbers advanced in the skipped batches
 
     # --- output -------------------------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ class Batches:
     def take(self, answers_g: int) -> CompleteBatch | None:
         """Return the next batch once all partitions have it and all responses up to its end are known."""
         for part in self._parts.values():
-            while part.ahead and part.ahead[0].batch <= self._behind:
+            while part.ahead and part.ahead[0].batch <= self._last_batch:
                 self._pop(part)
         fronts = [part.ahead[0] for part in self._parts.values() if part.ahead]
         if len(fronts) < max(1, len(self._parts)) or fronts[0].control_g > answers_g:
@@ -163,8 +163,8 @@ class Batches:
         for part in self._parts.values():
             self._pop(part)
         rows = self._in_order([self._chosen(batch) for batch in fronts])
-        assert fronts[0].batch > self._behind, f"batch {fronts[0].batch} is returned after batch {self._behind}"
-        first, before, self._behind = fronts[0], self.g, fronts[0].batch
+        assert fronts[0].batch > self._last_batch, f"batch {fronts[0].batch} is returned after batch {self._last_batch}"
+        first, before, self._last_batch = fronts[0], self.g, fronts[0].batch
         if len(rows) and not before < int(rows.g[0]) <= int(rows.g[-1]) <= first.g:
             raise self._contradicts(
                 f"batch {first.batch} covers g after {before} through {first.g}, but has a stamp outside that range"

@@ -39,7 +39,7 @@ class RequestDeadline:
         self._clock, self._names = clock, DomainTopics(domain=settings.domain)
         self._deadline = self._idle_s = 0.0
 
-    def anew(self) -> None:
+    def restart(self) -> None:
         """Restart the deadline for the next wait."""
         self._deadline = self._clock() + self._settings.start_timeout_s
 
@@ -83,7 +83,7 @@ class RequestDeadline:
             self._reporter.look(lambda: [Wait(kind="log", topic=partition.topic)])
             found = self._feed.poll(WAIT_S)
             if any(record.topic == partition.topic for record in found):
-                self.anew()  # a long log is not a timeout while it makes progress
+                self.restart()  # a long log is not a timeout while it makes progress
             for record in found:
                 if record.topic == self._names.positions:
                     records.append(record)

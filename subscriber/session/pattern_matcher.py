@@ -90,7 +90,7 @@ class PatternMatcher:
             )
         return tuple(sorted(chosen))
 
-    def say_joined(self, grant: Grant) -> None:
+    def log_joined(self, grant: Grant) -> None:
         """Warn about events that topics had before they joined the subscription, which are not delivered."""
         joined = sorted(set(grant.topics) - set(grant.former)) if grant.former else []
         missed = [name for name in joined if grant.clock[name]]

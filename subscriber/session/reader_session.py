@@ -266,15 +266,15 @@ class ReaderSession:
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 
-    def hand_out(self) -> Event | Lost:
+    def deliver_next(self) -> Event | Lost:
         """Return the next ready event. Raises EventsLost, on every call, if a loss that is not skipped comes next."""
         self.ready.check_next()
         event, _, _ = self.ready.pop()
         self.handed_g = event.g
         return event
 
-    def hand_out_batch(self, most: int) -> EventBatch[Any]:
-        """Return up to `most` ready events. Raises EventsLost like `hand_out`."""
+    def deliver_batch(self, most: int) -> EventBatch[Any]:
+        """Return up to `most` ready events. Raises EventsLost like `deliver_next`."""
         self.ready.check_next()
         lost: list[Lost] = []
         parts: list[Deliveries] = []

@@ -32,7 +32,7 @@ class Reservations:
         self._pace, self._clock, self._handed = pace, clock, handed
         self.allowed_g = 0
         """Events up to this g may be delivered."""
-        self.is_kept_back = False
+        self.is_withheld = False
         """Whether a ready event is being withheld because ownership of the id is not confirmed yet."""
 
     def next_g(self) -> int:
@@ -41,9 +41,9 @@ class Reservations:
 
     def promise(self, least: int) -> bool:
         """Reserve at least `least` events, and return whether the next events may be delivered."""
-        self.is_kept_back = not self._promised(least)
+        self.is_withheld = not self._promised(least)
         self._pace.promised(self._clock(), self._handed())
-        return not self.is_kept_back
+        return not self.is_withheld
 
     def _promised(self, least: int) -> bool:
         """Reserve at least `least` events and confirm that this process still holds the id.

@@ -154,7 +154,7 @@ class Session:
         if self.subscription.is_over:
             raise self.subscription.ended()
         self._committer.require_committed()
-        self._waiting.anew()
+        self._waiting.restart()
         assert self.subscription.grant is not None
         self._require_awake()
         return self.subscription.selector.chosen(choice, self.subscription.grant.topics)
@@ -164,7 +164,7 @@ class Session:
         if not drain:
             self.ready.clear()
         if not self.subscription.is_over:
-            self._waiting.anew()
+            self._waiting.restart()
             self._require_awake()
             self.subscription.unsubscribe()
         self.subscription.ending = True
@@ -213,7 +213,7 @@ class Session:
         While events are ready, only unstamped events count: other data is not fetched while the queue is full enough.
         If ready events are being withheld, the reason for that counts instead.
         """
-        if (self.ready and self._reservations.is_kept_back) or self._feed.has_gap:
+        if (self.ready and self._reservations.is_withheld) or self._feed.has_gap:
             return [Wait(kind="log", topic=self._names.grants)]
         if self._machine.is_halted:
             return [Wait(kind="grant")] if self.subscription.is_asking else []
@@ -232,7 +232,7 @@ class Session:
         """
         self._at_once_until = -math.inf
         if self._gap_recovery is not None and self._machine.is_halted and not self.ready:
-            self._leap(self._gap_recovery)
+            self._skip_gap(self._gap_recovery)
         self.follow()
         if not self.ready:
             self.reporter.holds_back(None)
@@ -275,7 +275,7 @@ class Session:
         return self._draining.is_over(handed=self.handed, ready=len(self.ready), next_g=next_g)
 
     def at_once(self) -> Event | None:
-        """Fast path: return the next event if `tick` and `hand_out` would have nothing else to do.
+        """Fast path: return the next event if `tick` and `deliver_next` would have nothing else to do.
 
         That is the case if they ran within the last millisecond and nothing they check has changed. None does not mean
         that the queue is empty.
@@ -294,7 +294,7 @@ class Session:
         self._receipt_log.note_next(item, at, self.subscription.generation)
         return event
 
-    def hand_out(self) -> Event | Lost | None:
+    def deliver_next(self) -> Event | Lost | None:
         """Return the next ready event, or None if Kafka is unreachable or a callback must run first.
 
         Raises EventsLost, on every call, if a loss that is not skipped comes next.
@@ -315,7 +315,7 @@ class Session:
         if not self.reporter.news and self.reporter.through is None:
             self._at_once_until = min(now + _AT_ONCE_S, self._pump_at, self._save_at, self.subscription.renew_at)
 
-    def hand_out_batch(self, most: int) -> EventBatch[Any]:
+    def deliver_batch(self, most: int) -> EventBatch[Any]:
         """Return up to `most` ready events, or none if Kafka is unreachable or a callback must run first."""
         if self.reporter.through is not None and self.reporter.holds_back(self.ready.first_g):
             return EventBatch((), ())
@@ -395,7 +395,7 @@ class Session:
         self._feed.stop()
         self._gap_recovery = StampGapRecovery(self._transport, self._settings, self.subscription, self._machine, lost)
 
-    def _leap(self, gap_recovery: StampGapRecovery) -> None:
+    def _skip_gap(self, gap_recovery: StampGapRecovery) -> None:
         """Take the next step to skip a stamp gap. It needs all changes of the subscription to be known."""
         if self._feed.has_gap or self.subscription.is_asking:
             return
@@ -403,12 +403,12 @@ class Session:
             if not self._committer.is_committed():
                 raise gap_recovery.stop("a new grant would have to wait for the application's open transaction")
             self.subscription.ask_again(self._is_awake)
-        elif (beyond := gap_recovery.beyond(self._while_leaping)) is not None and not self._feed.has_gap:
+        elif (beyond := gap_recovery.beyond(self._while_skipping_gap)) is not None and not self._feed.has_gap:
             self._machine, effects = self._machine.successor(beyond)
             self._committer.machine, self._gap_recovery, self._draining = self._machine, None, None
             self._apply(effects)
 
-    def _while_leaping(self, others: list[Record], came: bool) -> None:
+    def _while_skipping_gap(self, others: list[Record], came: bool) -> None:
         self._waiting.meanwhile(others, came)
         self._keep()
 

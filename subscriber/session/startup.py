@@ -67,7 +67,7 @@ class Takeover:
     def prepare(self, wall_clock: Callable[[], float]) -> tuple[Position, KafkaPositionLog]:
         """Return the origin of the domain's positions and the id's position log. Sends no request to the sequencer."""
         names = DomainTopics(domain=self._settings.domain)
-        self._waiting.anew()
+        self._waiting.restart()
         count = self._waiting.partitions(names.stamps)
         origin = Position(self._settings.domain, self._transport.topic_id(names.stamps), 0)
         check_place(self._settings.start, origin, now_ms=round(wall_clock() * 1000))
@@ -101,7 +101,7 @@ class Takeover:
                 anew = saved.anew
             elif granted is not None:
                 position = Progress.at(granted)
-        self._receipt_log.behind_g = before_subscription(position, grant)
+        self._receipt_log.after_g = before_subscription(position, grant)
         machine = DeliveryMachine(
             id=self._settings.id,
             nonce=self._nonce,
@@ -123,7 +123,7 @@ class Takeover:
         and finds this process's grant.
         """
         saved, promised = None, 0
-        self._waiting.anew()
+        self._waiting.restart()
         if self._settings.start != "now":
             saved, promised = positions.newest(self._waiting.read_through(positions.partition))
             self._transport.stop(positions.partition)
@@ -160,5 +160,5 @@ class Takeover:
         if after >= grant.g:  # there is no history; the job's clock may lag the given time
             return None
         begun = beginning.progress(marks, after, grant)
-        self._waiting.anew()
+        self._waiting.restart()
         return begun

@@ -66,7 +66,7 @@ class SubscriptionManager:
             settings.domain,
             clock=clock,
             wait=partial(wait, Wait(kind="cuts", topic=self._names.cuts)),
-            stir=self._stir,
+            trigger_batch=self._trigger_batch,
         )
 
     # --- requests -----------------------------------------------------------------------------------------------------
@@ -132,7 +132,7 @@ class SubscriptionManager:
                 ends = self.stamps_ends(once=True)
                 self._requests.begin(self._request(topics, ends), TIMED_SEND_S)
 
-    def _stir(self) -> None:
+    def _trigger_batch(self) -> None:
         """Trigger a sequencer batch by sending a renewal. Without a grant it is rejected, which is harmless."""
         self._requests.renew(self.generation or self._requests.latest + 1, None)
 
@@ -181,7 +181,7 @@ class SubscriptionManager:
         assert self.grant is not None, "a grant must be noted before the machine processes it"
         self._reporter.granted(granted.g, self.grant.topics, granted.generation, first=not self.generation)
         if self.generation or not self._settings.begin_anew:
-            self.selector.say_joined(self.grant)
+            self.selector.log_joined(self.grant)
         self.generation = granted.generation
         if granted.lease_s:
             self.renew_at = self._clock() + granted.lease_s / 3

@@ -16,8 +16,8 @@ _EACH_S = 1.0
 class TopicSelector:
     """Resolves a topic list or pattern to a set of topics.
 
-    `wait` polls so that cuts records reach `take`; it takes a reason for the error, and raises on timeout. `stir`
-    triggers a sequencer batch.
+    `wait` polls so that cuts records reach `take`; it takes a reason for the error, and raises on timeout.
+    `trigger_batch` makes the sequencer run a batch.
     """
 
     def __init__(
@@ -27,9 +27,9 @@ class TopicSelector:
         *,
         clock: Callable[[], float],
         wait: Callable[[str], None],
-        stir: Callable[[], None],
+        trigger_batch: Callable[[], None],
     ) -> None:
-        self._transport, self._clock, self._wait, self._stir = transport, clock, wait, stir
+        self._transport, self._clock, self._wait, self._trigger_batch = transport, clock, wait, trigger_batch
         self._matcher = PatternMatcher(domain)
         self._choice: TopicFilter | None = None
         """The pattern's filter, or None if the topics are named."""
@@ -50,7 +50,7 @@ class TopicSelector:
         If PatternMatcher rejects the pattern, the current choice stays unchanged.
         """
         if choice.pattern is None:
-            self._let_go()
+            self._drop_pattern()
             return tuple(sorted(choice.topics))
         self._matcher.check_by_topic()
         kept = [name for name in held if choice.selects(name)]
@@ -60,12 +60,12 @@ class TopicSelector:
             wanted = self._matcher.wanted(choice, kept)
         except SettingsError:
             if self._choice is None:
-                self._let_go()
+                self._drop_pattern()
             raise
         self._choice, self._matcher.moved = choice, True
         return wanted
 
-    def _let_go(self) -> None:
+    def _drop_pattern(self) -> None:
         """Stop reading cuts and forget the pattern."""
         self._transport.stop(self._matcher.cuts)
         self._choice = None
@@ -79,7 +79,7 @@ class TopicSelector:
         at, count, matcher.knows = matcher.cuts, KEY_EVERY, False
         begin, end = (of([at])[at] for of in (self._transport.beginning_offsets, self._transport.end_offsets))
         self._transport.read(at, max(begin, end - count))
-        stirred_at = None
+        triggered_at = None
         while not matcher.knows or self._transport.position(at) < end:
             if not matcher.knows and self._transport.position(at) >= end:
                 if end > begin + count:
@@ -87,9 +87,9 @@ class TopicSelector:
                     self._transport.read(at, max(begin, end - count))
                 elif is_held:
                     break
-                elif stirred_at != self._transport.position(at):  # repeat if retention deleted the new key cut
-                    stirred_at = self._transport.position(at)
-                    self._stir()
+                elif triggered_at != self._transport.position(at):  # repeat if retention deleted the new key cut
+                    triggered_at = self._transport.position(at)
+                    self._trigger_batch()
             self._wait(f"{at.topic} has no record that lists all topics; the domain's next batch writes one")
 
     def due(self, held: tuple[str, ...]) -> tuple[str, ...] | None:
@@ -112,7 +112,7 @@ class TopicSelector:
         if self._choice is not None:
             self._matcher.check_by_topic()
 
-    def say_joined(self, grant: Grant) -> None:
-        """See PatternMatcher.say_joined."""
+    def log_joined(self, grant: Grant) -> None:
+        """See PatternMatcher.log_joined."""
         if self._choice is not None:
-            self._matcher.say_joined(grant)
+            self._matcher.log_joined(grant)

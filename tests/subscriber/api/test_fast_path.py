@@ -73,13 +73,13 @@ def test_most_are_handed_out_so(monkeypatch: pytest.MonkeyPatch) -> None:
         world.publish("abc"[at % 3])
     await_ready(subscriber, 30)
     looked = list[object]()
-    hand_out = Session.hand_out
+    hand_out = Session.deliver_next
 
     def look(session: Session) -> Any:
         looked.append(session)
         return hand_out(session)
 
-    monkeypatch.setattr(Session, "hand_out", look)
+    monkeypatch.setattr(Session, "deliver_next", look)
     events = take(subscriber, 30)
     assert [event.g for event in events] == sorted({event.g for event in events})
     assert len(looked) < 15

@@ -246,7 +246,7 @@ def test_a_look_that_goes_on_covers_nothing_that_was_promised_since() -> None:
     got: list[Event | Lost] = []
 
     def take_next() -> None:
-        if (event := first._session.hand_out()) is not None:  # `poll` would run more than one check
+        if (event := first._session.deliver_next()) is not None:  # `poll` would run more than one check
             got.append(event)
 
     while not (got and grants in holding._begun):

@@ -155,11 +155,11 @@ def test_another_domain_s_cut_is_no_cut() -> None:
 
 def test_a_word_on_what_a_topic_had_before_it_joined(caplog: pytest.LogCaptureFixture) -> None:
     made = following()
-    made.say_joined(grant(["a1"], n=5))
-    made.say_joined(grant(["a1", "a2"], ["a1"]))
+    made.log_joined(grant(["a1"], n=5))
+    made.log_joined(grant(["a1", "a2"], ["a1"]))
     assert not by_us(caplog)
-    made.say_joined(grant(["a1", "a2"], ["a1"], n=5))
-    made.say_joined(grant([f"a{number}" for number in range(20)], ["b"], n=1))
+    made.log_joined(grant(["a1", "a2"], ["a1"], n=5))
+    made.log_joined(grant([f"a{number}" for number in range(20)], ["b"], n=1))
     said = by_us(caplog, logging.WARNING)
     assert said[0].startswith('topic "a2" matches the pattern and joined at g 7: its 5 earlier events')
     assert len(said) == 12

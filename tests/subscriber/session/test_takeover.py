@@ -805,7 +805,7 @@ def test_a_grant_that_is_compacted_while_grants_are_read_still_tells_that_anothe
     world.tick(0)
     transport.meanwhile = a_third
     with pytest.raises(Fenced):
-        first._session.hand_out()
+        first._session.deliver_next()
     assert found == [[("a1", "redelivered"), ("a2", None)]]
 
 
