@@ -75,7 +75,7 @@ def test_retries_hold_the_order_and_wait_longer_each_time(face: Face, caplog: py
     times = [at for _, at in seen]
     waits = [round(after - before) for before, after in pairwise(times[:5])]
     assert waits == [1, 2, 4, 5]
-    assert "a#1 (a[1]@0, g 2) at attempt 4: ConnectionError: try later; again in 5 s" in caplog.text
+    assert "a#1 (a[1]@0, g 2) at attempt 4: ConnectionError: try later; retrying in 5 s" in caplog.text
     assert [receipt.g for receipt in receipts_of(world.kafka, "s")] == [2, 3, 4]
 
 

@@ -192,5 +192,5 @@ def test_stamps_that_came_before_a_gap_in_the_chain_are_put_in_order_too() -> No
 def test_a_stamp_for_an_offset_before_the_position_is_a_contradiction() -> None:
     feed = Feed(position=replace(positioned(AB), sources={src("a"): 5, src("b"): 0}))
     feed.answer(grant(AB, former=AB, g=2, generation=2, clock=dict.fromkeys(AB, 0)))
-    with pytest.raises(Contradiction, match=r"a\[0\]@4 is stamped after 4"):
+    with pytest.raises(Contradiction, match=r"a\[0\]@4 is stamped after delivery has passed offset 4"):
         feed.stamps(("a", 1, 3, 4, {}), control_g=2)

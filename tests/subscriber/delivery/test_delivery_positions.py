@@ -154,7 +154,7 @@ def test_what_lies_behind_a_lapse_is_owed_to_the_process_that_heals_it() -> None
 
 def test_one_stamp_that_is_missing_is_a_loss() -> None:
     feed = Feed.granted(AB)
-    with pytest.raises(EventsLost, match=r"the stamps 1 to 1 of 'a' are missing before g 3"):
+    with pytest.raises(EventsLost, match=r"numbers 1 to 1 of 'a' are missing before g 3"):
         feed.stamps(("a", 2, 3, 1, {}))
 
 
@@ -225,7 +225,7 @@ def test_what_comes_before_something_that_was_delivered_contradicts_it() -> None
     feed.stamps((ONE, 1, 11, 0, {}), partition=1, g=11, control_g=2)
     assert feed.events((ONE, 0)) == [(ONE, 1)]
     feed.events((ZERO, 0))
-    with pytest.raises(Contradiction, match="has g 10, and 11 has passed"):
+    with pytest.raises(Contradiction, match="has g 10, but delivery has already passed g 11"):
         feed.stamps((ZERO, 1, 10, 0, {}), partition=0, g=11, control_g=2)
 
 
