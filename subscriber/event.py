@@ -203,7 +203,7 @@ class TypedEvent(Event, Generic[P]):
             return self._deserializer(self)
         except Exception as error:
             raise PayloadError(
-                f"Cannot deserialize the payload of {place(self)}: {describe_error(error)}",
+                f"the payload of {place(self)} cannot be read: {describe_error(error)}",
                 remedy="The raw bytes are in `value`. With run(), use retry= to try again or park= to move such "
                 "events to a dead-letter topic",
             ) from error

@@ -92,7 +92,7 @@ def confluent(deserializer: "Callable[[bytes | None, SerializationContext], P]")
             if (registry := _asked_by(error)) is None:
                 raise
             raise ConnectionError(
-                f"the schema registry at {registry} did not respond: {describe_error(error)}"
+                f"the schema registry at {registry} did not answer: {describe_error(error)}"
             ) from error
 
     return read

@@ -147,8 +147,7 @@ class StampsScanner:
             if first is None or first.first_whole > behind + 1:
                 known = f"to batch {first.batch}, which ends at g {first.g}" if first else f"to offset {search.begin}"
                 raise EventsLost(
-                    f"Stamps deleted: {self._topic}[{number}] reaches back only {known}, and {what} may start before "
-                    "that",
+                    f"Stamps deleted: {self._topic}[{number}] reaches back {known}, and {what} may start before that",
                     remedy=_GONE + EARLIEST,
                 )
         return {number: search.mark(behind) for number, search in searches.items()}

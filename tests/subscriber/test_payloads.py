@@ -41,9 +41,7 @@ def test_json_by_python() -> None:
     assert payload(b'{"a": [1, "\xc3\xa4"]}', payloads.json) == {"a": [1, "ä"]}
     assert payload(None, payloads.json) is None
     for value in (b"", b"{", b"\xff"):
-        with pytest.raises(
-            PayloadError, match=r"Cannot deserialize the payload of orders#1 \(of-orders\[0\]@4, g 3\): "
-        ):
+        with pytest.raises(PayloadError, match=r"the payload of orders#1 \(of-orders\[0\]@4, g 3\) cannot be read: "):
             payload(value, payloads.json)
 
 
@@ -86,7 +84,7 @@ def test_a_registry_that_does_not_answer_is_named() -> None:
     def ask(value: bytes | None, context: SerializationContext) -> Any:
         raise Unanswered("timed out")
 
-    with pytest.raises(PayloadError, match=r"the schema registry at registry\.example:8081 did not respond") as told:
+    with pytest.raises(PayloadError, match=r"the schema registry at registry\.example:8081 did not answer") as told:
         payload(b"v", payloads.confluent(ask))
     assert "Unanswered: timed out" in str(told.value)
     assert "secret" not in str(told.value)

@@ -161,7 +161,7 @@ def test_after_a_wrong_place_to_park_the_subscriber_goes_on(caplog: pytest.LogCa
 @pytest.mark.parametrize(
     ("policy", "said"),
     [
-        ("delete", "'s.parked', which is not compacted .cleanup.policy=delete.: .*totalorder parked create"),
+        ("delete", "'s.parked', which is not compacted .cleanup.policy=delete.. It may .*totalorder parked create"),
         ("compact,delete", "cleanup.policy=compact,delete"),
     ],
 )

@@ -55,7 +55,7 @@ def test_without_a_choice_the_first_failure_ends_it_and_loses_nothing(face: Face
     assert seen == [b"a1", b"b2"]
     # Acknowledging a later event would acknowledge this one too.
     assert isinstance(face.left, HandlerFailed)
-    assert "not acknowledged" in str(face.left)
+    assert "without acknowledging" in str(face.left)
     assert [event.value for event in rest(world)] == [b"b2", b"c3", b"a4"]
 
 
@@ -305,7 +305,7 @@ def test_a_cancelled_run_leaves_the_event_at_hand() -> None:
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            with pytest.raises(HandlerFailed, match="not acknowledged"):
+            with pytest.raises(HandlerFailed, match="without acknowledging"):
                 await subscriber.poll(0)
 
     asyncio.run(asyncio.wait_for(main(), BOUND_S))
@@ -327,7 +327,7 @@ def test_what_is_no_number_of_attempts_or_seconds_is_refused(given: dict[str, An
 
 
 def test_what_is_no_retry_is_refused(face: Face) -> None:
-    with pytest.raises(SettingsError, match="retry is 3"):
+    with pytest.raises(SettingsError, match="retry is not a Retry: 3"):
         face.run(world_with(0), lambda *_: None, retry=3)
 
 

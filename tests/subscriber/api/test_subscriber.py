@@ -268,7 +268,7 @@ def test_topics_can_be_left_one_after_the_other() -> None:
         (["a", "b"], True, "no topic would be left"),
         (["a", "x"], True, "Not subscribed to: x"),
         (["a"], False, "drain=False is allowed only when ending"),
-        ("a", True, "topics is 'a'"),
+        ("a", True, "topics is not a list: 'a'"),
         ([], True, "number of topics: got 0"),
     ],
 )

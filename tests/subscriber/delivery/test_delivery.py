@@ -268,7 +268,7 @@ def test_a_lost_event_is_told_in_its_place_with_what_reading_went_on_at() -> Non
 
 
 def test_a_lost_stamp_and_a_lost_batch_have_names() -> None:
-    with pytest.raises(EventsLost, match="stamps 1 to 2 of 'a' are missing before g 5"):
+    with pytest.raises(EventsLost, match="Stamps missing: numbers 1 to 2 of 'a' are missing before g 5"):
         Feed.granted(AB).stamps(("a", 3, 5, 0, {}))
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}))

@@ -46,7 +46,7 @@ def test_of_several_headers_the_last_counts_and_absent_is_none() -> None:
 
 
 def test_an_unknown_rule_is_refused() -> None:
-    with pytest.raises(WireError, match="topic_by = 'colour'"):
+    with pytest.raises(WireError, match="topic_by in a grant: 'colour'"):
         topic_of(record(), "colour")
 
 

@@ -314,7 +314,7 @@ def test_a_start_without_a_sequencer_says_what_it_waits_for(caplog: pytest.LogCa
     with pytest.raises(Exception, match="No response from the sequencer"):
         world.subscriber("a", start_timeout_s=25)
     waits, stall, again = by_us(caplog)
-    assert "waits for the sequencer's grant, for 3 s" in waits
+    assert "has been waiting 3 s for the sequencer's grant" in waits
     assert "s for the sequencer's grant. Check that `totalorder sequence` is running for domain 'd'" in stall
     assert "has waited 2" in again
 
@@ -358,7 +358,7 @@ def test_losses_are_in_the_log(on_lost: str, caplog: pytest.LogCaptureFixture) -
     if on_lost == "fail":
         with pytest.raises(EventsLost):
             subscriber.poll(5)
-        assert "has stopped: a[1]@0 of topic 'a' is stamped" in by_us(caplog, logging.ERROR)[0]
+        assert "has stopped: Event lost: a[1]@0 of topic 'a' is stamped" in by_us(caplog, logging.ERROR)[0]
         assert "skips records" not in caplog.text
         return
     found = [subscriber.poll(5) for _ in range(8)]

@@ -473,7 +473,7 @@ def test_topics_do_not_change_while_a_transaction_is_open(shop: Shop) -> None:
     with shop.transaction() as connection:
         shop.work(connection, one)
         mine.ack(one, within=connection)
-        with pytest.raises(SettingsError, match="transaction is open"):
+        with pytest.raises(SettingsError, match="transaction that acknowledged events is still open"):
             mine.subscribe(["a", "b"])
     assert world.kafka.end(Partition("d.control", 0)) == asked
     two = polled(mine)

@@ -66,7 +66,7 @@ def test_what_is_broken_is_named(named: str) -> None:
 
 
 def test_an_event_that_is_not_let_go_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Sources, "_let_go", lambda *_: None)
+    monkeypatch.setattr(Sources, "_discard_unchosen", lambda *_: None)
     machine = half_way()
     machine.events(src("a"), EventBlock([2], [], [0], ["not stamped"]))
     second = stamped([("a", 3, 5, 3, {})], partition=0, batch=2, g=5, control_g=0, previous=FIRST.digest)

@@ -90,7 +90,7 @@ def test_a_batch_waits_for_all_partitions_and_for_the_answers_through_its_end() 
     assert feed.effects[-1] == ReadEvents(source=src("a"), offset=3)
     feed.events("a", 3)
     assert feed.handed == ["a3", 2]
-    said = r"z\[0\]@5 to 6 were removed from Kafka before they were stamped \(g 2\)"
+    said = r"Events lost: z\[0\]@5 to 6 were removed from Kafka before they were stamped \(g 2\)"
     assert isinstance(loss := feed.effects[-1], DeliverLost)
     assert re.match(said, not_skipped(loss, "").what)
 
