@@ -31,7 +31,7 @@ TAKES: dict[str, Take] = {
 SAID = (
     "an invariant of totalorder does not hold: d.stamps[",
     "] delivered more rows than it released (totalorder.subscriber.delivery.stamps, line ",
-    "This is a defect of totalorder, and none of your application. No more events are delivered and no position is ",
+    "This is a bug in totalorder, not in your application. No more events are delivered and no position is ",
     "Create a new Subscriber: it resumes from the saved position. Report this message, the traceback of its cause",
 )
 

@@ -79,7 +79,10 @@ def test_what_was_read_before_it_was_gone_is_delivered_when_it_is_stamped() -> N
 def test_what_is_gone_and_owed_is_told_by_topic_and_id(stamped_first: bool) -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0))
-    told = r"Event lost: a\[0\]@1 of topic 'a' is stamped \(g 3, n 2\).* Kafka topic a with id id-a was deleted or recreated"
+    told = (
+        r"Event lost: a\[0\]@1 of topic 'a' is stamped \(g 3, n 2\).* "
+        r"Kafka topic a with id id-a was deleted or recreated"
+    )
     inputs: list[Callable[[], object]] = [
         lambda: feed.stamps(("a", 1, 2, 0, {}), ("a", 2, 3, 1, {})),
         lambda: feed._keep(feed.machine.gone(OLD, GONE)),
