@@ -88,11 +88,11 @@ def _cost(axes: Any, curves: Sequence[Curve]) -> None:
 
 
 def _growth(axes: Any, curves: Sequence[Curve]) -> None:
-    for algorithm, colour in _COLOURS.items():
+    for (algorithm, colour), style in zip(_COLOURS.items(), ("o-", "x--", "s-"), strict=True):
         results = [curve.result for curve in of(curves, algorithm)]
         ratios = [result.median / results[0].median for result in results]
         sizes = [result.scenario.processes for result in results]
-        axes.plot(sizes, ratios, color=colour, marker="o", label=str(algorithm))
+        axes.plot(sizes, ratios, style, color=colour, label=str(algorithm))
     axes.axhline(2, color="0.6", linewidth=3, label="Paper: less than 2 from 100 to 10,000 processes")
     axes.set(
         title="Figure 7b: growth of the median delay", xlabel="Processes", ylabel="Relative to the smallest system"

@@ -32,6 +32,9 @@ class Process:
         self._events, self._ttl = events, ttl
         self._own: list[int] = []
 
+    def join_after(self, events: int) -> None:
+        """Notes how many events were broadcast before the process joined. The paper has no join point."""
+
     def broadcast(self, event: int) -> None:
         """Puts a new event into the next ball, with a ttl of 0."""
         self._own.append(event)
@@ -78,6 +81,10 @@ class EdgeProcess(Process):
         super().__init__(events, ttl, observed=observed)
         self._unseen = np.ones(events, np.uint8)
 
+    def join_after(self, events: int) -> None:
+        """Ignores earlier events. A real newcomer skips them or fetches them by repair, and relays none of those."""
+        self._unseen[:events] = 0
+
     def _relay(self, ball: Ball, number: int) -> Ball | None:
         ball &= self._unseen
         self._unseen ^= ball
@@ -85,5 +92,5 @@ class EdgeProcess(Process):
         self.copies += new
         if self.observed:
             self.arrived[ball > 0] = number
-            self.stable[ball > 0] = number + self._ttl
+            self.stable[ball > 0] = number + self._ttl - 1  # A member counts the round of the arrival.
         return ball if new else None

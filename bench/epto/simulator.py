@@ -106,6 +106,7 @@ class Simulation:
         number = len(self.nodes)
         observed = number < MAX_OBSERVED or self.scenario.processes <= MAX_OBSERVED
         self.nodes.append(Node(self._factory(len(self.born), self.scenario.ttl, observed=observed), joined=now))
+        self.nodes[number].process.join_after(int(np.searchsorted(self.born, now)))
         self._at(now + self._random.uniform(0, ROUND_TICKS), self._round, number)
         return number
 

@@ -96,7 +96,7 @@ def test_an_edge_group_relays_each_event_once_and_holds_it_for_its_own_rounds():
         Scenario(processes=40, algorithm=Algorithm.EDGE, ttl=8, network=Network.LAN, count_copies=True), [0]
     )
     assert result.copies == result.fanout
-    assert (result.delays - result.unordered).min() >= 8 * 125 * 0.99
+    assert (result.delays - result.unordered).min() == pytest.approx(7 * 125, rel=0.01)
 
 
 def test_the_formulas():
