@@ -66,7 +66,7 @@ class Simulation:
         self.born: NDArray[np.float64] = start + np.sort(self._numbers.random(events)) * scenario.rounds * ROUND_TICKS
         self.timestamps = np.zeros(events, np.int64)
         self.sources = np.zeros(events, np.int64)
-        self._end = start + (scenario.rounds + scenario.ttl + SETTLE_ROUNDS) * ROUND_TICKS
+        self._end: float = start + (scenario.rounds + scenario.ttl + SETTLE_ROUNDS) * ROUND_TICKS
         self.nodes: list[Node] = []
 
     def run(self) -> "Simulation":
