@@ -1,29 +1,29 @@
-# Each target does its own set-up; a second run of it is a matter of a second and needs no network.
+# Each target does its own set-up; after the first run that takes a second and needs no network.
 # Everything lives in .venv/ and .cache/.
 
 PYTHON ?= python3
 VENV := .venv/bin
 # Arguments for pytest or the demo: make test ARGS="-k broker"
 ARGS ?=
-# What makes random choices repeat.
+# The seed of make torture and make fuzz.
 SEED ?=
 
-# Of make simulate: how many worlds, from which seed on, and what else scripts/simulate.py takes
+# For the simulate targets: the number of runs, the first seed, and the other options of scripts/simulate.py.
 SEEDS ?= 1000
 FROM ?= 0
 STEPS ?=
 WITHOUT ?=
 JOBS ?=
 
-# For how long `make fuzz` runs, on which decoders, and which engine leads: seed or atheris.
+# For make fuzz: the duration, the decoders, and the engine (seed or atheris).
 SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup browser demo test test-slow test-long simulate torture mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
+.PHONY: help setup browser demo test test-slow test-long simulate simulate-relay simulate-edge torture mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
 
 help:
-	@echo "make setup | demo | test | test-long | simulate | torture | mutants | vectors | api | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | demo | test | test-slow | test-long | docs | reference | surface | simulate | simulate-relay | simulate-edge | torture | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
@@ -49,16 +49,16 @@ test-long: browser
 	@$(VENV)/python -m pytest -n 2 --maxschedchunk 1 -m long $(ARGS)
 	@$(MAKE) --no-print-directory -j 2 $(addprefix smoke-,$(SMOKED_LONG) $(SMOKED_LONG_WITH_FILES))
 
-# Faults against a real job, for as long as it takes: make torture FAULTS=100 SEED=7
+# Injects faults into a real job and checks every delivery: make torture FAULTS=100 SEED=7
 FAULTS ?= 20
 torture: setup
 	@$(VENV)/python tests/support/torture.py --faults $(FAULTS) $(if $(SEED),--seed $(SEED))
 
-# Small faults in a copy of the tree, on all cores, for an hour or two: some test must find each. ARGS="--only delivery --jobs 1"
+# Mutation testing: some test must catch each small fault. It takes an hour or two. ARGS="--only delivery --jobs 1"
 mutants: setup
 	@$(VENV)/python scripts/mutants.py $(ARGS)
 
-# The examples in tests/vectors, after a change of a format; ARGS="--keep NAME" keeps them for later releases too.
+# Regenerates tests/vectors after a format change. ARGS="--keep NAME" also stores them as a fixture for later releases.
 vectors: setup
 	@$(VENV)/python tests/support/format_vectors.py $(ARGS)
 
@@ -74,25 +74,31 @@ surface: setup
 docs: setup
 	@NO_MKDOCS_2_WARNING=1 $(VENV)/python -m mkdocs build --quiet
 
-# Worlds with faults, on all cores; stops with the command that repeats the smallest form of what failed.
+# Simulation runs with faults, on all cores. A failure is minimised and printed as a command that reproduces it.
 simulate: setup
 	@$(VENV)/python scripts/simulate.py --from=$(FROM) --seeds=$(SEEDS) --without=$(WITHOUT) \
 		$(if $(STEPS),--steps=$(STEPS)) $(if $(JOBS),--jobs=$(JOBS))
 
-# Benchmarks at a size at which its figures mean nothing: it runs, and gives its JSON. Two at a time.
+# The same for relays and for edge groups.
+simulate-relay: setup
+	@$(VENV)/python tests/support/simulate_relays.py $(SEEDS) $(FROM)
+
+simulate-edge: setup
+	@$(VENV)/python tests/support/edge_groups/simulation.py $(SEEDS)
+
+# Checks that benchmarks run, two at a time. At this size their figures mean nothing.
 SMOKED := kernel job subscriber
 SMOKED_WITH_FILES := bytes growth
-# Those that start Spark to use it in the way of the others: make test-long
-SMOKED_LONG := shards start peers
-SMOKED_LONG_WITH_FILES := partitions order figures
+# These run only in make test-long.
+SMOKED_LONG := shards start peers relay edge
+SMOKED_LONG_WITH_FILES := partitions order figures scribe replication epto
 bench-smoke: setup
 	@$(MAKE) --no-print-directory -j 2 $(addprefix smoke-,$(SMOKED) $(SMOKED_WITH_FILES))
 
 smoke-%:
 	@$(VENV)/totalorder bench $* --smoke --json $(if $(filter $*,$(SMOKED_WITH_FILES) $(SMOKED_LONG_WITH_FILES)),--out .cache/bench-smoke)
 
-# What CI runs before the tests, two at a time: types keep one core busy, and benchmarks wait now and then. All of
-# them, even when one fails.
+# What CI runs before the tests, two at a time. Every check runs even if another fails.
 checks: setup
 	@$(MAKE) --no-print-directory -k -j 2 lint typecheck docs $(addprefix smoke-,$(SMOKED) $(SMOKED_WITH_FILES))
 
@@ -108,16 +114,16 @@ typecheck: setup
 	@$(VENV)/python scripts/link_tree.py
 	@$(VENV)/mypy
 
-# Hostile input to all that is decoded, for so long; tests have a short one.
+# Feeds malformed input to every decoder. The tests include a short run.
 fuzz: setup
 	@if [ "$(ENGINE)" = atheris ]; then $(VENV)/python -m pip install --quiet atheris==3.0.0 || exit 1; fi
 	@$(VENV)/python scripts/fuzz.py --seconds $(SECONDS) --seed $(or $(SEED),1) --only "$(ONLY)" --engine $(ENGINE)
 
-# What is known against the packages that are pinned; needs the network, and PyPI itself.
+# Checks the pinned packages for known vulnerabilities. It needs access to PyPI itself.
 audit-deps: setup
 	@$(VENV)/python scripts/audit_deps.py
 
-# After a change of a version in scripts/lock_jars.py; needs the network.
+# Rewrites the jar lock after a version change in scripts/lock_jars.py. It needs the network.
 lock-jars: setup
 	@$(VENV)/python scripts/lock_jars.py
 

@@ -105,7 +105,7 @@ def new_topic(kafka_admin: KafkaAdminClient, unique_name: Callable[[str], str]) 
         name = unique_name(stem)
         settings = {key.replace("_", "."): value for key, value in configs.items()}
         wait_until(lambda: _is_made(kafka_admin, name, partitions, settings), f"topic {name} is made")
-        kafka_admin.wait_for_topics([name])
+        kafka_admin.wait_for_topics([name], timeout_ms=60_000)
         return name
 
     return make

@@ -1,6 +1,6 @@
 """Read Avro invoices with a schema registry, converting each one to the newest schema.
 
-    pip install 'totalorder[registry]'
+    pip install '.[registry]'
     python avro_invoices.py http://localhost:8081 localhost:9092
 
 Producers use Confluent's AvroSerializer. Old invoices look like {"id": 5}, and newer ones also have a currency.
