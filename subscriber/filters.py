@@ -88,7 +88,10 @@ class Filter:
 
     def accepts(self, fields: EventFields) -> bool:
         """Like `matches`, for callers that evaluate several filters on one event."""
-        return all(test(fields) for test in self._tests)
+        for test in self._tests:  # noqa: SIM110 (a relay calls this for each view and event, and all() is slower)
+            if not test(fields):
+                return False
+        return True
 
     def implies(self, other: "Filter") -> bool:
         """Return whether every top-level AND term of `other` is also one of this filter.
