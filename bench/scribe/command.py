@@ -54,7 +54,7 @@ def run(request: Request) -> Outcome:
     largest = _summary(lookups[sizes[-1]], costs)
     del overlay
 
-    joining = size.pick(smoke=24, quick=200, full=500)
+    joining, repeats = size.pick(smoke=24, quick=200, full=500), size.pick(smoke=1, quick=10, full=10)
     request.say(f"Joining {joining:,} nodes by messages")
     small, failures = {}, broken(lookups)
     for method in ("filled", "joined"):
@@ -67,7 +67,7 @@ def run(request: Request) -> Outcome:
         routes = look_up(overlay, count, rng)
         failures += [f"{failure}, with {method} tables" for failure in broken({joining: routes})]
         if not routes.misrouted:
-            trees = [tree for _ in range(size.pick(smoke=1, quick=10, full=10)) for tree in random_trees(overlay, rng)]
+            trees = [tree for _ in range(repeats) for tree in random_trees(overlay, rng)]
             small[method] = _summary(routes, measure(overlay, trees))
 
     data = {
@@ -94,7 +94,7 @@ def run(request: Request) -> Outcome:
         rows=[(label, _cell(published.VALUES.get(key)), _cell(largest[key])) for key, label in _LABELS.items()],
     )
     joins_table = Table(
-        title=f"{joining:,} nodes, by how their routing tables were built",
+        title=f"{joining:,} nodes in {repeats} sets of groups, by how their routing tables were built",
         columns=("", *small),
         rows=[(_LABELS[key], *(_cell(each[key]) for each in small.values())) for key in _JOIN_ROWS],
     )

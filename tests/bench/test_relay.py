@@ -89,6 +89,7 @@ def test_a_stalled_root_delays_the_clients_of_other_relays_until_they_give_up_on
 @pytest.mark.long
 @pytest.mark.broker
 @pytest.mark.spark
+@pytest.mark.timeout(900)
 def test_latency_on_kafka_and_spark():
     # In a process of its own, because it starts and stops a Spark session.
     program = (
