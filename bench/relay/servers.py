@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -35,6 +36,7 @@ async def serve_relay(report: Report, feed: Feed, port: int = 0) -> None:
 
 async def serve_mesh_relay(report: Report, feed: Feed, join: Sequence[str]) -> None:
     """Run a relay in a mesh, and report its URL and its address for peers."""
+    logging.getLogger("totalorder.relay.mesh").setLevel(logging.ERROR)  # Peers are killed on purpose.
     source = MeshSource(MeshSettings(listen=f"{HOST}:0", join=join), feed)
     async with Relay(RelaySettings(host=HOST, port=0, topics=[TOPIC]), feed, source=source) as relay:
         report((relay.url, source.peer.address))
