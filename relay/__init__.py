@@ -6,7 +6,8 @@
 
 A client receives the domain's order restricted to its topics and its filter. Its only state is one position, so it
 can resume at any relay. `core` has the pure data structures and the wire format, `server` one relay, `client` the
-Python clients and `static` the JavaScript client and the page. `overlay` and `mesh` join relays into trees.
+Python clients and `static` the JavaScript client and the page. `tokens` signs and verifies access tokens. `overlay`
+and `mesh` join relays into trees.
 
 The names below are imported on first use, because they need the extra `relay`.
 """
@@ -39,5 +40,6 @@ def __getattr__(name: str) -> Any:
         from totalorder.errors import EnvironmentProblem
 
         raise EnvironmentProblem(
-            f"{name} needs the extra 'relay', which is not installed", remedy="pip install 'totalorder[relay]'"
+            f"{name} needs the extra 'relay', which is not installed",
+            remedy="Install totalorder with the extra `relay`",
         ) from error

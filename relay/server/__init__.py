@@ -9,7 +9,7 @@ Events flow through these modules:
 4. `fanout` moves each client's cursor through its view and writes each frame to all clients that share it. A cursor
    that the rings no longer reach is served by `replays`, which reads the feed again.
 
-`routes` handles HTTP. It checks a request with `origins`, `tokens` and `admission`, and then passes the socket to
+`routes` handles HTTP. It checks a request with `origins`, its token and `admission`, and then passes the socket to
 `fanout` as a session (`sessions`). `relay` connects all parts. Everything except Kafka's clients runs on one event
 loop, and no task or queue exists per client beyond the suspended request handler.
 """

@@ -15,8 +15,8 @@ from totalorder.relay.core.views import View
 from totalorder.relay.server.feed import Feed, FeedStart, locate
 from totalorder.relay.server.replays import Replays, position_expired
 from totalorder.relay.server.settings import RelaySettings
-from totalorder.relay.server.tokens import Permissions
 from totalorder.relay.server.trees import TreeTable
+from totalorder.relay.tokens import Permissions
 from totalorder.sequencer.wire.names import valid_topic
 from totalorder.subscriber import Position
 from totalorder.subscriber.filters import EventFields, Filter, Headers

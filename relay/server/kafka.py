@@ -1,6 +1,7 @@
 """The feed that reads a domain from Kafka. Each Reader runs in a thread of its own."""
 
 import asyncio
+import logging
 import threading
 import time
 from bisect import bisect_right
@@ -17,6 +18,20 @@ from totalorder.subscriber import Event, Lost, Position, Reader
 _BATCH_EVENTS = 1_000
 _POLL_S = 0.25
 _OUTAGE_TIMEOUT_S = 15.0
+_THREAD_NAME = "relay-reader"
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Drop two kinds of messages from a relay's Readers, which any client could otherwise cause at will.
+
+    The relay reports errors itself. A topic without recent events is normal here, and no sign of a misspelled name.
+    """
+    return record.threadName != _THREAD_NAME or (
+        record.levelno < logging.ERROR and record.funcName != "_warn_of_unseen"
+    )
+
+
+logging.getLogger("totalorder.subscriber").addFilter(_is_worth_logging)
 
 
 class KafkaFeed:
@@ -62,7 +77,7 @@ class KafkaFeed:
             except Exception as error:
                 send(error)
 
-        threading.Thread(target=run, name="relay-reader", daemon=True).start()
+        threading.Thread(target=run, name=_THREAD_NAME, daemon=True).start()
         try:
             result = await results.get()
             if isinstance(result, Exception):

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from totalorder.errors import BrokerUnavailable, Error, EventsLost, SettingsError
-from totalorder.relay.core.errors import RelayUnavailable
+from totalorder.relay.core.errors import DomainRecreated, RelayUnavailable
 from totalorder.relay.core.sources import SpanSink, SpanStore
 from totalorder.relay.core.spans import WHOLE_DOMAIN, Entry, Span
 from totalorder.relay.server.feed import Chunk, Feed, locate
@@ -109,6 +109,8 @@ class RootReader:
                     _LOG.exception("Unexpected error while reading the order")
                 for tree in sorted(run.trees):
                     self._sink.fail(tree, problem)
+                if isinstance(problem, DomainRecreated):
+                    break
             else:
                 break
             if str(problem) != reported or run.beat_at != beat_at:

@@ -15,7 +15,7 @@ from totalorder.relay.server.origins import OriginPolicy
 from totalorder.relay.server.publisher import Publisher
 from totalorder.relay.server.settings import RelaySettings
 from totalorder.relay.server.streams import Streams, check_parameters
-from totalorder.relay.server.tokens import UNRESTRICTED, Permissions, TokenVerifier
+from totalorder.relay.tokens import UNRESTRICTED, Permissions, TokenVerifier
 
 MAX_VALUE_BYTES = 512 * 1024
 MAX_PUBLISHING = 128

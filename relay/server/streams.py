@@ -22,8 +22,8 @@ from totalorder.relay.server.admission import Admission
 from totalorder.relay.server.fanout import Fanout
 from totalorder.relay.server.sessions import SOCKET_BYTES, Session, WireFormat
 from totalorder.relay.server.settings import RelaySettings
-from totalorder.relay.server.tokens import Permissions
 from totalorder.relay.server.trees import TreeTable
+from totalorder.relay.tokens import Permissions
 from totalorder.subscriber import Position
 
 Authorize = Callable[[web.Request, str | None], Permissions]
@@ -65,7 +65,10 @@ class Streams:
         if not ws.can_prepare(request):
             raise Refusal("bad_request", "This path needs a WebSocket", remedy="Use /v1/events for plain HTTP")
         check_parameters(request, ())
-        await ws.prepare(request)
+        try:
+            await ws.prepare(request)
+        except ConnectionError:  # The client gave up while it waited. aiohttp cannot close `ws` in this state.
+            return web.Response()
         try:
             with self._counted():
                 read = await self._receive_request(ws)
@@ -178,6 +181,8 @@ class Streams:
             raise Refusal(refusals[0].code, refusals[0].what, remedy=refusals[0].remedy) from None
         finally:
             self._fanout.remove(session)
+            if transport.get_write_buffer_size():  # A graceful close would wait for ever for a client that never reads.
+                asyncio.get_running_loop().call_later(_CLOSE_S, transport.abort)
 
 
 def check_parameters(request: web.Request, allowed: tuple[str, ...], *, repeatable: str = "") -> None:
@@ -198,7 +203,7 @@ def check_parameters(request: web.Request, allowed: tuple[str, ...], *, repeatab
 
 @asynccontextmanager
 async def _closing(request: web.Request) -> AsyncIterator[None]:
-    """Limit the time for a connection's last words, so that a client that does not read cannot keep its socket."""
+    """Limit the time for sending the error frame, so that a client that does not read cannot keep its socket."""
     if (transport := request.transport) is not None:
         asyncio.get_running_loop().call_later(_CLOSE_S, transport.abort)
     with suppress(ConnectionError):

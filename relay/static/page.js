@@ -60,7 +60,7 @@ function rowOf(event) {
   const cell = (className, text) => Object.assign(row.insertCell(), { className, textContent: text ?? "" });
   const value = valueText(event);
   if (hues.size > 1_000) hues.clear();
-  if (!hues.has(event.topic)) hues.set(event.topic, (250 + 137 * hues.size) % 360);
+  if (!hues.has(event.topic)) hues.set(event.topic, (250 + 255 * hues.size) % 360);
   row.classList.toggle("lost", Boolean(event.lost));
   cell("number", event.g);
   cell("topic", event.topic).style.setProperty("--hue", hues.get(event.topic));

@@ -32,7 +32,7 @@ def register(app: typer.Typer) -> None:
     """Add the command group."""
     group = typer.Typer(rich_markup_mode=None)
     group.callback(invoke_without_command=True)(run)
-    group.command("keygen", help="Create a private key for signing tokens, and the key set for --jwks.")(keygen)
+    group.command("keygen", help="Create a signing key and the key set for --jwks.")(keygen)
     group.command("token", help="Print a signed token for a client.")(token)
     group.command("status", help="Show the trees, clients and lag of a running relay.")(status)
     app.add_typer(group, name="relay", help="Serve a domain to browsers and light clients over WebSocket and SSE.")
@@ -206,7 +206,7 @@ def keygen(
     jwks: Annotated[Path, _option("--jwks", "FILE", "Where to write the key set.")] = Path("keys.json"),
 ) -> None:
     """Create the two files. Existing files are never overwritten."""
-    from totalorder.relay.server.tokens import generate_keys
+    from totalorder.relay.tokens import generate_keys
 
     generate_keys(key, jwks)
     print(f"Wrote the private key to {key}. Keep it secret, and sign tokens with: totalorder relay token --key {key}")
@@ -227,7 +227,7 @@ def token(
     key_id: Annotated[str | None, _option("--key-id", "TEXT", "The `kid` header.")] = None,
 ) -> None:
     """Print the token on standard output."""
-    from totalorder.relay.server.tokens import sign_token
+    from totalorder.relay.tokens import sign_token
     from totalorder.subscriber.filters import Filter
 
     duration = re.fullmatch(r"([1-9][0-9]{0,8})([smhd]?)", ttl)

@@ -11,7 +11,7 @@ from relay_server.faulty import FAULTS, faulty_relay
 from waiting import BOUND_S, wait_until
 
 from totalorder.relay.server import trees
-from totalorder.relay.server.tokens import generate_keys, sign_token
+from totalorder.relay.tokens import generate_keys, sign_token
 
 pytestmark = pytest.mark.slow
 

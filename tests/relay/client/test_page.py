@@ -4,7 +4,7 @@ import pytest
 from playwright.sync_api import expect
 from relay_server.browser import browser, expect_rows, page
 
-from totalorder.relay.server.tokens import generate_keys, sign_token
+from totalorder.relay.tokens import generate_keys, sign_token
 
 __all__ = ["browser", "page"]
 pytestmark = pytest.mark.slow

@@ -17,7 +17,7 @@ from totalorder.relay.core.errors import Refusal
 from totalorder.relay.server.origins import OriginPolicy
 from totalorder.relay.server.routes import MAX_VALUE_BYTES
 from totalorder.relay.server.settings import RelaySettings
-from totalorder.relay.server.tokens import TokenVerifier, generate_keys, sign_token
+from totalorder.relay.tokens import TokenVerifier, generate_keys, sign_token
 
 
 class Keys:

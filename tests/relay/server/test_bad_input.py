@@ -13,6 +13,10 @@ from totalorder.relay.core.frames import MAX_REQUEST_BYTES
 from totalorder.relay.server.settings import RelaySettings, parse_address
 
 ORDERS = {"topics": ["orders"]}
+UPGRADE = (
+    b"GET /v1/stream HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+    b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+)
 BAD_REQUESTS = [
     ("{", "bad_request", "Invalid request"),
     ("[" * 30_000, "bad_request", "Invalid request"),
@@ -78,16 +82,46 @@ def test_bad_urls_are_refused_with_an_http_status(start_relay):
 
 def test_bytes_that_are_not_http_or_websocket_end_the_connection_without_a_traceback(start_relay):
     relay = start_relay()
-    upgrade = (
-        b"GET /v1/stream HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
-        b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
-    )
     assert b" 400 " in read_to_end(relay.raw(b"\x16\x03\x01 not HTTP\r\n\r\n"))
     assert b" 400 " in read_to_end(relay.raw(b"GET /" + b"a" * 20_000 + b" HTTP/1.1\r\n\r\n"))
-    connection = relay.raw(upgrade)
+    connection = relay.raw(UPGRADE)
     assert b" 101 " in connection.recv(4_096)
     connection.sendall(b"\xff" * 20)
     assert read_to_end(connection).startswith(b"\x88")
+
+
+def test_clients_that_gave_up_on_a_frozen_relay_leave_no_traceback_and_no_session(start_relay):
+    relay = start_relay(publish=("orders",), max_clients=1)
+    thaw = relay.freeze()
+    head = b" HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n"
+    for request in (
+        UPGRADE,
+        b"GET /v1/events?topic=orders%b\r\n" % head,
+        b"POST /v1/topics/orders%bContent-Length: 5\r\n\r\n1" % head,
+    ):
+        for _ in range(3):
+            relay.raw(request).close()
+    thaw.set()
+    wait_until(lambda: relay.exchange(ORDERS, frames=1)[0][0]["type"] == "start", "the only place is free")
+
+
+@pytest.mark.slow
+def test_a_client_that_says_goodbye_but_never_reads_does_not_keep_its_socket(order, start_relay):
+    relay, request = start_relay(), b'{"topics": ["orders"], "start": "shop/log1/0"}'
+    order.add("orders", b"x" * 100_000, count=50)
+    with relay.raw(UPGRADE, receive_buffer=4_096) as connection:
+        assert b" 101 " in connection.recv(4_096)
+        connection.sendall(bytes([0x81, 0x80 | len(request), 0, 0, 0, 0]) + request)
+        wait_until(lambda: relay.counter("events") and relay.status()["clients"]["behind"], "the socket is full")
+        connection.sendall(bytes([0x88, 0x80, 0, 0, 0, 0]))
+
+        def is_reset():
+            try:
+                return not connection.send(b"\0")
+            except ConnectionError:
+                return True
+
+        wait_until(is_reset, "the relay closes its socket")
 
 
 def test_silent_connections_are_closed(start_relay):

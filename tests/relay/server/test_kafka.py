@@ -18,9 +18,11 @@ from totalorder.relay.server.publisher import KafkaPublisher
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 
 
-def test_deleted_events_are_losses_and_a_recreated_domain_is_noticed(broker, kafka_admin, new_topic, unique_name):
+def test_deleted_events_are_losses_and_a_recreated_domain_is_noticed(
+    broker, kafka_admin, new_topic, unique_name, caplog
+):
     servers, domain, topic = broker.bootstrap_servers, unique_name("domain"), new_topic()
-    feed, trees = KafkaFeed(domain, bootstrap_servers=servers), frozenset({topic})
+    feed, trees = KafkaFeed(domain, bootstrap_servers=servers), frozenset({topic, "idle"})
 
     async def entries():
         await feed.open()
@@ -40,6 +42,8 @@ def test_deleted_events_are_losses_and_a_recreated_domain_is_noticed(broker, kaf
             KafkaPublisher(domain, [f"{domain}.control"], bootstrap_servers=servers)
     kafka_admin.delete_records({TopicPartition(topic, 0): 2})
     assert asyncio.run(entries()) == [("LossEntry" if n <= 2 else "EventEntry", n) for n in range(1, 6)]
+
+    assert "idle" not in caplog.text
 
     own = sorted(sequencer.names.own())
     kafka_admin.delete_topics(own)

@@ -6,8 +6,8 @@ from relay_server.running import take
 
 from totalorder.errors import SettingsError
 from totalorder.relay import AccessDenied, RelayReader
-from totalorder.relay.server.tokens import generate_keys, sign_token
 from totalorder.relay.server.upstream import UpstreamFeed
+from totalorder.relay.tokens import generate_keys, sign_token
 
 TOPICS = ("orders", "payments")
 EU = "region = 'EU'"
