@@ -1,6 +1,10 @@
-"""The protocol of total notification ordering, pure: no clock, no I/O, no Spark, no Kafka.
+"""The sequencer: puts events in one total order and computes their stamps.
 
-`engine.step` runs the topic managers over one batch, `state` has the bytes of what it keeps; `wire` is what
-goes over Kafka, and all that the subscriber's side has of this room. docs/internals/protocol.md tells why each rule
-is as it is.
+This package is pure: it uses no clock, I/O, Spark or Kafka. `engine.step` runs the topic managers over one micro-batch
+and returns the new state and the records to write. `order` defines the total order, which the code calls π. `state`
+defines and serializes the state, and `snapshot` and `recovery` rebuild it from Kafka. `wire` holds the record formats,
+and is the only part that subscribers import.
+
+Field names follow docs/internals/protocol.md, which gives the reason for each rule: `g` is the global sequence number
+(a position in the total order), `n` is the topic sequence number, and a topic's clock is its latest `n`.
 """

@@ -1,4 +1,4 @@
-"""One micro-batch as the engine sees it: metadata columns only, never the events' values."""
+"""The engine's view of one micro-batch: metadata columns only, without the event values."""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -13,34 +13,35 @@ Ints = npt.NDArray[np.int64]
 
 
 class Row(NamedTuple):
-    """One Kafka record, for callers that have rows and not columns."""
+    """The metadata of one Kafka record, for callers that build a batch row by row."""
 
     kafka_topic: str
     partition: int
     offset: int
     timestamp_ms: int = 0
     topic: str = ""
-    """The pub/sub topic; empty when it cannot be told. Ignored for control records."""
+    """The pub/sub topic, or empty if the record names none. Ignored for control records."""
     crc: int = 0
     """crc32 of the value; 0 for a null value."""
     control: bytes | None = None
-    """The value, of control records only."""
+    """The record's value. Set only for control records."""
     slice: int = 0
-    """The number of its slice within the batch."""
+    """The number of the record's slice within the batch."""
     topic_id: str = ""
     """Kafka's id of the topic."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Batch:
-    """Columns of equal length, rows in any order (Spark's shuffle gives no order).
+    """The records of one micro-batch as columns of equal length. Spark's shuffle leaves the rows in any order.
 
-    `kafka_topic` and `topic` are codes into `kafka_topics` and `topics`; `topic` is -1 for control records and for
-    events whose pub/sub topic cannot be told; `control` holds the value of each control record by row number.
-    `slice` is the number of the record's slice within the batch: what lies between two looks at Kafka's ends. Along a
-    partition it never falls. `time_ms` is the batch's own time from the write-ahead log and `cut` the number of the cut
-    (1, 2, 3 …) that the batch comes from, both the same on replay. Of equal record times the Kafka topic wins that
-    stands earlier in `topic_order`; those that are not in it come after those that are.
+    `kafka_topic` and `topic` are indexes into `kafka_topics` and `topics`. `topic` is -1 for control records and for
+    events that name no pub/sub topic. `control` maps the row number of each control record to its value.
+
+    `slice` is the record's slice: the interval between two offset samples in which it arrived. It never decreases
+    within a partition. `time_ms` is the batch time from the write-ahead log, and `cut` is the number of the batch's
+    cut, counted from 1. Both are unchanged on replay. `topic_order` breaks ties between equal timestamps: Kafka topics
+    listed earlier come first, and unlisted topics come last.
     """
 
     time_ms: int
@@ -63,10 +64,10 @@ class Batch:
             if len(column) != size:
                 raise ValueError("the columns of a batch differ in length")
         if len(set(self.topic_order)) < len(self.topic_order):
-            raise ValueError("topic_order names a topic twice")
+            raise ValueError("topic_order lists a topic twice")
 
     def without(self, rows: Collection[int]) -> "Batch":
-        """The batch without the rows of these numbers."""
+        """Returns the batch without the given rows."""
         if not rows:
             return self
         kept = np.delete(np.arange(len(self.offset)), list(rows))
@@ -76,7 +77,7 @@ class Batch:
 
     @classmethod
     def of(cls, time_ms: int, rows: Iterable[Row], *, cut: int = 1, topic_order: tuple[str, ...] = ()) -> "Batch":
-        """Builds a batch from rows; without more said, the first cut's, with one slice and no order of topics."""
+        """Builds a batch from rows. The defaults are the first cut, a single slice and no topic order."""
         listed = list(rows)
         kafka_topics = tuple(dict.fromkeys(KafkaTopic(row.kafka_topic, row.topic_id) for row in listed))
         topics = tuple(dict.fromkeys(row.topic for row in listed if row.control is None and row.topic))

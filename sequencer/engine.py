@@ -1,7 +1,7 @@
-"""The topic managers and sequencing groups of one shard: `step(state, batch) -> (state, effects)`.
+"""Runs the topic managers and sequencing groups of one shard: `step(state, batch) -> (state, effects)`.
 
-A batch is known whole, so every topic manager fills its entries of every timestamp in one pass over the batch in π; the
-paper's hops from topic manager to topic manager (§3.4) fall away. Same state, same rows in any order: same effects.
+The whole batch is known in advance, so one pass in total order fills in every entry of every stamp. This replaces the
+paper's messages between topic managers (§3.4). The same state and the same rows, in any order, give the same effects.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -42,14 +42,19 @@ __all__ = ["Effects", "EngineConfig", "State", "initial_state", "step"]
 
 @dataclass(frozen=True, kw_only=True)
 class Effects:
-    """What a step wants done; all of it may be written again after a crash, with equal content.
+    """The output of a step. A replay after a crash produces the same content, so writing it twice is safe.
 
-    `answers` go to grants, in order, and come from shard 0 alone; `stamps` hold one StampedBatch for each stamps
-    partition of the shard. `unroutable` lists, sorted, the events (Kafka topic, partition, offset) whose pub/sub topic
-    could not be told: they take no position and nobody is owed them; nor any of the `late` ones, whose Kafka topics
-    were retired before them. `unsigned` counts the requests that were refused for want of a signature. `cold_changed`
-    says that the cold state must be written too. `asked_at` is the offset on control of the last record by which the
-    job asks for a snapshot of the state behind the batch.
+    Attributes:
+        stamps: One StampedBatch for each stamps partition of the shard.
+        answers: The responses to write to the grants topic, in order. Only shard 0 produces them.
+        unroutable: The events that name no pub/sub topic, as sorted (Kafka topic, partition, offset). They get no
+            position and are not delivered.
+        cold_changed: Whether the cold state must be written too.
+        events: The number of events that got a position.
+        late: The number of events whose Kafka topic was already retired. They are not delivered either.
+        controls: The number of requests.
+        unsigned: The number of requests that were rejected because they lack a valid signature.
+        asked_at: The control offset of the job's last request for a snapshot of the state after this batch.
     """
 
     stamps: tuple[StampedBatch, ...] = ()
@@ -64,7 +69,7 @@ class Effects:
 
 
 def initial_state(config: EngineConfig) -> State:
-    """The state of a domain in which nothing has happened yet."""
+    """Returns the state of a new domain."""
     none = np.zeros(0, dtype=np.int64)
     digests = {p: first_digest(config.domain, p, config.identity) for p in config.own_partitions()}
     hot = Hot(
@@ -102,18 +107,22 @@ def step(
     signatures: Signatures | None = None,
     claimed_at: int | None = None,
 ) -> tuple[State, Effects]:
-    """Runs one batch.
+    """Runs one batch and returns the new state and the effects.
 
-    With `signatures` requests must be signed; they are part of what a batch's content depends on.
+    Claims only coordinate sequencers, so they get no position and no response. A batch that holds only claims or events
+    of retired topics does not count as a batch. A repeat of the job's own claim requests a snapshot.
 
-    `starts` holds the recorded first offset of event partitions that the domain does not begin at 0, `claimed_at` the
-    offset on control of the claim by which the job has the domain; None where that does not matter. Raises StateError
-    when the rows contradict the state (an offset seen before: the topic was recreated, or the checkpoint is older than
-    the stamps), LimitExceeded when the domain has too many topics.
+    Args:
+        state: The state after the previous batch.
+        batch: The records to order and stamp.
+        starts: The recorded first offset of each event partition that the domain does not read from offset 0.
+        signatures: The keys that requests must be signed with, if any. The output depends on them.
+        claimed_at: The control offset of the claim by which the job owns the domain, or None to ignore claims.
 
-    Claims are between sequencers: they take no position and get no answer, and a batch of claims alone is none; nor is
-    one of events of retired topics. A claim of the next incarnation behind the job's own ends this one: StateError. The
-    job's own claim, written once more, asks for a snapshot.
+    Raises:
+        StateError: An offset was already processed, because the topic was recreated or the checkpoint is older than the
+            stamps. Also raised if the next incarnation has claimed the domain after this job did.
+        LimitExceeded: The domain has too many topics.
     """
     claims = {row: claim for row, value in batch.control.items() if (claim := claim_in(value)) is not None}
     asked_at = None
@@ -135,7 +144,7 @@ def step(
 
 
 class _Run:
-    """One step's working copies; dropped after it."""
+    """The mutable working state of one step."""
 
     def __init__(
         self, state: State, batch: Batch, starts: Mapping[Source, int], signatures: Signatures | None, *, late: int
@@ -169,13 +178,14 @@ class _Run:
             row = np.flatnonzero(events)[np.flatnonzero(seen)[0]]
             topic, _, partition = self.working.source(int(self.source[row]))
             raise StateError(
-                f"offset {self.batch.offset[row]} of {topic}[{partition}] comes a second time; "
-                f"{self.next_offsets[self.source[row]]} was to be next",
-                remedy="The topic was recreated, or the checkpoint is an old copy: `totalorder recover` makes one anew",
+                f"Offset was already processed: offset {self.batch.offset[row]} of {topic}[{partition}], but the "
+                f"next expected offset is {self.next_offsets[self.source[row]]}",
+                remedy="The topic was recreated, or the checkpoint is an old copy. Rebuild the checkpoint with "
+                "`totalorder recover`",
             )
 
     def walk(self) -> None:
-        """Expires leases, then goes through the batch in π: runs of events between control records."""
+        """Expires leases, then processes control records and the runs of events between them in total order."""
         batch, registry = self.batch, self.registry
         registry.expire()
         rows = self.in_pi
@@ -189,8 +199,10 @@ class _Run:
         self._events(rows[done:])
 
     def _topics_shown(self, signatures: Signatures | None) -> Sequence[str]:
-        """The pub/sub topics that stamps will show, but for those of events that cannot be stamped: what is late would
-        take a number that nobody sees, and a recovery could not tell it.
+        """Returns the pub/sub topics that will appear in stamps.
+
+        Topics that occur only in late events are excluded. They would get an id that no stamp shows, so recovery could
+        not reproduce it.
         """
         batch = self.batch
         named = {row: _retired_by(value, signatures) for row, value in batch.control.items()}
@@ -219,9 +231,10 @@ class _Run:
         except SliceFalls as fall:
             topic, partition, offset = self._coordinates(fall.row)
             raise StateError(
-                f"offset {offset} of {topic}[{partition}] is in slice {batch.slice[fall.row]} of cut {batch.cut}, and "
-                "an earlier offset in a later slice",
-                remedy="That is a fault of totalorder: please report it with the domain's record of that cut",
+                f"Slices are out of order: offset {offset} of {topic}[{partition}] is in slice "
+                f"{batch.slice[fall.row]} of cut {batch.cut}, but an earlier offset is in a later slice",
+                remedy="This is a bug in totalorder. Please report it and include that cut's record from the cuts "
+                "topic",
             ) from None
 
     def _events(self, rows: Ints) -> None:
@@ -233,7 +246,7 @@ class _Run:
         self.stamper.stamp(
             topic=self.topic[rows], source=self.source[rows], offset=batch.offset[rows], crc=batch.crc[rows]
         )
-        # π never inverts the offsets of a partition, and of several values for one place the last one stays.
+        # Offsets ascend within a partition, and NumPy keeps the last value assigned to a repeated index.
         self.next_offsets[self.source[rows]] = batch.offset[rows] + 1
 
     def _without_late(self, rows: Ints) -> Ints:
@@ -242,7 +255,7 @@ class _Run:
         return rows[~is_late]
 
     def finish(self) -> tuple[State, Effects]:
-        """The state after the batch, and what is to be written."""
+        """Returns the state after the batch and the records to write."""
         batch, stamper = self.batch, self.stamper
         cold, renewed = self.working.finish()
         events = self.source >= 0
@@ -252,7 +265,7 @@ class _Run:
         np.maximum.at(self.next_offsets, self.source[lost], batch.offset[lost] + 1)
         advanced = np.flatnonzero(self.next_offsets != self.begins)
         rises = self.next_offsets[advanced] > self.begins[advanced]
-        assert rises.all(), f"the next offset of {self.working.source(int(advanced[np.argmin(rises)]))} fell"
+        assert rises.all(), f"the next offset of {self.working.source(int(advanced[np.argmin(rises)]))} decreased"
         frontier = StampedBatch(
             domain=cold.config.domain,
             partition=0,
@@ -307,12 +320,12 @@ class _Run:
         return State(hot=hot, cold=cold), effects
 
     def _check_counts(self, hot: Hot, cold: Cold, events: int) -> None:
-        """Every position of π is an event's or an answer's, and every name has its counter."""
+        """Checks that each position belongs to an event or a response, and that each name has a counter."""
         former, answers = self.before.hot, len(self.registry.answers)
         assert hot.g == former.g + events + answers, f"g {former.g} to {hot.g} for {events} events, {answers} answers"
-        assert former.control_g <= hot.control_g <= hot.g, f"control_g {hot.control_g} behind g {hot.g}, or it fell"
-        assert len(hot.clocks) == len(hot.last_g) == len(cold.topics), "a topic without its clock"
-        assert len(hot.next_offsets) == len(cold.sources), "an event partition without its next offset"
+        assert former.control_g <= hot.control_g <= hot.g, f"control_g {hot.control_g} decreased or exceeds g {hot.g}"
+        assert len(hot.clocks) == len(hot.last_g) == len(cold.topics), "a topic has no clock"
+        assert len(hot.next_offsets) == len(cold.sources), "an event partition has no next offset"
 
     @property
     def _retires(self) -> bool:
@@ -320,7 +333,7 @@ class _Run:
         return self.working.retired is not self.before.cold.retired
 
     def _retired_sources(self) -> npt.NDArray[np.bool_]:
-        """Of each source, whether its topic is retired by now."""
+        """Returns a flag for each source: whether its topic has been retired so far."""
         ranks = np.array([rank for rank, _ in self.working.sources], dtype=np.int64)
         return np.isin(ranks, list(self.working.retired))
 
@@ -350,18 +363,19 @@ def _is_own(claim: Claim, config: EngineConfig) -> bool:
 
 
 def _require_undisputed(config: EngineConfig, claims: Iterable[Claim]) -> None:
-    """StateError where a recovered checkpoint has taken the domain over."""
+    """Raises StateError if a recovered checkpoint has taken over the domain."""
     later = next((claim for claim in claims if claim.incarnation == config.incarnation + 1), None)
     if later is not None:
         raise StateError(
-            f"domain {config.domain} was taken over by the checkpoint with the identity {later.owner}, in incarnation "
-            f"{later.incarnation}, and this checkpoint is of incarnation {config.incarnation}",
-            remedy="Run the job on the recovered checkpoint; where there is none, `totalorder recover` makes one",
+            f"Domain was taken over: {config.domain} now belongs to checkpoint {later.owner} (incarnation "
+            f"{later.incarnation}), and this checkpoint has incarnation {config.incarnation}",
+            remedy="Run the job with the recovered checkpoint. If it no longer exists, create one with `totalorder "
+            "recover`",
         )
 
 
 def _retired_by(value: bytes, signatures: Signatures | None) -> KafkaTopic | None:
-    """The Kafka topic that a control record takes out; None for any other record, and for one that is refused."""
+    """Returns the Kafka topic that a control record retires, or None if it is not a valid retire request."""
     if not may_say(b"retire", value):
         return None
     try:
@@ -372,7 +386,7 @@ def _retired_by(value: bytes, signatures: Signatures | None) -> KafkaTopic | Non
 
 
 def _late(cold: Cold, batch: Batch) -> list[int]:
-    """Rows of topics that were retired before the batch."""
+    """Returns the rows whose Kafka topic was retired before the batch."""
     if not cold.retired:
         return []
     is_late = np.array([cold.ranks.get(topic, -1) in cold.retired for topic in batch.kafka_topics])
@@ -381,19 +395,19 @@ def _late(cold: Cold, batch: Batch) -> list[int]:
 
 
 def _ranks(working: WorkingCopy, batch: Batch) -> Ints:
-    """Rank of each row's Kafka topic; -1 for control, which goes before events of the same slice and τ."""
+    """Returns the rank of each row's Kafka topic. Control gets -1, so it precedes events with the same slice and τ."""
     return np.array([working.ranks.get(topic, -1) for topic in batch.kafka_topics], dtype=np.int64)[batch.kafka_topic]
 
 
 def _precedences(working: WorkingCopy, batch: Batch) -> Ints:
-    """Place of each row's Kafka topic in `topic_order`, its length for a topic that is not there; -1 for control."""
+    """Returns each row's index in `topic_order`: the list's length for an unlisted topic, and -1 for control."""
     place = {name: at for at, name in enumerate(batch.topic_order)}
     of_topic = [place.get(topic.name, len(place)) if topic in working.ranks else -1 for topic in batch.kafka_topics]
     return np.array(of_topic, dtype=np.int64)[batch.kafka_topic]
 
 
 def _passed_over(working: WorkingCopy, batch: Batch, signatures: Signatures | None) -> list[Source]:
-    """Event partitions of which requests of the batch pass something over, whether it has records of them or not."""
+    """Returns the event partitions named by the batch's skip requests, even if the batch has no records from them."""
     skips = skips_in(batch.control.values(), signatures)
     sources = [Source(skip.topic, skip.topic_id, skip.partition) for skip in skips]
     found = [source for source in sources if working.ranks.get(source.kafka_topic, -1) not in working.retired]
@@ -402,8 +416,9 @@ def _passed_over(working: WorkingCopy, batch: Batch, signatures: Signatures | No
 
 
 def _number_sources(working: WorkingCopy, batch: Batch, more: Sequence[Source]) -> Ints:
-    """Index of each row's event partition, -1 for control records; numbers what is seen for the first time, and these
-    `more`.
+    """Returns the index of each row's event partition, or -1 for control records.
+
+    Also assigns indexes to new partitions, including those in `more`.
     """
     control = DomainTopics(domain=working.config.domain).control
     seen = [*batch.kafka_topics, *(source.kafka_topic for source in more)]
@@ -419,6 +434,6 @@ def _number_sources(working: WorkingCopy, batch: Batch, more: Sequence[Source]) 
 
 
 def _first_offsets(known: Ints, working: WorkingCopy, starts: Mapping[Source, int]) -> Ints:
-    """The next offset of each event partition before the batch; new ones begin where the domain recorded it."""
+    """Returns each event partition's next offset before the batch. A new partition uses its recorded start offset."""
     fresh = [starts.get(working.source(index), 0) for index in range(len(known), len(working.sources))]
     return np.concatenate([known, np.array(fresh, dtype=np.int64)])

@@ -1,10 +1,12 @@
-"""Sequencing groups from co-subscription counts (paper §3.3; supplement fig. 1; protocol.md, "Timestamp of event e").
+"""Derives sequencing groups from co-subscription counts (paper §3.3, supplement fig. 1; docs/internals/protocol.md).
 
-X is in SG_T when at least m live subscriptions hold T and X together. A member that joins, or leaves, is owed one entry
-in T's next event whether it advanced or not: the joining entry gives the baseline, the closing entry keeps the order
-for subscribers that still hold events from before the change. With m = 2 a subscription that swaps T for X needs more:
-X's next event also carries an entry for every topic that any one subscription holds together with X (opening
-entries), else a subscriber that holds both alone may deliver X's event before an earlier one of T.
+Topic X is in the sequencing group of topic T if at least `min_subscriptions` live subscriptions include both. When X
+joins or leaves the group, T's next event must carry an entry for X, even if X has not advanced. The joining entry sets
+the baseline. The closing entry preserves the order for subscribers that still buffer events from before the change.
+
+With `min_subscriptions` = 2, a subscription that replaces T with X also needs opening entries: X's next event carries
+an entry for every topic that shares any subscription with X. Without them, the only subscriber to both topics could
+deliver X's event before an earlier event of T.
 """
 
 from collections.abc import Iterable, Mapping
@@ -20,11 +22,13 @@ _NOBODY: frozenset[int] = frozenset()
 
 @dataclass(frozen=True, kw_only=True)
 class GroupChange:
-    """What one subscription change did to the sequencing groups of this shard's topics.
+    """The effect of one subscription change on the sequencing groups of this shard's topics.
 
-    `counts` holds the rows of the topics touched (an empty row removes the topic); `owed` the entries that each
-    topic's next event must write; `shrunk` the topics that lost a member, whose next event is a keyframe; `opened` the
-    topics that the subscription gained, where m = 2.
+    Attributes:
+        counts: The new rows of the affected topics. An empty row removes the topic.
+        owed: The entries that each topic's next event must carry.
+        shrunk: The topics whose group lost a member. Their next event is a keyframe.
+        opened: The topics added to the subscription, if `min_subscriptions` is 2.
     """
 
     counts: Counts
@@ -41,9 +45,9 @@ def change(
     topics: frozenset[int],
     min_subscriptions: int,
 ) -> GroupChange:
-    """Replaces one subscription's set `former` by `topics` at one position; `own` are the shard's topics of both.
+    """Replaces one subscription's topics, `former`, with `topics`. `own` lists this shard's topics in either set.
 
-    Changes the rows in place: to copy a popular topic's for each subscription would cost more than all the rest.
+    Updates the rows in place, because copying a popular topic's row for each subscription would dominate the cost.
     """
     rows: dict[int, dict[int, int]] = {}
     owed: dict[int, frozenset[int]] = {}
@@ -71,7 +75,7 @@ def change(
 
 
 def _raise(row: dict[int, int], topic: int, peers: Iterable[int], min_subscriptions: int) -> list[int]:
-    """Counts one subscription more with each peer but the topic itself; returns those that join the group by it."""
+    """Increments the topic's count with each other peer, and returns the peers that join its group."""
     joined = []
     counted = row.get
     for peer in peers:
@@ -83,7 +87,7 @@ def _raise(row: dict[int, int], topic: int, peers: Iterable[int], min_subscripti
 
 
 def _lower(row: dict[int, int], topic: int, peers: Iterable[int], min_subscriptions: int) -> list[int]:
-    """Counts one subscription less with each peer but the topic itself; returns those that leave the group by it."""
+    """Decrements the topic's count with each other peer, and returns the peers that leave its group."""
     left = []
     for peer in peers:
         if peer == topic:
@@ -97,5 +101,5 @@ def _lower(row: dict[int, int], topic: int, peers: Iterable[int], min_subscripti
 
 
 def members(row: Mapping[int, int], min_subscriptions: int) -> Ints:
-    """SG_T without T itself, in ascending topic id, from T's row of counts."""
+    """Returns the other members of a topic's sequencing group, sorted by id, given the topic's row of counts."""
     return np.array(sorted(peer for peer, count in row.items() if count >= min_subscriptions), dtype=np.int64)

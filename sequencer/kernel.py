@@ -1,6 +1,6 @@
-"""The compiled part of stamping: one pass over a run of events in π (protocol.md, "Timestamp of event e").
+"""The compiled stamping loop: one pass over a run of events in total order (see docs/internals/protocol.md).
 
-Compiled at the first call and kept on disk, so that the next process loads it: `warm` is for before it matters.
+Numba compiles it on first use and caches it on disk for later processes. Call `warm` to pay that cost in advance.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,22 +18,24 @@ NONE = -1
 _NO_TOPIC = np.zeros(0, dtype=np.int64)
 _SPARSEST = 64
 _LONGEST_WALK, _STEP_SHIFT = 64, 3
-"""Topics looked at in order of recency before the group is looked through instead: 64, and no more than an eighth of
-the group, since one step takes as long as to look several topics through.
+"""Limits on the walk through the recency list before the kernel scans the whole group instead.
+
+The walk takes at most 64 steps, and at most an eighth of the group's size, because one step costs as much as scanning
+several topics.
 """
 
 
 def _compiled(function: Callable[P, R]) -> Callable[P, R]:
     try:
         return numba.njit(cache=True)(function)
-    except RuntimeError:  # neither the package's folder nor the user's can be written to
+    except RuntimeError:  # neither the package directory nor the user's cache is writable
         return numba.njit()(function)
 
 
 class Recency(NamedTuple):
-    """Topics in the order of their last events, the latest first, as a list linked both ways; NONE is the end.
+    """A doubly linked list of topics, ordered by their last event, most recent first.
 
-    `head` holds the first topic in its only place. Topics without an event are not in the list.
+    `head` is a one-element array that holds the first topic, and NONE ends the list. Topics without events are omitted.
     """
 
     head: Ints
@@ -42,7 +44,7 @@ class Recency(NamedTuple):
 
     @classmethod
     def of(cls, last_g: Ints) -> "Recency":
-        """The list for topics whose last events are at `last_g`, 0 where there is none."""
+        """Builds the list from the position of each topic's last event, which is 0 for a topic without events."""
         order = np.argsort(-last_g, kind="stable")
         order = order[: np.count_nonzero(last_g)]
         older, newer = np.full(len(last_g), NONE, dtype=np.int64), np.full(len(last_g), NONE, dtype=np.int64)
@@ -52,12 +54,12 @@ class Recency(NamedTuple):
 
 
 class Groups(NamedTuple):
-    """What the topics of one run have: row r belongs to topic `topic[r]`.
+    """The sequencing groups of the topics in one run. Row r describes topic `topic[r]`.
 
-    SG_T \\ {T} is `members[start[r]:start[r+1]]`; where it is large, `held[held_row[r]]` says of every topic whether it
-    is one of them, and `held_row[r]` is NONE elsewhere. `forced[forced_start[r]:forced_start[r+1]]` are the entries
-    that the topic's first event of the run must write. Both ascend. `rekey` asks for a keyframe there. `own` tells the
-    topics that this shard stamps.
+    `members[start[r]:start[r+1]]` are the other members of the topic's group. A large group also has a membership flag
+    for every topic in `held[held_row[r]]`; otherwise `held_row[r]` is NONE. `forced[forced_start[r]:forced_start[r+1]]`
+    are the entries that the topic's first event in the run must carry. Both ranges are sorted. `rekey` makes that event
+    a keyframe, and `own` marks the topics that this shard stamps.
     """
 
     topic: Ints
@@ -74,10 +76,10 @@ class Groups(NamedTuple):
     def of(
         cls, topic: Ints, *, own: Flags, rekey: Flags, members: Sequence[Ints], forced: Sequence[Ints], topics: int
     ) -> "Groups":
-        """Columns from one array a row; `topics` is the number of all topics."""
+        """Builds the columns from one array per row. `topics` is the total number of topics."""
         sizes = np.array([len(peers) for peers in members], dtype=np.int64)
         start = np.append(0, np.cumsum(sizes))
-        # A row of flags costs a byte a topic: only where the group's own array takes an eighth of that or more.
+        # A row of flags costs one byte per topic, so build it only if the member array is at least an eighth as large.
         large = np.flatnonzero(sizes * _SPARSEST >= topics)
         held_row = np.full(len(topic), NONE, dtype=np.int64)
         held_row[large] = np.arange(len(large))
@@ -98,9 +100,9 @@ class Groups(NamedTuple):
 
 
 class Stamped(NamedTuple):
-    """The run's own stamps in π: `row` of the event in the run, and the columns of `StampRows`.
+    """This shard's stamps for one run, in total order: each event's `row` in the run, and the `StampRows` columns.
 
-    `rekey` tells for each row of `Groups` whether the topic's event after the run is to be a keyframe.
+    `rekey` has a flag for each row of `Groups`: whether the topic's next event after the run must be a keyframe.
     """
 
     row: Ints
@@ -116,10 +118,11 @@ class Stamped(NamedTuple):
 def stamp_run(
     of_group: Ints, groups: Groups, every: int, g: int, clocks: Ints, last_g: Ints, recency: Recency
 ) -> Stamped:
-    """Stamps a run of events; event i is of topic `groups.topic[of_group[i]]` and takes position g + 1 + i.
+    """Stamps a run of events. Event i belongs to topic `groups.topic[of_group[i]]` and gets position g + 1 + i.
 
-    Moves `clocks`, `last_g` and `recency` on in place. `every` is K of the keyframes. Every array is made here: numba
-    makes one by a call of Python, and a signal whose handler raises in that (Ctrl-C) would end the process.
+    Updates `clocks`, `last_g` and `recency` in place. `every` is the keyframe interval. The output arrays are allocated
+    here because Numba calls into Python to return an array, and a signal handler that raises during that call (Ctrl-C)
+    would crash the process.
     """
     size, done, stamped = len(of_group), 0, 0
     fresh = np.ones(len(groups.topic), dtype=np.bool_)
@@ -168,10 +171,10 @@ def stamp_while_room(
     done: int,
     stamped: int,
 ) -> tuple[int, int, int]:
-    """Goes on after `done` events and `stamped` stamps, to the end or until an event may find no room for its entries.
+    """Continues after `done` events and `stamped` stamps until the run ends or the entry arrays may overflow.
 
-    Returns both numbers, and the room that is missing then. Arrays stay where they are in here, and have names of their
-    own: a loop that may replace one, or that looks it up in a tuple, takes one and a half times as long.
+    Returns both counts and the space that the next event needs. The arrays are bound to local names and never replaced:
+    a loop that may replace an array, or that reads it from a tuple, takes 1.5 times as long.
     """
     row, n, at, keyframe, entry_start, entry_topic, entry_n, rekey = out
     topics, own, _, start, members, held, held_row, forced_start, owed = groups
@@ -183,7 +186,7 @@ def stamp_while_room(
         n_now, g_now = clocks[topic] + 1, g + 1 + done
         low, high = start[group], start[group + 1]
         forced = forced_start[group + 1] - forced_start[group] if fresh[group] else 0
-        missing = high - low + forced + 1  # one place more: a topic is written there before it is judged
+        missing = high - low + forced + 1  # one spare slot: each candidate is written before it is tested
         if used + missing > len(entry_topic):
             break
         clocks[topic] = n_now
@@ -202,7 +205,7 @@ def stamp_while_room(
                     end = _searched(members, low, high, last_g, last_g[topic], entry_topic, used)
             if forced:
                 wanted = owed[forced_start[group] : forced_start[group + 1]]
-                # An entry of a topic outside the group must not stay in a reader's full vector: say all anew next time.
+                # A non-member's entry must not stay in a reader's vector, so the next event is a keyframe.
                 rekey[group] = not _within(wanted, members[low:high])
                 end = _merged(entry_topic, used, end, wanted)
             for j in range(used, end):
@@ -228,14 +231,14 @@ def stamp_while_room(
 def _walked(
     topic: int, held: Flags, row: int, most: int, head: int, older: Ints, found: Ints, used: int
 ) -> tuple[int, bool]:
-    """Writes to `found[used:]`, ascending, the topics of `held[row]` that come before `topic` in order of recency.
+    """Writes the topics in `held[row]` that are more recent than `topic` to `found[used:]`, sorted.
 
-    Returns their end, and whether `topic` was met within `most` steps; else nothing counts as written.
+    Returns the end index and whether `topic` was reached within `most` steps. If it was not, the output is discarded.
     """
     end, other, steps = used, head, 0
     while other != topic and steps < most:
         found[end] = other
-        end += int(held[row, other])  # no branch: which topics advanced is nothing that a processor can guess
+        end += int(held[row, other])  # branch-free, because the CPU cannot predict which topics advanced
         other = older[other]
         steps += 1
     if other != topic:
@@ -251,7 +254,7 @@ def _walked(
 
 @_compiled
 def _searched(members: Ints, low: int, high: int, last_g: Ints, since: int, found: Ints, used: int) -> int:
-    """Writes to `found[used:]` the topics of `members[low:high]` that have an event after `since`; returns the end."""
+    """Writes the topics in `members[low:high]` with an event after `since` to `found[used:]`, and returns the end."""
     end = used
     for j in range(low, high):
         found[end] = members[j]
@@ -273,7 +276,7 @@ def _contains(ascending: Ints, wanted: int) -> bool:
 
 @_compiled
 def _within(part: Ints, whole: Ints) -> bool:
-    for wanted in part:  # noqa: SIM110 (compiled: a loop is what it becomes)
+    for wanted in part:  # noqa: SIM110 (Numba needs an explicit loop)
         if not _contains(whole, wanted):
             return False
     return True
@@ -281,7 +284,7 @@ def _within(part: Ints, whole: Ints) -> bool:
 
 @_compiled
 def _merged(found: Ints, used: int, end: int, forced: Ints) -> int:
-    """Adds what is missing of `forced` to the ascending `found[used:end]`; returns the new end."""
+    """Merges `forced` into the sorted `found[used:end]` without duplicates, and returns the new end."""
     old = found[used:end].copy()
     i, j, end = 0, 0, used
     while i < len(old) or j < len(forced):
@@ -306,7 +309,7 @@ def _unlink(topic: int, older: Ints, newer: Ints) -> None:
 
 
 def gather(order: Ints, start: Ints, values: Ints) -> Ints:
-    """`values[start[r]:start[r+1]]` of each row r of `order`, one after the other."""
+    """Concatenates `values[start[r]:start[r+1]]` for each row r in `order`."""
     found = np.empty(int((start[order + 1] - start[order]).sum()), dtype=np.int64)
     gather_into(found, order, start, values)
     return found
@@ -314,7 +317,7 @@ def gather(order: Ints, start: Ints, values: Ints) -> Ints:
 
 @_compiled
 def gather_into(found: Ints, order: Ints, start: Ints, values: Ints) -> None:
-    """`gather`, into an array that is there."""
+    """Like `gather`, but writes to an existing array."""
     used = 0
     for row in order:
         for index in range(start[row], start[row + 1]):
@@ -323,7 +326,7 @@ def gather_into(found: Ints, order: Ints, start: Ints, values: Ints) -> None:
 
 
 def warm() -> None:
-    """Compiles what this module has, or loads it where an earlier process kept it."""
+    """Compiles the kernel, or loads it from the disk cache."""
     none = np.zeros(1, dtype=np.int64)
     yes = np.ones(1, dtype=np.bool_)
     groups = Groups.of(none, own=yes, rekey=yes, members=[_NO_TOPIC], forced=[_NO_TOPIC], topics=1)

@@ -1,4 +1,4 @@
-"""π: the one order (protocol.md, "π, the one order")."""
+"""Computes the total order, π, of a batch (see docs/internals/protocol.md)."""
 
 import numpy as np
 import numpy.typing as npt
@@ -7,11 +7,11 @@ from totalorder.sequencer.wire.arrays import differences
 
 Ints = npt.NDArray[np.int64]
 _NONE = np.iinfo(np.int64).min
-"""No rank and no partition."""
+"""A value that matches no rank and no partition."""
 
 
 class SliceFalls(ValueError):
-    """The record of this row is in an earlier slice than one before it in its partition."""
+    """The record in this row is in an earlier slice than a record with a lower offset in the same partition."""
 
     def __init__(self, row: int) -> None:
         super().__init__(row)
@@ -21,12 +21,14 @@ class SliceFalls(ValueError):
 def pi_order(
     *, slice_: Ints, rank: Ints, precedence: Ints, partition: Ints, offset: Ints, timestamp_ms: Ints, time_ms: int
 ) -> Ints:
-    """Row numbers of a batch in π: by (slice, τ, precedence, rank, partition, offset).
+    """Returns a batch's row numbers in total order: sorted by (slice, τ, precedence, rank, partition, offset).
 
-    τ is the largest record timestamp up to the offset within the row's partition, in whatever slice of the batch,
-    clamped to the batch's time, so that one clock that is years ahead cannot drag its partition behind all others.
-    `precedence` and `rank` are the row's Kafka topic's, the rank its alone. Within a Kafka partition π never inverts
-    offsets: SliceFalls where the slices would. The result does not depend on the order of the rows.
+    τ is the running maximum of the record timestamps in the row's partition, across all slices of the batch. It is
+    capped at the batch time, so a producer whose clock is years ahead cannot move its partition after all others.
+    `precedence` and `rank` belong to the row's Kafka topic, and `rank` is unique to it. The result does not depend on
+    the order of the rows.
+
+    The order always preserves offset order within a partition. Raises SliceFalls if the slices contradict that.
     """
     topic = (rank, precedence) if _varies(precedence) else (rank,)
     in_partition = np.lexsort((offset, partition, *topic))
@@ -34,7 +36,7 @@ def pi_order(
     starts = np.flatnonzero(new_rank | (differences(partition[in_partition], _NONE) != 0))
     tau = np.minimum(timestamp_ms[in_partition], time_ms)
     _let_none_fall(tau, starts)
-    # Sorting is stable: what is equal stays in the order of topic, partition and offset.
+    # The sort is stable, so ties stay ordered by topic, partition and offset.
     by_tau = np.argsort(tau, kind="stable")
     if not _varies(slice_):
         return in_partition[by_tau]
@@ -50,7 +52,7 @@ def _varies(column: Ints) -> bool:
 
 
 def _falls(column: Ints, starts: Ints) -> Ints:
-    """Where a value is less than the one before it in the same partition; partitions begin at `starts`."""
+    """Returns the indexes at which the value decreases within a partition. `starts` are the partitions' first rows."""
     falls = np.empty(len(column), dtype=np.bool_)
     np.less(column[1:], column[:-1], out=falls[1:])
     falls[starts] = False
@@ -58,7 +60,7 @@ def _falls(column: Ints, starts: Ints) -> Ints:
 
 
 def _let_none_fall(tau: Ints, starts: Ints) -> None:
-    """Raises each value to the largest up to it in its partition. Most partitions have none that falls."""
+    """Replaces each value with the running maximum of its partition. Most partitions are already sorted."""
     bounds = np.append(starts, len(tau))
     for number in set(np.searchsorted(starts, _falls(tau, starts), side="right").tolist()):
         one = tau[bounds[number - 1] : bounds[number]]

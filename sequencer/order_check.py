@@ -1,7 +1,7 @@
-"""π computed anew from what Kafka has: a batch's cut, the records that it took, and its time from stamps.
+"""Recomputes a batch's total order from data in Kafka: its cut, its records and the batch time in its stamps.
 
-It needs neither the sequencer's state nor Spark's write-ahead log (protocol.md, "Cuts in public"), so that whoever does
-not trust the job can compare: `misplaced` says where stamps tell another order.
+This needs neither the sequencer's state nor Spark's write-ahead log, so anyone can verify the job independently (see
+docs/internals/protocol.md). `misplaced` reports where the stamps disagree with the recomputed order.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -18,14 +18,15 @@ from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 
 Ints = npt.NDArray[np.int64]
 Place = tuple[Source, int]
-"""Where an event is: its partition and offset."""
-_OTHERS = "Two sequencers write to this domain, or stamps are not the sequencer's: look for another writer"
+"""The partition and offset of an event."""
+_OTHERS = "Two sequencers write to this domain, or another program wrote these stamps. Check for another writer"
 
 
 @dataclass(frozen=True, kw_only=True)
 class BatchRecords:
-    """Every record of event partitions that a batch took, as columns, in any order; `source` counts in the cut's
-    sources. τ is a running maximum: where records are missing, the order may come out otherwise.
+    """All event records of a batch, as columns in any row order. `source` is an index into the cut's sources.
+
+    τ is a running maximum, so missing records can change the computed order.
     """
 
     source: Ints
@@ -34,18 +35,20 @@ class BatchRecords:
 
 
 def ranked(ranks: Mapping[KafkaTopic, int], stamped: StampedBatch) -> dict[KafkaTopic, int]:
-    """The ranks of Kafka topics once a batch is stamped, from those before it; the domain's first batch begins with
-    none. New ones are numbered in byte order of name and id.
+    """Returns the ranks of the Kafka topics after a batch, given the ranks before it.
+
+    A new domain has no ranks. New topics are ranked in byte order of name and id.
     """
     new = {source.kafka_topic for source in stamped.sources} - ranks.keys()
     return {**ranks, **{topic: len(ranks) + at for at, topic in enumerate(sorted(new))}}
 
 
 def order_of(cut: Cut, records: BatchRecords, *, time_ms: int, ranks: Mapping[KafkaTopic, int]) -> Ints:
-    """Row numbers of the records of one batch in π. `time_ms` is the batch's, `ranks` are those after the batch.
+    """Returns the row numbers of a batch's records in total order.
 
-    Contradiction for a record that the cut does not have, or a topic that has no rank: records of topics that were
-    retired before (`Retired` on grants) are to be left out.
+    `time_ms` is the batch time, and `ranks` are the ranks after the batch. Raises Contradiction for a record outside
+    the cut or a topic without a rank. The caller must omit records of topics that were already retired, which `Retired`
+    responses on the grants topic identify.
     """
     slices = cut.slices_at(records.source, records.offset)
     outside = np.flatnonzero(slices < 0)
@@ -54,7 +57,7 @@ def order_of(cut: Cut, records: BatchRecords, *, time_ms: int, ranks: Mapping[Ka
     used = {cut.sources[at].kafka_topic for at in np.unique(records.source).tolist()}
     if unknown := sorted(used - ranks.keys()):
         raise Contradiction(
-            f"stamps know nothing of {unknown[0].name}, and cut {cut.cut} has records of it", remedy=_OTHERS
+            f"Topic is missing from the stamps: cut {cut.cut} has records of {unknown[0].name}", remedy=_OTHERS
         )
     places = {topic: at for at, topic in enumerate(cut.topic_order)}
     return pi_order(
@@ -71,14 +74,14 @@ def order_of(cut: Cut, records: BatchRecords, *, time_ms: int, ranks: Mapping[Ka
 def misplaced(
     cut: Cut, records: BatchRecords, batch: Sequence[StampedBatch], ranks: Mapping[KafkaTopic, int]
 ) -> tuple[Place, Place] | None:
-    """Two events of which stamps put the second first; None where g ascends along π in the whole batch.
+    """Returns two events that the stamps order the wrong way round, or None if the whole batch is in total order.
 
-    `batch` has what all stamps partitions say of it. Contradiction for a stamp outside the cut, of a record that is not
-    there, or of another cut.
+    `batch` holds the batch from every stamps partition. Raises Contradiction if a stamp is outside the cut, refers to a
+    missing record or belongs to another cut.
     """
     stamped = dict(_stamps(batch))
     if {one.cut for one in batch} != {cut.cut} or len({one.batch for one in batch}) != 1:
-        raise Contradiction(f"stamps are not those of cut {cut.cut}", remedy=_OTHERS)
+        raise Contradiction(f"Stamps do not belong to cut {cut.cut}", remedy=_OTHERS)
     order = order_of(cut, records, time_ms=batch[0].time_ms, ranks=ranks)
     places = [_place(cut, records, row) for row in order.tolist()]
     if strange := sorted(stamped.keys() - set(places)):
@@ -103,4 +106,6 @@ def _stamps(batch: Iterable[StampedBatch]) -> Iterable[tuple[Place, int]]:
 
 def _outside(cut: Cut, place: Place) -> Contradiction:
     (topic, _, partition), offset = place
-    return Contradiction(f"{topic}[{partition}]@{offset} is no record of cut {cut.cut}", remedy=_OTHERS)
+    return Contradiction(
+        f"Record is outside the cut: {topic}[{partition}]@{offset} is not in cut {cut.cut}", remedy=_OTHERS
+    )

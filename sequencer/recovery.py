@@ -1,11 +1,11 @@
-"""The sequencer's state from Kafka alone: from a snapshot of it on, every batch that is on stamps is run again, from
-its own stamps; without a snapshot from the domain's first batch on.
+"""Rebuilds the sequencer's state from Kafka by replaying the batches on the stamps topic.
 
-Stamps tell what a step needs to know of a batch: its time, which events it has, and in which order. What they leave out
-is on control, which keeps everything: the positions of π between the stamps are those of requests, in the order of
-their offsets, behind those of the leases that ran out. So no event has to be there any more. The digests that come out
-must be those on stamps, batch by batch, and so must those of the snapshot: what was recovered is what was lost, or
-there is an error (docs/adr/0016).
+Replay starts after a snapshot or, without one, at the domain's first batch. The stamps give each batch's time, its
+events and their order. The control topic, which never expires, gives the rest: the positions that no stamp uses belong
+first to expired leases and then to requests, in offset order. The events themselves are not needed.
+
+The recomputed digests must match those of the snapshot and of every stamped batch. Recovery therefore either restores
+exactly the lost state or fails (docs/adr/0016).
 """
 
 from collections import deque
@@ -40,50 +40,54 @@ from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler, bytes_of
 
 Ints = npt.NDArray[np.int64]
-_ANOTHER = "Other settings than the domain's were given, or something else than the sequencer writes to its topics"
+_ANOTHER = "The settings differ from the domain's, or a program other than the sequencer writes to its topics"
 _FORMER_KEYS = (
-    "Give control_key_file as the sequencer last ran with it, and the keys that were taken out by --former-key-file"
+    "Use the control_key_file that the sequencer last ran with, and pass any removed keys with --former-key-file"
 )
 _GONE = (
-    "Without all stamps since a snapshot, or since the domain began, the clocks cannot be known: restore a copy of the "
-    "checkpoint that is newer than all that was stamped, or begin a new domain, and keep stamps longer"
+    "Recovery needs all stamps since the last snapshot, or since the domain started. Restore a copy of the "
+    "checkpoint that covers everything stamped, or start a new domain. Increase the retention of the stamps topic"
 )
 
 
 def require_all(domain: str, bounds: Mapping[int, tuple[int, int]], *, behind: SnapshotMark | None = None) -> None:
-    """StateError where a stamps partition may lack some of what came `behind` a snapshot, or since the domain began.
-    `bounds` are where each begins by now, and ends.
+    """Raises StateError if a stamps partition may be missing batches written after the snapshot `behind`.
 
-    Retention takes the oldest, so all of a later batch is there if the partition still begins where none had been
-    written yet: at the snapshot's `stamps_ends`, or else its `stamps_begins`. Which batches are there shows neither
-    that all are, nor that some are not. A job that was replaced may write any batch of the past once more, also the
-    snapshot's own and the next ones: left alone behind later ones that are gone, they look like the newest. And where
-    only claims came between the request for a snapshot and the snapshot, its batch lies further back, so that what came
-    late may be all that is read.
+    Without a snapshot, all batches are required. `bounds` holds each partition's current start and end offsets.
+
+    Retention deletes the oldest records first. All later batches therefore exist if the partition still starts at or
+    before the snapshot's `stamps_ends`, or its `stamps_begins` if it has no ends. Batch numbers prove neither that the
+    log is complete nor that it is not. A replaced job may rewrite any past batch, including the snapshot's own and the
+    following ones, and these stale duplicates look like the newest batches once the later ones have expired. Also, if
+    only claims arrived between the snapshot request and the snapshot, its batch lies further back, so the reader may
+    see nothing but stale duplicates.
     """
     firsts = dict(enumerate(behind.stamps_ends or behind.stamps_begins)) if behind else {}
     for partition, (begin, end) in bounds.items():
-        first = firsts.get(partition, 0)  # all is needed of what a later split has made
+        first = firsts.get(partition, 0)  # a partition created by a later split is needed from offset 0
         if begin > first:
             raise StateError(
-                f"{domain}.stamps[{partition}] begins at offset {begin} by now, and is needed from offset {first} on",
+                f"Stamps have expired: {domain}.stamps[{partition}] starts at offset {begin}, but recovery needs it "
+                f"from offset {first}",
                 remedy=_GONE,
             )
         if end < first:
             raise StateError(
-                f"{domain}.stamps[{partition}] ends at offset {end}, and had reached offset {first}", remedy=_GONE
+                f"Stamps were truncated: {domain}.stamps[{partition}] ends at offset {end}, but it had reached "
+                f"offset {first}",
+                remedy=_GONE,
             )
 
 
 class StampsLog:
-    """The batches of all stamps partitions, each when every partition has it; records may come of any partition first.
+    """Collects batches from all stamps partitions and releases each batch once every partition has it.
 
-    A partition's own rules are those of its chain: what a job wrote twice, or one that was replaced, is left
-    out, and two contents of one batch are a Contradiction.
+    Records from different partitions may arrive in any order. Each partition's `Chain` drops duplicates and batches
+    from a replaced job, and raises Contradiction if one batch has two different contents.
     """
 
     def __init__(self, domain: str, partitions: int, *, behind: Snapshot | None = None) -> None:
-        """Batches `behind` a snapshot are wanted; those before are passed over, and its own must have its digests."""
+        """Starts after the snapshot `behind`. Earlier batches are skipped, and its own batch must match its digests."""
         numbers, states = range(partitions), behind.states if behind else ()
         digests = {part: digest for state in states for part, digest in state.hot.digests.items()}
         last = behind.mark.batch if behind else 0
@@ -91,10 +95,10 @@ class StampsLog:
         self._chains = [Chain(domain, number, batch=last, digest=digests.get(number, "")) for number in numbers]
         self._waiting: list[deque[StampedBatch]] = [deque() for _ in numbers]
         self._unbegun = set(numbers[1:]) - digests.keys()
-        """A split may have made these at any batch: `take` sees whether they have all since then."""
+        """Partitions that a split may have created at any batch. `take` checks that they are complete since then."""
 
     def add(self, partition: int, value: bytes | None, headers: Mapping[str, bytes], offset: int) -> None:
-        """Takes the next record of a partition. WireError, Contradiction; StateError where it does not have all."""
+        """Adds a partition's next record. Raises WireError, Contradiction, or StateError if batches are missing."""
         assembler, chain = self._assemblers[partition], self._chains[partition]
         batch = assembler.add(value, headers, offset=offset)
         if batch is None:
@@ -110,12 +114,12 @@ class StampsLog:
             self._waiting[partition].append(batch)
 
     def waiting(self, partition: int) -> tuple[int, int]:
-        """How many batches of a partition wait for those of others, and what memory their stamps take."""
+        """Returns the number of the partition's batches that wait for other partitions, and their size in bytes."""
         batches = self._waiting[partition]
         return len(batches), sum(bytes_of(one.rows) for one in batches)
 
     def take(self) -> tuple[StampedBatch, ...] | None:
-        """The next batch, by partition, once all have it that there were by then."""
+        """Returns the next batch, by partition, once every partition that existed at the time has it."""
         having = self._waiting[: self._waiting[0][0].partitions if self._waiting[0] else 1]
         if not all(having):
             return None
@@ -123,22 +127,24 @@ class StampsLog:
         for one in found:
             if one.batch > found[0].batch:
                 raise StateError(
-                    f"{one.domain}.stamps[{one.partition}] begins with batch {one.batch}, and lacks {found[0].batch}",
+                    f"Stamps are missing: {one.domain}.stamps[{one.partition}] starts with batch {one.batch} and "
+                    f"lacks batch {found[0].batch}",
                     remedy=_GONE,
                 )
         _require_one(found)
         return found
 
     def whole(self) -> frozenset[int]:
-        """The partitions that have all of the batch that others have not."""
+        """Returns the partitions that have a complete copy of the partly written batch."""
         return frozenset(number for number, waiting in enumerate(self._waiting) if waiting)
 
     def begun(self) -> tuple[StampedBatch, ...]:
-        """What there is of a batch that not all partitions have, or not as a whole: a part stands for its partition."""
+        """Returns the partly written batch. A partition with an incomplete copy is represented by its first part."""
         whole = [waiting[0] for waiting in self._waiting if waiting]
         if any(len(waiting) > 1 for waiting in self._waiting):
             raise StateError(
-                f"stamps have batch {whole[0].batch + 1}, and not in all partitions batch {whole[0].batch}",
+                f"Stamps skip an incomplete batch: batch {whole[0].batch + 1} exists, but some partitions lack batch "
+                f"{whole[0].batch}",
                 remedy=_ANOTHER,
             )
         parts = [assembler.begun for assembler in self._assemblers]
@@ -149,25 +155,27 @@ class StampsLog:
 
 
 def _require_one(batches: Sequence[StampedBatch]) -> None:
-    """Contradiction where stamps partitions do not have the same batch."""
+    """Raises Contradiction if the stamps partitions disagree about a batch."""
     for one in batches:
         if _frame(one) != _frame(batches[0]):
             raise Contradiction(
-                f"stamps partitions {batches[0].partition} and {one.partition} of {one.domain} say different things of "
-                f"batch {one.batch}",
+                f"Stamps partitions disagree: partitions {batches[0].partition} and {one.partition} of {one.domain} "
+                f"differ in batch {one.batch}",
                 remedy=_ANOTHER,
             )
 
 
 def _frame(one: StampedBatch) -> tuple[object, ...]:
-    """What all partitions say of a batch."""
+    """Returns the fields of a batch that are equal in all partitions."""
     return (one.batch, one.incarnation, one.time_ms, one.cut, one.g, one.control_g, one.sources, one.ends)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Verdicts:
-    """What grants say of the requests on control: the offsets of those that they refuse for want of a signature, since
-    compaction takes no rejection; and batch and offset of the `last` answer.
+    """The signature decisions recorded on the grants topic.
+
+    `unsigned` holds the control offsets of the requests that were rejected as unsigned. It is complete because
+    compaction never removes a rejection. `last` is the batch and control offset of the last response.
     """
 
     unsigned: frozenset[int]
@@ -175,7 +183,7 @@ class Verdicts:
 
     @classmethod
     def of(cls, answers: Iterable[Answer]) -> Self:
-        """Of all answers that grants have."""
+        """Builds the verdicts from all responses on the grants topic."""
         unsigned, last = set(), (0, -1)
         for answer in answers:
             last = max(last, (answer.batch, answer.offset))
@@ -184,23 +192,26 @@ class Verdicts:
         return cls(unsigned=frozenset(unsigned), last=last)
 
     def require_same(self, requests: Iterable[tuple[int, bytes]], signatures: Signatures | None) -> None:
-        """StateError where these keys judge otherwise than grants have, of requests (offset and value, in order) that
-        are to be answered once more. Subscribers may have either answer, and no digest need show the difference.
+        """Raises StateError if these keys would change the recorded decision for a request that will be replayed.
+
+        `requests` are (offset, value) pairs in order. Subscribers could see either response, and the digests might not
+        reveal the difference.
         """
         for offset, value in takewhile(lambda request: request[0] <= self.last[1], requests):
             if _is_unsigned(value, signatures) != (offset in self.unsigned):
-                was = "was refused as not signed" if offset in self.unsigned else "counted as signed"
+                was = "was rejected as unsigned" if offset in self.unsigned else "was accepted as signed"
                 raise StateError(
-                    f"the request at offset {offset} of control {was} in a batch that is half written, and "
-                    "control_key_file says otherwise by now",
-                    remedy="Start it with the keys as they were, and change them when that batch is over",
+                    f"Control keys changed during a batch: the request at control offset {offset} {was} in a partly "
+                    "written batch, but the current control_key_file gives the opposite result",
+                    remedy="Start the job with the previous keys, and change them after that batch has completed",
                 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Keys:
-    """The keys by which requests are judged: the `present` ones, which the job had last, and those with the `former`
-    ones, which were taken out, as `ever`.
+    """The keys that verify requests during recovery.
+
+    `present` holds the keys that the job last used. `ever` also includes the keys that have been removed.
     """
 
     present: Signatures
@@ -208,52 +219,56 @@ class Keys:
 
     @classmethod
     def of(cls, present: Signatures, former: Sequence[str] = ()) -> Self:
-        """SettingsError for a former one that is no key."""
+        """Combines current and removed keys. Raises SettingsError if a removed key is malformed."""
         return cls(present=present, ever=replace(present, keys=tuple(dict.fromkeys((*present.keys, *former)))))
 
     def is_former(self, request: bytes) -> bool:
-        """Whether a former key has signed it, and no present one."""
+        """Returns whether the request is signed with a removed key and not with a current one."""
         return _is_unsigned(request, self.present) and not _is_unsigned(request, self.ever)
 
 
 class ControlLog:
-    """The requests on control in order; claims, which have no position, are passed over."""
+    """The requests on the control topic, in order. Claims are skipped because they have no position."""
 
     def __init__(self, records: Iterable[tuple[int, bytes]], verdicts: Verdicts) -> None:
-        """`records`: offset and value of each, from the first one on."""
+        """`records` are the (offset, value) pairs of the control topic, from the first one needed."""
         self.verdicts = verdicts
         self._requests = ((offset, value) for offset, value in records if claim_in(value) is None)
         self._ahead: list[tuple[int, bytes]] = []
         self.next_offset = 0
-        """Behind the last one that was taken."""
+        """The offset after the last request that was taken."""
 
     def take(self, count: int) -> list[tuple[int, bytes]]:
-        """The next ones; StateError where there are not so many."""
+        """Returns the next `count` requests. Raises StateError if there are too few."""
         found = [*self._ahead[:count], *islice(self._requests, max(0, count - len(self._ahead)))]
         self._ahead = self._ahead[count:]
         if len(found) < count:
-            raise StateError(f"stamps know of {count - len(found)} more requests than control has", remedy=_ANOTHER)
+            raise StateError(
+                f"Control records are missing: the stamps account for {count - len(found)} more requests than the "
+                "control topic has",
+                remedy=_ANOTHER,
+            )
         if found:
             self.next_offset = found[-1][0] + 1
         return found
 
     def upcoming(self) -> int | None:
-        """The offset of the next one, None where there is none."""
+        """Returns the offset of the next request, or None if there is none."""
         self._ahead = self._ahead or list(islice(self._requests, 1))
         return self._ahead[0][0] if self._ahead else None
 
 
 @dataclass(kw_only=True)
 class Recovery:
-    """The domain's state as stamps and control tell it, batch by batch: `from_the_first`, or `behind` a snapshot.
+    """Replays stamps and control records batch by batch. Create it with `from_the_first` or `behind`.
 
-    `config` says which shards are wanted; stamps do not depend on them, so all is done in one. Its stamps partitions
-    are those wanted too: the past may have fewer, which were split or are to be.
+    `config` gives the shards and stamps partitions of the result. Stamps do not depend on the number of shards, so the
+    replay uses a single one. Past batches may have fewer stamps partitions, if they have been or will be split.
 
-    `starts` are the offsets at which event partitions begin that do not begin at 0; `control` has the requests from the
-    beginning on. With `keys`, all of them must be signed. Batches do not tell with which keys they ran, and digests
-    need not show which request took effect: so what grants refuse as not signed stays refused, and what they do not,
-    must hold.
+    `starts` holds the start offsets of event partitions that do not start at 0, and `control` holds the requests. With
+    `keys`, every request must be signed. Batches do not record their keys, and digests may not reveal which request
+    took effect. So a request that the grants topic rejects as unsigned stays rejected, and every other request must
+    verify.
     """
 
     config: EngineConfig
@@ -262,13 +277,13 @@ class Recovery:
     control: ControlLog
     keys: Keys | None = None
     cut: int = 0
-    """The cut of the last batch, 0 for none."""
+    """The cut of the last batch, or 0 if there is none."""
     before: State | None = None
     """The state before the last batch that was run."""
     last: tuple[StampedBatch, ...] = ()
-    """The last batch that was run, by stamps partition; none before the first."""
+    """The last batch that was run, by stamps partition. Empty before the first batch."""
     answers: tuple[Answer, ...] = field(default=())
-    """What it answered to requests. Lower bounds of offsets in there may be lower than on grants."""
+    """The responses of that batch. Their lower bounds on offsets may be lower than those on the grants topic."""
 
     @classmethod
     def from_the_first(
@@ -278,14 +293,15 @@ class Recovery:
         control: ControlLog,
         keys: Keys | None = None,
     ) -> Self:
-        """Begins with the domain."""
+        """Starts at the domain's first batch."""
         state = initial_state(_in_one(config, config.stamps_partitions))
         return cls(config=config, state=state, starts=starts, control=control, keys=keys)
 
     @classmethod
     def behind(cls, snapshot: Snapshot, config: EngineConfig, control: ControlLog, keys: Keys | None = None) -> Self:
-        """Begins with a snapshot; `control` has the requests from where that says that control goes on. StateError for
-        settings that are not the domain's, and control keys that are not those of the snapshot.
+        """Starts after a snapshot. `control` must start at the snapshot's control offset.
+
+        Raises StateError if the settings differ from the domain's or a control key of the snapshot is missing.
         """
         mark, was = snapshot.mark, snapshot.states[0].cold.config
         for name in _FIXED:
@@ -305,17 +321,17 @@ class Recovery:
 
     @property
     def batch(self) -> int:
-        """The number of the last batch, 0 for none."""
+        """The number of the last batch, or 0 if there is none."""
         return self.state.hot.batch
 
     @property
     def states(self) -> tuple[State, ...]:
-        """The state by shard."""
+        """The state of each shard."""
         state = self._among(self.config.stamps_partitions)
         return of_shards([state], replace(self.config, incarnation=self.state.cold.config.incarnation))
 
     def absorb(self, stamped: Sequence[StampedBatch]) -> None:
-        """Goes on by one batch, given by stamps partition. StateError where it does not come out as it stands there."""
+        """Replays one batch, given by stamps partition. Raises StateError if the result differs from the stamps."""
         first = stamped[0]
         self._require_settings(first)
         self.in_partitions(first.partitions)
@@ -328,18 +344,18 @@ class Recovery:
         other = next((one for one in stamped if made.get(one.partition) != one.digest), None)
         if other is not None:
             raise StateError(
-                f"batch {first.batch} of stamps partition {other.partition} is not what follows from control "
-                "and from the batches before it",
-                remedy=f"{_ANOTHER} (keyframe_every is {self.config.keyframe_every}). Where requests are signed, "
-                "control_key_file must be as the sequencer last ran with it",
+                f"Replay does not match the stamps: batch {first.batch} of stamps partition {other.partition} does "
+                "not follow from the control topic and the earlier batches",
+                remedy=f"{_ANOTHER} (keyframe_every is {self.config.keyframe_every}). If requests are signed, use "
+                "the control_key_file that the sequencer last ran with",
             )
         self.go_on(after, effects)
 
     def run(self, batch: Batch, *, again: bool = False) -> tuple[State, Effects]:
-        """The state behind a batch, and what it writes; `go_on` takes it for what came next. With `again` it is the
-        last batch once more.
+        """Runs a batch and returns the new state and its effects. Call `go_on` to keep the result.
 
-        The job may have died before grants had all answers: of those requests former keys sign none.
+        With `again`, the batch replaces the last one. The job may have crashed before it wrote all responses, and
+        removed keys are not valid for requests that have no response yet.
         """
         if not again:
             self._require_refused()
@@ -351,41 +367,41 @@ class Recovery:
         return step(basis, judged, self.starts, signatures=keys.ever if keys else None)
 
     def _refused(self, batch: Batch) -> list[int]:
-        """The rows that grants refuse as not signed: a key that came later does not sign them."""
+        """Returns the rows that the grants topic rejects as unsigned. A key added later does not make them valid."""
         rows = [row for row in batch.control if int(batch.offset[row]) in self.control.verdicts.unsigned]
         if rows and self.keys is None:
             raise StateError(
-                f"the request at offset {batch.offset[rows[0]]} of control was refused as not signed, and no control "
-                "keys are given",
-                remedy="Give control_key_file as the sequencer had it",
+                f"Control keys are required: the request at control offset {batch.offset[rows[0]]} was rejected as "
+                "unsigned, but no control keys are configured",
+                remedy="Set control_key_file to the file that the sequencer used",
             )
         return rows
 
     def _require_refused(self) -> None:
-        """Of the last batch, once another follows: only then grants are sure to have all its answers."""
+        """Checks the last batch's rejections. Its responses are sure to be written only once another batch follows."""
         if taken := Verdicts.of(self.answers).unsigned - self.control.verdicts.unsigned:
             raise StateError(
-                f"the request at offset {min(taken)} of control counted as signed, and no key that is given has signed "
-                "it",
+                f"Control key is missing: the request at control offset {min(taken)} was accepted as signed, but "
+                "none of the given keys signed it",
                 remedy=_FORMER_KEYS,
             )
 
     def basis(self, *, again: bool) -> State:
-        """What the next batch goes on from, or the last one did."""
+        """Returns the state before the next batch or, with `again`, before the last batch."""
         return self.before if again and self.before is not None else self.state
 
     def in_incarnation(self, incarnation: int) -> None:
-        """From here on batches are of this incarnation."""
+        """Sets the incarnation of the following batches."""
         cold = self.state.cold
         if cold.config.incarnation != incarnation:
             self.state = replace(self.state, cold=replace(cold, config=replace(cold.config, incarnation=incarnation)))
 
     def in_partitions(self, partitions: int) -> None:
-        """From here on batches have so many stamps partitions; StateError where no split gives that."""
+        """Sets the number of stamps partitions for the following batches. Raises StateError for an invalid split."""
         self.state = self._among(partitions)
 
     def _among(self, partitions: int) -> State:
-        """Before the first batch there is nothing to split, and nothing would tell a later recovery of it."""
+        """Returns the split state. Before the first batch it starts afresh, since no stamps would record the split."""
         config = self.state.cold.config
         if not self.batch and config.stamps_partitions != partitions:
             return initial_state(_in_one(config, partitions))
@@ -393,13 +409,13 @@ class Recovery:
         return split(self.state, partitions)
 
     def go_on(self, after: State, effects: Effects) -> None:
-        """Takes what `run` gave as the last batch."""
+        """Keeps the result of `run` as the last batch."""
         self.before, self.state = self.state, after
         self.last, self.answers = effects.stamps, effects.answers
         self.cut = self.last[0].cut if self.last else self.cut
 
     def _begin(self, digests: Mapping[int, str]) -> None:
-        """The first batch says what its digests go on from."""
+        """Starts the digest chains from the previous digests recorded in the first batch."""
         self.state = replace(self.state, hot=replace(self.state.hot, digests=digests))
 
     def _require_settings(self, stamped: StampedBatch) -> None:
@@ -422,22 +438,24 @@ def _require_split(found: int, given: int) -> None:
 
 def _require_setting(name: str, found: object, given: object) -> None:
     if given != found:
-        raise StateError(f"the domain has {name} = {found!r}", remedy=f"Set it so; given is {given!r}")
+        raise StateError(
+            f"Setting differs from the domain's: the domain has {name} = {found!r}",
+            remedy=f"Use that value instead of {given!r}",
+        )
 
 
 def _require_keys(prints: Sequence[str], keys: Keys | None) -> None:
-    """StateError where a key is not given by which requests were judged when a snapshot was made."""
+    """Raises StateError if a key that was in use at the time of the snapshot is missing."""
     missing = set(prints) - set(keys.ever.prints if keys else ())
     if missing:
         raise StateError(
-            f"requests were judged by {len(prints)} control keys when the snapshot was made, and {len(missing)} of "
-            "them are not given",
+            f"Control keys are missing: {len(missing)} of the {len(prints)} keys in use at the time of the snapshot",
             remedy=_FORMER_KEYS,
         )
 
 
 def _is_unsigned(request: bytes, signatures: Signatures | None) -> bool:
-    """Whether it is well-formed, there are keys, and none of them has signed it."""
+    """Returns whether the request is well-formed, keys are configured, and none of them signed it."""
     try:
         parse_request(request, signatures)
     except BadRequest as bad:
@@ -446,9 +464,9 @@ def _is_unsigned(request: bytes, signatures: Signatures | None) -> bool:
 
 
 def _past(state: State, stamped: Sequence[StampedBatch], control: ControlLog) -> Batch:
-    """A batch of which a step makes these stamps: its records stand in the order of their positions in π.
+    """Reconstructs a batch that produces these stamps, using each record's position as its slice.
 
-    Records that belong to no pub/sub topic are not on stamps; only how far the batch went tells of the last of them.
+    Events without a pub/sub topic have no stamp. Only the last one in a partition is visible, through the end offset.
     """
     frame = stamped[0]
     name, source, offset, crc, g = _events(stamped)
@@ -482,7 +500,7 @@ def _past(state: State, stamped: Sequence[StampedBatch], control: ControlLog) ->
 
 
 def _events(stamped: Sequence[StampedBatch]) -> tuple[list[str], Ints, Ints, Ints, Ints]:
-    """Pub/sub topic, source, offset, crc32 and g of every event of the batch."""
+    """Returns the pub/sub topic, source, offset, crc32 and g of every event in the batch."""
     names = [one.names[topic] for one in stamped for topic in one.rows.topic.tolist()]
     rows = [one.rows for one in stamped]
     columns = [np.concatenate([getattr(each, name) for each in rows]) for name in ("source", "offset", "crc", "g")]
@@ -490,13 +508,13 @@ def _events(stamped: Sequence[StampedBatch]) -> tuple[list[str], Ints, Ints, Int
 
 
 def _requests(state: State, frame: StampedBatch, g: Ints, control: ControlLog) -> list[tuple[int, int, bytes]]:
-    """Position in π, offset and value of each request of the batch. Its first positions are those of ended leases."""
+    """Returns the position, offset and value of each request. Expired leases take the batch's first positions."""
     expired = int(np.count_nonzero(state.expiries() <= frame.time_ms))
     first = state.hot.g + expired + 1
     size = frame.g + 1 - first
     if size < 0 or (len(g) and not first <= g.min() <= g.max() <= frame.g):
         raise StateError(
-            f"the positions of batch {frame.batch} are not those that come next, from {first} to {frame.g}",
+            f"Stamps have unexpected positions: batch {frame.batch} should cover {first} to {frame.g}",
             remedy=_ANOTHER,
         )
     taken = present(g - first, size=size)
@@ -506,7 +524,7 @@ def _requests(state: State, frame: StampedBatch, g: Ints, control: ControlLog) -
 
 
 def _unroutable(frame: StampedBatch, source: Ints, offset: Ints) -> list[tuple[int, int]]:
-    """Source and offset of the last record of each partition, where no stamp has it."""
+    """Returns the source and offset of each partition's last record, if that record has no stamp."""
     ends = np.zeros(len(frame.sources), dtype=np.int64)
     np.maximum.at(ends, source, offset + 1)
     return [(at, end - 1) for at, end in enumerate(frame.ends) if end > ends[at]]

@@ -1,4 +1,7 @@
-"""Subscriptions: what each control record does at its position in π, and the answer that it gets."""
+"""Applies each control record to the subscriptions at its position in the total order, and builds the response.
+
+Rejection reasons are written to the grants topic, and a replay must reproduce them byte for byte. Do not reword them.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import TypedDict
@@ -40,14 +43,14 @@ _NEVER = Subscription(generation=0, nonce="", topics=(), lease_ms=0, expires_ms=
 
 
 class _Stem(TypedDict):
-    """What every answer says of the batch that it came in."""
+    """The batch fields that every response has."""
 
     batch: int
     incarnation: int
 
 
 class _Who(TypedDict):
-    """Whom an answer is for."""
+    """The fields that identify the recipient of a response."""
 
     id: str
     generation: int
@@ -55,7 +58,7 @@ class _Who(TypedDict):
 
 
 class Registry:
-    """The subscriptions while one batch moves them on; every request takes a position and gets an answer."""
+    """Updates the subscriptions during one batch. Every request gets one position and one response."""
 
     def __init__(
         self,
@@ -72,7 +75,7 @@ class Registry:
         self.control_g = control_g
         self.answers: list[Answer] = []
         self.unsigned = 0
-        """Requests that should have been signed."""
+        """The number of requests that lacked a required signature."""
         self._signatures = signatures
         self._stamper = stamper
         self._starts = starts
@@ -80,13 +83,13 @@ class Registry:
         self._time_ms = time_ms
 
     def expire(self) -> None:
-        """Ends, in id order, every subscription whose lease has run out by the batch's time."""
+        """Ends every subscription whose lease has expired by the batch time, in id order."""
         for id_ in self.working.due(self._time_ms):
             held = self.working.subscriptions[id_]
             self._end(id_, held, generation=held.generation, nonce=held.nonce, offset=-1, reason="expired")
 
     def handle(self, value: bytes, offset: int, next_offsets: Ints) -> None:
-        """Applies the control record at `offset` at the next position of π; what it skips moves `next_offsets`."""
+        """Applies the control record at `offset` at the next position. A skip request advances `next_offsets`."""
         answered, g = len(self.answers), self._stamper.g
         try:
             request = parse_request(value, self._signatures)
@@ -109,11 +112,11 @@ class Registry:
                 **self._stem(),
             )
             self.answers.append(answer)
-        assert len(self.answers) == answered + 1, f"the request at offset {offset} of control has not one answer"
-        assert self._stamper.g == g + 1, f"the request at offset {offset} of control has not taken one position"
+        assert len(self.answers) == answered + 1, f"the request at control offset {offset} needs exactly one response"
+        assert self._stamper.g == g + 1, f"the request at control offset {offset} needs exactly one position"
 
     def _retire(self, request: Retire, offset: int, next_offsets: Ints) -> None:
-        """Of one that is retired already this changes nothing, and says the same again."""
+        """Retires a Kafka topic. A repeated request changes nothing and reports the same losses."""
         topic = KafkaTopic(request.topic, request.topic_id)
         if topic.name == DomainTopics(domain=self.working.config.domain).control:
             raise _bad(request, "control is no event topic")
@@ -136,7 +139,7 @@ class Registry:
         self.answers.append(answer)
 
     def _skip(self, request: Skip, offset: int, next_offsets: Ints) -> None:
-        """What lies below the next offset was stamped, or told as lost before."""
+        """Records lost offsets, except those below the next offset, which were already stamped or reported as lost."""
         rank = self.working.ranks.get(KafkaTopic(request.topic, request.topic_id), -1)
         if rank in self.working.retired:
             raise _bad(request, "the topic was retired")
@@ -157,7 +160,7 @@ class Registry:
         self.answers.append(answer)
 
     def _reached(self, next_offsets: Ints) -> dict[Source, int]:
-        """The next offset of each event partition that was seen, or does not begin at 0."""
+        """Returns the next offset of each event partition that has been read or does not start at 0."""
         seen = {self.working.source(index): offset for index, offset in enumerate(next_offsets.tolist())}
         return {**self._starts, **seen}
 
@@ -249,10 +252,11 @@ class Registry:
         self.answers.append(grant)
 
     def _number(self, request: Subscribe) -> None:
-        """Topics that no event has shown yet get their ids here.
+        """Assigns ids to requested topics that have had no events yet.
 
-        Names are never freed, and an event beyond their limit stops the job for good: so requests leave room for each
-        Kafka topic that may come. Where keys or headers name topics, producers can fill any room.
+        Ids are never freed, and an event that exceeds the topic limit stops the job permanently. Requests therefore
+        leave one id free for every possible Kafka topic. If keys or headers name the topics, no reserve helps, because
+        producers can use up any number of ids.
         """
         spare = MAX_KAFKA_TOPICS if self.working.config.topic_by == "topic" else 0
         try:
@@ -265,7 +269,7 @@ class Registry:
         self._stamper.apply(self.working.regroup(former, topics))
 
     def _bounds(self, topics: tuple[str, ...], next_offsets: Ints) -> dict[Source, int]:
-        """Lower bounds of the next offsets of the event partitions that can hold the topics' events."""
+        """Returns lower bounds on the next offsets of the event partitions that can hold these topics' events."""
         retired = {self.working.kafka_topics[rank] for rank in self.working.retired}
         by_topic = self.working.config.topic_by == "topic"
         return {

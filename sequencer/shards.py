@@ -1,4 +1,4 @@
-"""A domain's state in any number of shards: what all shards have in common, and each one's share of the rest."""
+"""Merges and redistributes a domain's state across shards and stamps partitions."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -8,7 +8,7 @@ from totalorder.sequencer.state import EngineConfig, State, Subscription
 
 
 def with_counts(state: State) -> State:
-    """The state with its shard's counts of groups, which follow from the subscriptions."""
+    """Returns the state with its shard's co-subscription counts recomputed from the subscriptions."""
     cold, config = state.cold, state.cold.config
     counts = {
         topic: row
@@ -19,12 +19,13 @@ def with_counts(state: State) -> State:
 
 
 def split(state: State, partitions: int) -> State:
-    """The state of one shard for all, with a multiple of its stamps partitions: the digests of each new one go on from
-    those of the one that had its topics.
+    """Splits the stamps partitions of a single-shard state into a multiple of their number.
+
+    Each new partition continues the digest chain of the partition that held its topics.
     """
     config = state.cold.config
-    assert config.shards == 1, "shards are put together before a split"
-    assert not partitions % config.stamps_partitions, "a split makes a multiple"
+    assert config.shards == 1, "shards must be merged before a split"
+    assert not partitions % config.stamps_partitions, "a split must multiply the number of partitions"
     if partitions == config.stamps_partitions:
         return state
     digests = {part: state.hot.digests[part % config.stamps_partitions] for part in range(partitions)}
@@ -33,7 +34,7 @@ def split(state: State, partitions: int) -> State:
 
 
 def of_shards(states: Sequence[State], config: EngineConfig) -> tuple[State, ...]:
-    """The states of all shards of `config`, from those of all shards that there were."""
+    """Redistributes the states of all existing shards over the shards of `config`."""
     first = states[0]
     digests = {part: digest for state in states for part, digest in state.hot.digests.items()}
     owed = {topic: peers for state in states for topic, peers in state.hot.owed.items()}
@@ -58,7 +59,7 @@ def of_shards(states: Sequence[State], config: EngineConfig) -> tuple[State, ...
 
 
 def counts_of(subscriptions: Iterable[Subscription]) -> Counts:
-    """How many of the subscriptions hold each two topics together (groups.py); ended ones hold none."""
+    """Counts the subscriptions that include each pair of topics (see groups.py). Ended subscriptions have no topics."""
     rows: dict[int, dict[int, int]] = {}
     for one in subscriptions:
         if len(one.topics) < 2:

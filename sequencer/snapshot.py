@@ -1,9 +1,9 @@
-"""Snapshots of the sequencer's state on `<domain>.state`: where a recovery begins that need not know the whole past.
+"""Snapshots of the sequencer's state on `<domain>.state`, which let recovery start without the full history.
 
-Behind one batch every shard tells its state, in parts; once that batch is over, and so on stamps as a whole, a *mark*
-says so, and what else a checkpoint has: where the event partitions stand, and where on stamps the batch lies. Older
-snapshots are of no use from then on. Digests tie a snapshot to stamps: it has those of its batch, and recovery compares
-them with what stands there (recovery.py, docs/adr/0016).
+Every shard writes its state after the same batch, in parts. Once that batch is completely on the stamps topic, the job
+writes a *mark*. The mark completes the snapshot and holds the rest of a checkpoint: the offsets of the event partitions
+and the batch's location on the stamps topic. Older snapshots are then obsolete. A snapshot contains the digests of its
+batch, which recovery compares with the stamps (recovery.py, docs/adr/0016).
 """
 
 import json
@@ -41,25 +41,27 @@ VERSION = 1
 PART, MARK = "part", "mark"
 _LEVEL = 3
 _LENGTH = struct.Struct("<Q")
-_FOREIGN = "Only the sequencer may write there; look for another writer and restrict it"
+_FOREIGN = "Only the sequencer may write to this topic. Find the other writer and revoke its access"
 _SMALL_BYTES, _MOST_TIMES, _AT_ONCE_BYTES = 16_000_000, 200, 1 << 20
-"""Counters of topics without events take nothing when packed, names and numbers a tenth or so."""
+"""Limits on decompression. Counters of idle topics compress to almost nothing, names and numbers to about a tenth."""
 _UNITS_A_BYTE = 8
-"""Values of a state's description (budget.py) for each byte that came; a subscription has 26, and takes seven at least.
-"""
+"""JSON values allowed per compressed byte (safe_json.py). A subscription has 26 values and takes at least 7 bytes."""
 _PART_OVERHEAD = 500
-"""What a part takes beside its bytes, at most."""
+"""An upper bound on the memory overhead of one part, in bytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SnapshotMark:
-    """Says that the state of every shard behind batch `batch` is there, of which stamps have all.
+    """Confirms that every shard's state after `batch` is written and that the batch is fully stamped.
 
-    `cut` is the last one that was over, `ends` where it ends in each event partition that is read, and on control,
-    `starts` where event partitions begin that do not begin at 0, `topic_order` the topics that decide ties.
-    `stamps_begins` are offsets on the stamps partitions before which no later batch has anything, mostly before the
-    batch itself; `stamps_ends` are others, behind it, None where later batches may have been begun by then. `keys` are
-    the prints of the control keys by which requests were judged (signing.py).
+    Attributes:
+        cut: The last completed cut.
+        ends: The cut's end offsets in the event partitions being read and in the control topic.
+        starts: The start offsets of event partitions that do not start at 0.
+        topic_order: The topic order that breaks ties.
+        stamps_begins: For each stamps partition, an offset that precedes every later batch, and usually this one too.
+        stamps_ends: Similar offsets after this batch, or None if later batches may already have started.
+        keys: The fingerprints of the control keys in use (signing.py).
     """
 
     domain: str
@@ -77,9 +79,9 @@ class SnapshotMark:
 
 @dataclass(frozen=True, kw_only=True)
 class Snapshot:
-    """A mark and the states that it speaks of, by shard; they are sound in themselves, and agree with each other.
+    """A mark and the validated, mutually consistent states of its shards.
 
-    `states` lack the counts of groups: `with_counts` (shards.py) fills them in.
+    The states lack the co-subscription counts. `shards.with_counts` fills them in.
     """
 
     mark: SnapshotMark
@@ -87,9 +89,9 @@ class Snapshot:
 
 
 def encode_parts(state: State, max_part_bytes: int = MAX_PART_BYTES) -> Iterator[WireRecord]:
-    """The records of one shard's state, in order."""
+    """Yields the records of one shard's state, in order."""
     hot, config = encode_hot(state.hot), state.cold.config
-    # Counts follow from the subscriptions, and can be larger than all the rest.
+    # The counts can be recomputed from the subscriptions, and can be larger than the rest of the state.
     raw = b"".join((_LENGTH.pack(len(hot)), hot, encode_cold(replace(state.cold, counts={}))))
     packed = bytes(pa.Codec("zstd", compression_level=_LEVEL).compress(raw, asbytes=True))
     begins = range(0, len(packed), max_part_bytes)
@@ -108,7 +110,7 @@ def encode_parts(state: State, max_part_bytes: int = MAX_PART_BYTES) -> Iterator
 
 
 def encode_mark(mark: SnapshotMark) -> WireRecord:
-    """The record of a mark."""
+    """Returns the record for a mark."""
     content = {
         "domain": mark.domain,
         "incarnation": mark.incarnation,
@@ -128,17 +130,17 @@ def encode_mark(mark: SnapshotMark) -> WireRecord:
 
 
 def decode_mark(value: bytes | None, headers: Mapping[str, bytes], domain: str) -> SnapshotMark | None:
-    """The mark that a record of the state topic is; None for a part. WireError for anything else."""
+    """Decodes a mark from the state topic. Returns None for a part, and raises WireError for any other record."""
     if _kind(headers) == PART:
         return None
     try:
         return _mark(parse_json(value or b"", MAX_ANSWER_BYTES), domain)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise WireError(f"a mark of {domain}.state cannot be read: {error!r:.200}", remedy=_FOREIGN) from None
+        raise WireError(f"Cannot read a snapshot mark on {domain}.state: {error!r:.200}", remedy=_FOREIGN) from None
 
 
 def cut_of(mark: SnapshotMark) -> Cut:
-    """The cut of a mark's batch, of which only the ends are told. StateError for what cannot be one."""
+    """Returns an empty cut at the mark's end offsets. Raises StateError if they do not form a valid cut."""
     sources, ends = tuple(mark.ends), tuple(mark.ends.values())
     try:
         return Cut.of(
@@ -152,23 +154,23 @@ def cut_of(mark: SnapshotMark) -> Cut:
             topic_order=mark.topic_order,
         )
     except (ValueError, LimitExceeded) as error:
-        raise StateError(f"the mark of batch {mark.batch} tells of no cut: {error}", remedy=_FOREIGN) from None
+        raise StateError(f"Snapshot mark has an invalid cut: batch {mark.batch}: {error}", remedy=_FOREIGN) from None
 
 
 @dataclass(eq=False)
 class SnapshotAssembler:
-    """Puts the snapshot of a mark together again, from all records of the state topic in order.
+    """Reassembles a mark's snapshot from the records of the state topic, read in order.
 
-    A batch that ran again told its state again: parts of equal content stand for each other.
+    A replayed batch writes its state again. Parts with equal content are interchangeable.
     """
 
     mark: SnapshotMark
     _attempts: dict[tuple[int, str, int], dict[int, bytes]] = field(default_factory=dict)
-    """By shard, digest and number of parts, the parts that have come."""
+    """The parts received so far, by shard, digest and number of parts."""
     _held: int = 0
 
     def add(self, value: bytes | None, headers: Mapping[str, bytes]) -> None:
-        """Takes the next record; WireError for one that is none of these, or is more than a state may be."""
+        """Adds the next record. Raises WireError if it is malformed or the state exceeds its size limit."""
         if _kind(headers) != PART:
             return
         try:
@@ -177,7 +179,7 @@ class SnapshotAssembler:
             )
             digest = headers["digest"].decode("ascii")
         except (KeyError, ValueError):
-            raise self._error("its headers are not those of a part") from None
+            raise self._error("its part headers are missing or malformed") from None
         if (incarnation, batch) != (self.mark.incarnation, self.mark.batch):
             return
         if value is None or not (part < parts <= MAX_PARTS and shard < self.mark.shards):
@@ -189,7 +191,7 @@ class SnapshotAssembler:
         self._attempts.setdefault(key, {})[part] = value
 
     def snapshot(self) -> Snapshot:
-        """What the parts give. StateError where some are missing, damaged, or say two things; WireError."""
+        """Returns the snapshot. Raises StateError or WireError if parts are missing, corrupt or contradictory."""
         found: dict[int, tuple[bytes, int]] = {}
         for (shard, digest, parts), values in self._attempts.items():
             if len(values) < parts:
@@ -197,13 +199,15 @@ class SnapshotAssembler:
             packed = b"".join(values[part] for part in range(parts))
             content = _unpacked(packed)
             if _digest_of(content) != digest:
-                raise self._error(f"the state of shard {shard} is not what its digest says")
+                raise self._error(f"the state of shard {shard} does not match its digest")
             told = content, MAX_JSON_UNITS + _UNITS_A_BYTE * len(packed)
             if found.setdefault(shard, told)[0] != content:
-                raise StateError(f"{self._name} says two things of shard {shard}", remedy=_FOREIGN)
+                raise StateError(
+                    f"Conflicting snapshot: {self._name} has two different states for shard {shard}", remedy=_FOREIGN
+                )
         missing = sorted(set(range(self.mark.shards)) - found.keys())
         if missing:
-            raise StateError(f"{self._name} lacks the state of shard {missing[0]}", remedy="")
+            raise StateError(f"Incomplete snapshot: {self._name} lacks the state of shard {missing[0]}", remedy="")
         self._attempts.clear()
         states = tuple(_state(*found.pop(shard)) for shard in range(self.mark.shards))
         require_sound(states, self.mark.domain, self.mark.batch, self._name)
@@ -214,7 +218,7 @@ class SnapshotAssembler:
         return f"the snapshot of batch {self.mark.batch} on {self.mark.domain}.state"
 
     def _error(self, why: str) -> WireError:
-        return WireError(f"a record of {self.mark.domain}.state is not usable: {why}", remedy=_FOREIGN)
+        return WireError(f"Invalid record on {self.mark.domain}.state: {why}", remedy=_FOREIGN)
 
 
 def _state(content: bytes, most_units: int) -> State:
@@ -226,16 +230,18 @@ def _state(content: bytes, most_units: int) -> State:
 
 
 def _unpacked(packed: bytes) -> bytes:
-    """What a state's parts hold. It may be so many times larger than it came, and no more is unpacked."""
+    """Decompresses a state, up to a limit that is proportional to its compressed size."""
     most, content = min(MAX_STATE_BYTES, _SMALL_BYTES + _MOST_TIMES * len(packed)), bytearray()
     try:
         with pa.CompressedInputStream(pa.BufferReader(packed), "zstd") as stream:
             while len(content) <= most and (more := stream.read(_AT_ONCE_BYTES)):
                 content += more
     except (pa.ArrowException, OSError, ValueError) as error:
-        raise WireError(f"a state cannot be unpacked: {error!r:.200}", remedy=_FOREIGN) from None
+        raise WireError(f"Cannot decompress a snapshot: {error!r:.200}", remedy=_FOREIGN) from None
     if not _LENGTH.size <= len(content) <= most:
-        raise WireError(f"a state has {len(content)} bytes or more when unpacked", remedy=_FOREIGN)
+        raise WireError(
+            f"Snapshot has an invalid size: {len(content)} bytes or more when decompressed", remedy=_FOREIGN
+        )
     return bytes(content)
 
 
@@ -256,21 +262,21 @@ def _mark(content: Mapping[str, Any], domain: str) -> SnapshotMark:
     )
     partitions = len(mark.stamps_begins)
     if mark.domain != domain or not mark.shards <= partitions <= MAX_STAMPS_PARTITIONS:
-        raise ValueError(f"it is of domain {mark.domain:.99}, with {partitions} stamps partitions")
+        raise ValueError(f"it belongs to domain {mark.domain:.99} and has {partitions} stamps partitions")
     if mark.stamps_ends is not None:
         if len(mark.stamps_ends) != partitions:
-            raise ValueError("it has not one end for each stamps partition")
+            raise ValueError("it needs one end offset for each stamps partition")
         if any(begin > end for begin, end in zip(mark.stamps_begins, mark.stamps_ends, strict=True)):
-            raise ValueError("a stamps partition ends before where it had ended")
+            raise ValueError("stamps_ends is lower than stamps_begins")
     if [source.partition for source in mark.ends if source.topic == f"{domain}.control"] != [0]:
-        raise ValueError("it does not say where control goes on")
+        raise ValueError("it has no offset for the control topic")
     if len(set(mark.topic_order)) < len(mark.topic_order) or len(mark.keys) > MAX_CONTROL_KEYS:
-        raise ValueError("topic_order names a topic twice, or there are too many keys")
+        raise ValueError("topic_order lists a topic twice, or there are too many keys")
     return mark
 
 
 def _by_topic(offsets: Mapping[Source, int]) -> list[list[object]]:
-    """A row [Kafka topic, id, list of [partition, offset]] for each topic."""
+    """Returns a row [Kafka topic, id, list of [partition, offset]] for each topic."""
     found: dict[tuple[str, str], list[list[int]]] = {}
     for source, offset in offsets.items():
         found.setdefault(source.kafka_topic, []).append([source.partition, offset])
@@ -278,7 +284,7 @@ def _by_topic(offsets: Mapping[Source, int]) -> list[list[object]]:
 
 
 def _sources(rows: Sequence[Any]) -> dict[Source, int]:
-    """Undoes `_by_topic`."""
+    """Reverses `_by_topic`."""
     found = {}
     for topic, topic_id, offsets in rows:
         name, id_ = _text(topic, MAX_KAFKA_TOPIC_CHARS), _text(topic_id, MAX_TOPIC_ID_CHARS)
@@ -293,30 +299,31 @@ def _offsets(values: Sequence[Any]) -> tuple[int, ...]:
 
 def _within(value: object, least: int, most: int = MAX_COUNT) -> int:
     if type(value) is not int or not least <= value <= most:
-        raise ValueError(f"{value!r:.60} is no number from {least} to {most}")
+        raise ValueError(f"{value!r:.60} is not an integer from {least} to {most}")
     return value
 
 
 def _text(value: object, most: int = 256) -> str:
     if type(value) is not str or len(value) > most:
-        raise ValueError(f"{value!r:.60} is no text of {most} characters at most")
+        raise ValueError(f"{value!r:.60} is not a string of at most {most} characters")
     return value
 
 
 def _number(value: bytes) -> int:
     if not value.isdigit() or len(value) > 19:
-        raise ValueError("no number")
+        raise ValueError("not a number")
     return int(value)
 
 
 def _kind(headers: Mapping[str, bytes]) -> str:
     kind = headers.get("kind")
     if kind not in (PART.encode(), MARK.encode()):
-        raise WireError("a record of state has neither kind=part nor kind=mark", remedy=_FOREIGN)
+        raise WireError("Invalid record on the state topic: it has neither kind=part nor kind=mark", remedy=_FOREIGN)
     if headers.get("version") != str(VERSION).encode():
         raise WireError(
-            f"a record of state has version {headers.get('version')!r}; this program reads {VERSION}",
-            remedy="Update totalorder on this side",
+            f"Unsupported snapshot format: the record has version {headers.get('version')!r}, but this release reads "
+            f"{VERSION}",
+            remedy="Upgrade totalorder for this process",
         )
     return kind.decode()
 

@@ -1,4 +1,4 @@
-"""Timestamps of a batch: what the kernel needs for each run of events between control records, and what it returns."""
+"""Stamps a batch: prepares the kernel's input for each run of events between control records, and joins the output."""
 
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ Ints = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True)
 class _Run:
-    """The own stamps of one run, in π; `topic`, `source`, `offset` and `crc` are columns of its events."""
+    """This shard's stamps for one run, in total order, with the metadata columns of the stamped events."""
 
     stamped: Stamped
     topic: Ints
@@ -28,7 +28,7 @@ class _Run:
 
 
 class Stamper:
-    """Counters of all topics, and the stamps of the shard's own topics, as one batch moves them on."""
+    """Advances the counters of all topics during one batch, and collects the stamps of this shard's topics."""
 
     def __init__(self, hot: Hot, working: WorkingCopy) -> None:
         self.g = hot.g
@@ -44,13 +44,11 @@ class Stamper:
         self.grow()
 
     def grow(self) -> None:
-        """Gives topics that have just been numbered their counters. Each request of a batch may bring some, so there is
-        room for more than are there.
-        """
+        """Adds counters for new topics. The arrays have spare capacity, because any request may add more topics."""
         size = len(self._working.topics)
         if size == len(self.clocks):
             return
-        assert size > len(self.clocks), "topics are numbered for ever"
+        assert size > len(self.clocks), "topic ids are never freed"
         if size > len(self._room[0]):
             none = np.zeros(max(size, 2 * len(self.clocks)) - len(self.clocks), dtype=np.int64)
             self._room = [np.append(column[: len(self.clocks)], none) for column in self._room]
@@ -58,34 +56,34 @@ class Stamper:
         self._recency = Recency(self._recency.head, older, newer)
 
     def apply(self, changed: GroupChange) -> None:
-        """Notes what a change of sequencing groups owes to the next event of each topic."""
+        """Records the entries and keyframes that a group change requires in each topic's next event."""
         for topic, peers in changed.owed.items():
             owed = self._owed.get(topic, _NOTHING)
-            if not isinstance(owed, set):  # shared with the state before: copied once, and not for each change
+            if not isinstance(owed, set):  # shared with the previous state, so copy it on the first change
                 owed = self._owed[topic] = set(owed)
             owed |= peers
         self.rekey |= changed.shrunk
         self.opening |= changed.opened
 
     def owed(self) -> Mapping[int, frozenset[int]]:
-        """What is owed after the batch."""
+        """Returns the required entries that are still pending after the batch."""
         return {topic: frozenset(peers) for topic, peers in self._owed.items()}
 
     def position(self) -> int:
-        """Takes the next position of π, for something other than an event."""
+        """Allocates the next position in the total order for something other than an event."""
         self.g += 1
         return self.g
 
     def stamp(self, *, topic: Ints, source: Ints, offset: Ints, crc: Ints) -> None:
-        """Stamps a run of events, given in π."""
+        """Stamps a run of events, which must be in total order."""
         distinct, of_group = numbered(topic, size=len(self.clocks))
         groups = self._groups(distinct)
         every = self._working.config.keyframe_every
         stamped = stamp_run(of_group, groups, every, self.g, self.clocks, self.last_g, self._recency)
         before, self.g = self.g, self.g + len(topic)
         if len(stamped.g):
-            assert before < stamped.g[0] <= stamped.g[-1] <= self.g, "a run's stamps lie within its positions"
-        assert stamped.entry_start[-1] == len(stamped.entry_topic), "a run's entries are its rows'"
+            assert before < stamped.g[0] <= stamped.g[-1] <= self.g, "a stamp lies outside the positions of its run"
+        assert stamped.entry_start[-1] == len(stamped.entry_topic), "a run's entries do not match its rows"
         own = distinct[groups.own].tolist()
         for number in own:
             self._owed.pop(number, None)
@@ -96,7 +94,7 @@ class Stamper:
         self._runs.append(_Run(stamped=stamped, topic=topic[row], source=source[row], offset=offset[row], crc=crc[row]))
 
     def _groups(self, distinct: Ints) -> Groups:
-        """The sequencing groups of some topics, and what their next events owe."""
+        """Returns the sequencing groups of these topics and the entries that their next events must carry."""
         topics, working = distinct.tolist(), self._working
         own = [working.owns(topic) for topic in topics]
         return Groups.of(
@@ -115,7 +113,7 @@ class Stamper:
         return np.array(sorted(forced), dtype=np.int64)
 
     def rows(self) -> dict[int, StampRows]:
-        """Stamps partition → its rows; `source` still counts in the state's numbering."""
+        """Returns the rows of each stamps partition. `source` is still an index into the state's sources."""
         if not self._runs:
             return {}
         whole = _whole(self._runs)
@@ -133,7 +131,7 @@ _NOTHING: frozenset[int] = frozenset()
 
 
 def _whole(runs: list[_Run]) -> StampRows:
-    """The rows of all runs in π."""
+    """Returns the rows of all runs, in total order."""
     stamped = [run.stamped for run in runs]
     lengths = np.concatenate([np.diff(part.entry_start) for part in stamped])
     return StampRows(

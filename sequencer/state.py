@@ -1,7 +1,9 @@
-"""The engine's state: hot (counters, small, written every batch) and cold (names, subscriptions, groups, on change).
+"""The engine's state and its serialized form, which has a version and a checksum.
 
-A renewed lease is hot until the cold state is written for another reason, or until so many are that it pays
-(working_copy.py). Values are immutable by convention: a step makes new ones. The bytes carry a version and a checksum.
+The hot state holds the counters. It is small and is written after every batch. The cold state holds names,
+subscriptions and groups, and is written only when it changes. A renewed lease stays in the hot state until the cold
+state is written for another reason, or until enough renewals justify writing it (working_copy.py). Values are immutable
+by convention: each step creates new ones.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,7 +26,7 @@ from totalorder.sequencer.wire.stamps import KafkaTopic
 Ints = npt.NDArray[np.int64]
 VERSION = 3
 NEVER = np.iinfo(np.int64).max
-"""The expiry of what does not expire."""
+"""The expiry time of a subscription that never expires."""
 _HOT_MAGIC, _COLD_MAGIC = b"TOhs", b"TOcs"
 _HOT_FIELDS = {"batch", "g", "control_g", "digests", "owed", "rekey", "opening"}
 _COLD_FIELDS = {"config", "kafka_topics", "retired", "sources", "topics", "subscriptions"}
@@ -32,10 +34,11 @@ _COLD_FIELDS = {"config", "kafka_topics", "retired", "sources", "topics", "subsc
 
 @dataclass(frozen=True, kw_only=True)
 class EngineConfig:
-    """What is fixed for the life of a checkpoint; another value is refused.
+    """The settings that cannot change during the life of a checkpoint.
 
-    `identity` is the checkpoint's own random name. `topic_by` says what names an event's pub/sub topic: "topic", "key"
-    or "header:NAME". `keyframe_every` is K of the delta coding: each K-th event of a topic carries all its entries.
+    `identity` is the checkpoint's random name. `topic_by` selects the source of an event's pub/sub topic: "topic",
+    "key" or "header:NAME". `keyframe_every` is the keyframe interval of the delta coding: one in this many events of a
+    topic carries all its entries.
     """
 
     domain: str
@@ -58,16 +61,16 @@ class EngineConfig:
             raise ValueError("shard, min_subscriptions or keyframe_every is out of range")
 
     def own_partitions(self) -> range:
-        """The stamps partitions of this shard: shard = stamps partition mod K."""
+        """Returns this shard's stamps partitions: those whose number modulo `shards` equals `shard`."""
         return range(self.shard, self.stamps_partitions, self.shards)
 
 
 Lost = Mapping[int, tuple[int, int]]
-"""By partition, the first offset that was not stamped, and the end of what was seen."""
+"""For each partition, the first offset that was not stamped and the last known end offset."""
 
 
 class Subscription(NamedTuple):
-    """One id's subscription; an ended one keeps its generation, with no topics."""
+    """The subscription of one subscriber id. An ended subscription keeps its generation but has no topics."""
 
     generation: int
     nonce: str
@@ -75,7 +78,7 @@ class Subscription(NamedTuple):
     lease_ms: int
     """0 means that it never expires."""
     expires_ms: int
-    """In cold state; `Hot.renewed` may hold a later one."""
+    """The expiry time in the cold state. `Hot.renewed` may hold a later one."""
     g: int
     """Position of the record that set this generation."""
     lapsed: bool
@@ -83,7 +86,7 @@ class Subscription(NamedTuple):
 
 
 class Renewals(NamedTuple):
-    """Expiries that stand in place of the cold state's; `number` is a subscription's place in `Cold.ids`, ascending."""
+    """Expiry times that override the cold state's. `number` holds ascending indexes into `Cold.ids`."""
 
     number: Ints
     expires_ms: Ints
@@ -94,22 +97,22 @@ NO_RENEWALS = Renewals(np.zeros(0, dtype=np.int64), np.zeros(0, dtype=np.int64))
 
 @dataclass(frozen=True, kw_only=True)
 class Hot:
-    """Counters: small, the same in all shards but for `digests`, `owed`, `rekey` and `opening`."""
+    """The counters. They are equal in all shards, except for `digests`, `owed`, `rekey` and `opening`."""
 
     batch: int
     g: int
     control_g: int
     clocks: Ints
-    """LC of each topic, by topic id."""
+    """The clock (latest topic sequence number) of each topic, by topic id."""
     last_g: Ints
-    """g of each topic's last event, 0 before the first: who advanced since when follows from comparing these."""
+    """The g of each topic's last event, or 0. Comparing these shows which topics have advanced since an event."""
     next_offsets: Ints
     """By index into `Cold.sources`."""
     digests: Mapping[int, str]
     owed: Mapping[int, frozenset[int]]
-    """Entries that a topic's next event must write though they may not have advanced."""
+    """The entries that each topic's next event must carry, even if those topics have not advanced."""
     rekey: frozenset[int]
-    """Topics whose next event is a keyframe whatever its number."""
+    """Topics whose next event is a keyframe regardless of its sequence number."""
     opening: frozenset[int]
     """Topics whose next event carries opening entries (groups.py)."""
     renewed: Renewals
@@ -121,11 +124,11 @@ class Cold:
 
     config: EngineConfig
     kafka_topics: tuple[KafkaTopic, ...]
-    """Rank → event topic; numbered at first sight, kept for ever."""
+    """The event topics by rank. A topic gets its rank when it first appears and keeps it permanently."""
     retired: Mapping[int, Lost]
-    """By rank, the topics of which nothing more is stamped, and what never was."""
+    """The retired topics by rank, each with the offsets that were never stamped."""
     sources: tuple[tuple[int, int], ...]
-    """(rank, partition), numbered at first sight; those of retired topics are taken out."""
+    """The event partitions as (rank, partition), in order of first appearance. Retired topics are removed."""
     topics: tuple[str, ...]
     """Topic id → name."""
     subscriptions: Mapping[str, Subscription]
@@ -158,26 +161,26 @@ class Cold:
 
     @cached_property
     def expiries(self) -> Ints:
-        """By place in `ids`; `NEVER` where there is no lease, or none any more."""
+        """The expiry times in the order of `ids`, with `NEVER` for ended subscriptions and those without a lease."""
         held = map(self.subscriptions.__getitem__, self.ids)
         expiries = (one.expires_ms if one.lease_ms and not one.lapsed else NEVER for one in held)
         return np.fromiter(expiries, dtype=np.int64, count=len(self.ids))
 
     @cached_property
     def members(self) -> dict[int, Ints]:
-        """SG_T \\ {T} of the shard's topics, filled in as they are asked for."""
+        """A lazily filled cache of the other group members of each of the shard's topics."""
         return {}
 
 
 @dataclass(frozen=True, kw_only=True)
 class State:
-    """Everything that a step needs from the steps before it."""
+    """Everything that a step needs from earlier steps."""
 
     hot: Hot
     cold: Cold
 
     def expiries(self) -> Ints:
-        """When each lease runs out, by place in `Cold.ids`."""
+        """Returns the expiry time of each lease, in the order of `Cold.ids`."""
         renewed = self.hot.renewed
         if not len(renewed.number):
             return self.cold.expiries
@@ -186,19 +189,20 @@ class State:
         return expiries
 
     def require(self, config: EngineConfig) -> None:
-        """Refuses to go on under other fixed settings than the state was made with."""
+        """Raises StateError if `config` differs from the settings that the state was created with."""
         mine = self.cold.config
         for name in EngineConfig.__dataclass_fields__:
             old, new = getattr(mine, name), getattr(config, name)
             if old != new:
                 raise StateError(
-                    f"the checkpoint was made with {name} = {old!r}, and this run has {new!r}",
-                    remedy=f"Set {name} back to {old!r}, or begin a new domain with a new checkpoint",
+                    f"Setting cannot change: the checkpoint was created with {name} = {old!r}, but this run has "
+                    f"{new!r}",
+                    remedy=f"Set {name} back to {old!r}, or start a new domain with a new checkpoint",
                 )
 
 
 def encode_hot(hot: Hot) -> bytes:
-    """State bytes of the hot part."""
+    """Serializes the hot state."""
     header = {
         "batch": hot.batch,
         "g": hot.g,
@@ -219,7 +223,7 @@ def encode_hot(hot: Hot) -> bytes:
 
 
 def decode_hot(data: bytes, most_units: int = MAX_STATE_UNITS) -> Hot:
-    """Reads `encode_hot`; StateError when the bytes are damaged or of another version, or cost too much (budget.py)."""
+    """Reverses `encode_hot`. Raises StateError if the data is corrupt, too large or of another version."""
     header, arrays = unpack(_HOT_MAGIC, VERSION, data, "hot state", _HOT_FIELDS, most_units)
     with readable("hot state"):
         hot = Hot(
@@ -239,7 +243,7 @@ def decode_hot(data: bytes, most_units: int = MAX_STATE_UNITS) -> Hot:
 
 
 def encode_cold(cold: Cold) -> bytes:
-    """State bytes of the cold part."""
+    """Serializes the cold state."""
     header = {
         "config": {name: getattr(cold.config, name) for name in EngineConfig.__dataclass_fields__},
         "kafka_topics": cold.kafka_topics,
@@ -255,7 +259,7 @@ def encode_cold(cold: Cold) -> bytes:
 
 
 def _flat(counts: Counts) -> Ints:
-    """A row (topic, peer, count) for each pair of topics, ascending."""
+    """Returns a sorted row (topic, peer, count) for each pair of topics."""
     flat = np.empty((sum(map(len, counts.values())), 3), dtype=np.int64)
     done = 0
     for topic, row in sorted(counts.items()):
@@ -269,7 +273,7 @@ def _flat(counts: Counts) -> Ints:
 
 
 def _rows(flat: Ints) -> dict[int, dict[int, int]]:
-    """Undoes `_flat`."""
+    """Reverses `_flat`."""
     starts = np.flatnonzero(np.diff(flat[:, 0], prepend=-1)).tolist()
     return {
         int(flat[start, 0]): dict(zip(flat[start:end, 1].tolist(), flat[start:end, 2].tolist(), strict=True))
@@ -278,7 +282,7 @@ def _rows(flat: Ints) -> dict[int, dict[int, int]]:
 
 
 def decode_cold(data: bytes, most_units: int = MAX_STATE_UNITS) -> Cold:
-    """Reads `encode_cold`; StateError as `decode_hot`."""
+    """Reverses `encode_cold`. Raises StateError like `decode_hot`."""
     header, arrays = unpack(_COLD_MAGIC, VERSION, data, "cold state", _COLD_FIELDS, most_units)
     with readable("cold state"):
         return Cold(
@@ -298,7 +302,7 @@ def decode_cold(data: bytes, most_units: int = MAX_STATE_UNITS) -> Cold:
 def _subscription(row: Sequence[Any]) -> tuple[str, Subscription]:
     id_, generation, nonce, topics, lease_ms, expires_ms, g, lapsed = row
     if type(lapsed) is not bool:
-        raise ValueError(f"{lapsed!r:.60} does not tell whether it lapsed")
+        raise ValueError(f"lapsed is {lapsed!r:.60}, which is not a boolean")
     return text(id_), Subscription(
         generation=number(generation),
         nonce=text(nonce),

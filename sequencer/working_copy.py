@@ -1,4 +1,4 @@
-"""A step's working copy of the cold state: copied at the first change, so that a batch without one costs nothing."""
+"""A step's copy-on-write view of the cold state. A batch that changes nothing copies nothing."""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
@@ -18,12 +18,12 @@ from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 Ints = npt.NDArray[np.int64]
 _NOBODY = np.zeros(0, dtype=np.int64)
 RENEWALS_ALWAYS_HOT = 64
-"""So many renewed leases stay hot in a domain of any size."""
+"""The number of renewed leases that can stay in the hot state, however small the domain is."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Copies:
-    """The working copy's own tables, which it may change."""
+    """The tables that the working copy has copied and may modify."""
 
     topics: list[str]
     topic_ids: dict[str, int]
@@ -31,11 +31,11 @@ class _Copies:
     subscriptions: dict[str, Subscription]
     counts: dict[int, Mapping[int, int]]
     rows: dict[int, dict[int, int]]
-    """The rows of `counts` that are copies, each made at its first change."""
+    """The rows of `counts` that have been copied. Each is copied on its first change."""
 
 
 class WorkingCopy:
-    """Names, subscriptions and groups while one batch moves them on; `finish()` is what they are after it."""
+    """The names, subscriptions and groups during one batch. `finish()` returns the result."""
 
     def __init__(self, state: State) -> None:
         cold = state.cold
@@ -51,15 +51,15 @@ class WorkingCopy:
         self._members = cold.members
         self._before = state
         self._renewed: dict[str, int] = {}
-        """Expiries renewed in this batch, while the subscriptions are not copied."""
+        """The expiry times renewed in this batch, kept here until the subscriptions are copied."""
         self._copies: _Copies | None = None
         self.changed = False
 
     def finish(self) -> tuple[Cold, Renewals]:
-        """The cold state after the batch, the very same object when nothing changed, and the expiries that it lacks.
+        """Returns the cold state after the batch (the same object if unchanged) and the renewals that it lacks.
 
-        Renewed expiries go along with subscriptions that are written anyway. Those are written for their sake once half
-        of them are renewed: the many renewals since the last time share the cost.
+        Renewals are included whenever the subscriptions are written anyway. They force a write only once half of the
+        subscriptions have been renewed, which spreads its cost over many renewals.
         """
         renewed = self._renewals()
         if len(renewed.number) > max(RENEWALS_ALWAYS_HOT, len(self.subscriptions) // 2):
@@ -76,14 +76,14 @@ class WorkingCopy:
             subscriptions=self.subscriptions,
             counts=self.counts,
         )
-        # What these follow from is known: to find a million topics' partitions takes seconds.
+        # Reuse the cached properties: computing the partitions of a million topics takes seconds.
         vars(cold).update(
             topic_ids=self.topic_ids, partition_of=self.partition_of, ranks=self.ranks, source_ids=self.source_ids
         )
         return cold, renewed
 
     def number_kafka_topics(self, topics: Iterable[KafkaTopic]) -> None:
-        """Ranks for event topics seen first; within a batch in byte order of name and id, since rows have no order."""
+        """Assigns ranks to new event topics. Rows are unordered, so a batch's topics are sorted by name and id."""
         fresh = tuple(sorted({topic for topic in topics if topic not in self.ranks}, key=_in_bytes))
         if fresh:
             self.changed = True
@@ -91,7 +91,7 @@ class WorkingCopy:
             self.ranks = {topic: rank for rank, topic in enumerate(self.kafka_topics)}
 
     def retire(self, topic: KafkaTopic, lost: Lost) -> Lost:
-        """From here on nothing more of the topic, which has a rank, is stamped; what is lost is as the first time."""
+        """Stops stamping a topic, which must have a rank. Returns the losses recorded when it was first retired."""
         rank = self.ranks[topic]
         if rank not in self.retired:
             self.changed = True
@@ -99,7 +99,7 @@ class WorkingCopy:
         return self.retired[rank]
 
     def number_sources(self, sources: Iterable[tuple[int, int]]) -> None:
-        """Indexes for event partitions (rank, partition) seen for the first time."""
+        """Assigns indexes to new event partitions, given as (rank, partition)."""
         fresh = tuple(sorted({source for source in sources if source not in self.source_ids}))
         if fresh:
             self.changed = True
@@ -107,15 +107,17 @@ class WorkingCopy:
             self.source_ids = {source: index for index, source in enumerate(self.sources)}
 
     def number_topics(self, names: Iterable[str], *, spare: int = 0) -> None:
-        """Ids for pub/sub topics seen for the first time, in byte order of name; LimitExceeded where that leaves fewer
-        than `spare` below the limit.
+        """Assigns ids to new pub/sub topics, in byte order of name.
+
+        Raises LimitExceeded if fewer than `spare` ids would remain. The message is also written to the grants topic as
+        a rejection reason, so it must not be reworded.
         """
         fresh = sorted({name for name in names if name not in self.topic_ids}, key=str.encode)
         most = MAX_TOPICS_PER_DOMAIN - spare
         if fresh and len(self.topics) + len(fresh) > most:
             raise LimitExceeded(
                 f"the domain would have more than {most} pub/sub topics, its limit",
-                remedy="Name topics by something with fewer values: a topic is not meant for each entity",
+                remedy="Derive topics from a key or header with fewer distinct values. Do not use one topic per entity",
             )
         if fresh:
             own = self._own()
@@ -129,19 +131,19 @@ class WorkingCopy:
         self._own().subscriptions[id_] = subscription
 
     def due(self, time_ms: int) -> list[str]:
-        """Ids, in order, of the leases that have run out by `time_ms`, as the batch found them."""
+        """Returns the sorted ids whose leases have expired by `time_ms`, based on the state before the batch."""
         ids = self._before.cold.ids
         return [ids[number] for number in np.flatnonzero(self._before.expiries() <= time_ms).tolist()]
 
     def renew(self, id_: str, expires_ms: int) -> None:
-        """Moves the expiry of a lease that runs; copies nothing for it."""
+        """Extends an active lease without copying the subscriptions."""
         if self._copies is None:
             self._renewed[id_] = expires_ms
         else:
             self.set(id_, self.subscriptions[id_]._replace(expires_ms=expires_ms))
 
     def _renewals(self) -> Renewals:
-        """The expiries that differ from the cold state's; none once they are in the copies."""
+        """Returns the expiry times that differ from the cold state's. There are none once the tables are copied."""
         if self._copies is not None:
             return NO_RENEWALS
         if not self._renewed:
@@ -161,7 +163,7 @@ class WorkingCopy:
         return found
 
     def regroup(self, former: tuple[int, ...], topics: tuple[int, ...]) -> GroupChange:
-        """Moves the sequencing groups of the shard's topics as one subscription's set changes."""
+        """Updates the sequencing groups of the shard's topics when a subscription's topics change."""
         own = self._own()
         touched = [topic for topic in {*former, *topics} if self.owns(topic)]
         for topic in touched:
@@ -182,7 +184,7 @@ class WorkingCopy:
         return changed
 
     def members(self, topic: int) -> Ints:
-        """SG_T \\ {T} of one of the shard's topics, in ascending id."""
+        """Returns the other members of the sequencing group of one of the shard's topics, sorted by id."""
         found = self._members.get(topic)
         if found is None:
             row = self.counts.get(topic)
@@ -192,7 +194,7 @@ class WorkingCopy:
         return found
 
     def together(self, topic: int) -> frozenset[int]:
-        """Every topic that some live subscription holds together with one of the shard's topics."""
+        """Returns every topic that shares a live subscription with one of the shard's topics."""
         return frozenset(self.counts.get(topic, ()))
 
     def owns(self, topic: int) -> bool:
@@ -200,12 +202,12 @@ class WorkingCopy:
         return self.partition_of[topic] % self.config.shards == self.config.shard
 
     def source(self, index: int) -> Source:
-        """The event partition of an index."""
+        """Returns the event partition with this index."""
         rank, partition = self.sources[index]
         return Source(*self.kafka_topics[rank], partition)
 
     def _own(self) -> _Copies:
-        """The working copy's own copies of the tables, made at the first change."""
+        """Returns the modifiable tables, and copies them on the first call."""
         if self._copies is None:
             self._copies = own = _Copies(
                 topics=list(self.topics),

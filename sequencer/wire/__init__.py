@@ -1,5 +1,5 @@
-"""What sequencer, subscriber and lineage say to each other: names, limits, and the bytes of every topic. Pure.
+"""The formats shared by the sequencer, subscribers and lineage job: topic names, limits and record encodings.
 
-Every codec reads its input as hostile: what it may cost is checked before it is allocated (`budget`, `limits`).
-docs/reference/formats.md describes the bytes.
+The package does no I/O. Every decoder treats its input as untrusted and checks sizes before it allocates memory
+(`safe_json`, `limits`). docs/reference/formats.md specifies the formats.
 """

@@ -1,7 +1,7 @@
-"""Integer columns: numbering within groups, and their encoding as byte planes.
+"""Helpers for integer columns: numbering distinct values, and encoding them as byte planes.
 
-Byte planes hold all lowest bytes first, then all second bytes, and so on, which zstd compresses well. Each value takes
-as many bytes as the largest needs, in two's complement; the reader knows the count and the width.
+Byte planes store the lowest byte of every value first, then every second byte, and so on, which zstd compresses well.
+Values are in two's complement and all have the width of the largest. The reader must know the count and the width.
 """
 
 import numpy as np
@@ -10,11 +10,11 @@ import numpy.typing as npt
 Ints = npt.NDArray[np.int64]
 _WORD = 8
 _SPARSE = 16
-"""Where there are so many times more numbers than values, sorting these is less than going through all numbers."""
+"""If the range is this many times larger than the number of values, sorting is cheaper than scanning the range."""
 
 
 def present(*columns: Ints, size: int) -> Ints:
-    """The numbers from 0 to `size` - 1 that occur in any of the columns, ascending."""
+    """Returns the sorted distinct values of the columns, which must be from 0 to `size` - 1."""
     if sum(map(len, columns)) * _SPARSE < size:
         return np.unique(np.concatenate(columns))
     occurs = np.zeros(size, dtype=np.bool_)
@@ -24,7 +24,7 @@ def present(*columns: Ints, size: int) -> Ints:
 
 
 def numbered(column: Ints, *, size: int) -> tuple[Ints, Ints]:
-    """The numbers that occur, ascending, and for each value of the column its place among them."""
+    """Returns the sorted distinct values of the column, and each element's index among them."""
     if len(column) * _SPARSE < size:
         return np.unique(column, return_inverse=True)
     distinct = present(column, size=size)
@@ -34,34 +34,34 @@ def numbered(column: Ints, *, size: int) -> tuple[Ints, Ints]:
 
 
 def sorted_order(column: Ints, *, size: int) -> Ints:
-    """The places of the column's values, numbers below `size`, by value; equal ones stay in order."""
-    # numpy sorts 16-bit numbers by radix, in a fraction of the time.
+    """Returns the indexes that stably sort the column, whose values must be below `size`."""
+    # NumPy uses radix sort for 16-bit integers, which is much faster.
     narrow = np.uint16 if size <= 1 << 16 else np.int64
     return np.argsort(column.astype(narrow), kind="stable")
 
 
 def differences(column: Ints, before: int) -> Ints:
-    """The difference of each value to the one before it, and of the first one to `before`."""
-    found = np.empty_like(column)  # np.diff with `prepend` takes eight times as long for few values
+    """Returns each value minus its predecessor, with `before` as the predecessor of the first."""
+    found = np.empty_like(column)  # np.diff with `prepend` takes eight times as long on short columns
     found[:1] = column[:1] - before
     np.subtract(column[1:], column[:-1], out=found[1:])
     return found
 
 
 def spans(starts: Ints, lengths: Ints) -> Ints:
-    """The numbers of all spans, one span after another: from its start on, as many as its length."""
+    """Concatenates `range(start, start + length)` for each start and length."""
     before = np.cumsum(lengths) - lengths
     return np.repeat(starts - before, lengths) + np.arange(lengths.sum(), dtype=np.int64)
 
 
 def check_within(name: str, column: Ints, least: int, most: int | None = None) -> None:
-    """ValueError where a number of the column is less than `least`, or more than `most`."""
+    """Raises ValueError if a value in the column is below `least` or above `most`."""
     if len(column) and (column.min() < least or (most is not None and column.max() > most)):
         raise ValueError(f"{name} is out of range")
 
 
 def width_of(column: Ints) -> int:
-    """Bytes that each value of the column needs: 1 to 8."""
+    """Returns the number of bytes, 1 to 8, needed for the column's widest value."""
     if not len(column):
         return 1
     low, high = int(column.min()), int(column.max())
@@ -69,13 +69,13 @@ def width_of(column: Ints) -> int:
 
 
 def to_planes(column: Ints, width: int) -> bytes:
-    """`width` planes of one byte a value."""
+    """Encodes the column as `width` planes with one byte per value."""
     values = np.ascontiguousarray(column, dtype="<i8")
     return values.view(np.uint8).reshape(-1, _WORD)[:, :width].T.tobytes()
 
 
 def from_planes(data: memoryview, count: int, width: int) -> tuple[Ints, memoryview]:
-    """The column that the data begin with, and what follows it; ValueError when they are too short."""
+    """Decodes the first column in `data` and returns it with the rest. Raises ValueError if `data` is too short."""
     if not 1 <= width <= _WORD or not 0 <= count * width <= len(data):
         raise ValueError("a column does not fit its data")
     planes = np.frombuffer(data[: count * width], dtype=np.uint8).reshape(width, count)

@@ -1,4 +1,4 @@
-"""The chain of batches of one stamps partition, by digests: what is new, what is a repetition, what cannot be."""
+"""Follows the digest chain of one stamps partition to classify batches as new, duplicate or contradictory."""
 
 from collections import OrderedDict
 
@@ -6,16 +6,19 @@ from totalorder.errors import BatchesMissing, Contradiction
 from totalorder.sequencer.wire.stamps import StampedBatch
 
 REMEMBERED_BATCHES = 64
-"""A repeated batch is compared with its first copy this far back. An older repetition is dropped unseen: every digest
-covers the one before it, so a job that runs astray meets a remembered batch, or the next one, with another digest."""
+"""The number of recent batches whose digests are kept for comparison with duplicates.
 
-_TWO_WRITERS = "Two sequencers write to this domain, or a checkpoint was replaced: stop one, begin a new domain"
+Older duplicates are dropped unchecked. Each digest covers the previous one, so a diverging job is still detected when
+it reaches a remembered batch or the next new one.
+"""
+
+_TWO_WRITERS = "Two sequencers write to this domain, or a checkpoint was replaced. Stop one and start a new domain"
 
 
 class Chain:
-    """Admits the batches of a stamps partition in the order of its log.
+    """Accepts the batches of a stamps partition in log order.
 
-    It begins behind batch number `batch`; `digest` is that one's, empty when it is not known.
+    The chain starts after batch number `batch`. `digest` is that batch's digest, or empty if it is unknown.
     """
 
     def __init__(self, domain: str, partition: int, *, batch: int, digest: str) -> None:
@@ -29,24 +32,24 @@ class Chain:
             self._digests[batch] = digest
 
     def go_on_behind(self, batch: int, digest: str) -> None:
-        """Reading resumes behind another batch; what lies between was not needed."""
+        """Resumes after the given batch, because the batches in between are not needed."""
         self._last = (batch, digest, 0)
 
     @property
     def last(self) -> int:
-        """The number of the last batch that was admitted."""
+        """The number of the last accepted batch."""
         return self._last[0]
 
     def admit(self, batch: StampedBatch) -> bool:
-        """Takes the next batch of the log in; False when it is to be ignored (a repetition, or a deposed job's).
+        """Accepts the next batch. Returns False if it is a duplicate or comes from a replaced job.
 
-        Contradiction when it does not agree with the chain; BatchesMissing when some are not there before it.
+        Raises Contradiction if it conflicts with the chain, and BatchesMissing if earlier batches are missing.
         """
         if batch.incarnation < self._incarnation or self._is_repeated(batch):
             self.repeated += 1
             return False
         self._check_follows(batch, *self._last)
-        assert batch.batch == self.last + 1, f"{self._name} takes in batch {batch.batch} behind {self.last}"
+        assert batch.batch == self.last + 1, f"{self._name} accepted batch {batch.batch} after batch {self.last}"
         self._incarnation = batch.incarnation
         self._last = (batch.batch, batch.digest, batch.g)
         self._digests[batch.batch] = batch.digest
@@ -60,7 +63,8 @@ class Chain:
         known = self._digests.get(batch.batch)
         if known is not None and known != batch.digest:
             raise Contradiction(
-                f"{self._name} has batch {batch.batch} twice, with digests {known[:12]} and {batch.digest[:12]}",
+                f"Conflicting stamps: {self._name} has batch {batch.batch} twice, with digests {known[:12]} and "
+                f"{batch.digest[:12]}",
                 remedy=_TWO_WRITERS,
             )
         return True
@@ -68,13 +72,14 @@ class Chain:
     def _check_follows(self, batch: StampedBatch, last: int, digest: str, g: int) -> None:
         if batch.batch > last + 1:
             raise BatchesMissing(
-                f"{self._name} goes from batch {last} to {batch.batch}: stamps were removed before they were read",
-                remedy="Raise the retention of the stamps topic. Without stamps there is no order: "
-                'start="now" (--start now) begins at the present and gives up all that is owed',
+                f"Stamps were deleted before they were read: {self._name} goes from batch {last} to {batch.batch}",
+                remedy="Increase the retention of the stamps topic. Events cannot be ordered without their stamps. "
+                'To discard all undelivered events and continue from now, use start="now" (--start now)',
                 batch=batch.batch,
             )
         if (digest and batch.previous_digest != digest) or batch.g < g:
             raise Contradiction(
-                f"batch {batch.batch} of {self._name} does not continue batch {last} ({digest[:12]})",
+                f"Broken digest chain: batch {batch.batch} of {self._name} does not continue batch {last} "
+                f"({digest[:12]})",
                 remedy=_TWO_WRITERS,
             )

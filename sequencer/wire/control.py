@@ -1,7 +1,8 @@
-"""Control records (requests and claims) and the answers to requests, with their JSON forms.
+"""Control records (requests and claims), the responses to requests, and their JSON encodings.
 
-Requests come from outside and are validated as hostile: `parse_request` never raises anything but `BadRequest`, whose
-reason goes back to the sender in a rejection. Answers are the sequencer's own; a malformed one is a WireError.
+Requests are untrusted. `parse_request` raises only `BadRequest`, whose reason is returned to the sender in a rejection.
+Reasons are written to the grants topic and a replay must reproduce them byte for byte, so do not reword them. Responses
+(`Answer`) come from the sequencer, and a malformed one raises WireError.
 """
 
 import json
@@ -28,7 +29,7 @@ from totalorder.sequencer.wire.signing import RETIRE, Signatures, Signer
 from totalorder.sequencer.wire.stamps import Source
 
 VERSION = 1
-"""Of requests and claims."""
+"""The format version of requests and claims."""
 ANSWER_VERSION = 2
 _MAX_LONG = 2**63 - 1
 
@@ -37,7 +38,7 @@ _SIGNATURE = "signature"
 
 
 class BadRequest(ValueError):
-    """A control record cannot be accepted; the text is the reason that its sender gets."""
+    """A control record is invalid. The message is the rejection reason that its sender receives."""
 
     def __init__(self, reason: str, *, id: str | None = None, nonce: str | None = None) -> None:  # noqa: A002
         super().__init__(reason)
@@ -47,15 +48,16 @@ class BadRequest(ValueError):
 
 
 class Unsigned(BadRequest):
-    """A request that the domain takes signed only, and that is not, or not by one who may ask for it."""
+    """The domain requires signatures, and the request is not signed with a key that is authorized for it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Subscribe:
-    """Asks that `id` hold exactly `topics` from the record's position in π on.
+    """Sets the topics of subscriber `id` to exactly `topics`, from the request's position in the total order.
 
-    `generation` is the one before it plus 1; `nonce` is the process's own. `stamps_ends` are the ends of the stamps
-    partitions as the process saw them before it asked: everything that it will need lies behind them.
+    `generation` is the previous generation plus 1, and `nonce` identifies the process. `stamps_ends` are the end
+    offsets of the stamps partitions that the process read before sending the request. All stamps that it will need come
+    after them.
     """
 
     id: str
@@ -68,7 +70,7 @@ class Subscribe:
 
 @dataclass(frozen=True, kw_only=True)
 class Unsubscribe:
-    """Ends the subscription of `id`; a change like another, so with a generation of its own."""
+    """Ends the subscription of `id`. Like any other change, it starts a new generation."""
 
     id: str
     generation: int
@@ -77,14 +79,16 @@ class Unsubscribe:
 
 @dataclass(frozen=True, kw_only=True)
 class Withdraw(Unsubscribe):
-    """Ends the subscription only where it was granted to this `nonce`: who has not seen the answer to its request does
-    not know whether another process of the id came first.
+    """Ends the subscription only if it was granted to this `nonce`.
+
+    A process that has not seen the response to its request cannot know whether another process with the same id came
+    first.
     """
 
 
 @dataclass(frozen=True, kw_only=True)
 class Renew:
-    """Extends the lease of the present generation of `id`."""
+    """Extends the lease of the current generation of `id`."""
 
     id: str
     generation: int
@@ -93,12 +97,12 @@ class Renew:
 
 @dataclass(frozen=True, kw_only=True)
 class Retire:
-    """Asks that nothing more of the Kafka topic with this name and id be stamped from the record's position in π on.
+    """Stops the stamping of the Kafka topic with this name and id, from the request's position in the total order.
 
-    Written by `totalorder topics retire`, and by the job for a topic that Kafka has no longer. `seen` says by partition
-    how far the job has seen the topic go, at most: what is not stamped below that is lost. (Looks ask by name: in the
-    moment of a deletion they may see how far a topic goes that is there in its place.) `id` and `nonce` are the
-    sender's.
+    `totalorder topics retire` sends it, and so does the job when a topic has been deleted. `seen` holds the highest end
+    offset that the job has sampled in each partition, and unstamped offsets below it are lost. It is an upper bound:
+    offsets are sampled by topic name, so a sample taken during a deletion may come from the recreated topic. `id` and
+    `nonce` identify the sender.
     """
 
     id: str
@@ -110,11 +114,10 @@ class Retire:
 
 @dataclass(frozen=True, kw_only=True)
 class Skip:
-    """Says that Kafka has the offsets from `begin` to before `end` of an event partition no longer, and that they are
-    passed over: none was stamped, and none will be.
+    """Reports that Kafka deleted offsets `begin` to `end` (exclusive) of an event partition before they were stamped.
 
-    Written by the job alone, in the batch that passes over them (`on_data_loss = "record"`). `id` and `nonce` are the
-    sender's.
+    Only the job sends it, in the batch that skips those offsets (`on_data_loss = "record"`). They will never be
+    stamped. `id` and `nonce` identify the sender.
     """
 
     id: str
@@ -131,11 +134,11 @@ Request = Subscribe | Unsubscribe | Renew | Retire | Skip
 
 @dataclass(frozen=True, kw_only=True)
 class Claim:
-    """Says that the checkpoint with the identity `owner` sequences the domain in this incarnation, from 1.
+    """Declares that checkpoint `owner` sequences the domain in this incarnation. Incarnations count from 1.
 
-    The first claim of an incarnation in the log holds, and no other one changes anything. It is written and read by
-    sequencers when they start; in π it has no place. The holder writes its own once more to ask its workers for a
-    snapshot of the state (snapshot.py).
+    The first claim of an incarnation in the log wins, and later ones have no effect. Sequencers write and read claims
+    at start-up, and claims have no position in the total order. The owner repeats its claim to request a snapshot from
+    its workers (snapshot.py).
     """
 
     incarnation: int
@@ -144,11 +147,12 @@ class Claim:
 
 @dataclass(frozen=True, kw_only=True)
 class Grant:
-    """A subscription took effect at position `g` of π.
+    """A subscription took effect at position `g` of the total order.
 
-    `clock` is LC of each topic of `topics` and `former` at `g`: a consistent cut. `next_offsets` are lower bounds of
-    the offsets of events after `g`, for each event partition that can hold them. `continuous` says that the former
-    subscription was live until `g`; without it the stamps before `g` may lack the entries that order `former`.
+    `clock` is a consistent view of the clocks of `topics` and `former` at `g`. `next_offsets` holds a lower bound on
+    the offsets of events after `g`, for each event partition that can contain them. `continuous` means that the
+    previous subscription was live until `g`. Otherwise the stamps before `g` may lack the entries that order the
+    `former` topics.
     """
 
     id: str
@@ -173,14 +177,14 @@ class Grant:
 
 @dataclass(frozen=True, kw_only=True)
 class Ended:
-    """A subscription ended at `g`: `reason` is "unsubscribed" or "expired"; `clock` is LC of its topics there."""
+    """A subscription ended at `g`. `reason` is "unsubscribed" or "expired". `clock` has its topics' final clocks."""
 
     id: str
     generation: int
     nonce: str
     g: int
     offset: int
-    """Offset of the control record; -1 for an expiry, which has none."""
+    """The offset of the control record, or -1 for an expiry, which has no record."""
     reason: str
     clock: Mapping[str, int]
     batch: int
@@ -203,7 +207,7 @@ class Renewed:
 
 @dataclass(frozen=True, kw_only=True)
 class Repeated:
-    """The same request once more; what answered it the first time, at `answered_g`, still holds."""
+    """The request is a duplicate. The original response, at position `answered_g`, still applies."""
 
     id: str
     generation: int
@@ -217,8 +221,9 @@ class Repeated:
 
 @dataclass(frozen=True, kw_only=True)
 class _OfKafkaTopic:
-    """What the job itself says of a Kafka topic. `lost` has, by partition, the first offset that was not stamped, and
-    the one behind the last; partitions of which nothing is lost are not there.
+    """The fields of a response about a Kafka topic.
+
+    `lost` maps each partition with losses to its range of unstamped offsets, with an exclusive end.
     """
 
     id: str
@@ -234,21 +239,19 @@ class _OfKafkaTopic:
 
 @dataclass(frozen=True, kw_only=True)
 class Retired(_OfKafkaTopic):
-    """Nothing of a Kafka topic is stamped behind `g`. What is lost goes to where the job has seen the topic go."""
+    """No event of a Kafka topic is stamped after `g`. The lost ranges extend to the last sampled end offsets."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Skipped(_OfKafkaTopic):
-    """What was lost of an event partition before it was stamped stands at `g`; nothing is lost where that was told
-    before.
-    """
+    """Reports at `g` the offsets that were deleted before they were stamped, except those already reported."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Rejection:
-    """A control record was refused; id and nonce are empty when they could not be read.
+    """A control record was rejected. `id` and `nonce` are empty if they could not be read.
 
-    `generation` is the present generation of the id, 0 where there is none: the next request asks for one more.
+    `generation` is the id's current generation, or 0 if it has none. The next request must use this value plus 1.
     """
 
     id: str
@@ -263,7 +266,7 @@ class Rejection:
 
 Answer = Grant | Ended | Renewed | Repeated | Retired | Skipped | Rejection
 Link = Grant | Ended
-"""What changes a subscription: the answers of one id form a chain by generation."""
+"""A response that changes a subscription. These responses form a chain per id, ordered by generation."""
 _ANSWER_KINDS: dict[str, type[Any]] = {
     "grant": Grant,
     "ended": Ended,
@@ -289,7 +292,7 @@ _REQUEST_KEYS = {
 
 
 def encode_request(request: Request, signer: Signer | None = None) -> bytes:
-    """JSON form of a request, the value of a control record; signed where there is somebody who signs."""
+    """Encodes a request as the JSON value of a control record, and signs it if a signer is given."""
     record: dict[str, Any] = {"v": VERSION, "kind": type(request).__name__.lower(), **vars(request)}
     for name in ("stamps_ends", "seen"):
         if name in record:
@@ -301,17 +304,17 @@ def encode_request(request: Request, signer: Signer | None = None) -> bytes:
 
 
 def signer_of(request: Request) -> str:
-    """In whose name a request must be signed: topics are everybody's, and no subscriber retires or skips any."""
+    """Returns the name whose key must sign the request. Topics are shared, so no subscriber may retire or skip them."""
     return RETIRE if isinstance(request, Retire | Skip) else request.id
 
 
 def encode_claim(claim: Claim) -> bytes:
-    """JSON form of a claim, the value of a control record."""
+    """Encodes a claim as the JSON value of a control record."""
     return _ENCODER.encode({"v": VERSION, "kind": _CLAIM, **vars(claim)}).encode()
 
 
 def claim_in(value: bytes | None) -> Claim | None:
-    """The claim that a control record is; None for any other record, also for one that is nearly a claim."""
+    """Returns the claim in a control record, or None for any other record, including a malformed claim."""
     if value is None or len(value) > _MAX_CLAIM_BYTES or b'"claim"' not in value:
         return None
     try:
@@ -325,8 +328,10 @@ def claim_in(value: bytes | None) -> Claim | None:
 
 
 def parse_request(value: bytes, signatures: Signatures | None = None) -> Request:
-    """Reads a control record's value; raises BadRequest with the reason for anything that is not exactly a request, and
-    Unsigned for one that should be signed and is not. Where nothing need be signed a signature is passed over.
+    """Parses the value of a control record.
+
+    Raises BadRequest unless it is a valid request, and Unsigned if a required signature is missing or wrong. Without
+    `signatures`, any signature is ignored.
     """
     record = _load(value)
     signature = record.pop(_SIGNATURE, None)
@@ -343,12 +348,12 @@ def parse_request(value: bytes, signatures: Signatures | None = None) -> Request
 
 
 def refuses_as_unsigned(answer: Answer) -> bool:
-    """Whether it refuses its request for want of a signature."""
+    """Returns whether the response rejects its request as unsigned."""
     return isinstance(answer, Rejection) and answer.reason.startswith(_NOT_SIGNED)
 
 
 def without_signature(value: bytes) -> bytes:
-    """A control record that no key has signed, and that says the same."""
+    """Returns the same control record with its signature removed."""
     try:
         return encode_request(parse_request(value))
     except BadRequest:
@@ -356,14 +361,15 @@ def without_signature(value: bytes) -> bytes:
 
 
 def may_say(word: bytes, value: bytes) -> bool:
-    """Whether a control record can be of the kind of this name: most are of another one, and need not be read to see
-    that. A name in JSON may be written with escapes.
+    """Returns whether a control record could be of this kind, so that most records need not be parsed.
+
+    JSON can spell the kind with Unicode escapes, so any record that contains one is a candidate.
     """
     return word in value or b"\\u" in value
 
 
 def skips_in(values: Iterable[bytes], signatures: Signatures | None = None) -> Iterator[Skip]:
-    """Those of control records that say what is lost."""
+    """Yields the valid skip requests among the control records."""
     for value in values:
         if may_say(b"skip", value):
             with suppress(BadRequest):
@@ -391,13 +397,13 @@ def _load(value: bytes) -> dict[str, Any]:
 
 
 def _check_depth(value: object) -> None:
-    """ValueError for what is nested deep: how deep Python reads and shows, hangs on its release and on who calls."""
+    """Raises ValueError for deep nesting. Python's own limit depends on its version and on the caller's stack."""
     level = [value]
     for _ in range(_MAX_DEPTH):
         inner = (each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list))
         if not (level := [item for items in inner for item in items]):
             return
-    raise ValueError("nested too deep")
+    raise ValueError("nested too deeply")
 
 
 def _no_constant(name: str) -> Any:
@@ -407,7 +413,7 @@ def _no_constant(name: str) -> Any:
 def _unique_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
-        raise ValueError("a key stands twice")
+        raise ValueError("duplicate key")
     return found
 
 
@@ -515,7 +521,7 @@ def _short(value: object) -> str:
 
 
 def answer_key(answer: Answer) -> bytes:
-    """Key of an answer on the compacted grants topic: nothing but a grant or an end may replace a grant."""
+    """Returns a response's key on the compacted grants topic. Only a `Grant` or `Ended` may replace a grant."""
     if isinstance(answer, Grant | Ended):
         return answer.id.encode()
     if isinstance(answer, Renewed):
@@ -528,7 +534,7 @@ def answer_key(answer: Answer) -> bytes:
 
 
 def encode_answer(answer: Answer) -> bytes:
-    """JSON form of an answer, the value of a record on grants; equal answers have equal bytes."""
+    """Encodes a response as the JSON value of a grants record. Equal responses give equal bytes."""
     record = {"v": ANSWER_VERSION, "kind": type(answer).__name__.lower(), **vars(answer)}
     if isinstance(answer, Grant):
         record["next_offsets"] = sorted([*source, offset] for source, offset in answer.next_offsets.items())
@@ -539,18 +545,22 @@ def encode_answer(answer: Answer) -> bytes:
 
 
 def decode_answer(value: bytes) -> Answer:
-    """Reads a record of the grants topic; raises WireError for one that the sequencer cannot have written. What a later
-    one says beside is passed over (docs/reference/formats.md, "What may be added").
+    """Decodes a record from the grants topic. Raises WireError if the sequencer cannot have written it.
+
+    Fields added by a later release are ignored (see docs/reference/formats.md).
     """
     try:
         record = parse_json(value, MAX_ANSWER_BYTES)
         version, kind = record.pop("v"), record.pop("kind")
     except (ValueError, KeyError, AttributeError, TypeError) as error:
-        raise WireError(f"a record on grants is not an answer ({error!r})", remedy=_FOREIGN) from None
+        raise WireError(
+            f"Invalid record on the grants topic: it is not a response ({error!r})", remedy=_FOREIGN
+        ) from None
     if version != ANSWER_VERSION:
         raise WireError(
-            f"an answer on grants has version {_short(version)}; this program reads {ANSWER_VERSION}",
-            remedy="Update totalorder on this side",
+            f"Unsupported grants format: the response has version {_short(version)}, but this release reads "
+            f"{ANSWER_VERSION}",
+            remedy="Upgrade totalorder for this process",
         )
     try:
         shape = _ANSWER_KINDS[kind]
@@ -561,11 +571,14 @@ def decode_answer(value: bytes) -> Answer:
         _check_types(record)
         answer: Answer = shape(**{name: record[name] for name in shape.__dataclass_fields__})
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
-        raise WireError(f"an answer of kind {_short(kind)} on grants is malformed: {error}", remedy=_FOREIGN) from None
+        raise WireError(
+            f"Invalid record on the grants topic: a response of kind {_short(kind)} is malformed: {error}",
+            remedy=_FOREIGN,
+        ) from None
     return answer
 
 
-_FOREIGN = "Only the sequencer may write there; look for another writer and restrict it"
+_FOREIGN = "Only the sequencer may write to this topic. Find the other writer and revoke its access"
 
 
 def _read_grant(record: dict[str, Any]) -> None:
@@ -575,11 +588,11 @@ def _read_grant(record: dict[str, Any]) -> None:
     record["stamps_ends"] = {int(partition): end for partition, end in record["stamps_ends"].items()}
     clock = record["clock"]
     if clock.keys() != {*record["topics"], *record["former"]}:
-        raise ValueError("the clock does not hold the topics of the subscription")
+        raise ValueError("the clock does not match the topics of the subscription")
     if record["ids"].keys() != clock.keys():
         raise ValueError("ids are missing")
     if len(set(record["ids"].values())) < len(clock):
-        raise ValueError("two topics have one id")
+        raise ValueError("two topics have the same id")
     if type(record["continuous"]) is not bool or record["min_subscriptions"] not in (1, 2):
         raise ValueError("continuous or min_subscriptions is out of range")
     partitions = record["stamps_partitions"]
@@ -589,14 +602,14 @@ def _read_grant(record: dict[str, Any]) -> None:
 
 def _lost(first: object, end: object) -> tuple[int, int]:
     if type(first) is not int or type(end) is not int or not 0 <= first < end <= _MAX_LONG:
-        raise ValueError("what is lost is no range of offsets")
+        raise ValueError("invalid range of lost offsets")
     return first, end
 
 
 _COUNTS = {"g", "offset", "generation", "batch", "incarnation", "expires_ms", "answered_g", "lease_s"}
 _TEXTS = {"id", "nonce", "topic", "topic_id", "reason", "topic_by"}
 _LEAST = {"offset": -1}
-"""An expiry has no record."""
+"""An expiry has no control record, so its offset is -1."""
 
 
 def _check_types(record: Mapping[str, Any]) -> None:
@@ -605,8 +618,8 @@ def _check_types(record: Mapping[str, Any]) -> None:
     for name in _TEXTS & record.keys():
         _check_text(name, record[name])
     for source in record.get("next_offsets", ()):
-        _check_text("the name of an event partition's topic", source.topic)
-        _check_text("its id", source.topic_id)
+        _check_text("the topic name of an event partition", source.topic)
+        _check_text("the topic id of an event partition", source.topic_id)
         if type(source.partition) is not int or not 0 <= source.partition <= MAX_PARTITION_NUMBER:
             raise ValueError("the number of an event partition is out of range")
     for name in ("clock", "ids", "next_offsets", "stamps_ends"):
@@ -625,4 +638,4 @@ def _check_count(name: str, value: object, least: int) -> None:
 def _check_text(name: str, value: object) -> None:
     if not isinstance(value, str):
         raise ValueError(f"{name} is not text")
-    value.encode()  # ValueError for half a character, which no log and no table could take
+    value.encode()  # raises ValueError for a lone surrogate, which logs and tables cannot store

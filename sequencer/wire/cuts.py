@@ -1,12 +1,12 @@
-"""Cuts on the wire: where each batch was cut out of the event partitions, one Kafka record a batch on `<domain>.cuts`.
+"""Encodes and decodes cuts: the offset ranges of each batch, written as one record per batch to `<domain>.cuts`.
 
-With the events themselves, the stamps' batch times and the topics' ranks, cuts give π to everybody who reads Kafka,
-without Spark's write-ahead log (protocol.md, "Cuts in public").
+Given the cuts, the events, the batch times and the topic ranks, any Kafka client can recompute the total order without
+Spark's write-ahead log (see docs/internals/protocol.md).
 
-The value of a record is a zstd frame around a head in JSON and columns of integers as byte planes (planes.py). A *key
-cut* names all sources and says where each begins, so that reading can start at it; the cuts behind it say only how far
-sources advanced, and go on where the cut before ends. A check tells which that is: two processes of a job may have
-written cuts of one number, and only from one of the two the next cut goes on.
+A record's value is a zstd frame that contains a JSON header and integer columns as byte planes (arrays.py). A *key cut*
+lists all sources with their start offsets, so a reader can start there. The following cuts record only how far each
+source advanced since the previous cut. A checksum identifies that previous cut, because two processes of a job may have
+written different cuts with the same number, and the next cut continues only one of them.
 """
 
 import hashlib
@@ -44,24 +44,24 @@ Ints = npt.NDArray[np.int64]
 VERSION = 1
 KIND = "cuts"
 KEY_EVERY = 64
-"""At the latest each so many cuts a key cut: reading starts at one, so it reads at most so many in vain."""
+"""The maximum interval between key cuts, which limits how many extra cuts a reader must read."""
 _KEY_EACH_S = 600.0
-"""And the first cut behind so long a time: where few batches come, retention takes a key cut before the next would."""
+"""The time after which the next cut is a key cut. On a quiet domain, retention could otherwise delete the only one."""
 _LEVEL = 6
 _LENGTH = struct.Struct("<I")
 _MOST_OFFSET = 1 << 62
-"""No offset gets there; sums below it cannot overflow."""
+"""An upper bound on offsets that keeps their sums from overflowing."""
 _CHECK_BYTES, _DIGEST_BYTES = 8, 16
 _UNREADABLE = (
     *(zstandard.ZstdError, SettingsError, OSError, ValueError, KeyError, TypeError, AttributeError, IndexError),
-    *(struct.error, RecursionError, OverflowError),  # cut short, JSON too deep, numbers too large
+    *(struct.error, RecursionError, OverflowError),  # truncated data, JSON too deep, numbers too large
 )
-_FOREIGN = "Only the sequencer may write there; look for another writer and restrict it"
-_TWO_WRITERS = "Two sequencers write to this domain, or a checkpoint was replaced: stop one, begin a new domain"
+_FOREIGN = "Only the sequencer may write to this topic. Find the other writer and revoke its access"
+_TWO_WRITERS = "Two sequencers write to this domain, or a checkpoint was replaced. Stop one and start a new domain"
 
 
 class SlicePart(NamedTuple):
-    """The offsets from `begin` to before `end` of a source belong to slice number `slice` of a cut."""
+    """The offsets of one source, from `begin` to `end` (exclusive), that belong to one slice of a cut."""
 
     slice: int
     source: Source
@@ -71,13 +71,13 @@ class SlicePart(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Cut:
-    """One batch's share of the event partitions, in slices: what came between two looks at their ends.
+    """The offset ranges of one batch, divided into slices at the offset samples.
 
-    `cut` counts 1, 2, 3 … `begins` holds by place in `sources` where the batch begins. In slice s, source
-    `place[i]` advances by `count[i]` offsets, for i from `slice_start[s]` to before `slice_start[s + 1]`, places
-    ascending; what does not advance is left out. There are as many slices as looks within the batch, which may be empty
-    ones, and a last one for what lies behind the last look. Of equal record times within a slice the topic that stands
-    earlier in `topic_order` wins. ValueError for what cannot be.
+    `cut` counts from 1. `begins` holds the batch's start offset for each of `sources`. In slice s, source `place[i]`
+    advances by `count[i]` offsets, for each i in `range(slice_start[s], slice_start[s + 1])`. Within a slice the
+    sources ascend, and those that do not advance are omitted. There is one slice, possibly empty, for each sample in
+    the batch, and a final slice for the records after the last sample. `topic_order` breaks ties between equal
+    timestamps within a slice. Invalid values raise ValueError.
     """
 
     domain: str
@@ -96,23 +96,23 @@ class Cut:
         _check_within("incarnation", self.incarnation, 0)
         _table(self.domain, self.sources, self.topic_order)
         if self.begins.shape != (len(self.sources),) or (self.begins < 0).any():
-            raise ValueError("a source begins nowhere, or below 0")
+            raise ValueError("a source has a missing or negative start offset")
         self._check_advances()
-        # Counted as floats first, which cannot overflow: then the sums of integers cannot either.
+        # Sum as floats first, which cannot overflow. If this check passes, the integer sums cannot either.
         most = self.begins + np.bincount(self.place, self.count, minlength=len(self.begins))
         if (most >= _MOST_OFFSET).any():
-            raise ValueError("a source ends beyond all offsets")
+            raise ValueError("a source's end offset is too large")
 
     def _check_advances(self) -> None:
         bounds = self.slice_start
         if self.place.shape != self.count.shape or self.place.ndim != 1:
             raise ValueError("the columns differ in length")
         if len(bounds) < 2 or bounds[0] != 0 or bounds[-1] != len(self.place) or (bounds[1:] < bounds[:-1]).any():
-            raise ValueError("the slices do not fit what advanced")
+            raise ValueError("the slices do not match the advances")
         if not len(self.place):
             return
         if self.count.min() < 1 or self.place.min() < 0 or self.place.max() >= len(self.sources):
-            raise ValueError("a source that is not there advances, or one does not advance")
+            raise ValueError("an advance has an unknown source or is not positive")
         rises = self.place[1:] > self.place[:-1]
         firsts = bounds[1:-1]
         rises[firsts[(firsts > 0) & (firsts < len(self.place))] - 1] = True
@@ -132,17 +132,19 @@ class Cut:
         looks: Iterable[Iterable[tuple[int, int]]],
         topic_order: Sequence[str] = (),
     ) -> "Cut":
-        """The cut from what a batch's offset says: `begins` and `ends` by place in `sources`, and of each look what had
-        advanced since the look before, as (place, count). ValueError where a look is beyond the ends.
+        """Builds a cut from a batch's entry in the offset log.
+
+        `begins` and `ends` are in the order of `sources`. `looks` has the (source index, count) advances of each offset
+        sample since the previous one. Raises ValueError if a sample exceeds the end offsets.
         """
         slices = [sorted(look) for look in looks]
         rest = np.array(ends, dtype=np.int64) - np.array(begins, dtype=np.int64)
         for place, count in chain.from_iterable(slices):
             if not 0 <= place < len(rest):
-                raise ValueError("a look has a place where no source is")
+                raise ValueError("an offset sample refers to an unknown source")
             rest[place] -= count
         if (rest < 0).any():
-            raise ValueError("a look is beyond the batch's end")
+            raise ValueError("an offset sample is beyond the batch's end")
         moved = np.flatnonzero(rest)
         slices.append(list(zip(moved.tolist(), rest[moved].tolist(), strict=True)))
         flat = list(chain.from_iterable(slices))
@@ -160,25 +162,25 @@ class Cut:
 
     @cached_property
     def ends(self) -> Ints:
-        """By place in `sources`: the next offset behind the batch."""
+        """The next offset after the batch, in the order of `sources`."""
         found = self.begins.copy()
         np.add.at(found, self.place, self.count)
         return found
 
     @property
     def looks(self) -> tuple[tuple[tuple[int, int], ...], ...]:
-        """Of each look, what had advanced since the look before, as `Cut.of` takes it."""
+        """The advances of each offset sample since the previous one, in the form that `Cut.of` takes."""
         pairs = list(zip(self.place.tolist(), self.count.tolist(), strict=True))
         return tuple(tuple(pairs[start:end]) for start, end in pairwise(self.slice_start.tolist()))[:-1]
 
     @property
     def slice_of(self) -> Ints:
-        """The number of the slice of each advance, from 0."""
+        """The slice number of each advance, counted from 0."""
         return np.repeat(np.arange(len(self.slice_start) - 1), np.diff(self.slice_start))
 
     @cached_property
     def begin(self) -> Ints:
-        """Of each advance the offset at which it begins; it ends `count` later."""
+        """The start offset of each advance, which covers `count` offsets."""
         by_place = self._by_place
         place, count = self.place[by_place], self.count[by_place]
         taken = np.cumsum(count) - count
@@ -190,12 +192,12 @@ class Cut:
 
     @cached_property
     def _by_place(self) -> Ints:
-        """The numbers of the advances, those of each source together, in order of slices."""
+        """The indexes of the advances, grouped by source and ordered by slice."""
         return np.argsort(self.place, kind="stable")
 
     @cached_property
     def parts(self) -> tuple[SlicePart, ...]:
-        """All that the batch takes, by slice and place."""
+        """All offset ranges of the batch, ordered by slice and source."""
         columns = (self.slice_of, self.place, self.begin, self.begin + self.count)
         return tuple(
             SlicePart(number, self.sources[at], begin, end)
@@ -203,7 +205,7 @@ class Cut:
         )
 
     def slices_at(self, place: Ints, offset: Ints) -> Ints:
-        """The number of the slice that has each of these records; -1 where the batch does not take it."""
+        """Returns the slice number of each record, or -1 for a record outside the batch."""
         found = np.full(len(offset), -1, dtype=np.int64)
         places, ends, numbers = (
             column[self._by_place] for column in (self.place, self.begin + self.count, self.slice_of)
@@ -216,18 +218,18 @@ class Cut:
 
     @cached_property
     def digest(self) -> str:
-        """BLAKE2b of 16 bytes, in hex, over all that π depends on: equal for a cut that was written once more."""
+        """A 16-byte BLAKE2b hash, in hex, of everything that affects the order. A duplicate cut has the same digest."""
         head = [self.domain, self.incarnation, self.cut, self.topic_order, self.parts]
         return hashlib.blake2b(json.dumps(head).encode(), digest_size=_DIGEST_BYTES).hexdigest()
 
     @property
     def begin_check(self) -> str:
-        """Tells where the cut begins; equal to `end_check` of the cut that it goes on from, if it needs no key cut."""
+        """A checksum of the cut's start. It equals the previous cut's `end_check`, unless a key cut is needed."""
         return _check(self._table, self.cut - 1, self.begins)
 
     @property
     def end_check(self) -> str:
-        """Tells where the cut ends."""
+        """A checksum of the cut's end."""
         return _check(self._table, self.cut, self.ends)
 
     @property
@@ -235,11 +237,11 @@ class Cut:
         return _table(self.domain, self.sources, self.topic_order)
 
     def same_as(self, other: "Cut") -> bool:
-        """Whether both say the same, of sources that do not advance too."""
+        """Returns whether the cuts are equal, including the sources that do not advance."""
         return (self.digest, self.begin_check) == (other.digest, other.begin_check)
 
     def continues(self, before: "Cut") -> bool:
-        """Whether this is the next cut, and begins where `before` ends in each source that both have."""
+        """Returns whether this is the next cut and starts where `before` ends in every source that they share."""
         ends = dict(zip(before.sources, before.ends.tolist(), strict=True))
         begins = zip(self.sources, self.begins.tolist(), strict=True)
         return self.cut == before.cut + 1 and all(ends.get(source, begin) == begin for source, begin in begins)
@@ -252,14 +254,14 @@ def _check(table: bytes, cut: int, offsets: Ints) -> str:
 
 @lru_cache(maxsize=4)
 def _table(domain: str, sources: tuple[Source, ...], topic_order: tuple[str, ...]) -> bytes:
-    """A digest of what a cut that is no key cut has from the one before. ValueError for what cannot be.
+    """Returns a digest of the fields that a non-key cut inherits. Raises ValueError if they are invalid.
 
-    Kept, since it is the same in nearly all cuts, and a thousand sources take a millisecond.
+    It is cached because it rarely changes, and a thousand sources take a millisecond to hash.
     """
     if len(set(sources)) != len(sources):
-        raise ValueError("a source is there twice")
+        raise ValueError("duplicate source")
     if len(set(topic_order)) != len(topic_order):
-        raise ValueError("a topic is twice in topic_order")
+        raise ValueError("topic_order lists a topic twice")
     for topic in {*topic_order, *(source.topic for source in sources)}:
         _check_text(topic, MAX_KAFKA_TOPIC_CHARS)
     for topic_id in {source.topic_id for source in sources}:
@@ -278,7 +280,7 @@ def _check_within(name: str, value: object, least: int) -> None:
 
 def _check_text(text: object, most: int) -> None:
     if not isinstance(text, str) or not 0 < len(text) <= most:
-        raise ValueError(f"a name or an id is no text of up to {most} characters")
+        raise ValueError(f"a name or id is not a string of 1 to {most} characters")
     text.encode()
 
 
@@ -286,10 +288,11 @@ def _check_text(text: object, most: int) -> None:
 
 
 class _Head(NamedTuple):
-    """What stands before the columns; as a JSON list, since names would be half of a small cut.
+    """The header before the columns. It is a JSON list, because field names would make up half of a small cut.
 
-    `topics` are (name, id), of a key cut only, whose columns are topic, partition and begin of its sources, and then
-    those of all cuts: lengths of slices, place and count of what advanced. `widths` are the columns'.
+    Only a key cut has `topics`, as (name, id) pairs, and columns for the topic, partition and start offset of its
+    sources. Every cut then has columns for the slice lengths and for the source index and count of each advance.
+    `widths` are the columns' widths in bytes.
     """
 
     domain: str
@@ -305,7 +308,7 @@ class _Head(NamedTuple):
 
 
 class CutEncoder:
-    """Makes the records of one process, cut by cut; the first one is a key cut."""
+    """Encodes the cuts of one process in order, starting with a key cut."""
 
     def __init__(self, *, key_every: int = KEY_EVERY) -> None:
         self._key_every = key_every
@@ -313,9 +316,7 @@ class CutEncoder:
         self._since_key, self._key_s = 0, 0.0
 
     def encode(self, cut: Cut, *, now_s: float = 0.0) -> WireRecord:
-        """The record of the next cut, at a time. LimitExceeded when it has more than a cut may have, or needs too many
-        bytes.
-        """
+        """Encodes the next cut at time `now_s`. Raises LimitExceeded if it exceeds a count or size limit."""
         _check_limits(cut)
         last = self._last
         self._since_key += 1
@@ -329,7 +330,7 @@ class CutEncoder:
 
 
 def encode_cut(cut: Cut, *, is_key: bool) -> WireRecord:
-    """The record of one cut; one that is no key cut can be read only behind the cut before."""
+    """Encodes one cut. A non-key cut can be decoded only after the previous cut."""
     columns = {"slices": np.diff(cut.slice_start), "place": _steps_in_slices(cut), "count": cut.count}
     topics = list(dict.fromkeys(source[:2] for source in cut.sources))
     if is_key:
@@ -353,8 +354,9 @@ def encode_cut(cut: Cut, *, is_key: bool) -> WireRecord:
     value = zstandard.compress(raw, _LEVEL)
     if len(raw) > MAX_RAW_PART_BYTES or len(text) > MAX_DIRECTORY_BYTES or len(value) > MAX_ROW_BYTES:
         raise LimitExceeded(
-            f"cut {cut.cut} needs {len(raw)} bytes, {len(text)} of them for its head, and {len(value)} when packed",
-            remedy="Use fewer event partitions, or shorter names of topics",
+            f"Cut is too large: cut {cut.cut} needs {len(raw)} bytes, {len(text)} of them for its header, and "
+            f"{len(value)} when compressed",
+            remedy="Use fewer event partitions or shorter topic names",
         )
     return WireRecord(value=value, headers=_headers(cut, is_key=is_key))
 
@@ -378,7 +380,10 @@ def _check_limits(cut: Cut) -> None:
     }
     for what, (size, most) in found.items():
         if size > most:
-            raise LimitExceeded(f"cut {cut.cut} has {size} {what}, and may have {most}", remedy="Use fewer partitions")
+            raise LimitExceeded(
+                f"Cut is too large: cut {cut.cut} has {size} {what}, and the limit is {most}",
+                remedy="Use fewer partitions",
+            )
 
 
 def _source_columns(cut: Cut, topics: Sequence[tuple[str, str]]) -> dict[str, Ints]:
@@ -389,7 +394,7 @@ def _source_columns(cut: Cut, topics: Sequence[tuple[str, str]]) -> dict[str, In
 
 
 def _steps_in_slices(cut: Cut) -> Ints:
-    """Each place's distance to the one before it in its slice; the first of a slice as it is."""
+    """Delta-codes the source indexes within each slice. The first index of a slice is stored unchanged."""
     steps = differences(cut.place, 0)
     firsts = _first_of_slices(cut.slice_start)
     steps[firsts] = cut.place[firsts]
@@ -409,33 +414,34 @@ def is_key_cut(headers: Mapping[str, bytes]) -> bool:
 
 
 class CutsAssembler:
-    """Reads the cuts of a domain in log order, from the first key cut on, or `behind` a cut that is known.
+    """Decodes a domain's cuts in log order, starting at the first key cut or after the known cut `behind`.
 
-    A cut that was planned, published and never written to Spark's log is planned anew by the job's next process, and
-    then comes once more under its number, with another content. The last one counts, unless the next cut goes on from
-    another: nothing was stamped of those from which none goes on. Whoever has stamps too compares. Where reading began
-    at such a cut, it begins anew.
+    If a job publishes a cut but stops before Spark logs it, the next process plans that cut again. The same number then
+    appears with different content. The last version is valid, unless the next cut continues another one. A version that
+    no cut continues was never stamped, which a reader that also has the stamps can verify. If reading started at such a
+    version, the assembler starts again at the next key cut.
     """
 
     def __init__(self, *, domain: str, behind: Cut | None = None) -> None:
         self._domain, self._behind = domain, behind
         self._before: Cut | None = None
-        """The cut from which the newest ones go on."""
+        """The cut that the newest cuts continue."""
         self._newest: list[Cut] = [behind] if behind else []
-        """Those of the greatest number that has come, the one that counts last."""
+        """The versions of the highest-numbered cut so far, with the valid one last."""
 
     @property
     def newest(self) -> tuple[Cut, ...]:
-        """The contents that the cut of the greatest number has come with, the one that counts last."""
+        """The versions of the highest-numbered cut so far, with the valid one last."""
         return tuple(self._newest)
 
     def add(self, value: bytes | None, headers: Mapping[str, bytes]) -> tuple[Cut, ...]:
-        """Takes the next record. Returns the cuts that count from now on, each in the place of any of its number: one,
-        two where a next cut shows which one of several counted, or none for what was there before, for what a sequencer
-        wrote that another one replaced, and for what goes on from a cut that lies before the first key cut.
+        """Adds the next record and returns the cuts that become valid. Each replaces any earlier cut with its number.
 
-        WireError for a record that is no cut of this domain; EventsLost where cuts are missing before it; Contradiction
-        where it does not go on from the one before.
+        The result is usually one cut. It is two if the new cut shows that an earlier version of its predecessor was the
+        valid one. It is empty for a duplicate, a cut from a replaced sequencer, or a cut before the first key cut.
+
+        Raises WireError if the record is not a cut of this domain, EventsLost if earlier cuts are missing, and
+        Contradiction if it does not continue the previous cut.
         """
         incarnation, number = self._place(headers)
         if not self._newest:
@@ -448,12 +454,13 @@ class CutsAssembler:
         except (Contradiction, EventsLost):
             if self._behind is not None and self._before is self._behind and number == newest.cut + 1:
                 raise EventsLost(
-                    f"{self._domain}.cuts has a cut {newest.cut}, but not the one from which cut {number} goes on",
-                    remedy="Retention may have left only one that never ran: keep cuts for as long as stamps",
+                    f"Cuts are missing: {self._domain}.cuts has a cut {newest.cut}, but not the version that cut "
+                    f"{number} continues",
+                    remedy="Retention may have left only a version that never ran. Retain cuts for as long as stamps",
                 ) from None
             if self._before is not None or newest.cut == 1 or newest is self._behind:
                 raise
-            # From the key cut at which reading began nothing has gone on: it never ran, and came late.
+            # No cut continues the key cut at which reading started, so it is a stale record that never ran.
             self._newest = []
             return self._begin(value, headers)
 
@@ -466,11 +473,12 @@ class CutsAssembler:
         last = self._newest[-1].cut
         if number > last + 1:
             raise EventsLost(
-                f"{self._domain}.cuts goes from cut {last} to {number}: Kafka no longer has what lies between",
-                remedy="Nothing was skipped. Begin anew at what Kafka still has",
+                f"Cuts are missing: {self._domain}.cuts goes from cut {last} to {number}, and Kafka has deleted the "
+                "cuts in between",
+                remedy="Nothing was skipped. Start again from the oldest data that Kafka still has",
             )
         cut = self._read(value, headers, self._newest)
-        # Of several the one that has the most of its sources, since a new source may begin anywhere; or the last.
+        # A new source may start at any offset, so prefer the version that shares the most sources, then the last.
         fitting = [known for known in reversed(self._newest) if cut.continues(known)]
         before = max(fitting, key=lambda known: len(set(known.sources) & set(cut.sources)), default=None)
         if before is None:
@@ -493,13 +501,13 @@ class CutsAssembler:
         return (cut,)
 
     def _read(self, value: bytes | None, headers: Mapping[str, bytes], before: Iterable[Cut]) -> Cut:
-        """The whole cut of a record that goes on from one of these, if it is no key cut."""
+        """Decodes a record into a complete cut. A non-key cut must continue one of the cuts in `before`."""
         if value is None:
             raise self._error("it has no value")
         with _readable():
             head, columns = _unpack(value)
         if (head.domain, head.incarnation, head.cut) != (self._domain, *self._place(headers)):
-            raise self._error(f"it says that it is cut {head.cut} of {head.domain}")
+            raise self._error(f"its content is cut {head.cut} of {head.domain}")
         with _readable():
             if head.topics is not None:
                 return _key_cut(head, columns)
@@ -510,7 +518,7 @@ class CutsAssembler:
 
     def _goes_on_from_another(self, number: int) -> Contradiction:
         return Contradiction(
-            f"cut {number} of {self._domain}.cuts does not go on from cut {number - 1} as it stands there",
+            f"Conflicting cuts: cut {number} of {self._domain}.cuts does not continue the recorded cut {number - 1}",
             remedy=_TWO_WRITERS,
         )
 
@@ -519,20 +527,21 @@ class CutsAssembler:
             raise self._error(f"it has no header kind={KIND}")
         if headers.get("version") != str(VERSION).encode():
             raise WireError(
-                f"a record of cuts has version {headers.get('version')!r}; this program reads {VERSION}",
-                remedy="Update totalorder on this side",
+                f"Unsupported cuts format: the record has version {headers.get('version')!r}, but this release reads "
+                f"{VERSION}",
+                remedy="Upgrade totalorder for this process",
             )
         try:
             return int(headers["incarnation"]), int(headers["cut"])
         except (KeyError, ValueError):
-            raise self._error("its headers are not those of cuts") from None
+            raise self._error("its cut headers are missing or malformed") from None
 
     def _error(self, why: str) -> WireError:
-        return WireError(f"a record of {self._domain}.cuts is not usable: {why}", remedy=_FOREIGN)
+        return WireError(f"Invalid record on {self._domain}.cuts: {why}", remedy=_FOREIGN)
 
 
 _MOST_KNOWN = 4
-"""Cuts of one number that are kept: a job has one process, and now and then one that is dying."""
+"""The number of versions kept per cut. A job normally has one process, plus at times one that is shutting down."""
 
 
 @contextmanager
@@ -540,7 +549,7 @@ def _readable() -> Iterator[None]:
     try:
         yield
     except _UNREADABLE as error:
-        raise WireError(f"a record of cuts cannot be read: {error!r}", remedy=_FOREIGN) from None
+        raise WireError(f"Cannot read a record on the cuts topic: {error!r}", remedy=_FOREIGN) from None
 
 
 def _unpack(value: bytes) -> tuple[_Head, list[Ints]]:
@@ -550,7 +559,7 @@ def _unpack(value: bytes) -> tuple[_Head, list[Ints]]:
 
 
 def _layout(head: _Head) -> list[tuple[int, int]]:
-    """Length and bytes a value of each column, in the order in which they are written."""
+    """Returns the length and width in bytes of each column, in stored order."""
     for name, most in (("slices", MAX_CUT_SLICES), ("advances", MAX_CUT_ADVANCES), ("sources", MAX_CUT_SOURCES)):
         size = getattr(head, name)
         if type(size) is not int or not 0 <= size <= most:
@@ -561,7 +570,7 @@ def _layout(head: _Head) -> list[tuple[int, int]]:
 
 
 def _columns(head: _Head, planes: memoryview) -> list[Ints]:
-    """The columns as they were written, each of its full length."""
+    """Returns the decoded columns, each at its full length."""
     found = []
     for size, width in _layout(head):
         column, planes = from_planes(planes, size, width)
@@ -576,13 +585,13 @@ def _key_cut(head: _Head, columns: Sequence[Ints]) -> Cut:
     sources = tuple(Source(*topics[at], number) for at, number in places)
     cut = _cut(head, advances, sources, begins, tuple(_list(head.topic_order)))
     if cut.begin_check != head.check:
-        raise ValueError("the check is that of another beginning")
+        raise ValueError("the checksum does not match the start offsets")
     return cut
 
 
 def _list(value: object) -> list[Any]:
     if not isinstance(value, list):
-        raise ValueError(f"{value!r} is no list")
+        raise ValueError(f"{value!r} is not a list")
     return value
 
 
@@ -591,7 +600,7 @@ def _cut(
 ) -> Cut:
     lengths, steps, count = advances
     if lengths.min(initial=0) < 0 or lengths.max(initial=0) > len(steps) or lengths.sum() != len(steps):
-        raise ValueError("the slices do not fit what advanced")
+        raise ValueError("the slices do not match the advances")
     slice_start = np.append(0, np.cumsum(lengths))
     climbed, firsts = np.cumsum(steps), _first_of_slices(slice_start)
     before = climbed[firsts] - steps[firsts]

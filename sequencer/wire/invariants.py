@@ -1,8 +1,8 @@
-"""Invariants that cost a walk through a whole state: looked at in tests and in the simulation, and not in production.
+"""Switches on invariant checks that scan a whole state. Tests and the simulation use them, and production does not.
 
-What costs a comparison or two is an `assert` where it must hold, always. A state is walked at the end of a step, or of
-an input to a machine, if `due()`; a failure is an AssertionError that names what broke. What holds stands beside what
-it is about: `check_step`, and the `check_whole` of classes.
+Cheap invariants are ordinary `assert` statements and always run. The expensive ones run after a step, or after an input
+to a state machine, if `due()` returns True. They raise an AssertionError that names the broken invariant. The checks
+are next to the code that they cover: `check_step` and the `check_whole` methods.
 """
 
 from collections.abc import Iterator
@@ -13,9 +13,9 @@ _each = _chances = 0
 
 @contextmanager
 def looking(each: int) -> Iterator[None]:
-    """Within, states are walked at every `each`-th chance, counted from here on: the same run looks at the same ones.
+    """Within the block, makes every `each`-th call of `due` return True, or none if `each` is 0.
 
-    0 means never. It holds for the process, which production never asks for.
+    Counting starts on entry, so a repeated run checks the same states. The setting applies to the whole process.
     """
     global _each, _chances
     former = _each, _chances
@@ -27,7 +27,7 @@ def looking(each: int) -> Iterator[None]:
 
 
 def due() -> bool:
-    """Whether the state at hand is to be walked now."""
+    """Returns whether the current state should be checked now."""
     global _chances
     if not _each:
         return False

@@ -1,7 +1,7 @@
-"""Key pairs of subscriber ids (Ed25519, RFC 8032): the tenant keeps the secret key, the job is told the public one.
+"""Ed25519 key pairs (RFC 8032) for subscriber ids. The tenant keeps the secret key, and the job gets the public key.
 
-A key is a line of text: the id, a colon, `ed25519-secret-` or `ed25519-public-`, and its 32 bytes in hex. The package
-`cryptography` is loaded by who has such a key, and by nobody else.
+A key is one line of text: the id, a colon, `ed25519-secret-` or `ed25519-public-`, and 32 bytes in hex. The
+`cryptography` package is imported only when such a key is used.
 """
 
 import re
@@ -24,7 +24,7 @@ _Y_OF_SMALL_ORDER = {0, 1, _PRIME - 1, _Y_OF_ORDER_8, _PRIME - _Y_OF_ORDER_8}
 
 @dataclass(frozen=True, kw_only=True)
 class PublicKey:
-    """Tells what an id has signed."""
+    """Verifies the signatures of one subscriber id."""
 
     id: str
     raw: bytes
@@ -34,16 +34,16 @@ class PublicKey:
 
     @property
     def line(self) -> str:
-        """As it stands in the job's file of keys."""
+        """The key as a line of the job's key file."""
         return _line(self.id, "public", self.raw)
 
     @property
     def is_weak(self) -> bool:
-        """Whether it is a point of small order, as zeros are: OpenSSL takes signatures of those that need no secret."""
+        """Whether the key is a small-order point, such as all zeros, for which OpenSSL accepts forged signatures."""
         return int.from_bytes(self.raw, "little") % 2**255 % _PRIME in _Y_OF_SMALL_ORDER
 
     def holds(self, message: bytes, signature: str) -> bool:
-        """Whether the secret key of this pair has made the signature, 128 hex digits, of the message."""
+        """Returns whether `signature`, 128 hex digits, is this key pair's signature of the message."""
         from cryptography.exceptions import InvalidSignature
 
         if not _SIGNATURE.fullmatch(signature):
@@ -58,7 +58,7 @@ class PublicKey:
 
 @dataclass(frozen=True, kw_only=True)
 class SecretKey:
-    """Signs for an id. Any `KEY_BYTES` random bytes are one."""
+    """Signs for one subscriber id. Any `KEY_BYTES` random bytes form a valid key."""
 
     id: str
     raw: bytes = field(repr=False)
@@ -68,16 +68,16 @@ class SecretKey:
 
     @property
     def line(self) -> str:
-        """As it stands in the tenant's file."""
+        """The key as a line of the tenant's key file."""
         return _line(self.id, "secret", self.raw)
 
     @property
     def public(self) -> PublicKey:
-        """The other half of the pair."""
+        """The matching public key."""
         return PublicKey(id=self.id, raw=self._loaded().public_key().public_bytes_raw())
 
     def sign(self, message: bytes) -> str:
-        """The signature, in hex; the same one each time."""
+        """Returns the signature in hex. Signing is deterministic."""
         return self._loaded().sign(message).hex()
 
     def _loaded(self) -> "Ed25519PrivateKey":
@@ -86,7 +86,7 @@ class SecretKey:
 
 
 def key_in(line: str) -> PublicKey | SecretKey | None:
-    """The half of a pair that a line is; None for any other text. EnvironmentProblem without `cryptography`."""
+    """Parses a key line, or returns None for other text. Raises EnvironmentProblem if `cryptography` is missing."""
     found = _LINE.fullmatch(line)
     if found is None or not valid_id(found[1]):
         return None
@@ -103,7 +103,7 @@ def _algorithm() -> "tuple[type[Ed25519PrivateKey], type[Ed25519PublicKey]]":
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
     except ModuleNotFoundError as error:
         raise EnvironmentProblem(
-            "an Ed25519 key needs the package cryptography, which is not installed",
+            "Missing package: an Ed25519 key needs the package cryptography, which is not installed",
             remedy="pip install 'totalorder[ed25519]'",
         ) from error
     return Ed25519PrivateKey, Ed25519PublicKey

@@ -1,4 +1,4 @@
-"""A small container for state bytes: magic, version, JSON header, integer arrays, checksum; nothing executable."""
+"""The container format for state: magic bytes, version, JSON header, integer arrays and checksum. It holds no code."""
 
 import json
 import struct
@@ -15,11 +15,11 @@ from totalorder.sequencer.wire.safe_json import affordable
 
 _HEAD = struct.Struct("<4sHI")
 _TAIL = struct.Struct("<I")
-_REMEDY = "Restore the checkpoint from a copy; never delete single files in it"
+_REMEDY = "Restore the checkpoint from a backup. Never delete individual files in it"
 
 
 def pack(magic: bytes, version: int, header: Mapping[str, Any], arrays: Mapping[str, npt.NDArray[np.int64]]) -> bytes:
-    """Bytes of a header and of named int64 arrays; equal content gives equal bytes."""
+    """Serializes a header and named int64 arrays. Equal content gives equal bytes."""
     sizes = {name: len(array) for name, array in arrays.items()}
     text = json.dumps({"header": header, "arrays": sizes}, separators=(",", ":")).encode()
     body = b"".join(np.ascontiguousarray(array, dtype="<i8").tobytes() for array in arrays.values())
@@ -30,25 +30,28 @@ def pack(magic: bytes, version: int, header: Mapping[str, Any], arrays: Mapping[
 def unpack(
     magic: bytes, version: int, data: bytes, what: str, fields: Set[str], most_units: int
 ) -> tuple[dict[str, Any], dict[str, npt.NDArray[np.int64]]]:
-    """Header, which has these fields, and arrays of packed bytes; StateError when damaged, of another kind, or of
-    another version, or when the header has more values than `most_units` (budget.py).
+    """Returns the header, which must have exactly `fields`, and the arrays.
+
+    Raises StateError if the data is corrupt, is of another kind or version, or has more than `most_units` values in its
+    header (safe_json.py).
     """
     if len(data) < _HEAD.size + _TAIL.size:
-        raise StateError(f"the {what} is cut short ({len(data)} bytes)", remedy=_REMEDY)
+        raise StateError(f"Corrupt state: the {what} is truncated ({len(data)} bytes)", remedy=_REMEDY)
     found_magic, found_version, length = _HEAD.unpack_from(data)
     if found_magic != magic:
-        raise StateError(f"the {what} does not begin as it must", remedy=_REMEDY)
+        raise StateError(f"Corrupt state: the {what} has the wrong magic bytes", remedy=_REMEDY)
     if found_version != version:
         raise StateError(
-            f"the {what} has version {found_version}; this program reads version {version}",
+            f"Unsupported state format: the {what} has version {found_version}, but this release reads version "
+            f"{version}",
             remedy="Run the release that wrote it, or one whose CHANGELOG says that it converts this version",
         )
     if zlib.crc32(data[: -_TAIL.size]) != _TAIL.unpack_from(data, len(data) - _TAIL.size)[0]:
-        raise StateError(f"the {what} is damaged (checksum)", remedy=_REMEDY)
+        raise StateError(f"Corrupt state: the {what} is damaged (checksum)", remedy=_REMEDY)
     with readable(what):
         text = data[_HEAD.size : _HEAD.size + length]
         if not affordable(text, most_units):
-            raise ValueError("it has more values than a state may have")
+            raise ValueError("it has more values than the limit for a state")
         described = json.loads(text)
         if odd := described["header"].keys() ^ fields:
             raise ValueError(f"fields are missing or unknown: {', '.join(sorted(odd))}")
@@ -63,8 +66,8 @@ def unpack(
 
 @contextmanager
 def readable(what: str) -> Iterator[None]:
-    """A block that reads the content of packed bytes: StateError for what was never packed, checksum or not."""
+    """Converts errors from reading malformed content into StateError. Such content can have a valid checksum."""
     try:
         yield
     except (ValueError, KeyError, TypeError, AttributeError, IndexError, OverflowError, RecursionError) as error:
-        raise StateError(f"the {what} is damaged ({error!r:.200})", remedy=_REMEDY) from None
+        raise StateError(f"Corrupt state: the {what} is damaged ({error!r:.200})", remedy=_REMEDY) from None

@@ -1,4 +1,4 @@
-"""How far a subscriber is, and its saved form (the value of a record on `<domain>.positions`)."""
+"""A subscriber's position and its encoding as a record on `<domain>.positions`."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -17,20 +17,20 @@ from totalorder.sequencer.wire.stamps import Source
 VERSION = 3
 
 _partition = lru_cache(maxsize=100_000)(stamps_partition)
-"""A position is made for each acknowledgement: its topics are not hashed anew each time."""
+"""Cached because every acknowledgement creates a position, which would otherwise hash all its topics again."""
 
 
 def partitions_of(topics: Iterable[str], partitions: int) -> set[int]:
-    """The stamps partitions, of so many, that hold the topics' timestamps."""
+    """Returns the stamps partitions that hold the stamps of these topics."""
     return {_partition(name, partitions) for name in topics}
 
 
 @dataclass(frozen=True, kw_only=True)
 class StampsMark:
-    """Where to read on in a stamps partition.
+    """The point at which to resume reading a stamps partition.
 
-    `batch` and `digest` are of the last batch before what is needed: older ones that are repeated behind `offset` are
-    not needed either. The digest is empty when it is not known.
+    `batch` and `digest` identify the last batch that is no longer needed, so duplicates of it or of older batches after
+    `offset` can be skipped. `digest` is empty if it is unknown.
     """
 
     offset: int
@@ -39,17 +39,18 @@ class StampsMark:
 
     @classmethod
     def of(cls, grant: Grant, partition: int) -> "StampsMark":
-        """What is needed since a grant: the batch that holds it, and what follows."""
+        """Returns the mark from which to read a grant's batch and everything after it."""
         return cls(offset=grant.stamps_ends.get(partition, 0), batch=grant.batch - 1)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Progress:
-    """Everything through here is delivered and acknowledged, nothing behind it.
+    """A delivery position: everything up to it is delivered and acknowledged, and nothing after it is.
 
-    The set in force is `topics` (id → name) since `switched_g`, with `clock` = LC delivered of each (sub_LC); `pending`
-    are changes that lie behind. `g` is the last position of π that was passed. `sources` and `stamps` say from where
-    to read each partition again: at or before the oldest record that is still owed.
+    `topics` (id → name) is the topic set in effect since `switched_g`, and `clock` holds the last delivered sequence
+    number of each topic (the paper's sub_LC). `pending` lists the later subscription changes. `g` is the last position
+    passed in the total order. `sources` and `stamps` give the offsets from which to resume each partition, at or before
+    the oldest record that is still needed.
     """
 
     generation: int
@@ -66,7 +67,7 @@ class Progress:
 
     def __post_init__(self) -> None:
         if self.clock.keys() != self.topics.keys():
-            raise ValueError("the clock does not hold the topics in force")
+            raise ValueError("the clock does not match the subscribed topics")
         if not 1 <= self.stamps_partitions <= MAX_STAMPS_PARTITIONS or self.min_subscriptions not in (1, 2):
             raise ValueError("stamps_partitions or min_subscriptions is out of range")
         if partitions_of(self.topics.values(), self.stamps_partitions) - self.stamps.keys():
@@ -74,7 +75,7 @@ class Progress:
 
     @classmethod
     def at(cls, grant: Grant) -> "Progress":
-        """The beginning of a subscription that starts at its grant."""
+        """Returns the initial position of a subscription that starts at its grant."""
         needed = partitions_of(grant.topics, grant.stamps_partitions)
         return cls(
             generation=grant.generation,
@@ -92,9 +93,10 @@ class Progress:
 
 
 def before_subscription(position: Progress | None, grant: Grant | None) -> int:
-    """Through this g what follows a position comes from before the id's subscription; 0 where nothing does.
+    """Returns the g up to which events after `position` predate the subscription, or 0 if none do.
 
-    Who begins before its grant, `grant` or the first that is pending, has its set in force as of that generation.
+    A subscriber that starts in the past already has the generation of its grant, which is the first pending change or
+    else `grant`.
     """
     first = position.pending[0] if position is not None and position.pending else grant
     if position is None or not isinstance(first, Grant) or first.generation != position.generation:
@@ -104,12 +106,14 @@ def before_subscription(position: Progress | None, grant: Grant | None) -> int:
 
 @dataclass(frozen=True, kw_only=True)
 class SavedPosition:
-    """A position with the process that saved it.
+    """A position and the process that saved it.
 
-    `generation` is the process's own. `delivered_through`: nothing after this g has been handed to the application, by
-    this process or a former one, nor will be before the process has saved a larger one. `stored`: the application keeps
-    its position in a database of its own, which this one follows. `anew`: it is to begin here, whatever the database
-    has; nothing was handed out since.
+    Attributes:
+        generation: The generation of that process.
+        delivered_through: The delivery reservation. Neither this process nor an earlier one has delivered an event
+            after this g, and this process saves a higher value before it does.
+        stored: Whether the application keeps its position in its own database, which this record follows.
+        anew: Whether to start here regardless of the database's position. Nothing has been delivered since.
     """
 
     id: str
@@ -122,25 +126,25 @@ class SavedPosition:
 
     def __post_init__(self) -> None:
         if self.anew and not self.stored:
-            raise ValueError("anew is of a position that follows a database")
+            raise ValueError("anew requires a position that is stored in a database")
 
     @property
     def age(self) -> tuple[int, int, int]:
-        """Sorts the saved positions of one id: the largest is the newest.
+        """A sort key for the saved positions of one id. The newest has the largest key.
 
-        A deposed process may still save what it acknowledged, beyond the newer one's position; but it knows of no
-        change of the subscription since.
+        A fenced process may still save acknowledgements beyond its successor's position, but it does not know of later
+        subscription changes.
         """
         return self.generation, self.position.g, self.position.switched_g
 
     @property
     def key(self) -> bytes:
-        """Key of its record: a former process can never overwrite what a later one saved."""
+        """The record key. It includes the generation, so a fenced process cannot overwrite its successor's position."""
         return f"{self.id}/{self.generation}".encode()
 
 
 def encode_saved(saved: SavedPosition) -> bytes:
-    """JSON form."""
+    """Encodes a saved position as JSON."""
     position = saved.position
     flags = {"stored": saved.stored, "anew": saved.anew}
     record = {
@@ -164,24 +168,25 @@ def encode_saved(saved: SavedPosition) -> bytes:
 
 
 def decode_saved(value: bytes) -> SavedPosition:
-    """Reads `encode_saved`; WireError for anything else."""
+    """Reverses `encode_saved`. Raises WireError for any other input."""
     try:
         record = parse_json(value, MAX_ANSWER_BYTES)
         version = record["v"]
     except (ValueError, KeyError, TypeError) as error:
-        raise WireError(f"a saved position is not readable ({error!r})", remedy=_REMEDY) from None
+        raise WireError(f"Cannot read a saved position: {error!r}", remedy=_REMEDY) from None
     if version != VERSION:
         raise WireError(
-            f"a saved position has version {version!r}; this program reads {VERSION}",
-            remedy='Use the release that saved it, or begin anew with start="now" (--start now)',
+            f"Unsupported position format: the saved position has version {version!r}, but this release reads "
+            f"{VERSION}",
+            remedy='Use the release that saved it, or start again with start="now" (--start now)',
         )
     try:
         return _saved(record)
     except (KeyError, ValueError, TypeError, AttributeError, RecursionError) as error:
-        raise WireError(f"a saved position is damaged: {error}", remedy=_REMEDY) from None
+        raise WireError(f"Saved position is damaged: {error}", remedy=_REMEDY) from None
 
 
-_REMEDY = 'Begin anew with start="now" (--start now), or look for another writer on the positions topic'
+_REMEDY = 'Start again with start="now" (--start now), or check for another writer on the positions topic'
 
 
 def _saved(record: Mapping[str, Any]) -> SavedPosition:
@@ -189,11 +194,11 @@ def _saved(record: Mapping[str, Any]) -> SavedPosition:
     for raw in record["pending"]:
         answer = decode_answer(json.dumps(raw).encode())
         if not isinstance(answer, Grant | Ended):
-            raise ValueError("a pending answer changes nothing")
+            raise ValueError("a pending response is not a subscription change")
         pending.append(answer)
     changes = [number(record["switched_g"]), *(answer.g for answer in pending)]
     if any(after <= before for before, after in pairwise(changes)):
-        raise ValueError("its changes do not follow each other")
+        raise ValueError("its subscription changes are out of order")
     position = Progress(
         generation=number(record["in_force"]),
         switched_g=number(record["switched_g"]),

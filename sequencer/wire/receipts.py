@@ -1,10 +1,11 @@
-"""Receipts on the wire: what one process of a subscriber handed to its application, in order of delivery.
+"""Encodes receipts: the events that one subscriber process delivered to its application, in delivery order.
 
-The value of a record is a zstd frame around an Arrow IPC stream of one record batch; the directory is JSON in schema
-metadata. Each record stands by itself. Ascending columns are written as differences to the row before; `offset` and `n`
-to the row before of the same source or topic, which makes nearly all of them 1.
+A record's value is a zstd frame that contains an Arrow IPC stream with one record batch. The directory of names is JSON
+in the schema metadata, so each record is self-contained. Ascending columns are delta-coded against the previous row.
+`offset` and `n` are coded against the previous row of the same source or topic, so nearly all their deltas are 1.
 
-Subscribers write them by nanoarrow: pyarrow would take 35 MB of each (docs/adr/0029). `receipts_decoder` reads them.
+The encoder uses nanoarrow, because pyarrow would add 35 MB to each subscriber (docs/adr/0029). The decoder is in
+`receipts_decoder`.
 """
 
 import json
@@ -51,7 +52,7 @@ COLUMNS = {
     "lost": "bool",
     "delivered_ms": "int64",
 }
-"""With their types, as numpy and Arrow call them."""
+"""The columns and their NumPy and Arrow type names."""
 _FIELDS = {name: na.Schema(na.Type[kind.upper()], nullable=False) for name, kind in COLUMNS.items()}
 _SCHEMA = na.c_schema(na.struct(_FIELDS, nullable=False))
 _LEVEL = 1
@@ -59,13 +60,16 @@ _LEVEL = 1
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Receipts:
-    """Deliveries of one process as columns, one row per delivery, in order of delivery.
+    """The deliveries of one process as columns, with one row per delivery, in delivery order.
 
-    Row r: under the process's `generation[r]` the event at `sources[source[r]]`, `offset[r]`, number `n[r]` of topic
-    `topics[topic[r]]`, at `g[r]` of π, was its delivery number `sequence[r]` (Event.sequence: 1, 2, 3 …), handed out at
-    `delivered_ms[r]` (ms since 1970 by the subscriber's clock). A repeated receipt (same id, nonce, sequence) is equal.
-    Where `lost[r]`, the application was told in the event's place that it is lost; with `n[r]` = 0 that offsets from
-    `offset[r]` on were lost before they were stamped, and the topic is the Kafka topic. ValueError for what cannot be.
+    Row r describes the event at `offset[r]` of `sources[source[r]]`. It has sequence number `n[r]` in topic
+    `topics[topic[r]]` and global sequence number `g[r]`. The process delivered it in `generation[r]` as its delivery
+    number `sequence[r]` (`Event.sequence`, counted from 1), at `delivered_ms[r]` (Unix time on the subscriber's clock).
+    Duplicate receipts, with the same id, nonce and sequence, are identical.
+
+    If `lost[r]` is set, the application received a loss notice instead of the event. If `n[r]` is also 0, offsets from
+    `offset[r]` on were lost before they were stamped, and the topic is the Kafka topic. Invalid values raise
+    ValueError.
     """
 
     domain: str
@@ -90,24 +94,24 @@ class Receipts:
     def __post_init__(self) -> None:
         DomainTopics(domain=self.domain)
         if not valid_id(self.id) or not valid_nonce(self.nonce):
-            raise ValueError(f"id {self.id!r} or nonce {self.nonce!r} is not usable")
+            raise ValueError(f"id {self.id!r} or nonce {self.nonce!r} is invalid")
         if not all(valid_topic(name) for name in self.topics):
-            raise ValueError("a name in topics cannot name a topic")
+            raise ValueError("topics contains an invalid name")
         if not all(_is_source(source) for source in self.sources):
-            raise ValueError("a source is no event partition")
+            raise ValueError("a source is not a valid event partition")
         if any(getattr(self, name).shape != (len(self),) for name in COLUMNS):
             raise ValueError("the columns differ in length")
         check_within("topic", self.topic, 0, len(self.topics) - 1)
         check_within("source", self.source, 0, len(self.sources) - 1)
         check_within("delivered_ms", self.delivered_ms, 0, MAX_TIME_MS)
         check_within("offset", self.offset, 0)
-        for name in ("generation", "sequence", "g"):  # what audits count with stays within 64 bits
+        for name in ("generation", "sequence", "g"):  # keeps the audits' arithmetic within 64 bits
             check_within(name, getattr(self, name), 1, MAX_COUNT)
         check_within("n", self.n[self.lost], 0, MAX_COUNT)
         check_within("n", self.n[~self.lost], 1, MAX_COUNT)
-        # Compared, not subtracted: a difference may overflow.
+        # Compare instead of subtracting, because a difference may overflow.
         if (self.sequence[1:] <= self.sequence[:-1]).any() or (self.generation[1:] < self.generation[:-1]).any():
-            raise ValueError("sequence does not rise, or generation falls")
+            raise ValueError("sequence does not increase, or generation decreases")
 
 
 def _is_source(source: Source) -> bool:
@@ -116,7 +120,7 @@ def _is_source(source: Source) -> bool:
 
 
 def encode_receipts(receipts: Receipts, max_part_bytes: int = MAX_PART_BYTES) -> tuple[WireRecord, ...]:
-    """The records of some deliveries, none for none; a single one may be larger than `max_part_bytes`."""
+    """Encodes deliveries as zero or more records. A record with a single delivery may exceed `max_part_bytes`."""
     values = _parts(receipts, 0, len(receipts), max_part_bytes)
     return tuple(WireRecord(value=value, headers=HEADERS) for value in values)
 
@@ -136,7 +140,7 @@ def _parts(receipts: Receipts, start: int, end: int, max_part_bytes: int) -> Ite
 
 
 def _encode_rows(receipts: Receipts, start: int, end: int) -> bytes | None:
-    """None where a reader would find too much in it; one delivery alone has never too much."""
+    """Encodes the rows, or returns None if they exceed the decoder's limits. A single row never does."""
     rows = slice(start, end)
     topics, topic = numbered(receipts.topic[rows], size=len(receipts.topics))
     sources, source = numbered(receipts.source[rows], size=len(receipts.sources))
@@ -167,7 +171,7 @@ def _encode_rows(receipts: Receipts, start: int, end: int) -> bytes | None:
 
 
 def _stream(columns: Mapping[str, npt.NDArray[Any]], rows: int, directory: bytes) -> bytes:
-    """Arrow's IPC stream of one record batch."""
+    """Returns an Arrow IPC stream with one record batch."""
     schema, arrays, written = _SCHEMA.modify(metadata={METADATA: directory}), [], BytesIO()
     for field, (name, kind) in zip(schema.children, COLUMNS.items(), strict=True):
         values = np.packbits(columns[name], bitorder="little") if kind == "bool" else columns[name].astype(kind)
@@ -178,7 +182,7 @@ def _stream(columns: Mapping[str, npt.NDArray[Any]], rows: int, directory: bytes
 
 
 def _steps(values: Ints, group: Ints) -> Ints:
-    """Each value's difference to the one before it in its group; the first of a group as it is."""
+    """Delta-codes the values within each group. The first value of a group is stored unchanged."""
     order, first, _ = grouped(group)
     ordered = values[order]
     steps = differences(ordered, 0)
@@ -189,7 +193,7 @@ def _steps(values: Ints, group: Ints) -> Ints:
 
 
 def grouped(group: Ints) -> tuple[Ints, Ints, Ints]:
-    """The order that puts groups together, where each begins in it, and their sizes."""
+    """Returns the order that sorts rows by group, the start of each group in that order, and the group sizes."""
     order = sorted_order(group, size=int(group.max(initial=0)) + 1)
     ordered = group[order]
     first = np.flatnonzero(differences(ordered, -1))

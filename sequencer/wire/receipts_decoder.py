@@ -1,4 +1,4 @@
-"""Receipts read from the wire (receipts.py), as hostile: every subscriber may write them."""
+"""Decodes receipts (see receipts.py). They are untrusted input, because every subscriber can write them."""
 
 import struct
 from collections.abc import Mapping
@@ -14,25 +14,25 @@ from totalorder.sequencer.wire.safe_json import parse_json, text
 from totalorder.sequencer.wire.stamps import Source
 
 _WITHOUT_LOST = 2
-"""The version before, which is read too: nothing of it is lost."""
+"""The previous format version, which has no `lost` column and is still supported."""
 _SCHEMA = pa.schema([pa.field(name, kind, nullable=False) for name, kind in COLUMNS.items()])
 _SCHEMAS = {VERSION: _SCHEMA, _WITHOUT_LOST: _SCHEMA.remove(_SCHEMA.get_field_index("lost"))}
-_REMEDY = "Only subscribers of the domain may write there; look for another writer and restrict it"
+_REMEDY = "Only the domain's subscribers may write to this topic. Find the other writer and revoke its access"
 
 
 def decode_receipts(value: bytes | None, headers: Mapping[str, bytes]) -> Receipts:
-    """Reads one record; WireError for anything that the encoder cannot have written."""
+    """Decodes one record. Raises WireError if the encoder cannot have written it."""
     if headers.get("kind") != KIND.encode():
-        raise WireError(f"a record of receipts has no header kind={KIND}", remedy=_REMEDY)
+        raise WireError(f"Invalid receipts record: it has no header kind={KIND}", remedy=_REMEDY)
     schema = {str(version).encode(): each for version, each in _SCHEMAS.items()}.get(headers.get("version", b""))
     if schema is None:
         raise WireError(
-            f"a record of receipts has version {headers.get('version')!r}; this program reads {VERSION}, and "
-            f"{_WITHOUT_LOST}",
-            remedy="Update totalorder on this side",
+            f"Unsupported receipts format: the record has version {headers.get('version')!r}, but this release reads "
+            f"{VERSION} and {_WITHOUT_LOST}",
+            remedy="Upgrade totalorder for this process",
         )
     if value is None:
-        raise WireError("a record of receipts has no value", remedy=_REMEDY)
+        raise WireError("Invalid receipts record: it has no value", remedy=_REMEDY)
     try:
         return _decode_rows(*_unpack(value, schema))
     except (
@@ -47,21 +47,21 @@ def decode_receipts(value: bytes | None, headers: Mapping[str, bytes]) -> Receip
         EOFError,
         struct.error,
     ) as error:
-        raise WireError(f"a record of receipts cannot be read: {error!r}", remedy=_REMEDY) from None
+        raise WireError(f"Cannot read a receipts record: {error!r}", remedy=_REMEDY) from None
 
 
 def _unpack(value: bytes, expected: pa.Schema) -> tuple[pa.RecordBatch, Any]:
     with pa.CompressedInputStream(pa.BufferReader(value), "zstd") as stream:
         raw = stream.read(MAX_RAW_RECEIPTS_BYTES + 1)
     if len(raw) > MAX_RAW_RECEIPTS_BYTES:
-        raise ValueError(f"more than {MAX_RAW_RECEIPTS_BYTES} bytes when unpacked")
+        raise ValueError(f"more than {MAX_RAW_RECEIPTS_BYTES} bytes when decompressed")
     with pa.BufferReader(raw) as stream:
         schema = pa.ipc.read_schema(stream)
         if not schema.equals(expected, check_metadata=False):
             raise ValueError("unexpected columns")
         message = pa.ipc.read_message(stream)
         if message.type != "record batch":
-            raise ValueError("no record batch behind the schema")
+            raise ValueError("no record batch after the schema")
         _check_plain(message.metadata.to_pybytes())
         record = pa.ipc.read_record_batch(message, schema)
     record.validate(full=True)
@@ -69,13 +69,15 @@ def _unpack(value: bytes, expected: pa.Schema) -> tuple[pa.RecordBatch, Any]:
 
 
 def _check_plain(metadata: bytes) -> None:
-    """ValueError for a record batch whose columns are compressed once more, which Arrow would unpack without a limit,
-    or that has more rows than it may have. Arrow itself does not tell, so this reads the message's table (a
-    flatbuffer, Message.fbs of Arrow): a table begins with the way back to its list of places of fields.
+    """Raises ValueError if a record batch has too many rows or uses Arrow's own compression.
+
+    Arrow would decompress the columns without a size limit. Its API exposes neither property, so this function reads
+    the message's FlatBuffers table (Arrow's Message.fbs). A table starts with the distance back to its vtable, which
+    lists the field offsets.
     """
 
     def field(table: int, number: int) -> int:
-        """Where the table has its field; 0 where it has none."""
+        """Returns the offset of a table's field, or 0 if the field is absent."""
         places = table - struct.unpack_from("<i", metadata, table)[0]
         (size,) = struct.unpack_from("<H", metadata, places)
         place = 4 + 2 * number
@@ -89,13 +91,13 @@ def _check_plain(metadata: bytes) -> None:
     length = field(batch, _LENGTH)
     (rows,) = struct.unpack_from("<q", metadata, length) if length else (0,)
     if field(batch, _COMPRESSION):
-        raise ValueError("its columns are compressed once more")
+        raise ValueError("its columns are compressed twice")
     if not 0 < rows <= MAX_RECEIPTS_PER_RECORD:
         raise ValueError(f"{rows} rows")
 
 
 _HEADER, _LENGTH, _COMPRESSION = 2, 0, 3
-"""Numbers of fields: `header` of Message; `length` and `compression` of RecordBatch."""
+"""The field numbers of `Message.header`, `RecordBatch.length` and `RecordBatch.compression`."""
 
 
 def _decode_rows(record: pa.RecordBatch, directory: Any) -> Receipts:
@@ -123,7 +125,7 @@ def _decode_rows(record: pa.RecordBatch, directory: Any) -> Receipts:
 
 
 def _sums(steps: Ints, group: Ints) -> Ints:
-    """The values of which `_steps` made the steps."""
+    """Reverses `receipts._steps`."""
     order, first, counts = grouped(group)
     ordered = steps[order]
     sums = np.cumsum(ordered)

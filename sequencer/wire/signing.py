@@ -1,11 +1,12 @@
-"""Signatures of control records: who may ask for what, where a domain has a control key.
+"""Signs and verifies control records in a domain that has a control key.
 
-A domain's *control key* is a secret that its sequencer holds, and whoever administers it. From it follows a key for
-each subscriber id, which signs for that id alone: given to a tenant, it changes and ends the tenant's own subscription
-and no other. Topics are retired with the control key itself. A signature is HMAC-SHA-256, in hex, over the domain and
-the whole content of the request (id, generation and nonce among it): docs/operations/security.md says what that
-does and what not. A tenant may sign the same by a key pair of its own instead (key_pairs.py), whose public key the
-sequencer is told.
+The *control key* is a secret held by the domain's sequencer and administrators. A key for each subscriber id is derived
+from it. That key signs only for its id, so a tenant can change or end its own subscription and no other. Retiring a
+topic needs the control key itself. A signature is a hex HMAC-SHA-256 of the domain and the whole request, including its
+id, generation and nonce.
+
+A tenant can instead sign with its own key pair (key_pairs.py), if the sequencer has the public key.
+docs/operations/security.md describes what signatures do and do not protect.
 """
 
 import hashlib
@@ -20,15 +21,16 @@ from totalorder.sequencer.wire.limits import MAX_CONTROL_KEYS
 from totalorder.sequencer.wire.names import valid_id
 
 RETIRE = "/retire"
-"""In the place of an id, for requests to retire a topic; no id has a slash."""
+"""The signer name for requests that retire a topic. It cannot collide with an id, because ids have no slash."""
 _CONTROL_KEY = re.compile(r"[A-Za-z0-9+/=_-]{32,512}")
 _KEY_OF_ID = re.compile(r"[0-9a-f]{64}")
 _REQUEST = "totalorder control"
 
 
 def key_of(control_key: str, *, domain: str, signer: str) -> str:
-    """The key that signs for one subscriber id alone: the id, a colon, and 64 hex digits. SettingsError for a control
-    key that cannot be one.
+    """Derives the key of one subscriber id: the id, a colon and 64 hex digits.
+
+    Raises SettingsError if the control key is malformed.
     """
     _check_control_key(control_key)
     return f"{signer}:{_hmac(control_key, 'totalorder key', domain, signer)}"
@@ -36,10 +38,10 @@ def key_of(control_key: str, *, domain: str, signer: str) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Signer:
-    """Signs what one subscriber id asks, or `RETIRE`. `key` is the domain's control key, the id's own, or the secret
-    one of its pair.
+    """Signs the requests of one subscriber id, or of `RETIRE`.
 
-    SettingsError where it is none, or another id's; no key is ever shown.
+    `key` is the domain's control key, the id's derived key or the secret key of its key pair. A malformed key or
+    another id's key raises SettingsError. Messages never include a key.
     """
 
     key: str = field(repr=False)
@@ -53,17 +55,21 @@ class Signer:
         half = key_in(self.key)
         if isinstance(half, PublicKey):
             raise SettingsError(
-                f"control_key is the public key of id {name!r}, which is for the job",
-                remedy="The secret one is in the file that `totalorder control-key --new-pair` has written",
+                f"Wrong kind of key: control_key is the public key of id {name!r}, which is for the job",
+                remedy="Use the secret key in the file that `totalorder control-key --new-pair` wrote",
             )
         if half is None and not (_KEY_OF_ID.fullmatch(digits) and (valid_id(name) or name == RETIRE)):
-            raise SettingsError("control_key is neither a domain's control key nor a subscriber id's", remedy=_REMEDY)
+            raise SettingsError(
+                "Invalid key: control_key is neither a domain's control key nor a subscriber id's key", remedy=_REMEDY
+            )
         if name != self.signer:
-            wanted = "to retire topics" if self.signer == RETIRE else f"of id {self.signer!r}"
-            raise SettingsError(f"control_key is that of id {name!r}, and not {wanted}", remedy=_REMEDY)
+            wanted = "the key to retire topics" if self.signer == RETIRE else f"the key of id {self.signer!r}"
+            raise SettingsError(
+                f"Wrong key: control_key belongs to id {name!r}, but this request needs {wanted}", remedy=_REMEDY
+            )
 
     def sign(self, content: bytes) -> str:
-        """The signature of a request's content."""
+        """Returns the signature of a request's content."""
         if isinstance(half := key_in(self.key), SecretKey):
             return half.sign(_joined(_REQUEST, self.domain, content.decode()))
         return _hmac(self.key, _REQUEST, self.domain, content.decode())
@@ -71,8 +77,10 @@ class Signer:
 
 @dataclass(frozen=True, kw_only=True)
 class Signatures:
-    """Tells which requests are signed. `keys` are a domain's control keys, one at least, and several so that they can
-    be replaced; and public keys of ids, in any place among them. SettingsError for anything else.
+    """Verifies the signatures of requests.
+
+    `keys` holds the domain's control keys and the public keys of subscriber ids, in any order. At least one control key
+    is required, and several allow key rotation. Anything else raises SettingsError.
     """
 
     keys: tuple[str, ...] = field(repr=False)
@@ -81,20 +89,20 @@ class Signatures:
     def __post_init__(self) -> None:
         if len(self.keys) > MAX_CONTROL_KEYS:
             raise SettingsError(
-                f"there are {len(self.keys)} keys, and {MAX_CONTROL_KEYS} may be",
-                remedy="Keys of ids that follow from the domain's need no line: `totalorder control-key ID`",
+                f"Too many keys: there are {len(self.keys)}, and the limit is {MAX_CONTROL_KEYS}",
+                remedy="Do not list keys derived from the control key with `totalorder control-key ID`",
             )
         for number, key in enumerate(self.keys, 1):
             _check_key_of_job(key, number)
         if not self.control_keys:
             raise SettingsError(
-                "there are public keys alone, and the domain needs a control key too, by which topics are retired",
-                remedy="`openssl rand -hex 32` makes one",
+                "No control key: there are only public keys, but the domain also needs a control key to retire topics",
+                remedy="Generate one with `openssl rand -hex 32`",
             )
 
     @cached_property
     def control_keys(self) -> tuple[str, ...]:
-        """Those of `keys` that are the domain's own."""
+        """The domain's control keys, without the public keys."""
         return tuple(key for key in self.keys if not isinstance(key_in(key), PublicKey))
 
     @cached_property
@@ -106,7 +114,7 @@ class Signatures:
         return by_id
 
     def hold(self, content: bytes, signer: str, signature: object) -> bool:
-        """Whether the signature is one of this content for this signer."""
+        """Returns whether the signature is valid for this content and signer."""
         if not isinstance(signature, str) or not signature.isascii():
             return False
         parts = (_REQUEST, self.domain, content.decode())
@@ -117,15 +125,15 @@ class Signatures:
 
     @property
     def prints(self) -> tuple[str, ...]:
-        """What tells the keys from others without showing them."""
+        """Fingerprints that identify the keys without revealing them."""
         return tuple(_hmac(key, "totalorder print", self.domain) for key in self.keys)
 
     def signer(self, signer: str) -> Signer:
-        """What the sequencer itself signs with: the first control key."""
+        """Returns the sequencer's own signer, which uses the first control key."""
         return Signer(key=self.control_keys[0], domain=self.domain, signer=signer)
 
 
-_REMEDY = "`totalorder control-key ID` prints the key of an id"
+_REMEDY = "Print an id's key with `totalorder control-key ID`"
 
 
 def _check_key_of_job(key: str, number: int) -> None:
@@ -133,23 +141,23 @@ def _check_key_of_job(key: str, number: int) -> None:
     half = key_in(key)
     if isinstance(half, SecretKey):
         raise SettingsError(
-            f"this is the secret key of id {name!r}, which nobody else should have",
-            remedy="The job is told the public one, which `totalorder control-key --new-pair` has printed",
+            f"Wrong kind of key: this is the secret key of id {name!r}, which only that subscriber should have",
+            remedy="Give the job the public key that `totalorder control-key --new-pair` printed",
         )
     if name and _KEY_OF_ID.fullmatch(digits):
         raise SettingsError(
-            f"this is the key of id {name!r}, and the domain's own control key is wanted",
-            remedy="Whoever runs `totalorder sequence` has it",
+            f"Wrong kind of key: this is the key of id {name!r}, but the domain's control key is required",
+            remedy="Get it from the operator who runs `totalorder sequence`",
         )
     if half is not None and half.is_weak:
         raise SettingsError(
-            f"key {number} is a public key for which everybody can sign",
-            remedy="`totalorder control-key --new-pair` makes a pair",
+            f"Weak key: key {number} is a public key for which anyone can sign",
+            remedy="Generate a key pair with `totalorder control-key --new-pair`",
         )
     if half is None and (name or "ed25519-" in key):
         raise SettingsError(
-            f"key {number} is neither a control key nor the public key of an id",
-            remedy="That is the id, `:ed25519-public-` and 64 hex digits in lower case",
+            f"Invalid key: key {number} is neither a control key nor the public key of an id",
+            remedy="A public key is the id, `:ed25519-public-` and 64 lower-case hex digits",
         )
     if half is None:
         _check_control_key(key)
@@ -158,8 +166,8 @@ def _check_key_of_job(key: str, number: int) -> None:
 def _check_control_key(key: str) -> None:
     if not _CONTROL_KEY.fullmatch(key):
         raise SettingsError(
-            "a control key is not 32 to 512 of the characters A-Z a-z 0-9 + / = _ -",
-            remedy="`openssl rand -hex 32` makes one",
+            "Invalid control key: it must be 32 to 512 of the characters A-Z a-z 0-9 + / = _ -",
+            remedy="Generate one with `openssl rand -hex 32`",
         )
 
 
@@ -168,5 +176,5 @@ def _hmac(key: str, *parts: str) -> str:
 
 
 def _joined(*parts: str) -> bytes:
-    # Neither a domain nor an id has a zero byte, so that no two lists of parts give one text.
+    # Domains and ids contain no zero byte, so different lists of parts never give the same text.
     return "\0".join(parts).encode()

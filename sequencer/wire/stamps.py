@@ -1,6 +1,6 @@
-"""The content of one stamps partition for one batch: the timestamps, the frontier and the digest.
+"""The content of one batch in one stamps partition: the stamps, the frontier and the digest.
 
-This is what the engine makes and the subscriber reads; codec.py turns it into Kafka records and back.
+The engine produces it and subscribers read it. stamps_codec.py converts it to and from Kafka records.
 """
 
 import hashlib
@@ -19,18 +19,18 @@ from totalorder.sequencer.wire.arrays import spans
 Ints = npt.NDArray[np.int64]
 DIGEST_BYTES = 16
 _AT_ONCE = 1 << 14
-"""Rows and entries that are made plain values together."""
+"""The number of rows and entries converted to Python values at a time."""
 
 
 class KafkaTopic(NamedTuple):
-    """A Kafka topic by name and Kafka's id: one that is deleted and created again is another topic."""
+    """A Kafka topic's name and id. A topic that is deleted and recreated counts as a different topic."""
 
     name: str
     topic_id: str
 
 
 class Source(NamedTuple):
-    """An event partition: of the Kafka topic with this name and this id."""
+    """An event partition, identified by topic name, topic id and partition number."""
 
     topic: str
     topic_id: str
@@ -38,12 +38,12 @@ class Source(NamedTuple):
 
     @property
     def kafka_topic(self) -> KafkaTopic:
-        """The topic that it is a partition of."""
+        """The Kafka topic that the partition belongs to."""
         return KafkaTopic(self.topic, self.topic_id)
 
 
 class Stamp(NamedTuple):
-    """One row of StampRows as plain values; `entries` are (topic id, n)."""
+    """One row of StampRows as Python values. `entries` are (topic id, n) pairs."""
 
     topic: int
     n: int
@@ -56,12 +56,12 @@ class Stamp(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class StampRows:
-    """Timestamps as columns, one row per event, sorted by (topic id, g).
+    """Stamps as columns, with one row per event, sorted by (topic id, g).
 
-    Row r stamps the event at `sources[source[r]]`, `offset[r]` with `n[r]` (number within its topic) and `g[r]` (index
-    in π); its entries are `entry_topic[a:b]`, `entry_n[a:b]` with a, b = `entry_start[r:r+2]`, in ascending topic id.
-    Entries are delta-coded unless `keyframe[r]`: an omitted topic of the sequencing group has not advanced since the
-    event's predecessor in its topic.
+    Row r gives the event at `offset[r]` of `sources[source[r]]` its topic sequence number `n[r]` and its global
+    sequence number `g[r]`. Its entries are `entry_topic[a:b]` and `entry_n[a:b]`, where a, b = `entry_start[r:r+2]`,
+    sorted by topic id. Unless `keyframe[r]` is set, the entries omit group members that have not advanced since the
+    previous event of the same topic.
     """
 
     topic: Ints
@@ -79,12 +79,12 @@ class StampRows:
         return len(self.topic)
 
     def entries(self, row: int) -> dict[int, int]:
-        """Entries of one row: topic id → LC of that topic at the event's position."""
+        """Returns a row's entries, which map a topic id to that topic's clock at the event's position."""
         start, end = int(self.entry_start[row]), int(self.entry_start[row + 1])
         return dict(zip(self.entry_topic[start:end].tolist(), self.entry_n[start:end].tolist(), strict=True))
 
     def plain(self, rows: Ints) -> Iterator[Stamp]:
-        """The rows of these numbers, many at a time: one by one numpy takes five times as long."""
+        """Yields the given rows. They are converted in chunks, which is five times faster than one at a time."""
         starts = self.entry_start[rows]
         lengths = self.entry_start[rows + 1] - starts
         weight = np.cumsum(lengths + 1)
@@ -104,7 +104,7 @@ class StampRows:
             yield Stamp(topic, n, g, source, offset, crc, entries[start:end])
 
     def part(self, start: int, end: int) -> "StampRows":
-        """The rows from `start` to before `end`."""
+        """Returns the rows from `start` to `end` (exclusive)."""
         first, last = int(self.entry_start[start]), int(self.entry_start[end])
         return StampRows(
             topic=self.topic[start:end],
@@ -121,7 +121,7 @@ class StampRows:
 
     @classmethod
     def empty(cls) -> "StampRows":
-        """No rows at all."""
+        """Returns an instance without rows."""
         none = np.zeros(0, dtype=np.int64)
         return cls(
             topic=none,
@@ -139,32 +139,31 @@ class StampRows:
 
 @dataclass(frozen=True, kw_only=True)
 class StampedBatch:
-    """One stamps partition's whole content for one batch; also the frontier "complete through `batch`, π through `g`".
+    """The content of one batch in one stamps partition. It also marks the frontier: complete through `batch` and `g`.
 
-    A partition gets one for every batch with rows, also when it has no event of its own in it.
+    Every partition gets one for every non-empty batch, even if none of the batch's events belongs to that partition.
     """
 
     domain: str
     partition: int
     partitions: int
-    """P, the number of stamps partitions."""
+    """The number of stamps partitions."""
     incarnation: int
     batch: int
-    """1, 2, 3 …: the count of batches with rows since the domain began."""
+    """The batch number. It counts the domain's non-empty batches from 1."""
     time_ms: int
     cut: int
-    """Number of the cut that the batch comes from: 1, 2, 3 …; a cut without events or requests gives no batch."""
+    """The number of the batch's cut, counted from 1. A cut without events or requests produces no batch."""
     min_subscriptions: int
-    """m of the sequencing groups: with 1, vector timestamps make every subscriber follow π."""
+    """The threshold for sequencing groups. With 1, the vector stamps make every subscriber follow the total order."""
     g: int
-    """Last position of π in this batch."""
+    """The batch's last position in the total order."""
     control_g: int
-    """Position of the last answer on grants at or before `g`; 0 when there was none: the frontier of grants."""
+    """The frontier of the grants topic: the position of the last response at or before `g`, or 0 if there is none."""
     sources: tuple[Source, ...]
-    """The event partitions that the batch advances, in the order in which the domain has first seen them; the same in
-    all stamps partitions."""
+    """The event partitions that the batch advances, in order of first appearance. Equal in all stamps partitions."""
     ends: tuple[int, ...]
-    """Of each of `sources`: last offset seen + 1, at the batch's end."""
+    """For each of `sources`, the offset after the last record that the batch read."""
     names: Mapping[int, str]
     """Names of every topic id used in `rows`."""
     rows: StampRows
@@ -173,15 +172,15 @@ class StampedBatch:
 
     @property
     def next_offsets(self) -> dict[Source, int]:
-        """Last offset seen + 1, at the batch's end, of the event partitions that the batch advances."""
+        """The offset after the last record read, for each event partition that the batch advances."""
         return dict(zip(self.sources, self.ends, strict=True))
 
     def sealed(self) -> "StampedBatch":
-        """The same with its digest filled in."""
+        """Returns a copy with the digest filled in."""
         return replace(self, digest=self.compute_digest())
 
     def compute_digest(self) -> str:
-        """BLAKE2b of 16 bytes, in hex, over the previous digest and the decoded content; encodings never matter."""
+        """Returns a 16-byte BLAKE2b hash, in hex, of the previous digest and the decoded content, not its encoding."""
         head = {
             "domain": self.domain,
             "partition": self.partition,
@@ -210,15 +209,15 @@ class StampedBatch:
 
 @lru_cache(maxsize=4)
 def _digest_of(sources: tuple[Source, ...], ends: tuple[int, ...]) -> str:
-    """Kept, since all stamps partitions of a batch have the same."""
+    """Returns a digest of the end offsets. It is cached because all stamps partitions of a batch share them."""
     text = json.dumps([sources, ends], separators=(",", ":"))
     return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).hexdigest()
 
 
 def first_digest(domain: str, partition: int, identity: str) -> str:
-    """What the first batch of a stamps partition has as its previous digest.
+    """Returns the previous digest for the first batch of a stamps partition.
 
-    `identity` is the checkpoint's own random name, so that two jobs that both began a domain are told apart.
+    `identity` is the checkpoint's random name. It distinguishes two jobs that both started the same domain.
     """
     seed = json.dumps([domain, partition, identity]).encode()
     return hashlib.blake2b(seed, digest_size=DIGEST_BYTES).hexdigest()

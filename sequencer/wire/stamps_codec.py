@@ -1,10 +1,10 @@
-"""Stamps on the wire: one Kafka record per (stamps partition, batch), in parts where it is large.
+"""Encodes and decodes stamps: one Kafka record per stamps partition and batch, split into parts if it is large.
 
-The value is a zstd frame around a directory in JSON and columns of integers as byte planes (planes.py, docs/adr/0010).
-Rows are sorted by topic, then π. Columns hold differences wherever those are smaller: see `_to_columns`. n is not
-written, it follows from the directory's `base` (LC of each topic id before its first use in the part). The event
-partitions that the batch advances stand in columns of their own in front, equal in all its parts. Digests cover the
-decoded content, so that a replay may be cut or compressed differently and still be the same batch.
+A value is a zstd frame that contains a JSON directory and integer columns as byte planes (arrays.py, docs/adr/0010).
+Rows are sorted by topic and then by total order. Columns are delta-coded where that makes them smaller (see
+`_to_columns`). n is not stored: it follows from the directory's `base`, each topic's clock before its first use in the
+part. The first columns list the event partitions that the batch advances, and are the same in every part. Digests cover
+the decoded content, so a replayed batch still matches if it is split or compressed differently.
 """
 
 import json
@@ -53,20 +53,22 @@ Ints = npt.NDArray[np.int64]
 VERSION = 4
 KIND = "stamps"
 _LEVEL, _LEVEL_OF_SMALL, _SMALL = 3, 6, 1 << 14
-"""zstd's levels, and the bytes of what is small. Level 6 packs by 3 % better; encoding many events would take a third
-longer with it, and few ones take some tenths of a millisecond.
+"""The zstd levels for large and small records, and the size in bytes up to which a record is small.
+
+Level 6 compresses 3% better. It would make large batches a third slower to encode, but costs small ones only a few
+tenths of a millisecond.
 """
 _LENGTH = struct.Struct("<I")
 _ROW_COLUMNS = ("topic", "source", "offset", "g", "crc", "keyframe", "entries")
 _ROW_BYTES, _ENTRY_BYTES = 57, 16
-"""What the columns of StampRows take."""
+"""The memory per row and per entry of StampRows."""
 _ENTRY_COLUMNS = ("entry_topic", "entry_n")
 _SOURCE_COLUMNS = ("source_topic", "source_partition", "end")
 _UNREADABLE = (
     *(zstandard.ZstdError, OSError, ValueError, KeyError, TypeError, AttributeError, IndexError),
-    *(struct.error, RecursionError, OverflowError),  # cut short, JSON too deep, numbers too large
+    *(struct.error, RecursionError, OverflowError),  # truncated data, JSON too deep, numbers too large
 )
-_FOREIGN = "Only the sequencer may write there; look for another writer and restrict it"
+_FOREIGN = "Only the sequencer may write to this topic. Find the other writer and revoke its access"
 _SCALARS: dict[str, Callable[[object], Any]] = {
     "partition": number,
     "partitions": number,
@@ -85,33 +87,36 @@ _SCALARS: dict[str, Callable[[object], Any]] = {
 
 @dataclass(frozen=True, kw_only=True)
 class WireRecord:
-    """A Kafka record of the stamps topic, for the partition that its batch names."""
+    """The value and headers of a Kafka record. A stamps record goes to the partition that its batch names."""
 
     value: bytes
     headers: tuple[tuple[str, bytes], ...]
 
 
 def encode_stamps(stamped: StampedBatch, max_part_bytes: int = MAX_PART_BYTES) -> tuple[WireRecord, ...]:
-    """The records of one batch of one stamps partition, in the order in which they must be sent.
+    """Encodes one batch of one stamps partition as records, in the order in which they must be sent.
 
-    A single stamp that does not fit a part gets a larger one: the names that it uses stand in its directory.
-    LimitExceeded when even that is past the limit of a record, or the batch is past its own.
+    A single stamp can exceed `max_part_bytes`, because the directory lists every topic that it names. It then gets a
+    larger part. Raises LimitExceeded if that part or the whole batch exceeds its limit.
     """
     if bytes_of(stamped.rows) > MAX_BATCH_BYTES:
         raise LimitExceeded(
-            f"batch {stamped.batch} has {len(stamped.rows)} stamps with {len(stamped.rows.entry_topic)} entries",
+            f"Batch is too large: batch {stamped.batch} has {len(stamped.rows)} stamps with "
+            f"{len(stamped.rows.entry_topic)} entries",
             remedy="Lower max_events_per_batch",
         )
     values = [value for start, end in _cuts(stamped.rows) for value in _parts(stamped, start, end, max_part_bytes)]
     if len(values) > MAX_PARTS:
-        raise LimitExceeded(f"batch {stamped.batch} needs {len(values)} parts", remedy="Lower max_events_per_batch")
+        raise LimitExceeded(
+            f"Batch is too large: batch {stamped.batch} needs {len(values)} parts", remedy="Lower max_events_per_batch"
+        )
     return tuple(
         WireRecord(value=value, headers=_headers(stamped, part, len(values))) for part, value in enumerate(values)
     )
 
 
 def bytes_of(rows: StampRows) -> int:
-    """The memory that stamps take; MAX_BATCH_BYTES is about this."""
+    """Returns the memory used by the stamps, which MAX_BATCH_BYTES limits."""
     return _ROW_BYTES * len(rows) + _ENTRY_BYTES * len(rows.entry_topic)
 
 
@@ -128,7 +133,7 @@ def _headers(stamped: StampedBatch, part: int, parts: int) -> tuple[tuple[str, b
 
 
 def _cuts(rows: StampRows) -> Iterator[tuple[int, int]]:
-    """Row ranges whose uncompressed form is bounded, so that no single row range is encoded in vain too often."""
+    """Yields row ranges of bounded uncompressed size, so that an oversized range is not re-encoded too often."""
     weight = np.arange(len(rows) + 1) * 29 + rows.entry_start * 12
     start = 0
     while start < len(rows) or start == 0:
@@ -150,9 +155,9 @@ def _parts(stamped: StampedBatch, start: int, end: int, max_part_bytes: int) -> 
         yield value
     elif end - start <= 1:
         raise LimitExceeded(
-            f"one stamp of batch {stamped.batch} needs {len(raw)} bytes, {directory} of them for its directory, and "
-            f"{len(value)} when packed; a record may have {MAX_RAW_PART_BYTES}, {MAX_DIRECTORY_BYTES} and "
-            f"{MAX_ROW_BYTES}",
+            f"Stamp is too large: one stamp of batch {stamped.batch} needs {len(raw)} bytes, {directory} of them for "
+            f"its directory, and {len(value)} when compressed. The limits are {MAX_RAW_PART_BYTES}, "
+            f"{MAX_DIRECTORY_BYTES} and {MAX_ROW_BYTES}",
             remedy="Use shorter topic names, fewer topics in a subscription, or fewer event partitions",
         )
     else:
@@ -179,12 +184,12 @@ def _encode_rows(stamped: StampedBatch, start: int, end: int) -> bytes:
 
 
 def _to_columns(rows: StampRows, used: Ints) -> tuple[dict[str, Ints], Ints]:
-    """What is written of the rows: small numbers, and mostly the same ones; and each topic's clock as their base.
+    """Converts rows to columns of small, mostly equal numbers, and returns them with each topic's base clock.
 
-    `topic` is the difference of the topic's place in the directory to the row before, `offset` and `g` of theirs;
-    `entries` counts the row's entries; `entry_topic` is the difference of the place to the row's entry before, and
-    `entry_n` of n above its base to the last earlier entry, in π, for the same topic. A base is the first row's n - 1,
-    or without rows the first entry's n.
+    `topic` (an index into the directory), `offset` and `g` are deltas from the previous row. `entries` is the row's
+    number of entries. `entry_topic` is the delta of the directory index from the row's previous entry. `entry_n` is the
+    delta from the previous entry for the same topic in total order, or from the base for the first one. A topic's base
+    is n - 1 of its first row or, if it has no rows, n of its first entry.
     """
     place, row_place = np.searchsorted(used, rows.entry_topic), np.searchsorted(used, rows.topic)
     lengths = np.diff(rows.entry_start)
@@ -216,9 +221,7 @@ def _to_columns(rows: StampRows, used: Ints) -> tuple[dict[str, Ints], Ints]:
 
 
 def _sources_columns(stamped: StampedBatch) -> dict[str, Ints]:
-    """`source_topic` and `source_partition` are the differences to the source before, of the topic's place among the
-    directory's Kafka topics and of the partition's number.
-    """
+    """Returns the source columns. The Kafka topic index and partition number are deltas from the previous source."""
     place = {topic: at for at, topic in enumerate(_kafka_topics(stamped))}
     topic = np.array([place[source.kafka_topic] for source in stamped.sources], dtype=np.int64)
     partition = np.array([source.partition for source in stamped.sources], dtype=np.int64)
@@ -231,7 +234,7 @@ def _kafka_topics(stamped: StampedBatch) -> list[KafkaTopic]:
 
 
 def _mentions(place: Ints, entry_start: Ints, g: Ints, topics: int) -> tuple[Ints, Ints]:
-    """The entries sorted by (topic, g), and where in that order each topic's first one is."""
+    """Returns the order that sorts the entries by (topic, g), and each topic's first index in that order."""
     by_g = np.argsort(g, kind="stable")
     in_pi = spans(entry_start[:-1][by_g], np.diff(entry_start)[by_g])
     order = in_pi[sorted_order(place[in_pi], size=topics)]
@@ -252,19 +255,19 @@ def _directory(stamped: StampedBatch, rows: StampRows, used: Ints, base: Ints) -
 
 
 def _first(rows: StampRows) -> tuple[int, int]:
-    """Offset and g that the differences of these columns begin at."""
+    """Returns the offset and g from which the deltas of those columns start."""
     return (int(rows.offset[0]), int(rows.g[0])) if len(rows) else (0, 0)
 
 
 _MOST_ATTEMPTS = 4
-"""More that are not complete are forgotten, oldest first: a job has one process, and now and then one that is dying."""
+"""The number of incomplete attempts kept. A job normally has one process, plus at times one that is shutting down."""
 
 
 @dataclass(eq=False)
 class _Attempt:
-    """The parts of one batch that have come, from the first one on. `offset` is the first one's place in the log.
+    """The parts of one batch received so far, from the first part on. `offset` is the first part's offset.
 
-    They wait as they came: whatever they unpack to, what never becomes whole costs no more than it did on the wire.
+    The parts stay compressed, so a batch that never completes uses no more memory than it did on the wire.
     """
 
     key: tuple[int, int, int]
@@ -272,7 +275,7 @@ class _Attempt:
     offset: int
     values: list[bytes | None] = field(default_factory=list)
     size: int = 0
-    """Bytes of all of them."""
+    """The total size of the parts in bytes."""
 
     def hold(self, value: bytes | None) -> None:
         self.values.append(value)
@@ -280,10 +283,10 @@ class _Attempt:
 
 
 class StampsAssembler:
-    """Puts the parts of one stamps partition together again, in log order.
+    """Reassembles the batches of one stamps partition from their parts, in log order.
 
-    A job that was killed runs its batch once more, and its former process may still write: parts of several attempts,
-    also at different batches, may come interleaved. An attempt that wrote all its parts is found among any others.
+    A killed job runs its batch again, and its old process may still be writing. Parts of several attempts, even for
+    different batches, can therefore interleave. The assembler finds any attempt that wrote all its parts.
     """
 
     def __init__(self, *, domain: str, partition: int) -> None:
@@ -295,14 +298,14 @@ class StampsAssembler:
 
     @property
     def waiting(self) -> bool:
-        """Whether a batch has begun of which parts are missing."""
+        """Whether a batch has started but is still missing parts."""
         return bool(self._attempts)
 
     @property
     def begun(self) -> StampedBatch | None:
-        """The first part that has come of the newest batch that is not complete, for all but its rows and names.
+        """The first part of the newest incomplete batch, or None. Its rows and names cover only that part.
 
-        WireError where that is none.
+        Raises WireError if the part is invalid.
         """
         if not self._attempts:
             return None
@@ -310,9 +313,10 @@ class StampsAssembler:
         return self._first(newest.values, newest.key[1])
 
     def add(self, value: bytes | None, headers: Mapping[str, bytes], *, offset: int = 0) -> StampedBatch | None:
-        """Takes the next record, which stands at `offset`; returns the batch that it completes, or None.
+        """Adds the record at `offset`, and returns the batch that it completes, or None.
 
-        WireError for a record that is not one of stamps, belongs elsewhere, or whose content does not give its digest.
+        Raises WireError if the record is malformed, belongs to another domain or partition, or does not match its
+        digest.
         """
         batch, incarnation, part, parts = self._place(headers)
         key = (incarnation, batch, parts)
@@ -320,16 +324,16 @@ class StampsAssembler:
             self._attempts = [*self._attempts, _Attempt(key, offset)][-_MOST_ATTEMPTS:]
         going_on = [each for each in self._attempts if each.key == key and len(each.values) == part]
         if not going_on:
-            return None  # the tail of a batch whose beginning lies before where we began to read
+            return None  # the rest of a batch that started before the offset at which reading began
         for attempt in going_on:
             attempt.hold(value)
         self._bound(going_on[-1])
         return self._finish(going_on, batch) if part + 1 == parts else None
 
     def _finish(self, attempts: Sequence[_Attempt], batch: int) -> StampedBatch:
-        """The batch of the first attempt whose parts belong together; what was begun of it or before is forgotten."""
+        """Returns the batch of the first consistent attempt, and drops all attempts at this batch or earlier ones."""
         self._attempts = [each for each in self._attempts if each.key[:2] > attempts[0].key[:2]]
-        why = self._error(f"the content of batch {batch} does not give its digest")
+        why = self._error(f"the content of batch {batch} does not match its digest")
         for attempt in attempts:
             try:
                 whole = self._whole(attempt.values, batch)
@@ -342,7 +346,7 @@ class StampsAssembler:
         raise why
 
     def _whole(self, values: Sequence[bytes | None], batch: int) -> StampedBatch:
-        """The batch of these parts; what it takes in memory is known before a column of any of them is unpacked."""
+        """Decodes and joins the parts. Their total memory is checked before any column is decompressed."""
         if len(values) > 1 and any(taken > MAX_BATCH_BYTES for taken in accumulate(map(_memory_of_part, values))):
             raise self._too_large(batch)
         first = self._first(values, batch)
@@ -350,7 +354,7 @@ class StampsAssembler:
         for at, value in enumerate(values[1:], 1):
             part = decode_part(value)
             if _frame(part) != _frame(first):
-                raise self._error(f"its part {at} does not fit the first one of batch {batch}")
+                raise self._error(f"part {at} of batch {batch} does not match the first part")
             names |= part.names
             rows.append(part.rows)
             if len(names) > MAX_TOPICS_PER_DOMAIN:
@@ -362,11 +366,11 @@ class StampsAssembler:
     def _first(self, values: Sequence[bytes | None], batch: int) -> StampedBatch:
         first = decode_part(values[0])
         if (first.domain, first.partition, first.batch) != (self._domain, self._partition, batch):
-            raise self._error(f"it says that it belongs to {first.domain}[{first.partition}] batch {first.batch}")
+            raise self._error(f"its content belongs to {first.domain}[{first.partition}] batch {first.batch}")
         return first
 
     def _too_large(self, batch: int) -> WireError:
-        return self._error(f"batch {batch} has more stamps, entries or topics than a batch may have")
+        return self._error(f"batch {batch} exceeds the limit on stamps, entries or topics")
 
     def _bound(self, latest: _Attempt) -> None:
         if latest.size > MAX_BATCH_BYTES:
@@ -380,29 +384,30 @@ class StampsAssembler:
             raise self._error("it has no header kind=stamps")
         if headers.get("version") != str(VERSION).encode():
             raise WireError(
-                f"a record of stamps has version {headers.get('version')!r}; this program reads {VERSION}",
-                remedy="Update totalorder on this side",
+                f"Unsupported stamps format: the record has version {headers.get('version')!r}, but this release "
+                f"reads {VERSION}",
+                remedy="Upgrade totalorder for this process",
             )
         try:
             batch, incarnation, part, parts = (int(headers[name]) for name in ("batch", "incarnation", "part", "parts"))
         except (KeyError, ValueError):
-            raise self._error("its headers are not those of stamps") from None
+            raise self._error("its stamps headers are missing or malformed") from None
         if not (0 <= part < parts <= MAX_PARTS):
             raise self._error(f"it is part {part} of {parts}")
         return batch, incarnation, part, parts
 
     def _error(self, why: str) -> WireError:
-        return WireError(f"a record of {self._domain}.stamps[{self._partition}] is not usable: {why}", remedy=_FOREIGN)
+        return WireError(f"Invalid record on {self._domain}.stamps[{self._partition}]: {why}", remedy=_FOREIGN)
 
 
 def _frame(part: StampedBatch) -> tuple[object, ...]:
-    """What all parts of a batch have in common: the last one's stands for all, and the digest covers it."""
+    """Returns the fields that must be equal in all parts of a batch. The digest covers only one copy of them."""
     scalars = tuple(getattr(part, name) for name in _SCALARS)
     return (*scalars, part.sources, part.ends)
 
 
 def _joined(parts: list[StampRows]) -> StampRows:
-    """The rows of all parts; `parts` is emptied, so that nothing but one column is there twice."""
+    """Concatenates the rows of all parts. It empties `parts`, so that at most one column is in memory twice."""
     if len(parts) == 1:
         return parts[0]
     shifts = np.cumsum([0] + [len(rows.entry_topic) for rows in parts])
@@ -415,25 +420,25 @@ def _joined(parts: list[StampRows]) -> StampRows:
 
 
 def unpacked(value: bytes, bytes_of_columns: Callable[[Any], int]) -> tuple[Any, memoryview]:
-    """The directory and the columns behind it of a record's value.
+    """Decompresses a record's value into its directory and the column data after it.
 
-    `bytes_of_columns` tells from the directory how many bytes the columns must have, or raises ValueError for what may
-    not be. ValueError where a part of the value has more bytes than it may have, or other ones than that, before more
-    is unpacked.
+    `bytes_of_columns` computes the expected size of the columns from the directory, or raises ValueError if the
+    directory is invalid. A section that is too large or has an unexpected size raises ValueError before any more data
+    is decompressed.
     """
     with _opened(value) as (directory, stream):
         size = bytes_of_columns(directory)
         if not 0 <= size <= MAX_RAW_PART_BYTES - stream.tell():
-            raise ValueError(f"more than {MAX_RAW_PART_BYTES} bytes when unpacked")
+            raise ValueError(f"more than {MAX_RAW_PART_BYTES} bytes when decompressed")
         columns = memoryview(stream.read(size + 1))
     if len(columns) != size:
-        raise ValueError("there is less or more behind the directory than its columns")
+        raise ValueError("the size of the columns does not match the directory")
     return directory, columns
 
 
 @contextmanager
 def _opened(value: bytes) -> Iterator[tuple[Any, zstandard.ZstdDecompressionReader]]:
-    """The directory of a record's value, and the stream of what is behind it."""
+    """Yields the directory of a record's value and a stream of the data after it."""
     with zstandard.ZstdDecompressor().stream_reader(value, read_across_frames=True) as stream:
         (length,) = _LENGTH.unpack(stream.read(_LENGTH.size))
         if length > MAX_DIRECTORY_BYTES:
@@ -442,7 +447,7 @@ def _opened(value: bytes) -> Iterator[tuple[Any, zstandard.ZstdDecompressionRead
 
 
 def decode_part(value: bytes | None) -> StampedBatch:
-    """Reads one part as a batch of its own; WireError for anything that the encoder cannot have written."""
+    """Decodes one part as a batch of its own. Raises WireError if the encoder cannot have written it."""
     with _as_hostile(value) as packed:
         directory, planes = unpacked(packed, _bytes_of_columns)
         return _decode_rows(planes, directory)
@@ -455,13 +460,13 @@ def _memory_of_part(value: bytes | None) -> int:
 
 @contextmanager
 def _as_hostile(value: bytes | None) -> Iterator[bytes]:
-    """Whatever goes wrong while this value is read is a WireError."""
+    """Converts any error from decoding this untrusted value into a WireError."""
     if value is None:
-        raise WireError("a record of stamps has no value", remedy=_FOREIGN)
+        raise WireError("Invalid stamps record: it has no value", remedy=_FOREIGN)
     try:
         yield value
     except _UNREADABLE as error:
-        raise WireError(f"a record of stamps cannot be read: {error!r}", remedy=_FOREIGN) from None
+        raise WireError(f"Cannot read a stamps record: {error!r}", remedy=_FOREIGN) from None
 
 
 def _memory_of(directory: Mapping[str, Any]) -> int:
@@ -475,7 +480,7 @@ def _bytes_of_columns(directory: Mapping[str, Any]) -> int:
 
 
 def _layout(directory: Mapping[str, Any]) -> list[tuple[str, int, int]]:
-    """Name, length and bytes a value of each column, in the order in which they are written."""
+    """Returns the name, length and width in bytes of each column, in stored order."""
     counts = dict.fromkeys(_SOURCE_COLUMNS, directory["sources"])
     counts |= dict.fromkeys(_ROW_COLUMNS, directory["rows"]) | dict.fromkeys(_ENTRY_COLUMNS, directory["entries"])
     widths = [number(width) for width in directory["widths"]]
@@ -496,7 +501,7 @@ def _decode_rows(planes: memoryview, directory: Mapping[str, Any]) -> StampedBat
     if max(scalars["g"], scalars["control_g"]) > MAX_COUNT or scalars["time_ms"] > MAX_TIME_MS:
         raise ValueError("g, control_g or time_ms is out of range")
     if len(scalars["digest"]) != 2 * DIGEST_BYTES:
-        raise ValueError("the digest is cut short")
+        raise ValueError("the digest has the wrong length")
     names = [text(name) for name in directory["names"]]
     if max(map(len, names), default=0) > MAX_TOPIC_CHARS:
         raise ValueError(f"the name of a topic has more than {MAX_TOPIC_CHARS} characters")
@@ -510,46 +515,47 @@ def _decode_rows(planes: memoryview, directory: Mapping[str, Any]) -> StampedBat
 
 
 def _check_rows(rows: StampRows, sources: int, g: int) -> None:
-    """ValueError for rows that no engine makes: sums of what is hostile may have gone over 64 bits, to anywhere."""
+    """Raises ValueError for rows that the engine cannot produce. Sums of untrusted deltas may have overflowed."""
     check_within("source", rows.source, 0, sources - 1)
     check_within("n", rows.n, 1, MAX_COUNT)
     check_within("g", rows.g, 1, g)
     check_within("offset", rows.offset, 0)
     check_within("an entry", rows.entry_n, 0, MAX_COUNT)
     if ((rows.topic[1:] == rows.topic[:-1]) & (rows.g[1:] <= rows.g[:-1])).any():
-        raise ValueError("the events of a topic do not stand in order")
+        raise ValueError("the events of a topic are out of order")
 
 
 def _columns(planes: memoryview, directory: Mapping[str, Any]) -> dict[str, Ints]:
-    """The columns as they were written, each of its full length."""
+    """Returns the decoded columns, each at its full length."""
     found = {}
     for name, count, width in _layout(directory):
         found[name], planes = from_planes(planes, count, width)
     lengths = found["entries"]
     if len(planes) or (lengths < 0).any() or lengths.sum() != directory["entries"]:
-        raise ValueError("the columns do not fit each other")
+        raise ValueError("the column lengths do not match")
     return found
 
 
 def _sources(columns: Mapping[str, Ints], kafka_topics: Any) -> tuple[Source, ...]:
-    """Undoes `_sources_columns`."""
+    """Reverses `_sources_columns`."""
     topics = [KafkaTopic(text(name), text(topic_id)) for name, topic_id in kafka_topics]
     place = _checked(np.cumsum(columns["source_topic"]), len(topics))
     partition = np.cumsum(columns["source_partition"])
     if len(partition) and not (partition.min() >= 0 and partition.max() <= MAX_PARTITION_NUMBER):
         raise ValueError("the number of a partition is out of range")
     if columns["end"].min(initial=0) < 0:
-        raise ValueError("a partition ends below 0")
+        raise ValueError("a partition has a negative end offset")
     each = zip(place.tolist(), partition.tolist(), strict=True)
     sources = tuple(Source(topics[at].name, topics[at].topic_id, part) for at, part in each)
     if len(set(sources)) < len(sources):
-        raise ValueError("an event partition is there twice")
+        raise ValueError("duplicate event partition")
     return sources
 
 
 def _from_columns(columns: dict[str, Ints], first: Sequence[int], used: Ints, base: Ints) -> StampRows:
-    """Undoes `_to_columns`; ValueError for a place that is not in the directory. Columns that are done with are taken
-    out: of a large batch they have tens of megabytes.
+    """Reverses `_to_columns`. Raises ValueError for an index outside the directory.
+
+    Each column is removed from `columns` after use, because a large batch's columns take tens of megabytes.
     """
     entry_start = np.append(0, np.cumsum(columns["entries"]))
     g = number(first[1]) + np.cumsum(columns.pop("g"))
@@ -571,7 +577,7 @@ def _from_columns(columns: dict[str, Ints], first: Sequence[int], used: Ints, ba
 
 
 def _entries(columns: dict[str, Ints], entry_start: Ints, g: Ints, used: Ints, base: Ints) -> tuple[Ints, Ints]:
-    """The topic id and the clock of each entry."""
+    """Returns the topic id and clock of each entry."""
     lengths = columns["entries"]
     place = np.cumsum(columns.pop("entry_topic"))
     place -= np.repeat(np.append(0, place)[entry_start[:-1]], lengths)
@@ -591,14 +597,14 @@ def _checked(place: Ints, size: int) -> Ints:
 
 
 def _occurrence(topic: Ints) -> Ints:
-    """For rows grouped by topic: how many rows of the same topic came before each."""
+    """For rows grouped by topic, returns the number of earlier rows with the same topic."""
     first = np.flatnonzero(differences(topic, -1))
     counts = np.diff(np.append(first, len(topic)))
     return np.arange(len(topic), dtype=np.int64) - np.repeat(first, counts)
 
 
 def _numbers(values: Any) -> Ints:
-    """A flat list of numbers."""
+    """Converts a flat list of integers to an array."""
     found = np.array(values)
     if found.ndim != 1 or (len(found) and found.dtype != np.int64):
         raise ValueError("not a list of numbers")
