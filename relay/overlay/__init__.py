@@ -8,6 +8,7 @@ along these edges. A span is true whoever sent it, so routing decides cost and l
 - `pastry`: joining, failure detection and the repair of the routing state.
 - `trees`: parents, children, heartbeats, and the fallback to Kafka.
 - `lag`: how far a tree is behind the positions that neighbours report.
+- `clock`: longer timeouts while this relay is itself suspended or overloaded.
 - `routing`, `ids`: the routing table, the leaf set and the choice of the next hop.
 - `messages`, `host`, `tuning`: what relays send, what a node needs from its surroundings, and its timeouts.
 """

@@ -6,6 +6,7 @@ from typing import Any
 from totalorder.relay.core.rings import Outcome
 from totalorder.relay.core.sources import SpanStore
 from totalorder.relay.core.spans import Span
+from totalorder.relay.overlay.clock import LocalClock
 from totalorder.relay.overlay.host import Host
 from totalorder.relay.overlay.messages import (
     Beat,
@@ -29,9 +30,8 @@ from totalorder.relay.overlay.tuning import Tuning
 class OverlayNode:
     """Supplies a relay's store with trees, from other relays or from Kafka.
 
-    The host calls `tick` at once and then every `tuning.tick_s`. All times are seconds on one monotonic clock. The
-    node's timeouts do not count time in which it was not called, so a relay that was suspended does not conclude that
-    its peers have died.
+    The host calls `tick` at once and then every `tuning.tick_s`. All times are seconds on one monotonic clock. Late
+    ticks show the node that its own relay is suspended or overloaded, and it then waits longer for its peers.
 
     Args:
         me: This relay. To replace another relay, give its id and a greater incarnation.
@@ -59,7 +59,7 @@ class OverlayNode:
         self.pastry: Pastry = Pastry(me, seeds, host, self.tuning, lambda: self.trees.frontier)
         self.trees: Trees = Trees(order, self.pastry, store, host, self.tuning)
         self._store = store
-        self._called_at, self._running_s = now, 0.0
+        self._clock = LocalClock(now, self.tuning.tick_s)
         self._routed_version = self.pastry.version
 
     @property
@@ -69,7 +69,7 @@ class OverlayNode:
 
     def want(self, tree: str, now: float) -> None:
         """Supplies a tree for this relay's clients."""
-        self.trees.want(tree, self._clock(now))
+        self.trees.want(tree, self._clock.advance(now))
 
     def release(self, tree: str) -> None:
         """Notes that this relay's clients no longer need a tree."""
@@ -77,7 +77,7 @@ class OverlayNode:
 
     def receive(self, sender: Peer, message: Message, now: float) -> None:
         """Handles a message from another relay. A span in it must be well formed."""
-        now, pastry, trees = self._clock(now), self.pastry, self.trees
+        now, pastry, trees = self._clock.advance(now), self.pastry, self.trees
         if not pastry.admit(sender, now):
             return
         match message:
@@ -108,29 +108,29 @@ class OverlayNode:
 
     def link_down(self, address: str, now: float) -> None:
         """Handles a link that has closed or could not be opened."""
-        now = self._clock(now)
+        now = self._clock.advance(now)
         self.pastry.link_down(address, now)
         self.trees.link_down(address)
         self._follow_routes(now)
 
     def link_drained(self, address: str, now: float) -> None:
         """Handles a link that has room again."""
-        self.trees.link_drained(address, self._clock(now))
+        self.trees.link_drained(address, self._clock.advance(now))
 
     def read_span(self, span: Span, now: float, *, oldest: bool = True) -> Outcome:
         """Takes a span that the host has read from Kafka."""
-        return self.trees.on_read(span, oldest, self._clock(now))
+        return self.trees.on_read(span, oldest, self._clock.advance(now))
 
     def read_beat(self, tree: str, now: float, *, current: bool = True) -> None:
         """Notes that Kafka answers. The host calls this once a second for each tree that it reads."""
-        self.trees.on_read_beat(tree, current, self._clock(now))
+        self.trees.on_read_beat(tree, current, self._clock.advance(now))
 
     def tick(self, now: float) -> None:
         """Handles timeouts."""
-        now = self._clock(now)
-        self.pastry.tick(now)
+        now = self._clock.tick(now)
+        self.pastry.tick(now, self._clock.patience)
         self._follow_routes(now)
-        self.trees.tick(now)
+        self.trees.tick(now, self._clock.patience)
 
     def status(self) -> dict[str, Any]:
         """Returns this relay's peers and its place in each tree, as JSON data."""
@@ -153,16 +153,10 @@ class OverlayNode:
                 "parent": tree.parent and tree.parent.peer.address,
                 "children": sorted(child.address for child in tree.children),
                 "reads_kafka": tree.reading,
-                "behind_s": None if ring is None else round(self.trees.meter.lag(ring.high, self._running_s), 2),
+                "behind_s": None if ring is None else round(self.trees.meter.lag(ring.high, self._clock.running_s), 2),
             }
         mesh = {"id": self.me.hex_id, "address": self.me.address, "joined": self.pastry.joined, "peers": peers}
         return {"mesh": mesh, "trees": trees}
-
-    def _clock(self, now: float) -> float:
-        """Returns for how long the node has been running, not counting pauses."""
-        self._running_s += min(now - self._called_at, 2 * self.tuning.tick_s)
-        self._called_at = now
-        return self._running_s
 
     def _follow_routes(self, now: float) -> None:
         if self._routed_version != self.pastry.version:

@@ -141,6 +141,25 @@ def test_a_suspended_relay_does_not_remove_its_peers():
     world.check()
 
 
+def test_an_overload_of_all_relays_changes_no_tree():
+    world = mesh(8)
+    for relay in world.live():
+        relay.tick_delay = 1.0
+    world.clock.run(3)
+    world.count.clear()
+    for relay in world.live():
+        relay.send_delay = 4.0
+    world.clock.run(30)
+    assert [name for name in world.count if name.startswith(("relay lost", "parent", "reading"))] == []
+    for relay in world.live():
+        relay.send_delay = relay.tick_delay = 0.0
+    world.clock.run(20)
+    victim = closest(world.live(), "orders")
+    dismiss_clients(world, victim)
+    victim.kill(vanish=True)
+    assert seconds_until_current(world) < 4
+
+
 def test_a_new_root_takes_over_without_a_pause():
     world = mesh(6)
     old = closest(world.live(), "orders")

@@ -29,6 +29,7 @@ class Relay:
         self.backlog = None
         """While the relay is stalled, the calls that it has yet to handle."""
         self.send_delay, self.kafka_delay, self.kafka_up = 0.0, 0.0, True
+        self.tick_delay = 0.0
         self.links, self.cursors, self.sessions, self.events = {}, {}, [], []
         self.rings = RingStore(world.ring_bytes)
         self.node = OverlayNode(
@@ -52,7 +53,7 @@ class Relay:
             self.world.count["replaced relays that stopped"] += 1
             self.kill()
             return
-        self.later(self.node.tuning.tick_s, self._tick)
+        self.later(self.node.tuning.tick_s + self.tick_delay, self._tick)
         self.node.tick(now)
         if self.cursors:
             self.poll_kafka()

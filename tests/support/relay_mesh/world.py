@@ -119,6 +119,10 @@ class Faults:
     def slow_links(self, relay, seconds):
         self._set(relay, "send_delay", self._rng.uniform(0.5, 2.5), 0.0, seconds)
 
+    def overload(self, relay, seconds):
+        self._set(relay, "tick_delay", 1.0, 0.0, seconds)
+        self._set(relay, "send_delay", 1.0, 0.0, seconds)
+
     def slow_kafka(self, relay, seconds):
         self._set(self._a_root(relay), "kafka_delay", 6.0, 0.0, seconds)
 
