@@ -13,17 +13,17 @@ from totalorder.kafka.factory import CLIENTS, Client, transport_of
 
 @pytest.fixture(scope="session")
 def spark() -> SparkSession:
-    """The one session of the run; leave it running."""
+    """The run's shared session. Tests must leave it running."""
     return shared_session()
 
 
 @pytest.fixture(params=CLIENTS)
 def client(request: pytest.FixtureRequest) -> Client:
-    """What a subscriber reads and writes by: each test runs with both."""
+    """The subscriber's Kafka client. Each test runs with both clients."""
     return request.param  # type: ignore[no-any-return]
 
 
 @pytest.fixture
 def make_transport(client: Client) -> Callable[..., KafkaTransport]:
-    """The same, by itself."""
+    """A factory for a bare transport with that client."""
     return cast("Callable[..., KafkaTransport]", transport_of(client))

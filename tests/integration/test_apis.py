@@ -1,5 +1,6 @@
-"""All ways to take events, by both clients, on a real broker: each gives the one order, through a restart, a takeover
-and a change of topics.
+"""Tests every subscriber API with both clients on a real broker.
+
+Each API must deliver the same order across a restart, a takeover and a change of topics.
 """
 
 import asyncio
@@ -49,7 +50,7 @@ def producer(broker: LocalBroker) -> Iterator[KafkaProducer]:
         yield made
 
 
-# --- one life: takes so many events, and acknowledges them ------------------------------------------------------------
+# --- one process takes and acknowledges a number of events ------------------------------------------------------------
 
 
 def iterator(subscriber: Subscriber[Event], count: int) -> list[Event]:
@@ -105,7 +106,7 @@ async def async_for(subscriber: AsyncSubscriber[Event], count: int) -> list[Even
 
 
 async def async_poll_batch(subscriber: AsyncSubscriber[Event], count: int) -> list[Event]:
-    """Each second call is cancelled, wherever it is."""
+    """Take events while cancelling every second call at an arbitrary point."""
     events: list[Event] = []
     while len(events) < count:
         call = asyncio.ensure_future(subscriber.poll_batch(count - len(events), BOUND_S))
@@ -154,7 +155,7 @@ def life(take: Any, settings: dict[str, Any], count: int, begun: Callable[[], No
 def test_every_face_goes_on_with_the_one_order_where_another_one_was(
     broker: LocalBroker, producer: KafkaProducer, domain: str, client: Client
 ) -> None:
-    """One subscriber id, whose processes take events each in its own way."""
+    """Each process of one subscriber id uses a different API."""
     settings: dict[str, Any] = {
         "id": f"faces-{client}",
         "domain": domain,
@@ -177,12 +178,14 @@ def test_every_face_goes_on_with_the_one_order_where_another_one_was(
     assert {event.value for event in events} == {f"{client} {number}".encode() for number in range(len(events))}
 
 
-# --- two lives that overlap -------------------------------------------------------------------------------------------
+# --- two overlapping processes ----------------------------------------------------------------------------------------
 
 
 def taken_over(take: Any, a: str, b: str, settings: Callable[[], dict[str, Any]], send: Callable[..., object]) -> None:
-    """A process of `a` has events that it has not acknowledged, when a second one begins, and changes to `b`. Both take
-    events in this way, and whichever that is, the same comes of it. `send(topic, value=…)` publishes to partition 0.
+    """Take over from a process of topic `a` that has unacknowledged events, then change to topic `b`.
+
+    Both processes use `take`, and the result must be the same for every API. `send(topic, value=…)` publishes to
+    partition 0.
     """
     with asyncio.Runner() as runner, ExitStack() as stack:
 
@@ -257,7 +260,7 @@ def test_every_face_is_fenced_has_again_what_was_not_acknowledged_and_changes_to
 
 
 def of_page(page: str, word: str, domain: str, servers: str) -> subprocess.Popen[str]:
-    """Runs the example that has this word, on the topics and in the domain of these tests."""
+    """Run the page's example that contains `word`, on the topics and domain of these tests."""
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(encoding="utf-8"), re.DOTALL)
     (code,) = (block for block in blocks if word in block)
     code = code.replace('"orders"', '"faces-a"').replace('"payments"', '"faces-b"')
@@ -275,7 +278,7 @@ def of_page(page: str, word: str, domain: str, servers: str) -> subprocess.Popen
 
 
 def said_until(process: subprocess.Popen[str], number: signal.Signals, lines: int) -> list[str]:
-    """What it prints; ended by a signal."""
+    """Read some lines of output, stop the process with a signal, and return what it printed."""
     assert process.stdout is not None
     with process.stdout as stdout:
         try:
@@ -304,7 +307,7 @@ def test_the_readme_s_asyncio_example(broker: LocalBroker, producer: KafkaProduc
     producer.flush(10)
     (said,) = said_until(process, signal.SIGINT, 1)
     assert re.fullmatch(r"\d+ faces-b b'seen'\n", said)
-    assert process.returncode != 0  # KeyboardInterrupt, as of any program
+    assert process.returncode != 0  # KeyboardInterrupt, as in any program
 
 
 @pytest.mark.broker
@@ -338,7 +341,7 @@ def test_a_parked_event_comes_back(
     unique_name: Callable[[str], str],
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """With all that it had, as a new event; what it was is acknowledged."""
+    """A parked event is replayed as a new event with all its contents, and the original is acknowledged."""
     parking, servers = unique_name("parked"), broker.bootstrap_servers
 
     def parked(*words: str) -> str:
@@ -361,7 +364,7 @@ def test_a_parked_event_comes_back(
     headers: list[Any] = [("trace", b"7"), ("none", None), ("trace", b"\xff")]
     settings: dict[str, Any] = {"id": f"parking-{client}", "domain": domain, "bootstrap_servers": servers}
     with Subscriber(["faces-a"], client=client, **settings) as subscriber:
-        other = Producer({"bootstrap.servers": servers})  # kafka-python writes no header that is null
+        other = Producer({"bootstrap.servers": servers})  # kafka-python cannot write a null header
         other.produce("faces-a", None, b"k", 1, headers=headers)
         assert other.flush(30) == 0
         producer.send("faces-a", value=b"last", partition=0)

@@ -1,4 +1,4 @@
-"""Each audit finds the fault of its kind that is planted for it, and nothing in honest tables."""
+"""Each audit finds the faults planted for it, and finds nothing in correct tables."""
 
 import io
 import json
@@ -36,7 +36,7 @@ AUDITS = {audit.name: audit for audit in audits() if not audit.view}
 
 @pytest.fixture(scope="module")
 def spark(spark: SparkSession) -> SparkSession:
-    """The run's Spark with views and settings of its own."""
+    """The shared Spark, with separate views and settings."""
     own = spark.newSession()
     for key, value in (SQL_CONF | FEW_ROWS).items():
         own.conf.set(key, value)
@@ -72,10 +72,10 @@ def test_nothing_is_found_in_honest_tables(spark: SparkSession) -> None:
 
 
 def test_nothing_is_found_where_order_is_promised_for_pairs_only(spark: SparkSession) -> None:
-    """With m = 2 subscribers leave the order of g where nobody shares the topics."""
+    """With m = 2, subscribers may deviate from the order of g for topics that no one else shares."""
     world = honest_world(history(12), m=2, seed=2)
     steps = [(a, b) for name in "rstuv" for a, b in pairwise(received_by(world, name)) if a["g"] > b["g"]]
-    assert steps, "every subscriber follows g: the world shows nothing"
+    assert steps, "every subscriber follows g: the test would prove nothing"
     results = ask(spark, world, "pairwise-order", "common-order", "gaps", "entries", "missing-entries", "subscribed")
     assert {r.audit.name: r.rows for r in results if r.verdict == "violated"} == {}
     assert [r.audit.name for r in results if r.verdict == "information"] == ["common-order"]
@@ -107,7 +107,7 @@ def test_a_lineage_that_began_late_is_judged_from_there_on(spark: SparkSession, 
 
 
 def test_what_is_not_known_in_full_yet_is_not_judged(spark: SparkSession, world: World) -> None:
-    """Stamps partition 1 and the answers are behind the rest."""
+    """Stamps partition 1 and the responses lag the other tables."""
     world.tables["events"] = [r for r in world["events"] if r["stamps_partition"] != 1 or r["batch"] <= 6]
     world.tables["batches"] = [r for r in world["batches"] if r["stamps_partition"] != 1 or r["batch"] <= 6]
     world.tables["subscriptions"] = world["subscriptions"][:-4]
@@ -152,7 +152,7 @@ def test_a_circle_of_three_that_no_pair_shows_is_found(spark: SparkSession) -> N
 
 
 def test_a_forged_g_neither_hides_a_disagreement_nor_makes_one(spark: SparkSession) -> None:
-    """All receipts tell a g that follows what t received: then r and s descend, who are right."""
+    """All receipts carry a g that matches t's order, so g decreases for r and s, whose order is correct."""
     items = [change("r", "abc"), change("s", "abc"), change("t", "abc"), *events("abcabcabc")]
     world = honest_world(items)
     order = received_by(world, "t")
@@ -195,7 +195,7 @@ def test_pairs_that_disagree_are_those_of_the_dumb_twin(spark: SparkSession) -> 
 
 
 def test_slices_of_a_topic_and_of_its_successor_in_one_batch_are_told_apart(spark: SparkSession) -> None:
-    """Both begin at offset 0, the old one in the first slice and the new one in the last."""
+    """Both topics start at offset 0, the old one in the first slice and the new one in the last."""
     world = honest_world([change("r", "ab"), *events("abab"), ANEW, *events("abab")], batch_size=10)
     parts = {(part[2], part[4]): part[0] for part in world.find("cuts", cut=1)["taken"] if part[1] == "all"}
     assert (parts[OLD, 0], parts[NEW, 0]) == (0, 2)
@@ -204,7 +204,7 @@ def test_slices_of_a_topic_and_of_its_successor_in_one_batch_are_told_apart(spar
 
 
 def test_what_is_lost_begins_where_stamps_end_as_soon_as_they_are_known(spark: SparkSession, world: World) -> None:
-    """Answers are ahead of stamps: the old topic's last batches are not in the tables yet."""
+    """Responses are ahead of stamps: the old topic's last batches are not in the tables yet."""
     (retired,) = (row for row in world["subscriptions"] if row["kind"] == "retired")
     ends = [row["batch"] for row in world["batches"] if row["g"] >= retired["g"]]
     for table in ("events", "batches"):
@@ -269,7 +269,7 @@ def test_a_fault_about_a_loss_is_found(spark: SparkSession, name: str, plant: Pl
 
 
 def test_what_goes_with_its_stamps_is_listed_and_excuses_nothing_else(spark: SparkSession) -> None:
-    """r and s have lost the same stamps, and go on at different places; s has left out an event besides."""
+    """r and s lose the same stamps and resume at different positions. s also omits an event."""
     world = honest_world([change("r", "ab"), change("s", "ab"), *events("abababab")])
     stamps = f"{world['deliveries'][0]['domain']}.stamps"
     notice = {"topic": stamps, "kafka_topic": stamps, "topic_id": "id", "partition": 0, "offset": 1, "n": 0}
@@ -286,11 +286,11 @@ def test_what_goes_with_its_stamps_is_listed_and_excuses_nothing_else(spark: Spa
     assert [result.verdict for result in others] == ["holds", "holds"]
 
 
-# --- what informs -----------------------------------------------------------------------------------------------------
+# --- informational audits ---------------------------------------------------------------------------------------------
 
 
 def test_deliveries_beyond_all_stamps_are_shown(spark: SparkSession, world: World) -> None:
-    """A receipt of an event that never was, with a position that nobody gave."""
+    """A receipt refers to a nonexistent event at a position that was never assigned."""
     last = max(world["deliveries"], key=lambda row: (row["subscriber"], row["delivery_index"]))
     forged = {"kafka_topic": "nowhere", "offset": 7, "g": 10**6, "n": 1, "delivery_index": last["delivery_index"] + 1}
     world["deliveries"].append(last | forged)
@@ -306,7 +306,7 @@ def test_what_was_lost_with_a_topic_is_shown(spark: SparkSession, world: World) 
     assert (row["kafka_topic"], row["topic_id"], row["partition"]) == ("all", OLD, partition)
     assert (row["first_lost"], row["last_lost"], row["offsets"], row["lost_g"]) == (begin, end - 1, 2, answer["g"])
     assert (row["how"], row["subscriber"]) == ("with its topic", None)
-    # Asked again, by a process that had seen more.
+    # The request is repeated by a process that had seen more.
     world["subscriptions"].append(answer | {"g": 10**6, "lost": [(partition, begin, end + 3), (2, 7, 8)]})
     assert [(row["partition"], row["offsets"], row["lost_g"]) for row in rows(*ask(spark, world, "losses"))] == [
         (partition, 5, answer["g"]), (2, 1, 10**6)
@@ -314,7 +314,7 @@ def test_what_was_lost_with_a_topic_is_shown(spark: SparkSession, world: World) 
 
 
 def test_each_delivery_has_one_latency(spark: SparkSession, world: World) -> None:
-    """Also where an event of another topic of the name lies at the same place."""
+    """This also holds if a recreated topic has an event at the same offset."""
     firsts = [row for row in world["deliveries"] if row["tag"] is None]
     (result,) = ask(spark, world, "latency")
     assert {row["deliveries"] for row in rows(result) if row["topic"] is row["subscriber"] is None} == {len(firsts)}
@@ -322,7 +322,7 @@ def test_each_delivery_has_one_latency(spark: SparkSession, world: World) -> Non
 
 
 def test_given_up_tails_and_histories_are_shown(spark: SparkSession) -> None:
-    """Another process begins anew, two events behind what the first received."""
+    """A second process starts afresh, two events after the last one that the first received."""
     items = [change("r", "ab"), change("s", "ab"), *events("abab"), change("r", "ab"), *events("ab")]
     world = honest_world(items)
     world.tables["deliveries"] = [
@@ -360,11 +360,11 @@ def test_what_informs_fits_on_80_columns(spark: SparkSession, world: World) -> N
         console = Console(width=80, file=io.StringIO())
         show_rows(console, result.columns, result.rows)
         text = cast("io.StringIO", console.file).getvalue()
-        assert text.split()[: len(result.columns)] == list(result.columns), "a table, and no line for each value"
+        assert text.split()[: len(result.columns)] == list(result.columns), "expected a table, not one line per value"
         assert len(text.splitlines()) == 1 + len(result.rows)
 
 
-# --- what is not judged -----------------------------------------------------------------------------------------------
+# --- what the audits cannot check -------------------------------------------------------------------------------------
 
 
 def test_who_was_granted_and_has_no_receipts_is_named(spark: SparkSession, world: World) -> None:
@@ -375,7 +375,7 @@ def test_who_was_granted_and_has_no_receipts_is_named(spark: SparkSession, world
 
 
 def test_a_process_that_tells_nothing_is_named_though_others_of_its_id_tell(spark: SparkSession, world: World) -> None:
-    """Else one receipt of anybody's in an id's name would hide that all the others are missing."""
+    """Otherwise a single receipt in an id's name would hide that all others are missing."""
     told: dict[str, set[str]] = {}
     for row in world["deliveries"]:
         told.setdefault(row["subscriber"], set()).add(row["nonce"])
@@ -400,7 +400,7 @@ def test_a_receipt_from_far_beyond_all_stamps_is_found_an_hour_later(spark: Spar
     (found,) = ask(spark, world, "published")
     assert found.verdict == "violated"
     assert [row["g"] for row in rows(found)] == [10**15]
-    # A stamps partition that is known less far: its stamps may be on their way still.
+    # One stamps partition lags, so its stamps may still arrive.
     world.tables["batches"] = [row for row in world["batches"] if row["batch"] == 1 or row["stamps_partition"] > 0]
     world.tables["batches"][0]["stamped_time"] = beyond["receipt_time"]
     assert world["batches"][0]["stamps_partition"] == 0
@@ -420,7 +420,7 @@ def test_what_has_nothing_to_judge_does_not_hold(spark: SparkSession, world: Wor
 
 @pytest.fixture(scope="module")
 def written(spark: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Honest tables in Delta."""
+    """Correct tables in Delta format."""
     root = tmp_path_factory.mktemp("lineage") / "tables"
     honest_world(history(1, length=60)).register(spark)
     for name in TABLES:
@@ -581,7 +581,7 @@ def test_a_relative_root_with_a_colon_is_no_uri(
 
 
 def test_times_of_96_bits_are_read_as_they_are(spark: SparkSession, written: Path, tmp_path: Path) -> None:
-    """As an older version wrote them."""
+    """An older version wrote timestamps in this form."""
     far = spark.read.format("delta").load(str(written / "batches"))
     far = far.withColumn("stamped_time", F.timestamp_micros(F.lit(1_796_058_000_000_000_000)))
     spark.conf.set("spark.sql.parquet.outputTimestampType", "INT96")

@@ -1,4 +1,4 @@
-"""Spark says of simulated worlds what DuckDB says, which judges every tenth of them (sim_audits.py)."""
+"""Spark and DuckDB give the same audit results on simulation runs. sim/audits.py relies on DuckDB for every tenth."""
 
 import random
 from collections import Counter
@@ -22,14 +22,14 @@ EXCHANGED = {
     "batches": ("digest",),
     "deliveries": ("delivery_index", "offset", "topic"),
 }
-"""Columns in which some rows get each other's values."""
+"""The columns whose values are swapped between some rows."""
 HARDEST = ("common-order", "entries", "gaps", "latency", "missing-entries", "pairwise-order")
-"""To translate: they need a rule of our own, or compare structs, or use `owed`. `make test` has time for no more."""
+"""The audits that need a custom translation rule, compare structs, or use `owed`. The others are too slow to add."""
 
 
 @pytest.fixture(scope="module")
 def spark(spark: SparkSession) -> SparkSession:
-    """The run's Spark with views and settings of its own."""
+    """The shared Spark, with separate views and settings."""
     own = spark.newSession()
     for key, value in (SQL_CONF | FEW_ROWS).items():
         own.conf.set(key, value)
@@ -45,19 +45,19 @@ def tables_of(seed: int) -> dict[str, pa.Table]:
 
 
 def damaged(name: str, table: pa.Table, rng: random.Random) -> pa.Table:
-    """Some rows less, and some values exchanged."""
+    """Remove some rows and swap some values."""
     rows = [row for row in table.to_pylist() if name == "subscriptions" or rng.random() > 0.05]
     for column in EXCHANGED.get(name, ()):
         for _ in range(len(rows) // 20):
             one, other = rng.sample(rows, 2)
-            # Within one process: two deliveries with one index would be sorted as each engine likes.
+            # Swap within one process, because each engine may sort two deliveries with the same index differently.
             if column != "delivery_index" or one["nonce"] == other["nonce"]:
                 one[column], other[column] = other[column], one[column]
     return pa.Table.from_pylist(rows, schema=table.schema)
 
 
 def agreed(spark: SparkSession, tables: Mapping[str, pa.Table], names: Sequence[str] = ()) -> list[Result]:
-    """What the audits come to, in both."""
+    """Run the audits in both engines, check that they agree, and return the results."""
     for name, rows in tables.items():
         spark.createDataFrame(rows).createOrReplaceTempView(name)
     with DuckAuditor(tables) as auditor:
@@ -73,7 +73,7 @@ def agreed(spark: SparkSession, tables: Mapping[str, pa.Table], names: Sequence[
     ("seed", "names"), [(8, HARDEST), *(pytest.param(seed, (), marks=pytest.mark.long) for seed in (8, 36))]
 )
 def test_both_find_the_same_in_a_damaged_world(spark: SparkSession, seed: int, names: Sequence[str]) -> None:
-    """Damaged, since to agree on no rows says little. World 8 has a retired topic, 36 a loss before stamping."""
+    """Damage the tables, since agreeing on no rows proves little. Seed 8 retires a topic; 36 loses unstamped events."""
     rng = random.Random(seed)
     results = agreed(spark, {name: damaged(name, table, rng) for name, table in tables_of(seed).items()}, names)
     assert sum(result.verdict == "violated" for result in results) >= 3

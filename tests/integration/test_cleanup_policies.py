@@ -1,4 +1,4 @@
-"""How Kafka cleans a topic, as the subscriber's clients see it, also where ACLs hide it."""
+"""How the subscriber's clients read a topic's cleanup policy, including when ACLs hide it."""
 
 from collections.abc import Callable, Iterator
 

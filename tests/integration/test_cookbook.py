@@ -1,4 +1,4 @@
-"""The scripts of docs/cookbook, as processes on a real broker; one is killed now and then."""
+"""Runs the scripts of docs/cookbook as processes on a real broker, and kills some of them."""
 
 import json
 import random
@@ -33,7 +33,7 @@ NewTopic = Callable[..., str]
 
 @pytest.fixture(scope="module")
 def own() -> Iterator[LocalBroker]:
-    """A broker of its own, as the scripts' topics and domains have names of their own."""
+    """A separate broker, because the scripts use fixed topic and domain names."""
     with LocalBroker() as running:
         with kafka_clients.admin(running.bootstrap_servers) as admin:
             topics = ("payments", "tickets", *SHOP)
@@ -44,7 +44,7 @@ def own() -> Iterator[LocalBroker]:
 
 @pytest.fixture(scope="module")
 def shop_servers(own: LocalBroker) -> Iterator[str]:
-    """Where the domain shop has its sequencer."""
+    """The bootstrap servers of the domain `shop`, with its sequencer running."""
     with ThreadSequencer(own.bootstrap_servers, "shop", list(SHOP)):
         yield own.bootstrap_servers
 
@@ -64,7 +64,7 @@ def running(script: str, *given: object, stdout: int | None = None) -> Iterator[
 
 
 def asked(path: Path, question: str) -> list[Any]:
-    """What a database that others write to says; nothing before there is a table. It is not made by asking."""
+    """Query a database that other processes write, without creating it. Return no rows if the table is missing."""
     where = f"{path.as_uri()}?mode=ro"
     with suppress(sqlite3.OperationalError), closing(sqlite3.connect(where, uri=True)) as database:
         return database.execute(question).fetchall()
@@ -96,10 +96,10 @@ def test_balances_are_right_though_the_process_is_killed(own: LocalBroker, tmp_p
                     sums[account] += amount
                     send(producer, "payments", account, account=account, amount=amount)
                 producer.flush(30)
-                wait_until(lambda before=before: seen() != before, "it handles some")  # type: ignore[misc]
+                wait_until(lambda before=before: seen() != before, "some events are handled")  # type: ignore[misc]
                 process.kill()
         with running("effects_once.py", path, servers):
-            wait_until(lambda: sum(seen().values()) >= sum(sums.values()), "all is handled")
+            wait_until(lambda: sum(seen().values()) >= sum(sums.values()), "all events are handled")
     assert seen() == sums
 
 
@@ -174,13 +174,13 @@ def test_a_new_version_takes_over_and_the_old_one_ends(own: LocalBroker, tmp_pat
         for number in range(60):
             producer.send("tickets", value=b"%d" % number, partition=0)
         producer.flush(30)
-        wait_until(lambda: done() != [], "the old version handles some")
+        wait_until(lambda: done() != [], "the old version handles some events")
         with running("new_version.py", "v2", path, servers):
             wait_until(lambda: old.poll() is not None, "the old version ends", bound_s=60)
             assert old.returncode == 0
             producer.send("tickets", value=b"60", partition=0)
             producer.flush(30)
-            wait_until(lambda: len(done()) > 60, "all is handled", bound_s=60)
+            wait_until(lambda: len(done()) > 60, "all events are handled", bound_s=60)
     assert [value for value, _ in done()] == [str(number) for number in range(61)]
     assert [version for version, _ in groupby(done(), lambda row: row[1])] == ["v1", "v2"]
 
@@ -204,7 +204,7 @@ def test_an_asyncio_service_answers_what_it_has_followed(shop_servers: str) -> N
             assert answered("pear") == "None\n"
             send(producer, "prices", "apple", number=4)
             producer.flush(30)
-            wait_until(lambda: answered("apple") == "4\n", "it goes on")
+            wait_until(lambda: answered("apple") == "4\n", "the service continues")
 
 
 def test_invoices_of_two_schemas_are_read_by_one(shop_servers: str) -> None:

@@ -1,4 +1,4 @@
-"""The demo as a person starts it: its verdict, and that it leaves nothing behind, whichever way it ends."""
+"""Runs the demo as a user does, and checks its verdict and that it cleans up however it ends."""
 
 import json
 import os
@@ -18,7 +18,7 @@ _HERE = "here"
 
 
 def _start(temporary: Path) -> subprocess.Popen[bytes]:
-    """The demo with a temporary folder of its own, by which its processes and files are known, started in another."""
+    """Start the demo with its own temporary directory, which identifies its processes and files, from another one."""
     (temporary / _HERE).mkdir()
     return subprocess.Popen(
         _COMMAND,
@@ -45,7 +45,7 @@ def _processes(temporary: Path) -> list[str]:
 
 
 def _left_behind(temporary: Path) -> list[str]:
-    # Java keeps a file for each of its processes, which it removes when it starts the next time.
+    # The JVM keeps a file for each process and removes it at its next start.
     folders = (*temporary.iterdir(), *(temporary / _HERE).iterdir())
     files = [path.name for path in folders if path.name != _HERE and not path.name.startswith("hsperfdata")]
     return _processes(temporary) + files
@@ -66,7 +66,7 @@ def test_a_quick_run_keeps_every_promise_and_plain_consumers_do_not(tmp_path: Pa
     assert found["stamps_bytes_per_event"] > 0
     proof = found["proof"]
     assert proof["events"] == 2_000
-    # Of what a killed board wrote down last, and got again, there may be no receipt.
+    # Events that a killed board recorded last and then received again may have no receipt.
     assert ours["deliveries"] - ours["again"] <= proof["deliveries"] <= ours["deliveries"]
     assert {audit["verdict"] for audit in proof["audits"]} == {"holds", "information"}
     assert len(proof["audits"]) > 10
@@ -78,7 +78,7 @@ def test_a_quick_run_keeps_every_promise_and_plain_consumers_do_not(tmp_path: Pa
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -signal.SIGKILL)])
 def test_nothing_is_left_of_a_run_that_is_broken_off(tmp_path: Path, number: signal.Signals, code: int) -> None:
     with _start(tmp_path) as demo:
-        # Spark's Java lives: it is the process that is hardest to get rid of.
+        # Wait for Spark's JVM, which is the hardest process to clean up.
         wait_until(
             lambda: any("pyspark-shell" in command for command in _processes(tmp_path)),
             "Spark to start",

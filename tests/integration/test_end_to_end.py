@@ -1,4 +1,4 @@
-"""The whole way on real Kafka and Spark: overlapping subscribers, one that changes its set, a driver that is killed."""
+"""End to end on real Kafka and Spark, with overlapping subscribers, a change of topics, and a killed driver."""
 
 import threading
 from collections.abc import Callable
@@ -78,7 +78,7 @@ class Reader:
 
 
 class Publisher:
-    """Keeps book of every record that the broker acknowledged."""
+    """Tracks every record that the broker acknowledged."""
 
     def __init__(self, producer: KafkaProducer) -> None:
         self.acknowledged: list[Place] = []
@@ -108,7 +108,7 @@ def assert_agree(readers: list[Reader]) -> None:
 
 
 def receipts_by_id(domain: str, servers: str) -> dict[str, list[Told]]:
-    """What each subscriber says that it was handed, by delivery index: topic, Kafka topic, id, place, n, g."""
+    """Return each subscriber's receipts by delivery index: topic, Kafka topic, id, place, n, g."""
     topic = f"{domain}.receipts"
     found: dict[tuple[str, int], Told] = {}
     with kafka_clients.consumer(servers) as consumer:
@@ -176,7 +176,7 @@ def test_subscribers_agree_through_a_change_and_a_killed_driver(
         for id_, reader in zip("rst", readers, strict=True)
     }
     assert_agree(readers)
-    # The job is down: whoever reads now gets the same, with the same positions.
+    # With the job down, a Reader still gets the same events and positions.
     with to.Reader([a, b, c], domain=domain, bootstrap_servers=servers, until="now") as late:
         everything = list(late)
     for reader in readers:

@@ -1,4 +1,4 @@
-"""Disks that are full: under the checkpoint, and under the broker."""
+"""Full disks under the checkpoint and under the broker."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -25,7 +25,7 @@ BOUND_S = 150.0
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    """A small one, with nothing in it."""
+    """A small, empty disk."""
     with ExitStack() as stack:
         try:
             mounted = stack.enter_context(small_disk(tmp_path / "disk", megabytes=256))
@@ -47,7 +47,7 @@ def until(job: Sequencer, events: int) -> None:
 
 
 def until_on_full_disk(full: Full, what: str, condition: Callable[[], bool]) -> None:
-    """Waits while the disk stays full, whatever others take away."""
+    """Wait for a condition, refilling the disk whenever space is freed."""
 
     def met() -> bool:
         full.fill()
@@ -57,7 +57,7 @@ def until_on_full_disk(full: Full, what: str, condition: Callable[[], bool]) -> 
 
 
 def check(settings: Settings, events: int) -> None:
-    """All that was published is stamped, as the engine alone would have done it."""
+    """Check that all published events are stamped exactly as the pure engine stamps them."""
     text = (Path(settings.checkpoint_dir) / RECORD).read_text(encoding="utf-8")
     log = read_log(settings)
     assert len(log.events()) == events

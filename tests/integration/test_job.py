@@ -94,7 +94,7 @@ def test_stamps_and_grants_are_the_engines(
         until_processed(sequencer, events=90, controls=6)
     log = read_log(settings)
     answers = {answer.offset: answer for answer in log.answers}
-    assert record_of(settings).claim == 0  # the claim gets no answer, and no place in the order
+    assert record_of(settings).claim == 0  # the claim gets no response and no position
     assert [type(answers.get(offset)) for offset in range(7)] == [type(None), Grant, *[Rejection] * 4, Grant]
     assert len(log.events()) == 90
     assert sorted(g for _, _, g in log.events().values()) == sorted(
@@ -153,7 +153,7 @@ def test_a_restart_of_the_broker_is_borne(spark: SparkSession, domain: str, tmp_
         settings = settings_for(domain, own.bootstrap_servers, tmp_path / "checkpoint", **more)
         with capture_logs() as logs, Sequencer(settings, spark=spark) as sequencer:
             own.kill()
-            wait_until(lambda: sequencer.broker_is_away, "the broker missed", bound_s=BOUND_S)
+            wait_until(lambda: sequencer.broker_is_away, "the outage is noticed", bound_s=BOUND_S)
             own.start()
             with kafka_clients.admin(own.bootstrap_servers) as admin:
                 admin.create_topics({"b": {"num_partitions": 1}})
@@ -161,7 +161,7 @@ def test_a_restart_of_the_broker_is_borne(spark: SparkSession, domain: str, tmp_
                 for topic in ("a", "b"):
                     producer.send(topic, value=b"after").get(60)
             until_processed(sequencer, events=2)
-            wait_until(lambda: "the broker answers again" in [line["event"] for line in logs], "its end is told")
+            wait_until(lambda: "the broker answers again" in [line["event"] for line in logs], "the recovery is logged")
         said = [line["event"] for line in logs]
         assert said.index("the broker does not answer") < said.index("the broker answers again")
 
@@ -212,7 +212,7 @@ def test_begins_at_the_latest_offset_while_a_transaction_is_open(
     transactional.begin_transaction()
     transactional.produce(topic, value=b"undecided", partition=0)
     transactional.flush(30)
-    producer.send(topic, value=b"behind it").get(10)  # readable no earlier than that one is
+    producer.send(topic, value=b"behind it").get(10)  # not readable before the earlier event is
     with Sequencer(settings, spark=spark) as sequencer:
         producer.send(settings.own_topics.control, key=b"s", value=subscribe("s", [topic]), partition=0)
         until_processed(sequencer, events=0, controls=1)
@@ -225,7 +225,7 @@ def test_begins_at_the_latest_offset_while_a_transaction_is_open(
 
 
 def told(logs: Sequence[Mapping[str, Any]], what: str) -> list[str]:
-    """The topics of the lines that say so."""
+    """Return the topics of the log lines with this event."""
     return [line["topic"] for line in logs if line["event"] == what]
 
 
@@ -249,7 +249,7 @@ def test_topics_and_partitions_come(
             producer.send(second, value=b"2", partition=partition).get(30)
         until_processed(sequencer, events=3)
         kafka_admin.create_partitions({first: 2})
-        with kafka_clients.producer(broker.bootstrap_servers) as fresh:  # the other does not know the partition yet
+        with kafka_clients.producer(broker.bootstrap_servers) as fresh:  # the other producer lacks the new partition
             fresh.send(first, value=b"4", partition=1).get(30)
         until_processed(sequencer, events=4)
         assert record_of(settings).event_topics == {first, second}
@@ -260,16 +260,16 @@ def test_topics_and_partitions_come(
             "the topic that became compacted is named",
             bound_s=BOUND_S,
         )
-    assert told(logs, "topic refused") == [refused], "once, however often topics are looked at"
+    assert told(logs, "topic refused") == [refused], "logged once, not at every discovery"
     with pytest.raises(PreflightFailed, match=f"topic {second} has cleanup.policy=compact,delete"):
         Sequencer(settings, spark=spark).start()
     kafka_admin.alter_configs([ConfigResource("topic", second, {"cleanup.policy": "delete"})])
     with contextlib.closing(TopicAdmin(settings)) as topics:
-        wait_until(lambda: topics.policies([second]) == {second: "delete"}, "it is as before")
+        wait_until(lambda: topics.policies([second]) == {second: "delete"}, "the policy is restored")
     with capture_logs() as logs, Sequencer(settings, spark=spark) as sequencer:
         producer.send(first, value=b"5", partition=0).get(30)
         until_processed(sequencer, events=1)
-    assert told(logs, "topic refused") == [refused], "and it keeps no job from starting"
+    assert told(logs, "topic refused") == [refused], "a refused topic does not block start-up"
     kafka_admin.delete_topics([refused])
     assert_by_engine(settings)
 
@@ -333,7 +333,7 @@ def _cut_newest_change(state: Path) -> None:
 
 
 def stamp_three_batches(settings: Settings, spark: SparkSession, producer: KafkaProducer) -> None:
-    """One event in each, of the one topic."""
+    """Stamp three batches with one event each."""
     (topic,) = settings.topics
     with Sequencer(settings, spark=spark) as sequencer:
         for number in range(3):
@@ -380,7 +380,7 @@ def test_a_checkpoint_that_is_behind_is_refused_at_every_start_and_left_as_it_is
 
 
 def checkpoint_files(checkpoint: Path) -> dict[str, bytes]:
-    """All that lies in it but for the lock, which says who looked last."""
+    """Return all files of the checkpoint except the lock, which names its last holder."""
     found = {str(path.relative_to(checkpoint)): path for path in checkpoint.rglob("*") if path.is_file()}
     return {name: path.read_bytes() for name, path in found.items() if name != LOCK}
 
@@ -395,7 +395,7 @@ def roll_back(checkpoint: Path) -> None:
 
 
 def forget_loaded_state(spark: SparkSession) -> None:
-    """What a new process does: Spark keeps the last state of each store open."""
+    """Unload the state stores as a restart would. Spark otherwise keeps the last state of each store open."""
     jvm = spark.sparkContext._jvm
     assert jvm is not None
     jvm.org.apache.spark.sql.execution.streaming.state.StateStore.stop()

@@ -1,4 +1,4 @@
-"""Retention that is quicker than the job: it stops, or what is lost gets a place in the order that everybody sees."""
+"""Retention overtakes the job, which either stops or records the loss at a position that all subscribers see."""
 
 from collections.abc import Callable
 from itertools import pairwise
@@ -51,11 +51,11 @@ class Log:
             producer.flush(30)
 
     def remove(self, until: int) -> None:
-        """As retention does it."""
+        """Delete records as retention does."""
         self.admin.delete_records({TopicPartition(self.a, 0): until})
 
     def place(self, event: Event | Lost) -> tuple[str, object]:
-        """Whatever was handed out, in few words."""
+        """Summarize a delivered event or loss notice."""
         if isinstance(event, Lost):
             return event.kafka_topic, (event.first_offset, event.last_offset)
         assert event.value == b"%d" % event.offset
@@ -72,7 +72,7 @@ def told(settings: Settings) -> list[Skipped]:
 
 
 def until_stamped(sequencer: Sequencer, log: Log) -> None:
-    """All but what was told as lost."""
+    """Wait until all events are stamped, except those reported as lost."""
 
     def done() -> bool:
         sequencer.wait(0)
@@ -85,7 +85,7 @@ def until_stamped(sequencer: Sequencer, log: Log) -> None:
 
 
 def received(settings: Settings, log: Log, id_: str, *topics: str) -> list[tuple[str, object]]:
-    """All that a subscriber is owed, through the ends of the topics."""
+    """Return everything that a subscriber receives up to the ends of the topics."""
     found: list[tuple[str, object]] = []
     with Subscriber[Event | Lost](
         topics, id=id_, domain=settings.domain, bootstrap_servers=log.servers, on_lost="skip"
@@ -99,7 +99,7 @@ def received(settings: Settings, log: Log, id_: str, *topics: str) -> list[tuple
 
 
 def judge(settings: Settings) -> None:
-    """From stamps and control alone, without any event, the pure engine makes what is on stamps; cuts have no hole."""
+    """Check that the pure engine reproduces the stamps from stamps and control alone, and that cuts have no gap."""
     elsewhere = settings.model_copy(update={"checkpoint_dir": f"{settings.checkpoint_dir}-elsewhere"})
     assert recover(elsewhere, check=True).batch == max(read_log(settings).batches())
     cuts = read_cuts(settings)
@@ -159,7 +159,7 @@ def test_what_is_gone_when_the_job_starts_stops_it_or_stands_in_the_order(
 def test_what_is_removed_while_the_job_runs_stands_in_the_order(
     log: Log, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
-    """Batches are seconds apart: what comes in between is planned at the next one, and is gone when it is read."""
+    """Batches are seconds apart. Events published in between are planned, then deleted before they are read."""
     settings = settings_for(
         domain, log.servers, tmp_path, topics=(log.a, log.b), on_data_loss="record", trigger_ms=2_000
     )
@@ -190,7 +190,9 @@ def test_without_leave_a_loss_while_the_job_runs_ends_it(
             for _ in range(TRIES):
                 log.publish(log.a, 6)
                 log.remove(log.ends[log.a])
-                wait_until(lambda: sequencer.wait(0) or is_stamped(settings, log), "it goes on or ends", bound_s=60)
+                wait_until(
+                    lambda: sequencer.wait(0) or is_stamped(settings, log), "the job resumes or ends", bound_s=60
+                )
 
     with pytest.raises(StateError, match=r"were removed from Kafka before they were stamped.*on_data_loss"):
         lose()
@@ -198,7 +200,7 @@ def test_without_leave_a_loss_while_the_job_runs_ends_it(
 
 
 def is_stamped(settings: Settings, log: Log) -> bool:
-    """Whether the last event is."""
+    """Whether the last event is stamped."""
     return (log.a, 0, log.ends[log.a] - 1) in read_log(settings).events()
 
 
@@ -206,9 +208,9 @@ def is_stamped(settings: Settings, log: Log) -> bool:
 def test_a_batch_that_is_planned_anew_over_a_state_that_was_committed_comes_out_as_if_it_never_was(
     log: Log, kafka_admin: KafkaAdminClient, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
-    """Spark keeps the state of a task that could write nothing: the next attempt, of another content, begins before it.
+    """Spark keeps the state of a task that failed to write. The retry has other input and must use the earlier state.
 
-    Later processes load what the last attempt left.
+    Later processes load the state of the last attempt.
     """
     settings = settings_for(
         domain, log.servers, tmp_path / "first", topics=(log.a, log.b), shards=1, on_data_loss="record"

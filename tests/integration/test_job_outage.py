@@ -1,4 +1,4 @@
-"""A broker that freezes under the job: an outage that is borne, however the broker says so, and then named."""
+"""The broker freezes under the job. The job tolerates the outage in any form, and reports it after the timeout."""
 
 from collections.abc import Callable, Iterable
 from itertools import count
@@ -43,7 +43,7 @@ def test_a_broker_that_freezes_is_borne_and_named(
         assert (begins["event"], begins["gives_up_in_s"]) == ("the broker does not answer", 60)
         assert "did not answer in time" in begins["reason"]
         assert ends["event"] == "the broker answers again"
-        assert ends["away_s"] >= begins["away_s"] >= 1, "counted from the question that had no answer"
+        assert ends["away_s"] >= begins["away_s"] >= 1, "counted from the unanswered request"
         with frozen(broker), pytest.raises(BrokerUnavailable):
             Sequencer(settings, spark=spark).start()
 
@@ -74,10 +74,10 @@ def test_lineage_asks_a_broker_again_that_does_not_answer_at_once(
     with Lineage(load_lineage_settings(None, given), until_caught_up=True, spark=spark) as lineage:
         assert lineage.wait(BOUND_S)
         assert lineage.written.events == 1
-    assert next(asked) == 8, "at the start, behind Spark's, before events are read and behind that"
+    assert next(asked) == 8, "at start-up, after Spark starts, and before and after reading events"
 
 
 def until(sequencer: Sequencer, condition: Callable[[], bool]) -> None:
-    """Waits, and raises what ended the job."""
-    wait_until(lambda: sequencer.wait(0) or condition(), "what the broker's state leads to", bound_s=BOUND_S)
+    """Wait for a condition, and raise the job's error if it fails."""
+    wait_until(lambda: sequencer.wait(0) or condition(), "the job reacts to the broker's state", bound_s=BOUND_S)
     assert not sequencer.wait(0)

@@ -69,7 +69,7 @@ def test_killed_between_sink_and_commit_then_stopped_in_good_order(
         before = read_log(settings)
         with SequencerProcess(**flags) as process:
             process.until("the batch runs again", lambda: len(process.logged("batch")) == 1)
-            again = stamped(process)  # 20, or fewer where a look fell between them
+            again = stamped(process)  # 20, or fewer if an offset sample fell between them
             assert 0 < again <= 20
             publish(producer, topics, 20)
             process.until("events stamped", lambda: stamped(process) == again + 20)
@@ -101,10 +101,10 @@ class SubmittedProcess(SequencerProcess):
         str(Path(__file__).parents[2] / "streaming" / "job.py"),
         "--verbose",
     )
-    spark: ClassVar[Mapping[str, object]] = {}  # that Java has its options before our settings are read
+    spark: ClassVar[Mapping[str, object]] = {}  # this JVM starts before our settings are read
 
     def terminate_java(self) -> int:
-        """Signals Java alone, as who stops a submitted job does; its exit code."""
+        """Signal only the JVM, as when a submitted job is stopped, and return its exit code."""
         self._process.terminate()
         return self.wait()
 
@@ -130,19 +130,19 @@ def test_under_spark_submit_it_is_as_quiet_and_ends_with_its_java(
         assert listening(process.pid) == {"127.0.0.1"}
         children = process.java()
         assert process.terminate_java() == 128 + signal.SIGTERM
-        wait_until(lambda: not any(is_alive(pid) for pid in children), "Python has ended with its Java")
+        wait_until(lambda: not any(is_alive(pid) for pid in children), "Python has exited with its JVM")
     assert not [line for line in process.lines if " INFO " in line]
 
 
 def listening(pid: int) -> set[str]:
-    """The addresses at which a process waits for connections over TCP."""
+    """Return the TCP addresses on which a process listens."""
     sockets = {os.readlink(path) for path in Path(f"/proc/{pid}/fd").iterdir() if path.is_symlink()}
     found = set()
     for family, width in (("tcp", 8), ("tcp6", 32)):
         for line in Path(f"/proc/net/{family}").read_text().splitlines()[1:]:
             local, state, inode = (line.split()[at] for at in (1, 3, 9))
             if state == "0A" and f"socket:[{inode}]" in sockets:
-                # The last four bytes, the lowest first; an IPv6 socket's address holds the IPv4 one.
+                # The last four bytes, least significant first. An IPv6 socket's address contains the IPv4 address.
                 found.add(".".join(str(byte) for byte in bytes.fromhex(local[:width][-8:])[::-1]))
     return found
 
@@ -155,7 +155,7 @@ def test_ctrl_c_before_it_is_ready_is_answered(
     monkeypatch.setenv("PYSPARK_PYTHON", sys.executable)
     flags = {"topics": "a", "checkpoint_dir": tmp_path, "bootstrap_servers": "127.0.0.1:1", "broker_timeout_s": 8}
     with kind(**flags) as process:
-        process.until("a broker is waited for", lambda: process.logged("no broker yet"))
+        process.until("the job waits for a broker", lambda: process.logged("no broker yet"))
         code = process.terminate(signal.SIGINT)
     assert process.logged("stopping")[0]["signal"] == "SIGINT"
     assert code == (0 if kind is SequencerProcess else 128 + signal.SIGINT)

@@ -1,4 +1,4 @@
-"""Event topics that are deleted, made again under their names, or retired, while the job runs and while it does not."""
+"""Event topics that are deleted, recreated or retired, both while the job runs and while it is down."""
 
 import time
 from collections.abc import Callable
@@ -54,12 +54,15 @@ class World:
             (found,) = self.admin.describe_topics([topic])
             return "" if found["error_code"] else str(found["topic_id"])
 
-        # For a moment the broker may not have heard, and tell the one that was deleted.
+        # For a moment the broker may still return the id of the deleted topic.
         wait_until(lambda: topic_id() not in {"", *known}, "the topic is there")
         known.append(topic_id())
 
     def fill(self, topic: str, count: int) -> None:
-        """Each value tells its incarnation. A producer that knew the topic before would not notice."""
+        """Publish values that name their incarnation.
+
+        A producer that knew the old topic would not notice the change.
+        """
         source = Source(topic, self.ids[topic][-1], 0)
         values = self.published.setdefault(source, [])
         producer: Any = Producer({"bootstrap.servers": self.servers, "linger.ms": 0})
@@ -70,7 +73,7 @@ class World:
         values += more
 
     def again(self, topic: str, count: int) -> float:
-        """Deletes, makes and fills it again; how long that took, in ms."""
+        """Delete, recreate and fill a topic. Return how long that took in ms."""
         began = time.monotonic()
         self.admin.delete_topics([topic])
         while True:
@@ -78,12 +81,12 @@ class World:
                 self.make(topic)
                 break
             except TopicAlreadyExistsError:
-                pass  # still
+                pass  # the old topic still exists
         self.fill(topic, count)
         return (time.monotonic() - began) * 1000
 
     def stamped(self, settings: Settings) -> dict[Source, dict[int, int]]:
-        """Of each incarnation, crc by offset; fails where n or g of a topic is not as it must be."""
+        """Return each incarnation's CRCs by offset. Fail if a topic's n or g is wrong."""
         found: dict[Source, dict[int, int]] = {}
         counts: dict[str, list[tuple[int, int]]] = {}
         for _, partitions in sorted(read_log(settings).batches().items()):
@@ -99,7 +102,7 @@ class World:
         return found
 
     def judge(self, settings: Settings, topic: str) -> None:
-        """The last incarnation is stamped whole; of those before it a beginning, and the rest is told as lost."""
+        """Check that the last incarnation is fully stamped, and earlier ones up to a point from which they are lost."""
         stamped = self.stamped(settings)
         told = {(one.topic, one.topic_id): one for one in read_log(settings).answers if isinstance(one, Retired)}
         lengths = [len(self.published.get(Source(topic, topic_id, 0), [])) for topic_id in self.ids[topic]]
@@ -111,7 +114,7 @@ class World:
                 assert len(got) == len(values)
             elif got:
                 lost = told[topic, topic_id].lost.get(0)
-                # A look asks by name: it may have seen how far a later one goes.
+                # An offset sample requests topics by name, so it may have seen the end of a later incarnation.
                 assert lost is None or (lost[0] == len(got) and lost[1] <= max(lengths[number:]))
 
 
@@ -131,7 +134,7 @@ def until_stamped(sequencer: Sequencer, world: World, *sources: Source) -> None:
         found = world.stamped(sequencer.settings)
         return all(len(found.get(source, {})) == len(world.published[source]) for source in sources)
 
-    wait_until(done, "all published is stamped", bound_s=BOUND_S)
+    wait_until(done, "all published events are stamped", bound_s=BOUND_S)
 
 
 def record_of(settings: Settings) -> DomainRecord:
@@ -145,7 +148,7 @@ def test_a_topic_that_is_made_again_is_another_one_of_the_same_name(
     world.make(a)
     world.make(b)
     keys = tmp_path / "control-keys"
-    keys.write_text("k" * 40)  # the job's own request to retire a topic must be signed as anybody's
+    keys.write_text("k" * 40)  # the job must sign its own retire requests too
     settings = settings_for(
         domain, world.servers, tmp_path, topic_pattern=f"{domain}[.]e[.].*", control_key_file=str(keys)
     )
@@ -175,7 +178,7 @@ def test_a_topic_that_is_made_again_is_another_one_of_the_same_name(
 def test_topics_made_again_while_they_are_read_are_never_mixed_up(
     world: World, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
-    """Events are under way at each deletion: some are planned, some are read, some nobody has seen."""
+    """At each deletion some events are planned, some are being read, and some are still unseen."""
     a, b = f"{domain}.e.a", f"{domain}.e.b"
     world.make(a)
     world.make(b)
@@ -196,7 +199,7 @@ def test_topics_made_again_while_they_are_read_are_never_mixed_up(
 def test_topics_made_again_in_a_moment_lose_nothing_that_was_published_to_the_new_ones(
     world: World, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
-    """Sooner than anybody looks at topics; and they grow past the ends of those before, or stay behind them."""
+    """Topics are recreated between two discoveries, and become either longer or shorter than their predecessors."""
     topics = [f"{domain}.e.{number}" for number in range(AT_ONCE)]
     settings = settings_for(domain, world.servers, tmp_path, topic_pattern=f"{domain}[.]e[.].*", topic_poll_s=5.0)
     for topic in topics:
@@ -254,7 +257,7 @@ def test_a_topic_is_retired_by_hand(world: World, spark: SparkSession, domain: s
         until_stamped(sequencer, world, *world.published)
         done = CliRunner().invoke(build_app(), ["topics", "retire", a, "-d", domain, "-b", world.servers])
         assert (done.exit_code, done.output.split(" (id")[0]) == (0, f"Retired {a}"), done.output
-        wait_until(lambda: "retired" in {topic.state for topic in record_of(settings).topics}, "it is noted")
+        wait_until(lambda: "retired" in {topic.state for topic in record_of(settings).topics}, "it is recorded")
         world.fill(a, 5)
         world.fill(b, 2)
         until_stamped(sequencer, world, Source(b, world.ids[b][0], 0))
@@ -269,7 +272,7 @@ def test_a_topic_is_retired_by_hand(world: World, spark: SparkSession, domain: s
 def test_a_batch_that_is_half_written_is_not_answered_again_by_other_keys(
     world: World, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
-    """No stamp shows whether the request counted."""
+    """No stamp shows whether the request was accepted."""
     a, keys, old, new = f"{domain}.a", tmp_path / "keys", "o" * 32, "n" * 32
     world.make(a)
     keys.write_text(old)
@@ -278,7 +281,7 @@ def test_a_batch_that_is_half_written_is_not_answered_again_by_other_keys(
     value, control = encode_request(request, Signer(key=new, domain=domain, signer="s")), settings.own_topics.control
     offset = -1
     with kafka_clients.producer(world.servers) as producer:
-        for _ in range(RACES):  # on a slow machine the job may ask for a snapshot behind the request
+        for _ in range(RACES):  # on a slow machine a snapshot request may follow this request
             with Sequencer(settings, spark=spark):
                 offset = producer.send(control, value=value).get(BOUND_S).offset
                 wait_until(partial(is_answered, settings, offset), "it is refused", bound_s=BOUND_S)
@@ -294,7 +297,7 @@ def test_a_batch_that_is_half_written_is_not_answered_again_by_other_keys(
             Sequencer(other, spark=spark).start()
     keys.write_text(old)
     with Sequencer(settings, spark=spark):
-        wait_until((commits / str(newest)).exists, "it has run again", bound_s=BOUND_S)
+        wait_until((commits / str(newest)).exists, "the batch has run again", bound_s=BOUND_S)
     keys.write_text(f"{new}\n{old}")
     with Sequencer(settings, spark=spark):
         assert {type(answer) for answer in read_log(settings).answers} == {Rejection}

@@ -1,5 +1,7 @@
-"""Spark's Python processes: the job is ready when a worker has answered, one that is slow is waited for, and one that
-was killed, the source's or a stamping one, is made anew.
+"""Tests how the job handles Spark's Python processes.
+
+The job is ready once a worker has responded. It waits for a slow worker, and replaces a killed source process or
+stamping worker.
 """
 
 import contextlib
@@ -28,7 +30,7 @@ AGAIN = "starting the query again"
 SOURCE = "python_streaming_source_runner"
 DAEMON = "totalorder.streaming.daemon"
 BOUND_S = 150.0
-# Spark gives a worker 10 s. The state's worker of the first query is slower, once.
+# Spark gives a worker 10 s to start. The first query's state worker exceeds that once.
 SLOW_ONCE = """#!/bin/sh
 case "$*" in
 *transform_with_state_driver_worker*) if [ -e {once} ]; then rm {once}; exec sleep 12; fi ;;
@@ -53,13 +55,13 @@ def test_ready_is_said_when_a_worker_has_answered_and_a_slow_one_is_borne(
     python.write_text(SLOW_ONCE.format(once=once, python=sys.executable))
     python.chmod(0o755)
     monkeypatch.setattr(spark.sparkContext, "pythonExec", str(python))
-    with capture_logs() as logs, Sequencer(settings, spark=spark):  # nothing is there to do: no batch starts a worker
+    with capture_logs() as logs, Sequencer(settings, spark=spark):  # no input, so no batch starts a worker
         assert not once.exists()
     assert [line["event"] for line in logs if line["event"] in (READY, AGAIN)] == [AGAIN, READY]
 
 
 def children(parents: Collection[int], command: str) -> list[int]:
-    """Ids of the processes that these have started, with this in their command."""
+    """Return the ids of the children of `parents` whose command line contains `command`."""
     found = []
     for folder in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
@@ -74,12 +76,12 @@ def java() -> int:
 
 
 def source_processes() -> list[int]:
-    """Those in which sources of queries live."""
+    """Return the processes that run the queries' sources."""
     return children([java()], SOURCE)
 
 
 def stamping_workers() -> list[int]:
-    """Those that run tasks: they are forked from a daemon."""
+    """Return the processes that run tasks, which are forked from a daemon."""
     return children(children([java()], DAEMON), DAEMON)
 
 
@@ -113,12 +115,12 @@ def test_a_killed_python_process_is_borne_and_the_order_goes_on(
         assert killed
         publish(10)
         for pid in killed:
-            os.kill(pid, signal.SIGKILL)  # in whatever step of a batch it is
+            os.kill(pid, signal.SIGKILL)  # at an arbitrary step of a batch
         until(job, 20)
         assert not set(processes()) & set(killed)
-    assert not [line for line in logs if "MicroBatchExecution" in line.get("line", "")], "it is told in one line"
+    assert not [line for line in logs if "MicroBatchExecution" in line.get("line", "")], "logged as one line"
     again = [line["event"] for line in logs].count(AGAIN)
-    assert again == 1 or (again == 0 and processes is stamping_workers), "an idle worker is replaced without a word"
+    assert again == 1 or (again == 0 and processes is stamping_workers), "an idle worker is replaced silently"
     record = DomainRecord.decode((tmp_path / "c" / RECORD).read_text(encoding="utf-8"), "here")
     log = read_log(settings)
     assert len(log.events()) == 20

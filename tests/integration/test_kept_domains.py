@@ -1,5 +1,6 @@
-"""A domain that a former commit left goes on under this one: job, subscribers, recovery, lineage. Or it is refused by
-the version of what it holds. `make vectors ARGS="--keep NAME"` keeps one more.
+"""Upgrade tests: the job, subscribers, recovery and lineage continue a domain that an earlier version left.
+
+An unsupported domain must be refused with its format version. `make vectors ARGS="--keep NAME"` archives a new domain.
 """
 
 import json
@@ -37,7 +38,7 @@ ARCHIVES = {path.parent.name: path for path in sorted(KEPT.glob(f"*/{ARCHIVE}"))
 
 
 def is_read(folder: Path) -> bool:
-    """Whether all of its formats are still read by this program; some there were none of yet."""
+    """Whether this release still reads all of the domain's formats. Some formats did not exist yet."""
     forms = read(folder)
     return all(
         forms[form]["version"] in {VERSIONS[form], *READ_TOO.get(form, ())} for form in forms.keys() & VERSIONS.keys()
@@ -63,7 +64,7 @@ def test_it_goes_on_or_is_refused_by_a_version(name: str, spark: SparkSession, t
 
 
 def recovers(domain: KeptDomain, servers: str) -> None:
-    """The engine gives, from records and cuts, the stamps that are there."""
+    """Check that the engine reproduces the existing stamps from the records and cuts."""
     anew = domain.settings(servers).model_copy(update={"checkpoint_dir": str(domain.root / "anew")})
     report = recover(anew, check=True, settle_s=0.1)
     assert (report.incarnation, report.g, report.topics, report.subscriptions) == (2, domain.story()["g"], 2, 2)
@@ -100,7 +101,7 @@ def goes_on(domain: KeptDomain, servers: str, spark: SparkSession) -> None:
 
 
 def assert_one_chain(log: DomainLog) -> None:
-    """Batch follows batch, and digest digest, in each partition: across the day of the upgrade too."""
+    """Check that batch numbers and digests form one chain in each partition, across the upgrade."""
     batches = log.batches()
     assert list(batches) == list(range(1, len(batches) + 1))
     for one, other in pairwise(batches.values()):
@@ -116,17 +117,17 @@ def assert_audits_hold(tables: Path, spark: SparkSession) -> None:
     assert sum(result.verdict == "holds" for result in judged) > 12
 
 
-# --- what is refused --------------------------------------------------------------------------------------------------
+# --- unsupported versions ---------------------------------------------------------------------------------------------
 
 
 def newer_record(checkpoint: Path) -> None:
-    """`domain.json` of another version."""
+    """Give `domain.json` a newer version."""
     path = checkpoint / "domain.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"version": 1_000}))
 
 
 def newer_ends(checkpoint: Path) -> None:
-    """Spark's log, of which the third line is ours."""
+    """Give our entry in Spark's offset log, its third line, a newer version."""
     offsets = checkpoint / "query" / "offsets"
     path = offsets / str(max(int(one.name) for one in offsets.iterdir() if one.name.isdecimal()))
     head, metadata, ours, *rest = path.read_text().splitlines()

@@ -1,4 +1,4 @@
-"""Subscribers that begin in the past of a real job's order, while it goes on."""
+"""Subscribers that start in the past while a real job is running."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -37,7 +37,7 @@ def take(subscriber: Subscriber[Event], count: int) -> list[Event]:
 
 
 def said(events: list[Event]) -> list[tuple[Any, ...]]:
-    """All but what entries, tags and numbers of deliveries are for each process."""
+    """Return the events without the per-process fields: entries, tags and delivery numbers."""
     return [(*event[:11], event.position) for event in events]
 
 
@@ -63,7 +63,7 @@ def test_who_begins_late_has_what_one_had_that_was_there(
     ):
         publish(producer, topics, 90)
         events = take(first, 90)
-        moment = datetime.now(UTC)  # all that was published is stamped, and nothing is stamped meanwhile
+        moment = datetime.now(UTC)  # all published events are stamped, and the job is idle
         publish(producer, topics, 60)
         events += take(first, 60)
         starts: dict[Any, int] = {"earliest": 0, moment: 90, events[39].position: 40, events[-1].position: 150}
@@ -74,7 +74,7 @@ def test_who_begins_late_has_what_one_had_that_was_there(
                 events += take(first, 9)
                 owed = [event for event in events[behind:] if event.topic in late_topics]
                 begun = take(late, 3)
-            # The next process of the id goes on with the rest of the past, and comes to the present.
+            # The next process of the id delivers the rest of the past and catches up.
             with Subscriber(late_topics, id=f"late-{at}", client=CLIENTS[at % 2 - 1], **given) as late:
                 begun += take(late, len(owed) - 3)
             assert said(begun) == said(owed), start

@@ -73,7 +73,7 @@ class KafkaWorld:
             tables=str(tables), domain=world.domain, bootstrap_servers=servers, interval_s=0
         )
         self.times_ms: Iterator[int | None] = repeat(None)
-        """Of the events that are sent next."""
+        """The timestamps of the next events to be sent."""
         self._producer = producer
         self._names = DomainTopics(domain=world.domain)
         self._sent: dict[str, int] = {}
@@ -95,13 +95,13 @@ class KafkaWorld:
         return sent
 
     def make_anew(self, topic: str, admin: KafkaAdminClient) -> str:
-        """Deletes a topic in Kafka and creates it again; its new id. The world is told by what it does next."""
+        """Delete and recreate a topic in Kafka, and return its new id. The caller must update the `DomainWorld`."""
         name = self.world.topics[topic]
         admin.delete_topics([name])
-        wait_until(lambda: not id_of(admin, name), f"{name} is gone")
+        wait_until(lambda: not id_of(admin, name), f"{name} is deleted")
         self._sent.pop(name, None)
         admin.create_topics({name: {"num_partitions": 1}})
-        wait_until(lambda: bool(id_of(admin, name)), f"{name} is there again")
+        wait_until(lambda: bool(id_of(admin, name)), f"{name} is recreated")
         return id_of(admin, name)
 
     def run(self, spark: SparkSession, **changed: Any) -> Lineage:
@@ -117,7 +117,7 @@ class KafkaWorld:
 
 
 def id_of(admin: KafkaAdminClient, name: str) -> str:
-    """Kafka's id of a topic; empty: there is none."""
+    """Return a topic's Kafka id, or an empty string if it does not exist."""
     (found,) = admin.describe_topics([name])
     return "" if found["error_code"] else str(found["topic_id"])
 
@@ -142,14 +142,14 @@ def make_world(
             described = kafka_admin.describe_topics([*topics.values()])
             ids = {topic["name"]: str(topic["topic_id"]) for topic in described}
             world = build(domain=domain, topics=topics, ids=ids, **settings)
-            # Whatever a directory may be called goes into SQL here and there.
+            # Directory names end up in SQL statements, so use one with special characters.
             return KafkaWorld(world, broker.bootstrap_servers, tmp_path / f"it's `{domain}` \"ü", producer)
 
         yield make
 
 
 def assert_complete(kafka: KafkaWorld) -> None:
-    """The tables hold what a run without any trouble writes into tables in memory; read without Spark, in no time."""
+    """Check that the tables equal the in-memory tables of a fault-free run. Reading them without Spark is fast."""
     expected = MemoryTables(kafka.world.domain)
     run_once(kafka.world, expected)
     for name, table in TABLES.items():
@@ -165,7 +165,7 @@ def assert_complete(kafka: KafkaWorld) -> None:
 
 
 def assert_complete_in_spark(kafka: KafkaWorld, spark: SparkSession) -> None:
-    """The same as Spark reads the tables: types and rows."""
+    """Check the same with Spark as the reader, for both types and rows."""
     expected = MemoryTables(kafka.world.domain)
     run_once(kafka.world, expected)
     for name, table in TABLES.items():
@@ -200,7 +200,7 @@ def test_the_tables_hold_what_the_log_says(make_world: MakeWorld, spark: SparkSe
 def test_an_event_whose_time_spark_cannot_hold_is_on_record_without_one(
     make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nanoseconds in the place of milliseconds, for one; Kafka 4 itself refuses only what lies ahead."""
+    """An example is nanoseconds instead of milliseconds. Kafka 4 itself rejects only future timestamps."""
     kafka = make_world()
     now_ms = time.time_ns() // 1_000_000
     kafka.times_ms = chain([-1_700_000_000_000_000_000, -1, -1_700_000_000_000_000], repeat(now_ms))
@@ -214,7 +214,7 @@ def test_an_event_whose_time_spark_cannot_hold_is_on_record_without_one(
 
 
 class Collected:
-    """The bytes of each table that Spark has handed to Python."""
+    """The size in bytes of each table that Spark has passed to Python."""
 
     def __init__(self, patched: pytest.MonkeyPatch, frames: type[DataFrame]) -> None:
         self.bytes: list[int] = []
@@ -232,7 +232,7 @@ class Collected:
 def test_values_and_records_of_any_size_come_in_parts(
     make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Forty events of 5 kB among small ones and one of 30 kB, in one batch, where 20 kB may be in memory at once."""
+    """One batch has forty 5 kB events, small events and one of 30 kB, with a memory limit of 20 kB."""
     kafka = make_world(DomainWorld)
     large = [b"%05d" % number * 1000 for number in range(40)]
     values = [*large, b"", b"small", b"x" * 30_000, *(b"%d" % number for number in range(30))]
@@ -255,7 +255,7 @@ def test_values_and_records_of_any_size_come_in_parts(
 def test_a_topic_that_was_made_anew_is_another_one(
     make_world: MakeWorld, spark: SparkSession, kafka_admin: KafkaAdminClient
 ) -> None:
-    """The new one has records at all places of the old one, which are gone."""
+    """The new topic has records at all offsets of the deleted one."""
     kafka = make_world()
     kafka.push()
     old, name = kafka.world.ids[kafka.world.topics["a"]], kafka.world.topics["a"]
@@ -283,7 +283,7 @@ def test_a_topic_that_was_made_anew_is_another_one(
 def test_a_topic_that_is_made_anew_while_it_is_read_gives_nothing(
     make_world: MakeWorld, spark: SparkSession, kafka_admin: KafkaAdminClient
 ) -> None:
-    """Whenever it happens: before the heads are read, or between them and the values."""
+    """The topic may be recreated before the record metadata is read, or between that and the values."""
     kafka = make_world()
     kafka.push()
     memory = MemoryTables(kafka.world.domain)
@@ -308,7 +308,7 @@ def next_answer(answers: Iterator[dict[str, TopicFacts]], _: object) -> dict[str
 
 
 def query_of_the_page(root: str) -> object:
-    """What the example of docs/operations/lineage.md prints: it reads the tables without Spark."""
+    """Return the output of the example in docs/operations/lineage.md, which reads the tables without Spark."""
     page = (Path(__file__).resolve().parents[2] / "docs/operations/lineage.md").read_text(encoding="utf-8")
     said: list[object] = []
     exec(page.partition("```python\n")[2].partition("```")[0], {"ROOT": root, "print": said.append})
@@ -330,7 +330,7 @@ def test_a_crash_between_any_two_tables_heals(
 
 
 def die_before(table: str, patched: pytest.MonkeyPatch) -> None:
-    """Lets the job die before it writes to a table, and lets it write to those before it."""
+    """Make the job crash before it writes to `table`, after it has written the preceding tables."""
     append, merge = LineageTables.append, LineageTables.merge_groups
 
     def dying_append(self: LineageTables, name: str, rows: Any) -> None:
@@ -410,15 +410,15 @@ def test_one_whose_java_is_stopped_says_so_goes_on_with_it_and_ends_in_time(
         def said(event: str) -> bool:
             return any(line["event"] == event for line in logs)
 
-        # Whoever waits for it stands in a call to Java, and comes back when that goes on.
+        # A thread that waits for the job blocks in a call to the JVM, and returns when the JVM resumes.
         lineage = Lineage(settings, spark=spark, on_abandoned=lambda _: os.kill(java, signal.SIGCONT))
         try:
             lineage.start()
             wait_until(lambda: lineage.written.events == 8, "it has written", bound_s=300)
             os.kill(java, signal.SIGSTOP)
-            wait_until(lambda: said(STANDS), "a word", bound_s=60)
+            wait_until(lambda: said(STANDS), "the stall is logged", bound_s=60)
             os.kill(java, signal.SIGCONT)
-            wait_until(lambda: said(GOES_ON), "it goes on", bound_s=60)
+            wait_until(lambda: said(GOES_ON), "the job resumes", bound_s=60)
             os.kill(java, signal.SIGSTOP)
             stopped = rf"stood still for \d+ s in .*: Spark's Java, process {java}, is stopped"
             with pytest.raises(Error, match=stopped):
@@ -445,11 +445,11 @@ def test_of_two_drivers_without_a_lock_one_stops(spark: SparkSession, tmp_path: 
     with pytest.raises(StateError, match="is that of domain d"):
         LineageTables(spark, str(tmp_path / "tables"), "another").open()
     with patch("delta.tables.DeltaTable.isDeltaTable", return_value=False), pytest.raises(StateError, match="domain d"):
-        LineageTables(spark, str(tmp_path / "tables"), "another").open()  # they were made just behind its look
+        LineageTables(spark, str(tmp_path / "tables"), "another").open()  # created just after its check
 
 
 def test_of_two_drivers_that_make_a_table_at_once_one_stops(spark: SparkSession, tmp_path: Path) -> None:
-    """A real race for the first table, again until there is one: who comes late finds it made, and has no conflict."""
+    """Repeat until the two really race for the first table. A late driver finds the table and has no conflict."""
     together = threading.Barrier(2, timeout=60)
 
     def refusal(root: Path) -> str:
@@ -486,7 +486,7 @@ def test_of_two_drivers_that_make_a_table_at_once_one_stops(spark: SparkSession,
 def test_tables_of_another_version_are_refused_and_left_as_they_are(
     spark: SparkSession, tmp_path: Path, table: str, changed: dict[str, str | None], differing: str
 ) -> None:
-    """Also where only what is within a column differs."""
+    """This includes differences inside a nested column."""
     found = spark.createDataFrame([], ", ".join(f"`{c.name}` {c.type}" for c in TABLES[table].columns))
     for name, kind in changed.items():
         found = found.drop(name) if kind is None else found.withColumn(name, F.lit(None).cast(kind))
@@ -500,7 +500,7 @@ def test_tables_of_another_version_are_refused_and_left_as_they_are(
 
 
 def test_times_beyond_python_s_and_a_root_of_two_lines(spark: SparkSession, tmp_path: Path) -> None:
-    """A producer that stamps microseconds where Kafka wants milliseconds lives in the year 58881."""
+    """A producer that writes microseconds instead of milliseconds gives timestamps in the year 58881."""
     memory, root = MemoryTables(), str(tmp_path / "two\n`lines`")
     run_once(busy_world(), memory)
     rows = memory.rows("events")
@@ -541,7 +541,7 @@ def test_what_a_start_reads_comes_in_parts(
 
 
 def test_cuts_go_on_at_a_key_cut_that_counts(spark: SparkSession, tmp_path: Path) -> None:
-    """The story of a process that lost the race for Spark's log, told step by step; the twin marks in memory."""
+    """Replay, step by step, a process that lost the race for Spark's log. The in-memory tables are the reference."""
     world, memory, tables = busy_world(), MemoryTables(), LineageTables(spark, str(tmp_path), "d")
     tables.open()
     last = world.cuts[-1]
@@ -682,7 +682,7 @@ def test_a_signal_ends_it_in_good_order_and_it_says_whether_it_has_caught_up(mak
     flags = {name: getattr(kafka.settings, name) for name in ("domain", "bootstrap_servers", "tables")}
     with CatchingUp(**flags) as process:
         process.until("it opens the tables", lambda: process.logged("opening the tables"))
-        assert process.terminate(signal.SIGINT) == 1  # also where pyspark has just put a handler of its own
+        assert process.terminate(signal.SIGINT) == 1  # even if pyspark has just installed its own handler
         assert "was stopped before it had caught up" in process.lines[-1]
         assert not process.logged("lineage ready"), "no query is started after a signal"
     with CatchingUp(**flags, batch_records=1) as process:

@@ -1,4 +1,4 @@
-"""What a batch opens it closes: a job runs for weeks, at twenty batches a second."""
+"""A batch must close everything it opens, because a job runs for weeks at twenty batches a second."""
 
 import os
 from collections import Counter
@@ -24,7 +24,7 @@ BOUND_S = 150.0
 
 
 def open_files() -> Counter[str]:
-    """Sockets, pipes and files of Java and all processes below it, by what they are."""
+    """Count the sockets, pipes and files of the JVM and its descendants, by kind."""
     java, found = java_process(), Counter[str]()
     assert java is not None
     for pid in (java, *(one.pid for one in procfs.below(java))):
@@ -35,7 +35,7 @@ def open_files() -> Counter[str]:
 
 
 def run_batches(job: Sequencer, producer: KafkaProducer, topic: str, events: range) -> None:
-    """A batch for each event."""
+    """Run one batch for each event."""
     for number in events:
         producer.send(topic, value=b"%d" % number).get(60)
         wait_until(

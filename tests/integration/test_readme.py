@@ -45,7 +45,7 @@ def command(name: str) -> list[str]:
 
 
 class AsGiven(SequencerProcess):
-    """With the Java that a user has."""
+    """Runs with the JVM options that a user gets."""
 
     spark: ClassVar[Mapping[str, object]] = {}
 
@@ -58,7 +58,7 @@ def flags_of(line: list[str]) -> dict[str, str]:
 
 def test_the_consumer_and_the_commands_do_what_is_said(broker: LocalBroker, tmp_path: Path) -> None:
     env = {**os.environ, "TOTALORDER_BOOTSTRAP_SERVERS": broker.bootstrap_servers}
-    block = block_with('id="billing"')  # test_faces.py has the other ones
+    block = block_with('id="billing"')  # test_apis.py runs the other examples
     assert len(block.strip().splitlines()) <= 10
     assert commands(README) == commands()[:5]  # so running the quick start also runs the README's commands
     assert command("broker")[2:4] == ["--port", DEFAULT_SERVERS.partition(":")[2]]
@@ -74,7 +74,7 @@ def test_the_consumer_and_the_commands_do_what_is_said(broker: LocalBroker, tmp_
             subprocess.run(command("publish"), input="first\n", text=True, env=env, check=True, timeout=START_BOUND_S)
             assert consumer.stdout is not None
             assert re.fullmatch(r"\d+ orders 1 b'first'\n", consumer.stdout.readline())
-            # It asks for the second one when it has acknowledged the first.
+            # The consumer polls for the second event only after it has acknowledged the first.
             subprocess.run(command("publish"), input="second\n", text=True, env=env, check=True, timeout=START_BOUND_S)
             assert re.fullmatch(r"\d+ orders 2 b'second'\n", consumer.stdout.readline())
         finally:
@@ -82,7 +82,7 @@ def test_the_consumer_and_the_commands_do_what_is_said(broker: LocalBroker, tmp_
             consumer.wait(START_BOUND_S)
             assert consumer.stdout is not None
             consumer.stdout.close()
-        # The same id by the command: it takes over where the consumer was.
+        # The command uses the same id, and so resumes where the consumer stopped.
         once = [*command("subscribe"), "--max", "1", "--timeout", str(START_BOUND_S)]
         shown = subprocess.Popen(once, env=env, stdout=subprocess.PIPE, text=True)
         wait_until(
@@ -99,7 +99,7 @@ def test_the_consumer_and_the_commands_do_what_is_said(broker: LocalBroker, tmp_
         inspected = subprocess.run(look, env=env, check=True, timeout=START_BOUND_S, stdout=subprocess.PIPE, text=True)
         assert "orders" in inspected.stdout
         assert sequencer.terminate(signal.SIGINT) == 0
-    # The job is down by now: what was delivered is read again, by the library and by the command.
+    # The job is down now. The library and the command both read the delivered events again.
     code = block_with("Reader(").replace(DEFAULT_SERVERS, broker.bootstrap_servers)
     read = subprocess.run(
         [sys.executable, "-c", code], env=env, check=True, capture_output=True, text=True, timeout=START_BOUND_S

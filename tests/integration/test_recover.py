@@ -1,4 +1,4 @@
-"""A lost checkpoint is made anew from Kafka, with more shards and stamps partitions; subscribers run all the time."""
+"""Rebuilds a lost checkpoint from Kafka with more shards and stamps partitions, while subscribers keep running."""
 
 import json
 import shutil

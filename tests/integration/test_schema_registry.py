@@ -1,4 +1,4 @@
-"""Avro, Protobuf and JSON by confluent's own (de)serializers, with a registry that speaks its protocol, on a broker."""
+"""Avro, Protobuf and JSON with Confluent's serializers and deserializers, a fake registry, and a real broker."""
 
 import asyncio
 import json
@@ -42,7 +42,7 @@ AS_JSON = json.dumps({"title": "Order", "type": "object", "properties": {"id": {
 
 
 def message() -> Any:
-    """What protoc makes of `message Order { int64 id = 1; }`."""
+    """Return the class that protoc generates for `message Order { int64 id = 1; }`."""
     file = descriptor_pb2.FileDescriptorProto(name="order.proto", package="shop", syntax="proto3")
     file.message_type.add(name="Order").field.add(name="id", number=1, type=3, label=1)
     pool = descriptor_pool.DescriptorPool()
@@ -61,7 +61,7 @@ class Shop:
         self.given = self.client()
 
     def client(self, timeout_s: float = 20) -> SchemaRegistryClient:
-        """One that has asked nothing yet."""
+        """Return a registry client with an empty cache."""
         return SchemaRegistryClient({"url": self.registry.url, "max.retries": 0, "timeout": timeout_s})
 
     def publish(self, topic: str, value: bytes | None, headers: Any = ()) -> None:
@@ -79,19 +79,19 @@ class Shop:
         return {"domain": DOMAIN, "bootstrap_servers": self.servers}
 
     def subscriber(self, name: str, deserializer: Any, **settings: Any) -> Subscriber[TypedEvent[Any]]:
-        """The one of this name among those of the test."""
+        """Return the test's subscriber with this name."""
         identity = f"{name}-of-{self.topics[0]}"
         return Subscriber(self.topics, id=identity, deserializer=deserializer, **self.settings, **settings)
 
     def begun(self) -> None:
-        """From here on the subscriber s receives all."""
+        """Subscribe s, so that it receives all later events."""
         with self.subscriber("s", None):
             pass
 
 
 @pytest.fixture(scope="module")
 def topics(broker: LocalBroker, kafka_admin: Any) -> Iterator[Iterator[str]]:
-    """Topics of a domain of this module's own, each of one partition and for one test."""
+    """Single-partition topics of this module's domain. Each is used by one test."""
     names = [f"{DOMAIN}-{number}" for number in range(24)]
     kafka_admin.create_topics({name: {"num_partitions": 1} for name in names})
     kafka_admin.wait_for_topics(names)
@@ -120,7 +120,7 @@ def plain(payload: Any) -> Any:
 
 
 def taken(subscriber: Subscriber[TypedEvent[Any]], count: int) -> list[TypedEvent[Any]]:
-    """So many events by `run`; their payloads are asked for in the handler."""
+    """Take `count` events with `run`, decoding their payloads in the handler."""
     events: list[TypedEvent[Any]] = []
 
     def handle(event: TypedEvent[Any]) -> None:
@@ -134,7 +134,7 @@ def taken(subscriber: Subscriber[TypedEvent[Any]], count: int) -> list[TypedEven
 
 
 def test_three_formats_of_three_topics_come_typed_and_in_order(shop_of: MakeShop, client: Client) -> None:
-    """A Subscriber and a Reader; the registry is asked for each topic and each schema once."""
+    """With a Subscriber and a Reader, the registry gets one request for each topic and each schema."""
     shop = shop_of(3)
     avro, protobuf, as_json = shop.topics
     serializers: dict[str, Any] = {
@@ -207,7 +207,7 @@ def test_an_id_in_a_header_will_do_and_no_value_is_none(shop_of: MakeShop) -> No
     shop = shop_of(1)
     (topic,) = shop.topics
     serializer, headers = shop.avro(SECOND, schema_id_serializer=header_schema_id_serializer), [("own", b"1")]
-    order = {"id": 7, "note": "five bytes at least"}  # confluent's deserializer wants more, also without a prefix
+    order = {"id": 7, "note": "five bytes at least"}  # Confluent's deserializer needs a minimum length
     with shop.subscriber("s", payloads.confluent(AvroDeserializer(shop.client()))) as subscriber:
         shop.publish(topic, shop.of(serializer, order, topic, headers), headers)
         shop.publish(topic, None)
@@ -217,16 +217,16 @@ def test_an_id_in_a_header_will_do_and_no_value_is_none(shop_of: MakeShop) -> No
         assert [key for key, _ in events[0].headers] == ["own", "__value_schema_id"]
 
 
-# --- what goes wrong ------------------------------------------------------------------------------------------------
+# --- failures ---------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Trouble:
-    """With the second of three events. What the registry is to blame for begins when the first one is done."""
+    """A failure at the second of three events. Registry faults start once the first event is handled."""
 
     says: str
     value: bytes | None = None
-    """None: a good one, of a schema that is new then."""
+    """The second event's value. None means a valid value with a schema that has not been seen before."""
     begin: Callable[[SchemaRegistry], None] = lambda _: None
     heal: Callable[[SchemaRegistry], None] | None = None
 
@@ -263,7 +263,7 @@ TROUBLES = OF_REGISTRY | OF_VALUE
 
 
 class Troubled:
-    """A shop of one topic whose subscriber `s` has three events to come, the second with a trouble."""
+    """A shop with one topic and three pending events for subscriber `s`, of which the second fails."""
 
     def __init__(self, shop: Shop, trouble: Trouble) -> None:
         self.shop, self.trouble = shop, trouble
@@ -284,7 +284,7 @@ class Troubled:
         return self.shop.subscriber("s", payloads.confluent(AvroDeserializer(client)))
 
     def run(self, last: int, heal_after: int | None = None, **choice: Any) -> None:
-        """Until an event of this id is done."""
+        """Run until the event with this id is handled."""
         with self.process() as subscriber:
 
             def handle(event: TypedEvent[Any]) -> None:
@@ -310,7 +310,7 @@ class Troubled:
 
 @pytest.mark.parametrize("trouble", TROUBLES.values(), ids=TROUBLES)
 def test_it_ends_there_and_the_event_is_still_to_come(shop_of: MakeShop, trouble: Trouble) -> None:
-    """Without a choice. What is told has topic, partition, offset, reason and remedy."""
+    """This is the default behaviour. The error names the topic, partition, offset, reason and remedy."""
     troubled = Troubled(shop_of(1), trouble)
     name = re.escape(troubled.topic)
     with pytest.raises(HandlerFailed, match=rf"{name}#2 \({name}\[0\]@1, g \d+\).*{trouble.says}") as told:
@@ -363,7 +363,7 @@ def test_it_is_put_aside_with_its_bytes(shop_of: MakeShop, new_topic: NewTopic, 
 
 
 def test_in_asyncio_a_slow_registry_holds_up_who_asks_and_nobody_else(shop_of: MakeShop) -> None:
-    """As the docs say, in a thread. It answers only when another task of the loop has seen that it was asked."""
+    """Decode in a thread, as the docs recommend. The registry responds only after another task has seen the request."""
     shop = shop_of(1)
     (topic,) = shop.topics
     shop.begun()

@@ -1,4 +1,4 @@
-"""Two programs on one domain: ours, and one that was written from the pages alone and says more than ours knows."""
+"""Our subscriber shares a domain with an independent one that is written from the docs and adds unknown fields."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,4 @@
-"""A job that runs tells its state now and then, and its domain is recovered from that when stamps have expired."""
+"""A running job writes periodic snapshots, from which the domain is recovered after its stamps have expired."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -31,7 +31,7 @@ def publish(producer: KafkaProducer, topic: str, numbers: range) -> None:
 
 
 def expire(admin: KafkaAdminClient, settings: Settings) -> None:
-    """Retention removes all that there is on stamps and cuts."""
+    """Delete all stamps and cuts, as retention would."""
     names = settings.own_topics
     partitions = [TopicPartition(names.stamps, number) for number in range(settings.stamps_partitions)]
     with kafka_clients.consumer(settings.bootstrap_servers) as consumer:
@@ -59,7 +59,7 @@ def test_a_running_job_tells_its_state_and_is_recovered_from_that(
         return max((one.g for one in read_log(settings).stamped), default=0)
 
     def is_told(g: int) -> bool:
-        """Whether there is a snapshot behind this position, alone: what was older is gone."""
+        """Whether there is a snapshot after this position and all older snapshots are deleted."""
         stamped = read_log(settings).stamped
         newest = max((one.batch for one in stamped if one.g >= g), default=0)
         return bool(newest) and [mark.batch for mark in log_reader.marks(settings, 9)] == [newest]
@@ -67,11 +67,11 @@ def test_a_running_job_tells_its_state_and_is_recovered_from_that(
     with kafka_clients.producer(broker.bootstrap_servers) as producer:
         with Sequencer(settings, spark=spark), monkeypatch.context() as patched:
             publish(producer, topic, range(10))
-            wait_until(lambda: is_told(10), "the state is told", bound_s=START_BOUND_S)
+            wait_until(lambda: is_told(10), "a snapshot is written", bound_s=START_BOUND_S)
             request = Subscribe(id="r", generation=1, nonce="n", topics=(topic,), lease_s=0, stamps_ends={})
             producer.send(names.control, value=encode_request(request), partition=0)
             publish(producer, topic, range(10, 20))
-            wait_until(lambda: is_told(21), "the state is told again", bound_s=START_BOUND_S)
+            wait_until(lambda: is_told(21), "a second snapshot is written", bound_s=START_BOUND_S)
             (mark,) = log_reader.marks(settings, 9)
             assert mark.stamps_ends is not None
             assert (mark.shards, mark.topic_order) == (2, settings.topic_order)
@@ -81,13 +81,13 @@ def test_a_running_job_tells_its_state_and_is_recovered_from_that(
             assert (report.snapshot, report.batch, report.g, report.subscriptions) == (mark.batch, mark.batch, 21, 1)
             patched.setattr(Snapshots, "is_due", False)
             publish(producer, topic, range(20, 24))
-            wait_until(lambda: reached() == 25, "events behind the snapshot are stamped", bound_s=START_BOUND_S)
+            wait_until(lambda: reached() == 25, "events after the snapshot are stamped", bound_s=START_BOUND_S)
         report = recover(again, settle_s=0.2)
         assert (report.snapshot, report.g, report.subscriptions) == (mark.batch, 25, 1)
         assert report.batch > mark.batch
         with Sequencer(again, spark=spark):
             publish(producer, topic, range(24, 30))
-            wait_until(lambda: is_told(31), "the recovered job tells its state", bound_s=START_BOUND_S)
+            wait_until(lambda: is_told(31), "the recovered job writes a snapshot", bound_s=START_BOUND_S)
         events = read_log(settings).events()
         assert sorted(n for _, n, _ in events.values()) == list(range(21, 31))
 

@@ -1,4 +1,4 @@
-"""How many stages and tasks Spark makes of a batch."""
+"""The number of stages and tasks that Spark uses for a batch."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -18,8 +18,9 @@ BOUND_S = 150.0
 
 
 def stages_of(spark: SparkSession, group: str) -> list[tuple[int, int]]:
-    """How many stages each of a query's jobs had, and how many tasks the last of them; a job's group is the run of its
-    query. Spark forgets older stages of a session that has had many.
+    """Return, for each of a query's jobs, the number of stages and the number of tasks in its last stage.
+
+    A job's group is the run id of its query. Spark forgets the older stages of a session that has had many.
     """
     tracker = spark.sparkContext.statusTracker()
     jobs = [job for at in sorted(tracker.getJobIdsForGroup(group)) if (job := tracker.getJobInfo(at)) is not None]

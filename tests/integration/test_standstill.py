@@ -1,5 +1,7 @@
-"""A job whose Python or Java is stopped: it says where it stands and what does not answer, goes on when that does, and
-ends in time with words, never in silence.
+"""Suspends the job's Python processes or its JVM.
+
+The job must log where it is stalled and which process does not respond, resume when that process does, and otherwise
+exit with an error after the timeout.
 """
 
 import os
@@ -44,7 +46,7 @@ def named(name: str) -> list[procfs.ProcessStatus]:
 
 
 def stop(name: str) -> list[int]:
-    """Stops them; their ids."""
+    """Suspend the job's processes of this name and return their ids."""
     stopped = [one.pid for one in named(name)]
     assert stopped
     for pid in stopped:
@@ -86,18 +88,18 @@ def test_a_python_process_that_is_stopped_is_told_and_borne_and_then_named(
             until(job, lambda: job.processed.events == 10, "ten events")
             stopped = stop(name)
             publish(broker, topic, 10)
-            until(job, lambda: bool(words(logs)), "a word")
+            until(job, lambda: bool(words(logs)), "the stall is logged")
             for pid in stopped:
                 os.kill(pid, signal.SIGCONT)
-            until(job, lambda: job.processed.events == 20, "it is borne")
-            wait_until(lambda: job.stands_still_s == 0, "nothing stands", bound_s=BOUND_S)
+            until(job, lambda: job.processed.events == 20, "the job resumes")
+            wait_until(lambda: job.stands_still_s == 0, "the stall is over", bound_s=BOUND_S)
             stopped = stop(name)
             publish(broker, topic, 10)
             with pytest.raises(Error, match=r"the job stood still for \d+ s in .*behind batch \d+, " + step) as told:
                 assert job.wait(BOUND_S)
         finally:
             job.stop()
-    # Spark may have ended a worker that it did not need before the words were made.
+    # Spark may have stopped an idle worker before the message was built.
     named_in_it = {int(pid) for pid in re.findall(rf"{name} (\d+) is stopped", told.value.what)}
     assert named_in_it
     assert named_in_it <= set(stopped)
@@ -107,9 +109,9 @@ def test_a_python_process_that_is_stopped_is_told_and_borne_and_then_named(
     assert "is stopped" in stands["reason"]
     assert 0 < stands["gives_up_in_s"] <= 4
     assert max(line.get("stood_s", 0) for line in logs if line["event"] == "batches") >= 4
-    wait_until(lambda: not any(is_alive(pid) for pid in stopped), "what was stopped is gone", bound_s=BOUND_S)
+    wait_until(lambda: not any(is_alive(pid) for pid in stopped), "stopped processes exit", bound_s=BOUND_S)
     with Sequencer(settings, spark=spark) as again:
-        until(again, lambda: again.processed.events >= 10, "what was begun runs again")
+        until(again, lambda: again.processed.events >= 10, "the batch runs again")
 
 
 @pytest.mark.parametrize(

@@ -87,7 +87,7 @@ def test_a_mistyped_topic_is_told_where_a_person_sees_it(
 
 
 def receipts_end(servers: str, domain: str) -> int:
-    """Records in the one partition of receipts: one for each event that was printed, since each is acknowledged."""
+    """Count the records in the only receipts partition. Each printed event is acknowledged and so has one."""
     at = TopicPartition(f"{domain}.receipts", 0)
     with kafka_clients.consumer(servers) as consumer:
         return int(consumer.end_offsets([at])[at])

@@ -113,9 +113,7 @@ def test_redelivers_what_a_killed_process_did_not_acknowledge(
             events += take(newest, 1)
     told = [(event.value, event.tag) for event in events if event.value != b"4"]
     assert told == [(b"3", "redelivered"), (b"5", None), (b"6", None)]
-    assert events[1].value == b"4", (
-        "flagged only if the old process was about to hand it out, which is a matter of time"
-    )
+    assert events[1].value == b"4", "tagged only if the old process was about to deliver it, which depends on timing"
 
 
 def test_topics_by_key_with_values_of_every_kind(
@@ -147,9 +145,9 @@ def test_topics_by_key_with_values_of_every_kind(
 def test_an_event_of_exactly_the_size_limit_is_delivered(
     broker: LocalBroker, new_topic: NewTopic, unique_name: Callable[[str], str], client: Client
 ) -> None:
-    """Of the broker's own limit, and of a topic's that is beyond what one answer usually has."""
+    """Events at the broker's size limit, and at a topic's limit that exceeds the usual fetch response size."""
     small, large = new_topic("small"), new_topic("large", max_message_bytes="9000000")
-    sizes = {small: 1_048_588 - 72, large: 9_000_000 - 74}  # a batch of one record needs so many bytes beside its value
+    sizes = {small: 1_048_588 - 72, large: 9_000_000 - 74}  # minus the overhead of a one-record batch
     domain, servers = unique_name("domain"), broker.bootstrap_servers
     with (
         ThreadSequencer(servers, domain, [small, large]),
@@ -248,7 +246,7 @@ def test_goes_on_without_what_is_lost_and_nothing_else(
     unique_name: Callable[[str], str],
     client: Client,
 ) -> None:
-    """One partition has lost its first events, one all that it had, one nothing."""
+    """One partition has lost its first events, one has lost all, and one has lost none."""
     some, every, none = (new_topic(name) for name in ("some", "every", "none"))
     domain, servers = unique_name("domain"), broker.bootstrap_servers
     settings: dict[str, Any] = {"id": "s", "domain": domain, "bootstrap_servers": servers, "client": client}
@@ -256,7 +254,7 @@ def test_goes_on_without_what_is_lost_and_nothing_else(
         Subscriber([some, every, none], **settings).close()
         for topic in (some, every, none):
             publish(producer, topic, *map(str, range(20)))
-        take(watch, 20)  # all is stamped
+        take(watch, 20)  # all events are stamped
         kafka_admin.delete_records({TopicPartition(some, 0): 5, TopicPartition(every, 0): 20})
         with Subscriber([some, every, none], on_lost="skip", **settings) as subscriber:
             events = take(subscriber, 60)
@@ -295,7 +293,7 @@ def test_every_compression_that_producers_use_is_read(
 def test_events_have_their_turn_however_many_answers_come(
     broker: LocalBroker, producer: KafkaProducer, new_topic: NewTopic, make_transport: MakeTransport
 ) -> None:
-    """One of the prompt topics always has records that were fetched: each is read again from its beginning in turn."""
+    """One prompt topic always has fetched records, because each in turn is reread from its start."""
     prompt, other = [new_topic("prompt"), new_topic("prompt")], new_topic("other")
     for topic in prompt:
         publish(producer, topic, *map(str, range(1_000)))
@@ -308,9 +306,9 @@ def test_events_have_their_turn_however_many_answers_come(
         while (records := transport.poll(10)) and (last := records[-1]).topic != other:
             if last.offset == 999:
                 rounds += 1
-                assert rounds < 200, "answers come without an end, and no event"
+                assert rounds < 200, "responses keep arriving, but no event does"
                 transport.read(last.at, 0)
-        assert records, "nothing came, and no event"
+        assert records, "the poll returned no records"
     finally:
         transport.close()
 
@@ -322,7 +320,7 @@ def test_a_topic_is_read_however_often_something_comes_of_others(
     new_topic: NewTopic,
     make_transport: MakeTransport,
 ) -> None:
-    """Stamps come all the time, and after each of them Kafka is asked for topics' ids: so it must be for this one's."""
+    """Stamps arrive constantly and each triggers a topic id check, which must cover this topic too."""
     busy, topic = new_topic("busy"), new_topic("read")
     (described,) = kafka_admin.describe_topics([topic])
     publish(producer, topic, "it")
@@ -331,7 +329,7 @@ def test_a_topic_is_read_however_often_something_comes_of_others(
     number, until_s, found = 0, time.monotonic() + 10, False
     try:
         while not found:
-            assert time.monotonic() < until_s, f"nothing came of it, while {number} records came of another"
+            assert time.monotonic() < until_s, f"the topic starved while another returned {number} records"
             producer.send(busy, value=b"%d" % number).get(10)
             if (number := number + 1) == 10:
                 transport.read(Partition(topic, 0, str(described["topic_id"])), 0)
@@ -344,7 +342,7 @@ def test_a_topic_is_read_however_often_something_comes_of_others(
 def test_records_do_not_wait_for_the_garbage_collector(
     broker: LocalBroker, producer: KafkaProducer, new_topic: NewTopic, make_transport: MakeTransport
 ) -> None:
-    """Full collections take a tenth of a second in a process of some imports: the fewer, the better."""
+    """A full garbage collection takes about 0.1 s in a process with many imports, so there should be few."""
     topic, count = new_topic("a"), 0
     transport = make_transport(broker.bootstrap_servers)
     transport.read(Partition(topic, 0), 0)
@@ -368,7 +366,7 @@ def test_records_do_not_wait_for_the_garbage_collector(
 def test_a_record_that_cannot_be_read_is_named(
     broker: LocalBroker, producer: KafkaProducer, new_topic: NewTopic, make_transport: MakeTransport
 ) -> None:
-    """Behind so many that Python has compiled the way there: it then looks less closely at what C returns."""
+    """The bad record follows enough others for Python to specialize the call, which then checks C results less."""
     topic, count = new_topic("a"), 100
     publish(producer, topic, *["whole"] * count)
     transport = make_transport(broker.bootstrap_servers)
@@ -378,7 +376,7 @@ def test_a_record_that_cannot_be_read_is_named(
         found += [record.value for record in transport.poll(10)]
     producer.send(topic, value=b"broken", headers=[(NotUtf8("name"), b"")]).get(10)
     with pytest.raises(EventsLost, match=rf"{topic}\[0\]@{count} cannot be read.*Header names must be UTF-8"):
-        wait_until(lambda: transport.poll(1) is None, "it is told")
+        wait_until(lambda: transport.poll(1) is None, "the error is raised")
     transport.close()
     assert found == [b"whole"] * count
 
@@ -419,7 +417,7 @@ def test_a_paused_partition_goes_on_where_it_was(
 def test_a_partition_that_is_moved_while_its_records_come_gives_those_from_there(
     broker: LocalBroker, new_topic: NewTopic, make_transport: MakeTransport
 ) -> None:
-    """A client fetches ahead: nothing that it fetched before the move may come behind it."""
+    """A client prefetches. No record fetched before a seek may be returned after it."""
     moved, other, rng = Partition(new_topic("moved"), 0), Partition(new_topic("other"), 0), random.Random(1)
     producer: Producer = Producer({"bootstrap.servers": broker.bootstrap_servers, "linger.ms": 20})
     for number in range(5_000):
@@ -484,9 +482,9 @@ def test_says_when_no_sequencer_runs(broker: LocalBroker, unique_name: Callable[
 
 
 def recreate(admin: KafkaAdminClient, topic: str) -> str:
-    """Another topic of the name; returns its id."""
+    """Recreate a topic and return its new id."""
     admin.delete_topics([topic])
-    wait_until(lambda: topic not in admin.list_topics(), f"{topic} is gone")
+    wait_until(lambda: topic not in admin.list_topics(), f"{topic} is deleted")
     admin.create_topics({topic: {"num_partitions": 1}})
     admin.wait_for_topics([topic])
     return str(admin.describe_topics([topic])[0]["topic_id"])
@@ -502,7 +500,7 @@ def test_goes_on_with_a_topic_that_was_created_again(
     stays: bool,
     client: Client,
 ) -> None:
-    """All of the former one was delivered: while it is made anew the subscriber runs, or is away."""
+    """All events of the old topic were delivered. The subscriber is running or stopped during the recreation."""
     topic, other = new_topic("orders"), new_topic("other")
     domain, servers = unique_name("domain"), broker.bootstrap_servers
     settings: dict[str, Any] = {"id": "s", "domain": domain, "bootstrap_servers": servers, "client": client}
@@ -580,7 +578,7 @@ def test_a_topic_of_a_pattern_joins_and_what_is_there_is_drained(
         ids = {topic["name"]: str(topic["topic_id"]) for topic in admin.describe_topics([a, b])}
 
     def tell(number: int, *names: str) -> None:
-        """The cut that says that the domain reads these."""
+        """Publish a cut that lists these topics as the domain's."""
         zeros, sources = [0] * len(names), [Source(name, ids[name], 0) for name in names]
         cut = Cut.of(domain=domain, incarnation=1, cut=number, sources=sources, begins=zeros, ends=zeros, looks=[])
         record = encode_cut(cut, is_key=True)
@@ -602,7 +600,7 @@ def test_a_topic_of_a_pattern_joins_and_what_is_there_is_drained(
             events += take(subscriber, 1)
             publish(producer, a, "4")
             publish(producer, b, "5")
-            everything = take(other, 5)  # so all of it is stamped
+            everything = take(other, 5)  # so all events are stamped
             subscriber.stop(drain=True)
             events += list(subscriber)
     assert [event.g for event in events] == [event.g for event in everything]
@@ -611,7 +609,7 @@ def test_a_topic_of_a_pattern_joins_and_what_is_there_is_drained(
 def test_partitions_that_a_topic_gets_while_it_is_read_are_asked_about_and_read(
     broker: LocalBroker, kafka_admin: KafkaAdminClient, new_topic: NewTopic, client: Client
 ) -> None:
-    """As behind a split of stamps: clients remember how many there were."""
+    """This happens after a split of the stamps topic, because clients cache the partition count."""
     topic = new_topic("stamps")
     old, new = Partition(topic, 0), Partition(topic, 1)
     with closing(transport_of(client)(broker.bootstrap_servers, prompt=[topic])) as transport:

@@ -1,4 +1,4 @@
-"""Records that Kafka no longer has, as the subscriber's transport tells of them: what, from where to where."""
+"""How the subscriber's transport reports deleted records: which partitions, and which offsets."""
 
 from collections.abc import Callable, Iterator
 
@@ -50,19 +50,19 @@ def read_all(transport: KafkaTransport, partition: Partition, count: int) -> Non
 
 
 def lost(transport: KafkaTransport) -> str:
-    """What the transport tells when it is polled on."""
+    """Poll until the transport raises a loss, and return the message."""
     return str(told_of(transport))
 
 
 def told_of(transport: KafkaTransport) -> EventsLost:
     with pytest.raises(EventsLost) as told:
-        wait_until(lambda: transport.poll(0.5) is None, "the loss is told", bound_s=60)
+        wait_until(lambda: transport.poll(0.5) is None, "the loss is reported", bound_s=60)
     return told.value
 
 
 def recreate(admin: KafkaAdminClient, topic: str) -> None:
     admin.delete_topics([topic])
-    wait_until(lambda: topic not in admin.list_topics(), f"{topic} is gone")
+    wait_until(lambda: topic not in admin.list_topics(), f"{topic} is deleted")
     admin.create_topics({topic: {"num_partitions": 1}})
     admin.wait_for_topics([topic])
 
@@ -80,7 +80,7 @@ def test_the_range_that_retention_removed_is_named_for_every_partition(
     assert f"{topic}[0]@5 to 9 (5 offsets), {topic}[1]@5 to 24 (20 offsets): they were removed" in told.what
     assert told.gone == {src(topic, 0, ""): 10, src(topic, 1, ""): 25}
     assert "--start now" in told.remedy
-    assert "--on-lost" not in told.remedy, "whether it can be skipped a transport does not know"
+    assert "--on-lost" not in told.remedy, "a transport cannot know whether the loss can be skipped"
 
 
 @pytest.mark.parametrize("again", [0, 3, 10, 15])
@@ -137,7 +137,7 @@ def read_on(transport: KafkaTransport, found: list[Record], enough: Callable[[],
 
 
 def vanish(transport: KafkaTransport) -> tuple[list[Partition], list[Record]]:
-    """What is told to be gone, and what was read before."""
+    """Return the partitions reported as deleted, and the records read before that."""
     found: list[Record] = []
     gone: list[Partition] = []
 
@@ -146,7 +146,7 @@ def vanish(transport: KafkaTransport) -> tuple[list[Partition], list[Record]]:
         gone.extend(transport.vanished())
         return bool(gone)
 
-    wait_until(told, "a partition is gone", bound_s=60)
+    wait_until(told, "a partition is reported as deleted", bound_s=60)
     return gone, found
 
 
@@ -180,7 +180,7 @@ def test_a_topic_read_by_its_id_never_gives_the_records_of_another(
 def test_a_topic_that_is_made_again_in_a_moment_gives_nothing_under_the_former_id(
     transport: KafkaTransport, producer: KafkaProducer, kafka_admin: KafkaAdminClient, new_topic: NewTopic
 ) -> None:
-    """Its client need not have missed it: it fetches on where it was, and Kafka has something there again."""
+    """The client may not notice the deletion: it keeps fetching at its offset, where the new topic has records."""
     former, found = [], list[Record]()
     for _ in range(5):
         topic = new_topic("orders")
@@ -190,7 +190,7 @@ def test_a_topic_that_is_made_again_in_a_moment_gives_nothing_under_the_former_i
     read_on(transport, found, lambda: len(found) == 50)
     for place in former:
         kafka_admin.delete_topics([place.topic])
-        wait_until(lambda name=place.topic: is_made(kafka_admin, name), "it is made again")  # type: ignore[misc]
+        wait_until(lambda name=place.topic: is_made(kafka_admin, name), "it is recreated")  # type: ignore[misc]
         for number in range(20):
             producer.send(place.topic, value=b"new %d" % number, partition=0)
     producer.flush(10)
@@ -201,14 +201,14 @@ def test_a_topic_that_is_made_again_in_a_moment_gives_nothing_under_the_former_i
         gone.extend(transport.vanished())
         return len(gone) == len(former)
 
-    wait_until(all_are_gone, "all are gone", bound_s=60)
+    wait_until(all_are_gone, "all are reported as deleted", bound_s=60)
     assert sorted(gone) == sorted(former)
     assert {record.value for record in found} == {b"%d" % number for number in range(10)}
     assert len(found) == 50
 
 
 def is_made(admin: KafkaAdminClient, topic: str) -> bool:
-    """False while the former one is still there."""
+    """Try to create the topic. Return False while the old one still exists."""
     try:
         admin.create_topics({topic: {"num_partitions": 1}})
     except TopicAlreadyExistsError:
@@ -219,9 +219,9 @@ def is_made(admin: KafkaAdminClient, topic: str) -> bool:
 def test_the_present_topic_is_read_while_the_former_one_of_its_name_still_is(
     transport: KafkaTransport, producer: KafkaProducer, kafka_admin: KafkaAdminClient, new_topic: NewTopic
 ) -> None:
-    """The former one stands at the offset from which the present one is to be read: no fetch may be taken for both.
+    """The old topic is at the offset from which the new one is to be read. No fetch may count for both.
 
-    What had come of the former one while it was paused, and was known to be of it, may come yet.
+    Records that were fetched while the old topic was paused, and are known to belong to it, may still be returned.
     """
     topic = new_topic("orders")
     former = Partition(topic, 0, id_of(kafka_admin, topic))
@@ -267,7 +267,7 @@ def test_what_a_paused_reader_has_fetched_of_a_former_topic_is_not_of_the_presen
     new_topic: NewTopic,
     make_transport: MakeTransport,
 ) -> None:
-    """kafka-python keeps what it has fetched; it would give it for the records of the new topic at these offsets."""
+    """kafka-python keeps fetched records, and would return them as the new topic's records at these offsets."""
     topic = new_topic("orders")
     former = Partition(topic, 0, id_of(kafka_admin, topic))
     publish(producer, topic, 20)
@@ -294,7 +294,7 @@ def test_what_a_paused_reader_has_fetched_of_a_former_topic_is_not_of_the_presen
 
 
 def told(at: Partition, offset: int) -> confluent_kafka.Message:
-    """What librdkafka puts in its queue for a partition that has no such offset."""
+    """Return the message that librdkafka queues when an offset is out of range."""
     error = confluent_kafka.KafkaError(confluent_kafka.KafkaError._AUTO_OFFSET_RESET)
     return confluent_kafka.Message(topic=at.topic, partition=at.number, offset=offset, error=error)
 
@@ -304,7 +304,7 @@ def told(at: Partition, offset: int) -> confluent_kafka.Message:
 def test_a_missing_offset_that_is_told_late_is_no_loss(
     broker: LocalBroker, producer: KafkaProducer, new_topic: NewTopic, is_read: bool, ahead: int
 ) -> None:
-    """librdkafka tells what was amiss with a former reading once more to the present one."""
+    """librdkafka can report an error of an earlier assignment again during the current one."""
     from totalorder.kafka.librdkafka.transport import LibrdkafkaTransport
 
     topic = new_topic("orders")
@@ -320,12 +320,12 @@ def test_a_missing_offset_that_is_told_late_is_no_loss(
         transport._others._note([told(partition, missed)], {})
         publish(producer, topic, 10)
         if not is_read and not ahead:
-            assert f"{topic}[0]@0, and the log ends at 20" in lost(transport), "nothing that came speaks against it"
+            assert f"{topic}[0]@0, and the log ends at 20" in lost(transport), "no fetched record contradicts the error"
             return
         read_on(transport, found, lambda: len(found) == 20)
         assert [record.offset for record in found] == list(range(20))
         transport._others._flows[NamedPartition(topic, 0)].leader_epoch = 4
         transport._others._note([told(partition, 20)], {})
-        assert f"{topic}[0]@20, and the log ends at 20" in lost(transport), "another leader may have cut it"
+        assert f"{topic}[0]@20, and the log ends at 20" in lost(transport), "another leader may have truncated the log"
     finally:
         transport.close()

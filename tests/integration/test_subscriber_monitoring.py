@@ -1,4 +1,4 @@
-"""What a Subscriber on a real broker shows when something stands still; the sequencer is a thread without Spark."""
+"""What a Subscriber on a real broker reports during a stall. The sequencer is a thread without Spark."""
 
 import logging
 import time
@@ -29,7 +29,7 @@ def own() -> Iterator[LocalBroker]:
 
 
 class Told:
-    """A subscriber, and what its callback was told."""
+    """A subscriber, and the reports that its callback received."""
 
     def __init__(self, servers: str, domain: str) -> None:
         self.servers = servers
@@ -61,7 +61,7 @@ class Told:
 
 @contextmanager
 def subscribed(own: LocalBroker, domain: str) -> Iterator[Told]:
-    """One that has had an event of a sequencer that is no more when the block begins."""
+    """Yield a subscriber that has received an event from a sequencer that has since stopped."""
     with ThreadSequencer(own.bootstrap_servers, domain, ["orders"]):
         told = Told(own.bootstrap_servers, domain)
         told.publish()

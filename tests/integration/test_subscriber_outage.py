@@ -1,4 +1,4 @@
-"""A broker that goes away under a subscriber: borne for a while, then named."""
+"""A subscriber tolerates a broker outage for a while and then reports it."""
 
 import contextlib
 import re
@@ -35,7 +35,7 @@ def _own() -> Iterator[LocalBroker]:
 
 @pytest.fixture
 def own(_own: LocalBroker) -> LocalBroker:
-    """A broker that may be stopped, with the topic orders; it runs, whatever the test before has left."""
+    """A running broker with the topic orders, which tests may stop. It is restarted if an earlier test stopped it."""
     if not _own.running:
         _own.start()
     return _own
@@ -104,7 +104,7 @@ def test_a_frozen_broker_is_borne_and_ends_the_subscriber_at_the_time_set(own: L
 def test_what_was_under_way_when_a_broker_fell_silent_is_written_and_so_is_all_behind_it(
     own: LocalBroker, make_transport: Callable[..., KafkaTransport]
 ) -> None:
-    """Also when that lasted for longer than an outage is borne, as on a machine that stood still."""
+    """This also holds after a pause longer than the outage timeout, as on a suspended machine."""
     place, bearable_s, tried = Partition("orders", 0), 2.0, list[bytes]()
     transport, reader = (
         make_transport(own.bootstrap_servers, outage_timeout_s=bearable_s if at == 0 else 60.0) for at in range(2)
@@ -121,7 +121,7 @@ def test_what_was_under_way_when_a_broker_fell_silent_is_written_and_so_is_all_b
     wait_until(is_sent, "a record is written")
     with frozen(own):
         begun = time.monotonic()
-        wait_until(lambda: not is_sent() and time.monotonic() - begun > 3 * bearable_s, "an outage and more")
+        wait_until(lambda: not is_sent() and time.monotonic() - begun > 3 * bearable_s, "the timeout passes")
     wait_until(is_sent, "a record is written again")
     transport.close()
     reader.read(place, begin)
@@ -131,7 +131,7 @@ def test_what_was_under_way_when_a_broker_fell_silent_is_written_and_so_is_all_b
         found.extend(record.value for record in reader.poll(0.2))
         return len(found) >= len(tried)
 
-    wait_until(all_is_there, "all is there")
+    wait_until(all_is_there, "all records are written")
     assert found == tried
     reader.close()
 
@@ -174,12 +174,12 @@ def test_a_producer_ends_in_time_though_no_broker_gives_it_an_id(
 
 
 class Heard(Exception):
-    """What a signal handler raises."""
+    """The exception that the signal handler raises."""
 
 
 @contextlib.contextmanager
 def signalled(when: Callable[[], bool]) -> Iterator[None]:
-    """This thread hears a signal, whose handler raises, once something is so."""
+    """Once the condition holds, send this thread a signal whose handler raises."""
 
     def hear(*_: object) -> None:
         raise Heard
@@ -201,7 +201,7 @@ def signalled(when: Callable[[], bool]) -> Iterator[None]:
 def test_a_call_that_waits_for_a_broker_says_so_and_hears_a_signal(
     waits: str, own: LocalBroker, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It would wait for longer than any test may take."""
+    """Without the signal, the call would wait longer than any test may take."""
     servers, domain = own.bootstrap_servers, f"{waits}-{client}"
     with ThreadSequencer(servers, domain, ["orders"]):
         subscriber = Subscriber(
@@ -225,7 +225,7 @@ def test_a_call_that_waits_for_a_broker_says_so_and_hears_a_signal(
 
 
 def _in_time(subscriber: Subscriber, bound_s: float) -> Event | None:
-    """A poll of a second, which comes back though nobody answers."""
+    """Poll for a second. The call must return even though no broker responds."""
     asked = time.monotonic()
     event = subscriber.poll(1)
     assert time.monotonic() - asked < bound_s
@@ -247,7 +247,7 @@ def test_names_a_deleted_topic_that_it_must_write_to(
         producer.send(topic, value=b"1").get(10)
         event = _until(lambda: subscriber.poll(1), 30)
         admin.delete_topics([f"{domain}.receipts"])
-        wait_until(lambda: f"{domain}.receipts" not in admin.list_topics(), "the topic is gone")
+        wait_until(lambda: f"{domain}.receipts" not in admin.list_topics(), "the topic is deleted")
         with pytest.raises(Error, match=rf"{domain}\.receipts was deleted"):
             subscriber.ack(event)
         with pytest.raises(Error, match=rf"{domain}\.receipts was deleted"):

@@ -1,4 +1,4 @@
-"""A short storm on real processes; `make torture` has long ones."""
+"""A short fault-injection run on real processes. `make torture` runs long ones."""
 
 import pytest
 from torture import Storm

@@ -1,4 +1,4 @@
-"""The simulation itself: it finds what is broken, makes it smaller, and says how to repeat it."""
+"""Tests the simulation itself: it must find a bug, shrink the run, and print how to reproduce it."""
 
 import importlib.util
 from pathlib import Path
@@ -13,7 +13,7 @@ STEPS = 120
 
 
 def ungated(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What stamps do not tell of yet holds nothing back any more."""
+    """Plant a bug: the delivery machine no longer waits for stamps that have not arrived."""
     monkeypatch.setattr(Line, "_certain", lambda _self, rows, last: int((rows.g <= last).sum()))
 
 
@@ -33,7 +33,7 @@ def test_a_broken_promise_is_found_made_smaller_and_can_be_repeated(monkeypatch:
 
 @pytest.fixture(scope="module")
 def command() -> ModuleType:
-    """scripts/simulate.py"""
+    """Load scripts/simulate.py as a module."""
     path = Path(__file__).resolve().parents[2] / "scripts" / "simulate.py"
     spec = importlib.util.spec_from_file_location("simulate", path)
     assert spec is not None

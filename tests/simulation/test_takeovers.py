@@ -1,4 +1,4 @@
-"""Processes of one id that overlap, however their calls interleave: nothing twice without a flag, no false flags.
+"""Overlapping processes of one id in any interleaving: every redelivery is tagged, and no tag is spurious.
 
 More seeds: TOTALORDER_SIM_FROM=1000 TOTALORDER_SIM_TO=9000 pytest tests/simulation/test_takeovers.py
 """

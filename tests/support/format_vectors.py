@@ -1,13 +1,14 @@
-"""Examples of all that goes over Kafka or lasts: made from one small history, and written to tests/vectors by `main`.
+"""Examples of every wire and storage format, generated from one small history. `main` writes them to tests/vectors.
 
-    make vectors            # after a change of a format: read the difference, then see docs/reference/formats.md
+Run `make vectors` after changing a format, review the diff, and update docs/reference/formats.md.
 
-Each file holds the examples of one format. An example has a name, the bytes as hex and what they say as JSON, in the
-form in which tests/support/models/formats_reader.py reads them. What is in a zstd frame is there unpacked too:
-another release of zstd packs otherwise.
+Each file holds the examples of one format. An example has a name, its bytes in hex, and its decoded content as JSON in
+the form that tests/support/models/formats_reader.py returns. The content of a zstd frame is also stored uncompressed,
+because zstd releases compress differently.
 
-tests/fixtures/written holds what former commits wrote, in the same form, and a whole domain (kept_domain.py). Files
-there are added and never changed: they are as the logs and checkpoints that users have (`--keep NAME` adds a folder).
+tests/fixtures/written holds the output of earlier versions in the same form, and a whole domain
+(harness/kept_domain.py). Its files represent users' existing logs and checkpoints, so they are never changed. `--keep
+NAME` adds a directory.
 """
 
 import argparse
@@ -81,7 +82,7 @@ VERSIONS = {
     "ends": offset.VERSION,
 }
 READ_TOO = {"receipts": {2}}
-"""Versions that are not written any more, and read."""
+"""Versions that are still read but no longer written."""
 Vector = dict[str, Any]
 
 DOMAIN, PARTITIONS, SHARDS = "shop", 2, 2
@@ -89,7 +90,7 @@ IDENTITY = "0123456789abcdef0123456789abcdef"
 ORDERS, PAYMENTS = Source("orders", "b3JkZXJzb3JkZXJzb3JkZQ", 0), Source("payments", "cGF5bWVudHNwYXltZW50cw", 0)
 TRUCKS, TRUCKS_ANEW = Source("trucks", "dHJ1Y2tzdHJ1Y2tzdHJ1Yw", 0), Source("trucks", "VFJVQ0tTVFJVQ0tTVFJVQw", 0)
 STARTS = {PAYMENTS: 7}
-"""The domain begins in the midst of payments."""
+"""The domain starts in the middle of the payments topic."""
 ORDERS_LOST: dict[str, Any] = {"topic": ORDERS.topic, "topic_id": ORDERS.topic_id, "partition": 0}
 LEASE_S = 60
 BEGAN_MS = 1_790_000_000_000
@@ -166,12 +167,12 @@ BATCHES: tuple[tuple[int, tuple[Row, ...]], ...] = (
         ),
     ),
 )
-"""Time and records of each batch. Behind the last one the lease of `billing` has run out."""
+"""The time and records of each batch. The lease of `billing` has expired after the last one."""
 
 
 @dataclass
 class History:
-    """What the engine made of the first so many batches."""
+    """The engine's results for the first batches of the history."""
 
     states: list[State]
     effects: list[list[Effects]] = field(default_factory=list)
@@ -209,7 +210,7 @@ def batch_of(number: int) -> Batch:
 def deliver(
     machine: DeliveryMachine, answers: Iterable[Answer], batches: Iterable[StampedBatch], rows: Iterable[Row]
 ) -> list[list[int | str]]:
-    """[topic, n, g, offset] of what a machine delivers once it has all that."""
+    """Return [topic, n, g, offset] for each event that a machine delivers from this input."""
     effects: list[Effect] = list(machine.start())
     for answer in answers:
         effects += machine.answer(answer)
@@ -223,7 +224,7 @@ def deliver(
 
 
 def saved_after(batches: int, *, acknowledged: int) -> SavedPosition:
-    """What `billing` saves when it has read so many batches, and acknowledged so many events."""
+    """Return the position that `billing` saves after reading and acknowledging this many batches and events."""
     history = History.of(batches)
     machine = DeliveryMachine(id=BILLING, nonce="billing-1", domain=DOMAIN)
     rows = [row for _, batch in BATCHES[:batches] for row in batch]
@@ -240,7 +241,7 @@ def saved_after(batches: int, *, acknowledged: int) -> SavedPosition:
     )
 
 
-# --- what the bytes say -----------------------------------------------------------------------------------------------
+# --- decoded contents -------------------------------------------------------------------------------------------------
 
 
 def stamps_content(batch: StampedBatch) -> Vector:
@@ -344,7 +345,7 @@ def vector(name: str, value: bytes, content: Any, **more: Any) -> Vector:
 
 
 def packed(name: str, wire: WireRecord, content: Any, **more: Any) -> Vector:
-    """Of a record whose value is a zstd frame."""
+    """Return the example for a record whose value is a zstd frame."""
     headers = {key: value.decode() for key, value in wire.headers}
     unpacked = {"unpacked": unframed(wire.value).hex()}
     return {"name": name, **more, "headers": headers, "value": wire.value.hex(), **unpacked, "content": content}
@@ -392,7 +393,7 @@ def grants_vectors() -> list[Vector]:
 
 
 def odd_stamps() -> StampedBatch:
-    """Names of any kind, numbers of any size, and differences of either sign."""
+    """Return a batch with unusual names, very large numbers, and both positive and negative deltas."""
     first, second = Source("a", "id-2", 2**31 - 1), Source("a", "id-1", 0)
     content = {
         "domain": "d.e-f",
@@ -536,7 +537,7 @@ def receipts_vectors() -> list[Vector]:
 
 
 def state_vectors() -> list[Vector]:
-    """By shard, the hot and the cold part behind the batch before the last one."""
+    """Return each shard's hot and cold state after the second-to-last batch."""
     found = []
     for shard, one in enumerate(History.of(len(BATCHES) - 1).states):
         for part, data in (("hot", encode_hot(one.hot)), ("cold", encode_cold(one.cold))):
@@ -545,7 +546,7 @@ def state_vectors() -> list[Vector]:
 
 
 def snapshots_vectors() -> list[Vector]:
-    """The same states, told in one part each, and the mark behind them."""
+    """Return the same states as single-part snapshots, and the mark that follows them."""
     states = History.of(len(BATCHES) - 1).states
     found = []
     for shard, one in enumerate(states):
@@ -612,8 +613,9 @@ def ends_vectors() -> list[Vector]:
 
 
 def history_vectors() -> list[Vector]:
-    """What goes on behind the state and the positions: the last batch, and what `billing` is owed of all, until its
-    lease runs out and until another process takes over.
+    """Return what follows the saved state and positions: the last batch, and the events that `billing` must receive.
+
+    Its deliveries are given both until its lease expires and until another process takes over.
     """
     before, after = History.of(len(BATCHES) - 1), History.of(len(BATCHES))
     last = after.effects[-1]
@@ -673,7 +675,7 @@ def made() -> dict[str, list[Vector]]:
 
 
 def read(folder: Path) -> dict[str, Any]:
-    """All files of a folder: each with the version of its format, and its examples."""
+    """Read all files of a directory. Each has the version of its format and its examples."""
     return {path.stem: json.loads(path.read_text(encoding="utf-8")) for path in sorted(folder.glob("*.json"))}
 
 
@@ -688,14 +690,14 @@ def write(folder: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description="Write examples of all formats to tests/vectors.")
     parser.add_argument(
-        "--keep", metavar="NAME", help="keep them, and a whole domain, as tests/fixtures/written/NAME too, for ever"
+        "--keep", metavar="NAME", help="also save them and a whole domain permanently in tests/fixtures/written/NAME"
     )
     kept = parser.parse_args().keep
     write(VECTORS)
     if kept:
         if (KEPT / kept).exists():
-            parser.error(f"{KEPT / kept} is there: what was written once stays as it is")
-        from harness.kept_domain import ARCHIVE, keep  # here: only this needs a broker and Spark
+            parser.error(f"{KEPT / kept} already exists, and saved fixtures must not change")
+        from harness.kept_domain import ARCHIVE, keep  # imported late: only this needs a broker and Spark
 
         write(KEPT / kept)
         keep(KEPT / kept / ARCHIVE)

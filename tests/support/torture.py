@@ -1,5 +1,7 @@
-"""A storm from one seed: a real broker and job, lineage, four subscribers, a publisher that never stops, and faults one
-after the other; then calm, and judgement. `python tests/support/torture.py --help`, or `make torture`.
+"""A seeded fault-injection run against a real broker, sequencer job and lineage job.
+
+Four subscribers and a publisher run throughout while faults are injected one at a time. The results are checked at the
+end. See `python tests/support/torture.py --help`, or run `make torture`.
 """
 
 import argparse
@@ -49,8 +51,10 @@ Say = Callable[[str], None]
 
 @dataclass
 class Report:
-    """What happened: faults by their names, and verdicts of SQL audits. `standstill_s` is, of each kind, the longest
-    time from the fault's beginning until all live again: what the fault itself lasts is part of it.
+    """The injected faults by name, and the verdicts of the SQL audits.
+
+    `standstill_s` is the longest time, for each kind of fault, from its start until everything had recovered. It
+    includes the duration of the fault itself.
     """
 
     seed: int
@@ -66,22 +70,20 @@ class Report:
 
 
 class Storm:
-    """Everything that takes part; `rage` runs faults, `judge` looks at what came of it."""
+    """The participants of a run. `rage` injects faults and `judge` checks the results."""
 
     def __init__(self, seed: int, say: Say, *, lineage: bool = True, disks: bool = True) -> None:
-        """`lineage` runs beside if wanted; `disks`: checkpoint and broker have small ones of their own, if that can be
-        had.
-        """
+        """`lineage` also runs the lineage job. `disks` puts the checkpoint and broker on small disks if possible."""
         self.report = Report(seed)
         self.lineage: Command | None = None
         self.disks: dict[str, Path] = {}
-        """By what lies on them."""
+        """The small disks, keyed by what they hold."""
         self._of_lineage: dict[str, object] = {}
         self._wants_lineage, self._wants_disks = lineage, disks
         self._random, self._say = random.Random(seed), say
         self._left = ExitStack()
 
-    # --- begin and end ------------------------------------------------------------------------------------------------
+    # --- set-up and tear-down -----------------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
@@ -108,7 +110,7 @@ class Storm:
                     for name in ("checkpoint", "broker")
                 }
             except NotMounted as error:
-                self._say(f"no disk is filled: {error}")
+                self._say(f"skipping the full-disk faults: {error}")
                 return
             self.disks = found
             stack.push(mounted.pop_all())
@@ -135,7 +137,7 @@ class Storm:
             self.lineage = Command(LineageProcess, self._of_lineage | {"interval_s": 2})
             stack.callback(self.lineage.kill)
 
-    # --- the storm ----------------------------------------------------------------------------------------------------
+    # --- fault injection ----------------------------------------------------------------------------------------------
 
     @property
     def commands(self) -> list[Command]:
@@ -150,7 +152,7 @@ class Storm:
 
     @property
     def faults(self) -> list[str]:
-        """Names of those that can be had."""
+        """The names of the faults that are available."""
         return sorted(FAULTS | (OF_LINEAGE if self.lineage else {}) | (OF_DISKS if self.disks else {}))
 
     def _look(self) -> None:
@@ -160,7 +162,7 @@ class Storm:
             one.look()
 
     def until(self, what: str, condition: Callable[[], bool]) -> None:
-        """Waits, and starts anew who has ended."""
+        """Wait for a condition, restarting any participant that exits."""
 
         def met() -> bool:
             self._look()
@@ -172,12 +174,12 @@ class Storm:
             raise AssertionError(f"{error}\n{self._last_words()}") from error
 
     def _last_words(self) -> str:
-        """What the commands said last, and how far each subscriber is."""
+        """Return the last output of the commands and each subscriber's progress."""
         said = ["".join(command.process.lines[-LAST_LINES:]) for command in self.commands]
         return "\n".join([*said, *(one.state() for one in self.subscribers.values())])
 
     def rage(self, count: int, names: list[str] | None = None) -> None:
-        """So many faults of the seed's choice; after each, all must come to life again."""
+        """Inject `count` faults chosen by the seed. Everything must recover after each."""
         for _ in range(count):
             name = self._random.choice(sorted(names or self.faults))
             self.report.faults[name] += 1
@@ -186,13 +188,13 @@ class Storm:
             self._alive(name)
             took_s = round(time.monotonic() - began, 1)
             self.report.standstill_s[name] = max(took_s, self.report.standstill_s.get(name, 0.0))
-            self._say(f"{self.publisher.number} events published; {name}: all live again {took_s} s after it began")
+            self._say(f"{self.publisher.number} events published; {name}: recovered {took_s} s after the fault started")
 
     def _alive(self, name: str) -> None:
         """Waits until each subscriber has an event that was published after the fault was over, and lineage runs."""
         mark = self.publisher.number
         self.until(
-            f"each subscriber got what was published after {name} (seed {self.report.seed})",
+            f"each subscriber got an event published after {name} (seed {self.report.seed})",
             lambda: all(one.events and one.events[-1].number >= mark for one in self.subscribers.values()),
         )
         self._until_lineage_runs(name)
@@ -202,30 +204,30 @@ class Storm:
             self.until(f"lineage runs after {after}", lambda: bool(lineage.process.logged(LINEAGE_READY)))
 
     def pick(self, low: float, high: float) -> float:
-        """A number of the seed's choice."""
+        """Return a seeded random number."""
         return self._random.uniform(low, high)
 
     def choose(self, among: list[int]) -> list[int]:
-        """One of the processes; none where there are none."""
+        """Return a list with one random process, or an empty list if there are none."""
         return [self._random.choice(sorted(among))] if among else []
 
     def pass_time(self, seconds: float) -> None:
-        """Lets the storm go on for a while."""
+        """Let the run continue for a while."""
         end = time.monotonic() + seconds
         while time.monotonic() < end:
             self._look()
             time.sleep(0.02)
 
-    # --- judgement ----------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
     def judge(self) -> Report:
-        """Calm: nothing more is published, all that is owed comes, and is compared with what Kafka holds."""
+        """Stop publishing, wait for all pending deliveries, and compare them with the contents of Kafka."""
         self.publisher.stop()
         report, logs = self.report, logs_of(self.broker.bootstrap_servers, TOPICS)
         owed = {name: sum(place[0] in topics for place in logs) for name, topics in SUBSCRIBERS.items()}
-        with contextlib.suppress(AssertionError):  # what is missing then is told by name
+        with contextlib.suppress(AssertionError):  # the checker names any missing events
             self.until(
-                "all that was published is delivered",
+                "all published events are delivered",
                 lambda: all(len({e.place for e in one.events}) >= owed[name] for name, one in self.subscribers.items()),
             )
         for one in self.subscribers.values():
@@ -242,8 +244,8 @@ class Storm:
         return report
 
     def _audit(self, lineage: Command) -> None:
-        """Asks the tables, when all of Kafka is in them."""
-        self._until_lineage_runs("the storm is over")
+        """Run the audits once the lineage job has caught up."""
+        self._until_lineage_runs("the last fault")
         assert lineage.process.terminate(signal.SIGTERM) == 0, "".join(lineage.process.lines[-LAST_LINES:])
         flags = [f"--{key.replace('_', '-')}={value}" for key, value in self._of_lineage.items()]
         _run("lineage", "--until-caught-up", *flags)
@@ -256,7 +258,7 @@ class Storm:
 
 
 def _run(*words: str, may_fail: bool = False) -> str:
-    """What a command of totalorder's prints."""
+    """Run a totalorder command and return its output."""
     command = [str(Path(sys.executable).with_name("totalorder")), *words]
     done = subprocess.run(command, capture_output=True, text=True, timeout=HEALED_S)
     assert may_fail or done.returncode == 0, done.stderr
@@ -264,25 +266,25 @@ def _run(*words: str, may_fail: bool = False) -> str:
 
 
 def say(text: str) -> None:
-    """A line at once."""
+    """Print a line and flush it."""
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 
 
 def main() -> int:
-    """Exit code 1 where the promise was broken, or life did not come back."""
-    parser = argparse.ArgumentParser(description="Faults against a real job; a seed repeats their choice.")
+    """Return exit code 1 if a guarantee was violated or the system did not recover."""
+    parser = argparse.ArgumentParser(description="Inject faults into a real job. A seed reproduces their choice.")
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
-    parser.add_argument("--faults", type=int, default=20, help="how many, one after the other")
-    parser.add_argument("--only", action="append", choices=sorted(EVERY), help="only such; repeatable")
-    parser.add_argument("--no-lineage", action="store_true", help="lineage does not run beside, and no SQL is asked")
+    parser.add_argument("--faults", type=int, default=20, help="number of faults to inject, one at a time")
+    parser.add_argument("--only", action="append", choices=sorted(EVERY), help="inject only this fault; repeatable")
+    parser.add_argument("--no-lineage", action="store_true", help="skip the lineage job and the SQL audits")
     given = parser.parse_args()
     say(f"seed {given.seed}: {given.faults} faults")
     with Storm(given.seed, say, lineage=not given.no_lineage) as storm:
         storm.rage(given.faults, given.only)
         report = storm.judge()
     say(json.dumps(report.__dict__, indent=2))
-    say("standstill_s: from the fault's beginning until all live again, the longest of each kind")
+    say("standstill_s: the longest time from the start of a fault until recovery, for each kind")
     return 1 if report.violations else 0
 
 

@@ -1,6 +1,6 @@
-"""An application of the storm: prints each event that it is handed, and acknowledges it.
+"""The application of a fault-injection run. It prints and acknowledges each event.
 
-Arguments: id, domain, servers, seconds that a start may take, seconds that an outage is borne, topics.
+Arguments: id, domain, servers, start timeout in seconds, outage timeout in seconds, topics.
 """
 
 import signal
@@ -13,17 +13,17 @@ from totalorder.subscriber import Subscriber
 
 SUBSCRIBED = "subscribed"
 OUTAGE = 75
-"""The exit code where Kafka was away for too long. No fault of a storm is a reason for another error."""
+"""The exit code if Kafka is unreachable for too long. No injected fault may cause any other error."""
 
 
 def say(stream: TextIO, text: str) -> None:
-    """A line at once."""
+    """Print a line and flush it."""
     stream.write(f"{text}\n")
     stream.flush()
 
 
 def main(name: str, domain: str, servers: str, start_timeout_s: str, outage_timeout_s: str, *topics: str) -> None:
-    """Until it is killed, Kafka is away for too long, or SIGTERM, which ends it in good order."""
+    """Run until killed, until Kafka is unreachable for too long, or until SIGTERM, which stops it gracefully."""
     with Subscriber(
         topics,
         id=name,

@@ -8,7 +8,7 @@ _PAUSE_S = 0.02
 
 
 def wait_until(condition: Callable[[], bool], what: str, *, bound_s: float = BOUND_S) -> None:
-    """Returns as soon as `condition()` holds; fails after `bound_s` seconds, saying `what` did not happen."""
+    """Return as soon as `condition()` holds. After `bound_s` seconds, fail with a message that names `what`."""
     deadline = time.monotonic() + bound_s
     while not condition():
         assert time.monotonic() < deadline, f"not within {bound_s:g} s: {what}"
@@ -16,7 +16,7 @@ def wait_until(condition: Callable[[], bool], what: str, *, bound_s: float = BOU
 
 
 def is_alive(pid: int) -> bool:
-    """Whether a process of this id runs; one that has ended and waits to be collected does not."""
+    """Whether a process with this id is running. A zombie does not count."""
     try:
         with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as file:
             return file.read().rpartition(")")[2].split()[0] != "Z"

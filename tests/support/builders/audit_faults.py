@@ -1,4 +1,4 @@
-"""Faults to plant in honest tables (audit_world.py), each with the audit that must find it."""
+"""Faults to plant in correct tables (audit_tables.py), each with the audit that must find it."""
 
 from collections.abc import Callable
 from itertools import pairwise
@@ -8,13 +8,13 @@ from builders.audit_tables import World, honest_world
 from models.reference import change, events
 
 OLD, NEW = "id-all-0", "id-all-1"
-"""Kafka's ids of the topic that is made anew in the middle of a world."""
+"""The Kafka ids of the topic that is recreated in the middle of the history."""
 Planted = Callable[[World], list[dict[str, Any]]]
-"""Tampers with a world; returns what the audit must show of it."""
+"""Tampers with the tables and returns the rows that the audit must report."""
 
 
 def received_by(world: World, subscriber: str) -> list[dict[str, Any]]:
-    """First deliveries, in the subscriber's order."""
+    """Return a subscriber's first deliveries of each event, in delivery order."""
     own = [row for row in world["deliveries"] if row["subscriber"] == subscriber and row["tag"] is None]
     return sorted(own, key=lambda row: (row["generation"], row["delivery_index"]))
 
@@ -53,7 +53,7 @@ def other_number_received(world: World) -> list[dict[str, Any]]:
 
 
 def not_held(world: World) -> list[dict[str, Any]]:
-    """One event of a topic that u does not hold, and one that a process receives when another has the id."""
+    """Deliver an event of a topic that u does not subscribe to, and one to a process that has been replaced."""
     grant = [r for r in world["subscriptions"] if r["subscriber"] == "u" and r["kind"] == "granted"][-1]
     foreign = next(r for r in world["events"] if r["g"] > grant["g"] and r["topic"] not in grant["topics"])
     last = received_by(world, "u")[-1]
@@ -73,7 +73,7 @@ def number_gap(world: World) -> list[dict[str, Any]]:
 
 
 def position_gaps(world: World) -> list[dict[str, Any]]:
-    """An event less, an answer less, and one position twice."""
+    """Remove an event and a response, and use one position twice."""
     lost, moved, kept = world["events"][10], world["events"][30], world["events"][31]
     answer = world["subscriptions"][-2]
     world["events"].remove(lost)
@@ -112,7 +112,7 @@ def damaged_batches(world: World) -> list[dict[str, Any]]:
 
 
 def told_otherwise_once(world: World) -> list[dict[str, Any]]:
-    """Of the last batch one stamps partition tells an end of its own: each by itself goes on."""
+    """Give the last batch a different end in one stamps partition. Each partition is still consistent by itself."""
     last = max(row["batch"] for row in world["batches"])
     row = world.find("batches", stamps_partition=1, batch=last)
     *source, offset = row["next_offsets"][0]
@@ -121,7 +121,7 @@ def told_otherwise_once(world: World) -> list[dict[str, Any]]:
 
 
 def back_behind_an_earlier_batch(world: World) -> list[dict[str, Any]]:
-    """Batch 4 does not advance a partition, and batch 5 says an end that batch 3 had already."""
+    """Leave a partition out of batch 4, and let batch 5 repeat the end offset of batch 3."""
     ends = {row["batch"]: row["next_offsets"] for row in world["batches"]}
     source, end = ends[3][0][:3], ends[3][0][3]
     assert all(source in [one[:3] for one in ends[batch]] for batch in (4, 5))
@@ -163,7 +163,7 @@ def other_content(world: World) -> list[dict[str, Any]]:
 
 
 def exchanged_slices(world: World) -> list[dict[str, Any]]:
-    """An event of the first slice of batch 5 and one of its last have each other's g."""
+    """Swap the g of an event in the first slice of batch 5 with that of an event in its last slice."""
     parts = world.find("cuts", cut=5)["taken"]
     first, last = (
         next(row for row in world["events"] if row["batch"] == 5 and slice_of(row, parts) == slice_)
@@ -187,14 +187,14 @@ def source_of(event: dict[str, Any]) -> tuple[str, str, int]:
 
 
 def stamped_elsewhere(world: World) -> list[dict[str, Any]]:
-    """An event in the batch after its own, and one that no cut took."""
+    """Move an event to the next batch, and add one that no cut covers."""
     late, invented = (next(row for row in world["events"] if row["batch"] == batch) for batch in (3, 6))
     late["batch"], invented["offset"] = 4, 10**6
     return [{"g": late["g"], "batch": 4, "cut": 4}, {"g": invented["g"], "cut": 6, "offset": 10**6}]
 
 
 def lost_and_forged_cuts(world: World) -> list[dict[str, Any]]:
-    """A cut is missing, one begins too late, one was written by a former sequencer, and two batches come from one."""
+    """Remove a cut, start one too late, attribute one to a replaced job, and derive two batches from one."""
     lost, moved = world.find("cuts", cut=4), world.find("cuts", cut=6)
     world["cuts"].remove(lost)
     at, part = next((at, part) for at, part in enumerate(moved["taken"]) if part[2] == OLD and part[5] - part[4] > 1)
@@ -210,7 +210,7 @@ def lost_and_forged_cuts(world: World) -> list[dict[str, Any]]:
 
 
 def first_behind(world: World, cut: int, topic: str, topic_id: str, partition: int) -> dict[str, Any]:
-    """What is to be said of the first part of a partition behind a cut that is missing."""
+    """Return the expected audit row for a partition's first range after a missing cut."""
     parts = [
         (row["cut"], part)
         for row in world["cuts"]
@@ -222,23 +222,23 @@ def first_behind(world: World, cut: int, topic: str, topic_id: str, partition: i
     return {"cut": number, "fault": f"{topic}[{partition}] begins at {part[4]}, and ended at {before}"}
 
 
-# A topic was made anew in the middle of the world: what lies at one place of the old one and of the new one.
+# A topic is recreated in the middle of the history. Twins are events at the same offset of the old and new topic.
 
 
 def old_twins(world: World, subscriber: str) -> set[tuple[int, int]]:
-    """(partition, offset) of the events of the old topic that a subscriber received."""
+    """Return (partition, offset) of the old topic's events that a subscriber received."""
     return {(row["partition"], row["offset"]) for row in received_by(world, subscriber) if row["topic_id"] == OLD}
 
 
 def with_twins(world: World, subscriber: str) -> list[dict[str, Any]]:
-    """What a subscriber received of the new topic from where it had received an event of the old one too, in order."""
+    """Return, in order, a subscriber's events of the new topic whose twins it also received."""
     twins = old_twins(world, subscriber)
     rows = [row for row in received_by(world, subscriber) if row["topic_id"] == NEW]
     return [row for row in rows if (row["partition"], row["offset"]) in twins]
 
 
 def swapped_pair_of_the_new_topic(world: World) -> list[dict[str, Any]]:
-    """Two that everybody who received them received after their twins."""
+    """Swap two events that every recipient received after their twins."""
     one, other, sharing = shared_twins(world)
     one["delivery_index"], other["delivery_index"] = other["delivery_index"], one["delivery_index"]
     first, second = (f"all[{row['partition']}]@{row['offset']} ({NEW})" for row in (other, one))
@@ -254,7 +254,7 @@ def circle_in_the_new_topic(world: World) -> list[dict[str, Any]]:
 
 
 def shared_twins(world: World) -> tuple[dict[str, Any], dict[str, Any], list[str]]:
-    """Two neighbours, and who else received both; all had their twins before."""
+    """Return two adjacent events, and the other subscribers that received both. All received the twins earlier."""
     for subscriber in "rstuv":
         of = {name: {row["g"] for row in with_twins(world, name)} for name in "rstuv" if name != subscriber}
         mine = received_by(world, subscriber)
@@ -303,7 +303,7 @@ def stamped_as_of_the_other_topic(world: World) -> list[dict[str, Any]]:
 
 
 def stamped_behind_its_end(world: World) -> list[dict[str, Any]]:
-    """One event of the old topic behind its retirement, which also calls lost what was stamped."""
+    """Stamp an event of the old topic after its retirement, and report a stamped event as lost."""
     (retired,) = (row for row in world["subscriptions"] if row["kind"] == "retired")
     late = next(row for row in world["events"] if row["g"] > retired["g"] + 9)
     late["topic_id"], late["partition"] = OLD, 0
@@ -318,7 +318,7 @@ def stamped_behind_its_end(world: World) -> list[dict[str, Any]]:
 
 
 def lost_in_silence(world: World) -> list[dict[str, Any]]:
-    """What is called lost begins behind where the stamps end."""
+    """Start the reported loss after the end of the stamps, leaving a gap."""
     (retired,) = (row for row in world["subscriptions"] if row["kind"] == "retired")
     ((partition, begin, end),) = retired["lost"]
     retired["lost"] = [(partition, begin + 1, end)]
@@ -355,15 +355,17 @@ FAULTS: list[tuple[str, Planted]] = [
     ("missing-entries", missing_entries),
     ("content", other_content),
 ]
-"""For `honest_world(history(1))`."""
+"""The faults for `honest_world(history(1))`."""
 
 
 # --- losses -----------------------------------------------------------------------------------------------------------
 
 
 def lossy_world() -> World:
-    """Two subscribers of a and b. At g 7, in the place of a refused request, five offsets of the Kafka topic a are
-    lost, and both are told; r is told too that Kafka has the event at g 4 no longer.
+    """Return tables with two subscribers of topics a and b, and two losses.
+
+    At g 7, replacing a rejected request, five offsets of Kafka topic a are lost and both subscribers are notified.
+    Subscriber r is also notified that Kafka has deleted the event at g 4.
     """
     world = honest_world([change("r", "ab"), change("s", "ab"), *events("abab"), change("nobody"), *events("abab")])
     answer = world.find("subscriptions", g=7)
@@ -403,7 +405,7 @@ def loss_is_told_out_of_order(world: World) -> list[dict[str, Any]]:
 
 
 def lost_and_stamped(world: World) -> list[dict[str, Any]]:
-    """One event of what is called lost, one behind it that stands before, and one before it that stands behind."""
+    """Stamp one event inside the lost range, and put an event from each side of the range on the wrong side."""
     moved = {3: 7, 5: 12, 8: 2}
     for g, offset in moved.items():
         world.find("events", g=g).update(kafka_topic="a", topic_id="id-a", partition=3, offset=offset)
@@ -419,4 +421,4 @@ FAULTS_OF_LOSSES: list[tuple[str, Planted]] = [
     ("pairwise-order", loss_is_told_out_of_order),
     ("skipped", lost_and_stamped),
 ]
-"""For `lossy_world()`."""
+"""The faults for `lossy_world()`."""

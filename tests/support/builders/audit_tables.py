@@ -1,4 +1,4 @@
-"""Lineage tables of an honest domain, made by the real engine, as lists of rows that a test may tamper with."""
+"""Builds the lineage tables of a correct domain with the real engine, as lists of rows that a test can modify."""
 
 import random
 from collections import Counter
@@ -44,11 +44,11 @@ from totalorder.sinks.schema import TABLES
 
 TableRow = dict[str, Any]
 ANEW = Change("job", frozenset())
-"""Here the Kafka topic that all events are in is retired, and another one made under its name: offsets begin anew."""
+"""A history item that retires and recreates the Kafka topic holding all events. Offsets restart at 0."""
 LOST = {1: 2}
-"""By partition, how many events a topic that is retired had beyond those that were stamped."""
+"""The number of unstamped events in each partition of a retired topic."""
 _SLICES = 3
-"""Of each batch."""
+"""The number of slices in each batch."""
 _START = datetime(2026, 11, 1, 12, tzinfo=UTC)
 
 
@@ -66,11 +66,11 @@ class World:
         return next(row for row in self[table] if all(row[name] == value for name, value in values.items()))
 
     def arrow(self) -> dict[str, pa.Table]:
-        """The tables as Arrow."""
+        """Return the tables as Arrow tables."""
         return {name: pa.Table.from_pylist(self[name], schema=schema) for name, schema in SCHEMAS.items()}
 
     def register(self, spark: SparkSession) -> None:
-        """Makes the tables views of a session."""
+        """Register the tables as views of a Spark session."""
         for name, table in TABLES.items():
             ddl = ", ".join(f"`{c.name}` {c.type}{'' if c.nullable else ' NOT NULL'}" for c in table.columns)
             rows = [tuple(row[column] for column in table.names) for row in self[name]]
@@ -78,9 +78,9 @@ class World:
 
 
 def history(seed: int, *, length: int = 240) -> list[Item]:
-    """Events of six topics among changes of five subscriptions; a change to the same set is a restart.
+    """Return events of six topics, mixed with changes of five subscriptions.
 
-    In the middle the Kafka topic that they are in is made anew.
+    A change to the same topic set is a restart. The Kafka topic is recreated in the middle of the history.
     """
     rng = random.Random(seed)
     held = {name: frozenset(rng.sample("abcdef", 3)) for name in "rstuv"}
@@ -101,7 +101,7 @@ def history(seed: int, *, length: int = 240) -> list[Item]:
 
 
 def honest_world(items: Sequence[Item], *, m: int = 1, seed: int = 0, batch_size: int = 20) -> World:
-    """What the lineage job would have written of this history; with m = 2 subscribers deliver as they may."""
+    """Return the tables that the lineage job would write. With m = 2, subscribers deliver in any permitted order."""
     requests = _Requests()
     batches = [
         _rows(requests, items, range(at, min(at + batch_size, len(items)))) for at in range(0, len(items), batch_size)
@@ -151,13 +151,13 @@ def _at(ms: float) -> datetime:
 
 @dataclass
 class _Requests:
-    """Control values of changes, and by id the (position, generation, nonce) of each."""
+    """Builds control records for changes, and keeps their (position, generation, nonce) by id."""
 
     processes: dict[str, list[tuple[int, int, str]]] = field(default_factory=dict)
     held: dict[str, frozenset[str]] = field(default_factory=dict)
 
     def value(self, g: int, change: Change) -> bytes:
-        """The request; another process asks where the set is the same as before, or nothing was held."""
+        """Return the request. It comes from a new process if the set is unchanged or there was no subscription."""
         former = self.processes.setdefault(change.id, [(0, 0, f"{change.id}-0")])
         _, generation, nonce = former[-1]
         if change.topics == self.held.get(change.id, frozenset()) or not self.held.get(change.id):
@@ -189,7 +189,7 @@ def _rows(requests: _Requests, items: Sequence[Item], places: range) -> list[Row
 
 
 def _present_topic(items: Sequence[Item]) -> tuple[str, int]:
-    """Kafka's id of the topic that events are in behind these items, and how many it has."""
+    """Return the id of the Kafka topic that is current after these items, and its number of events."""
     began = max((at for at, item in enumerate(items, 1) if item == ANEW), default=0)
     return f"id-all-{items.count(ANEW)}", sum(isinstance(item, Event) for item in items[began:])
 

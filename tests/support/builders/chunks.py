@@ -1,4 +1,4 @@
-"""Chunks of the source from rows, by hand."""
+"""Builds the source's chunks from rows."""
 
 from collections.abc import Iterable, Sequence
 
@@ -12,7 +12,7 @@ from totalorder.streaming.source.reading.chunk import Chunk, encode
 
 
 def chunk_of(rows: Sequence[Row], *, cut: int = 1, topic_order: tuple[str, ...] = ()) -> Chunk:
-    """One chunk of rows in any order, with pub/sub topics by name wherever a row has one."""
+    """Return one chunk of rows in any order. Rows that have a pub/sub topic carry it by name."""
     ordered = sorted(rows, key=lambda row: (_source(row), row.offset))
     sources = list(dict.fromkeys(map(_source, ordered)))
     names = list(dict.fromkeys(row.topic for row in ordered if row.control is None and row.topic))
@@ -41,5 +41,5 @@ def _source(row: Row) -> Source:
 
 
 def frame_of(chunks: Sequence[Chunk], time_ms: int = 1000) -> pd.DataFrame:
-    """Chunks as Spark hands them to the stateful group."""
+    """Return the chunks as Spark passes them to the stateful operator."""
     return pd.DataFrame({CHUNK: [encode(chunk) for chunk in chunks], TIME_MS: np.full(len(chunks), time_ms)})

@@ -1,4 +1,4 @@
-"""Cuts as Hypothesis makes them."""
+"""Hypothesis strategies for cuts."""
 
 from hypothesis import strategies as st
 
@@ -9,7 +9,7 @@ from totalorder.sequencer.wire.stamps import Source
 
 @st.composite
 def runs(draw: st.DrawFn) -> list[Cut]:
-    """Cuts that follow each other, now and then with other sources or another order of topics; numbers of any size."""
+    """Draw consecutive cuts with numbers of any size. The sources and the topic order sometimes change."""
     names = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=249)
     every = st.builds(Source, names, st.text("0-A", min_size=1, max_size=64), st.integers(0, MAX_PARTITION_NUMBER))
     pool = draw(st.lists(every, min_size=1, max_size=6, unique=True))

@@ -1,4 +1,4 @@
-"""Deliveries of the delivery machine, one by one."""
+"""Splits the delivery machine's output into single deliveries."""
 
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

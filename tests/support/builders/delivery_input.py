@@ -1,4 +1,4 @@
-"""Short forms for feeding a delivery machine by hand."""
+"""Shorthand for feeding a delivery machine in tests."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Self
@@ -15,7 +15,7 @@ from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 
 Row = tuple[str, int, int, int, Mapping[str, int]]
-"""topic, n, g, offset, entries. The event lies in partition 0 of the Kafka topic of the topic's name."""
+"""(topic, n, g, offset, entries). The event is in partition 0 of the Kafka topic with the same name."""
 BEGIN = 10
 """Offset at which stamps begin."""
 
@@ -93,7 +93,7 @@ def grant(
     partitions: int = 1,
     m: int = 1,
 ) -> Grant:
-    """A grant of subscriber s."""
+    """Return a grant for subscriber s."""
     return Grant(
         id="s",
         generation=generation,
@@ -133,7 +133,7 @@ def ended(reason: str, *, generation: int, g: int, clock: Mapping[str, int], non
 
 
 def positioned(topics: Sequence[str], *, partitions: int = 1, m: int = 1) -> Progress:
-    """Everything at its beginning, granted at g = 1 with generation 1."""
+    """Return the initial position of a subscription granted at g = 1 with generation 1."""
     return Progress(
         generation=1,
         switched_g=1,
@@ -150,7 +150,7 @@ def positioned(topics: Sequence[str], *, partitions: int = 1, m: int = 1) -> Pro
 
 
 def said(delivery: Deliver | DeliverLost) -> str | None:
-    """Its tag, or that it tells of a loss."""
+    """Return the delivery's tag, or a marker if it reports a loss."""
     return "lost" if isinstance(delivery, DeliverLost) else delivery.tag
 
 
@@ -162,17 +162,17 @@ def plain(effects: Iterable[Effect]) -> list[Any]:
 def one_event(
     machine: DeliveryMachine, *, source: Source, offset: int, topic: str | None, crc: int, handle: object = None
 ) -> list[Any]:
-    """A block of one record."""
+    """Feed the machine a block of one record."""
     return plain(machine.events(source, EventBlock([offset], [topic], [crc], [handle])))
 
 
 def event(machine: DeliveryMachine, topic: str, offset: int) -> list[Any]:
-    """An event of the Kafka topic of the topic's name."""
+    """Feed the machine an event from the Kafka topic with the same name as `topic`."""
     return one_event(machine, source=src(topic), offset=offset, topic=topic, crc=0, handle=(topic, offset))
 
 
 class Feed:
-    """A machine, and what came out of it."""
+    """A delivery machine and its output so far."""
 
     def __init__(self, *, partitions: int = 1, m: int = 1, **arguments: Any) -> None:
         self.machine = DeliveryMachine(id="s", nonce="me", domain="d", **arguments)
@@ -188,7 +188,7 @@ class Feed:
 
     @classmethod
     def granted(cls, topics: Sequence[str], *, m: int = 1, **arguments: Any) -> Self:
-        """One that was granted these topics at g = 1, before any event."""
+        """Return a feed whose machine was granted these topics at g = 1, before any event."""
         feed = cls(m=m, **arguments)
         feed.grant = grant(topics, g=1, clock=dict.fromkeys(topics, 0), next_offsets={src(t): 0 for t in topics}, m=m)
         feed.answer(feed.grant)
@@ -220,7 +220,7 @@ class Feed:
         return found
 
     def stamps(self, *rows: Row, partition: int = 0, **fields: Any) -> list[Any]:
-        """The partition's next batch."""
+        """Feed the partition's next batch."""
         number = self._batches.get(partition, 1) + 1
         batch = stamped(
             rows,
@@ -234,14 +234,14 @@ class Feed:
         return self.again(batch)
 
     def again(self, batch: StampedBatch) -> list[Any]:
-        """Any batch, at the end of the log."""
+        """Feed any batch as the next record of the log."""
         offset = BEGIN + len(self.log)
         self.log.append(batch)
         self.offsets.append(offset)
         return self._keep(self.machine.stamped(batch, offset=offset, next_offset=offset + 1))
 
     def replay(self, log: Sequence[StampedBatch]) -> None:
-        """Another machine's log, from where this one was told to read."""
+        """Feed another machine's log, from the offset at which this machine starts to read."""
         first = self.machine.position().stamps[0].offset - BEGIN
         for index, batch in enumerate(log):
             if index >= first:

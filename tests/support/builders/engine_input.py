@@ -1,4 +1,4 @@
-"""Builds engine input from a plain list π, and reads the engine's output back into the reference's terms."""
+"""Builds engine input from a list in total order, and converts the output to the reference implementation's types."""
 
 import random
 from collections.abc import Iterable, Mapping, Sequence
@@ -27,7 +27,7 @@ class Requests:
     live: set[str] = field(default_factory=set)
 
     def value(self, change: Change) -> bytes:
-        """The control record of a change; a change to nothing of an id that has nothing is refused, and takes a g."""
+        """Return the control record of a change. Ending a nonexistent subscription is rejected but takes a position."""
         generation = self.generations.get(change.id, 0) + 1
         if change.topics:
             self.generations[change.id] = generation
@@ -44,10 +44,10 @@ class Requests:
 
 
 def rows_of(items: Iterable[Item], clocks: random.Random | None = None, *, topic_id: str = "") -> list[Row]:
-    """Rows whose π is exactly the given list: one Kafka topic `all` (keyed), timestamps counting up.
+    """Return rows whose total order is the given list, in one keyed Kafka topic `all` with increasing timestamps.
 
-    With `clocks` each row has a slice of its own, and a timestamp that says nothing. `topic_id` is that of the Kafka
-    topic, which losses need.
+    With `clocks`, each row has its own slice and a random timestamp. `topic_id` is the id of the Kafka topic, which
+    losses need.
     """
     requests = Requests()
     offsets: dict[object, int] = {}
@@ -67,7 +67,7 @@ def rows_of(items: Iterable[Item], clocks: random.Random | None = None, *, topic
 
 
 def _skip(loss: Loss, offsets: dict[object, int], topic_id: str) -> bytes:
-    """What the job says of a loss; the partition goes on behind it."""
+    """Return the job's request to skip a loss, and advance the partition past it."""
     begin = offsets.get(loss.partition, -1) + 1
     offsets[loss.partition] = begin + loss.count - 1
     return encode_request(
@@ -112,7 +112,7 @@ def run(batches: Sequence[Sequence[Row]], shard_configs: Sequence[EngineConfig])
 
 
 def full_stamps(stamped: Iterable[StampedBatch], *, undelta: bool = True) -> list[ReferenceStamp]:
-    """Every stamp in π's order with all entries: undoes the delta coding by the stamps of the topic before.
+    """Return every stamp in total order with all entries, undoing the delta coding.
 
     Entries that a keyframe does not repeat have left the group.
     """

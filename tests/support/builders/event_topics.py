@@ -1,4 +1,4 @@
-"""Topics on a real broker of which it is known what every committed record is, and plans to read them."""
+"""Topics with known contents on a real broker, and plans for reading them."""
 
 import random
 import zlib
@@ -20,7 +20,7 @@ Place = tuple[str, int]
 
 
 class Row(NamedTuple):
-    """One record as a chunk tells it, independent of the chunk."""
+    """One record of a chunk, as plain values."""
 
     topic: str
     topic_id: str
@@ -45,7 +45,7 @@ class World:
         self._producers: dict[str, Any] = {}
 
     def write(self, codec: str, rows: Iterable[tuple[Place, bytes | None, int]], *, outcome: str = "plain") -> None:
-        """Writes (place, value, time); `outcome`: "plain", "commit" or "abort", the latter two by a transaction."""
+        """Write (place, value, time) rows. `outcome` is "plain", or "commit" or "abort" for a transaction."""
         producer = self._producer(codec, outcome)
         written: list[tuple[Place, int, int, int]] = []
 
@@ -82,7 +82,7 @@ class World:
         return self._producers[key]
 
     def expected(self, plan: ReadPlan) -> list[Row]:
-        """What a plan must bring, with topic_by = "topic" and without control records."""
+        """Return the rows that a plan must yield, with topic_by = "topic" and without control records."""
         rows = []
         for part in plan.ranges:
             for offset, time_ms, crc in self.records.get((part.topic, part.partition), []):
@@ -99,7 +99,7 @@ def whole(topic: str, partition: int, begin: int, end: int, *, topic_id: str = "
 
 
 def plan_of(servers: str, ranges: Sequence[Range], **more: Any) -> ReadPlan:
-    """A plan; `more` are fields of it."""
+    """Return a read plan. `more` sets additional fields."""
     given: Mapping[str, Any] = {
         "kafka": {},
         "control": "no.control",
@@ -112,12 +112,12 @@ def plan_of(servers: str, ranges: Sequence[Range], **more: Any) -> ReadPlan:
 
 
 def chunks(plan: ReadPlan, reader: RangeReader | None = None, verify: Verify | None = None) -> list[Chunk]:
-    """What reading gives, packed and unpacked."""
+    """Read a plan and return its chunks after packing and unpacking them."""
     return [decode(encode(chunk)) for chunk in read(plan, reader=reader, verify=verify)]
 
 
 def rows_of(found: Iterable[Chunk]) -> list[Row]:
-    """The records of chunks, sorted; of each chunk those of one source must be in order of offset."""
+    """Return the chunks' records, sorted. Within a chunk, the records of each source must be in offset order."""
     rows = []
     for chunk in found:
         assert len(chunk)

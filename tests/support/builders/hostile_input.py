@@ -1,8 +1,7 @@
-"""Everything that is decoded from outside, as targets for hostile input: samples that are right, changed and grown.
+"""Fuzzing targets for every decoder of external input, and mutators that change and enlarge valid samples.
 
-A *layer* of a format is what a forger can write at will: a whole value, the JSON within it, the columns behind that. A
-target puts a layer back into all that is around it (frames, lengths, checksums), so that what is changed inside is not
-refused for its wrapping.
+A *layer* of a format is a part that a forger controls: a whole value, the JSON inside it, or the columns after that. A
+target wraps its layer in valid frames, lengths and checksums, so that a mutation reaches the decoder of that layer.
 """
 
 import gc
@@ -67,15 +66,15 @@ from totalorder.subscriber.api.dead_letter import HEADER, KEY_HEADER, DeadLetter
 from totalorder.subscriber.fetch.stamps_scanner import looked_at
 
 MOST_S, MOST_BYTES = 1.0, 100_000_000
-"""What refusing anything may take: time of the processor of a usual machine, and memory."""
+"""The most CPU time (on a typical machine) and memory that rejecting an input may take."""
 _USUAL_S = 0.1
-"""What a usual machine takes for a million additions."""
+"""The time that a typical machine takes for a million additions."""
 REFUSALS = (Error, BadRequest)
 
 
 @dataclass(frozen=True)
 class Target:
-    """One layer of one format. `decode` takes the layer and does with what comes out what its reader would do."""
+    """One layer of one format. `decode` decodes the layer and uses the result as the real reader would."""
 
     name: str
     samples: tuple[bytes, ...]
@@ -84,14 +83,14 @@ class Target:
 
 
 def attack(target: Target, data: bytes) -> bool:
-    """Whether it was decoded; AssertionError where it is neither decoded nor refused, or takes too much."""
+    """Return whether the input was decoded. Raise AssertionError on an unexpected error or excessive cost."""
     tracemalloc.start()
     try:
         decoded, taken_s = _tried(target, data)
         most = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    if taken_s >= MOST_S:  # the tracing takes the most of it, and a machine may stand still
+    if taken_s >= MOST_S:  # memory tracing dominates the time, and the machine may have stalled
         with _uncollected():
             taken_s = min(_tried(target, data)[1] / _slowness() for _ in range(3))
     assert taken_s < MOST_S, f"{target.name}: {taken_s:.1f} s"
@@ -101,7 +100,7 @@ def attack(target: Target, data: bytes) -> bool:
 
 @contextmanager
 def _uncollected() -> Iterator[None]:
-    """Without the collector, which would go through all that a process of tests has."""
+    """Disable the garbage collector, which would scan every object of the test process."""
     gc.disable()
     try:
         yield
@@ -110,7 +109,7 @@ def _uncollected() -> Iterator[None]:
 
 
 def _slowness() -> float:
-    """How many times as long as on a usual machine work takes at this moment, 1 at least."""
+    """Return how many times slower than a typical machine this one is now, at least 1."""
     begun_s, total = time.process_time(), 0
     for number in range(1_000_000):
         total += number
@@ -118,7 +117,7 @@ def _slowness() -> float:
 
 
 def _tried(target: Target, data: bytes) -> tuple[bool, float]:
-    """Whether it was decoded, and the processor's time for it."""
+    """Return whether the input was decoded, and the CPU time that it took."""
     begun_s = time.process_time()
     try:
         target.decode(data)
@@ -245,7 +244,7 @@ _CUT = Cut.of(
 
 
 def _headers(name: str, headers: Mapping[str, bytes], decode: Callable[[dict[str, bytes]], object]) -> Target:
-    """A record's headers, as JSON of their texts."""
+    """Return a target for a record's headers, represented as a JSON object of strings."""
 
     def decode_text(data: bytes) -> None:
         try:
@@ -302,7 +301,7 @@ def _positions() -> Target:
 
 def _parked() -> Target:
     def decode(value: bytes) -> None:
-        """The header; who writes it writes a key that fits."""
+        """Decode the header together with a matching key, as a forger would write it."""
         try:
             head = json.loads(value)
             key = "/".join(
@@ -403,7 +402,7 @@ def _receipts() -> Iterator[Target]:
 
 
 def _state_layers(name: str, data: bytes, decode: Callable[[bytes], object]) -> Iterator[Target]:
-    """Those of a part of the state as it is packed."""
+    """Yield the targets for the layers of a packed part of the state."""
     begin = struct.calcsize("<4sHI")
     end = begin + int.from_bytes(data[begin - 4 : begin], "little")
 
@@ -474,7 +473,7 @@ def _record() -> Target:
         try:
             told = data.decode()
         except UnicodeDecodeError:
-            return  # the file's reader says so
+            return  # the code that reads the file reports this
         record = DomainRecord.decode(told, "here")
         assert DomainRecord.decode(record.encode(), "here") == record
         record.numbered()

@@ -1,4 +1,4 @@
-"""A small domain's log, made by the engine itself, and lineage tables in memory."""
+"""The log of a small domain, produced by the real engine, and in-memory lineage tables."""
 
 import zlib
 from collections import Counter
@@ -25,33 +25,33 @@ from totalorder.sinks.writer import LineageWriter, Marks, RowCounts
 
 PARTITIONS = 2
 Event = tuple[str, bytes]
-"""Kafka topic (of one partition, and named like its pub/sub topic) and value."""
+"""(Kafka topic, value). The topic has one partition and the same name as its pub/sub topic."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Anew:
-    """A topic is deleted, with so many events that the job has not stamped, retired, and created again."""
+    """A step that deletes a topic with some unstamped events, retires it, and recreates it."""
 
     topic: str
     lost: int = 0
     topic_id: str = ""
-    """Kafka's id of the new one, where it shall not be one that is made up."""
+    """The Kafka id of the new topic. By default an id is generated."""
 
 
 @dataclass
 class DomainWorld:
-    """What the sequencer and the subscribers of a domain put into Kafka, by kind of topic; offsets are as in Kafka."""
+    """The records that a domain's sequencer and subscribers write, by kind of topic, with Kafka's offsets."""
 
     domain: str = "d"
     topics: Mapping[str, str] = field(default_factory=lambda: {topic: topic for topic in "abc"})
-    """Short names to those of topics."""
+    """Maps short names to topic names."""
     ids: dict[str, str] = field(default_factory=dict)
-    """Kafka's id of each event topic, where it shall not be one that is made up."""
+    """The Kafka id of each event topic. By default ids are generated."""
     min_subscriptions: int = 1
     max_part_bytes: int = MAX_PART_BYTES
     effects: list[Effects] = field(default_factory=list)
     events: dict[str, list[bytes]] = field(default_factory=dict)
-    """What Kafka has of each topic, as it is now."""
+    """The current contents of each topic."""
     logs: dict[str, list[LogRecord]] = field(
         default_factory=lambda: {"cuts": [], "stamps": [], "grants": [], "receipts": []}
     )
@@ -79,7 +79,7 @@ class DomainWorld:
         return Source(name, self.ids[name], 0)
 
     def batch(self, *items: Event | Change | Anew) -> Effects:
-        """Publishes and asks, and stamps all of it in one batch, of which two items at a time are a slice."""
+        """Publish the events, send the requests, and stamp them in one batch with two items per slice."""
         self._time_ms += 1000
         rows = [self._row(item, at)._replace(slice=at // 2) for at, item in enumerate(items)]
         self.cuts.append(self._cut(rows))
@@ -105,7 +105,7 @@ class DomainWorld:
         )
 
     def send_cut(self, record: WireRecord) -> None:
-        """Puts a cut into the log, also once more."""
+        """Append a cut to the log. It may be a duplicate."""
         self.append("cuts", 0, record)
 
     def _row(self, item: Event | Change | Anew, at: int) -> Row:
@@ -129,7 +129,7 @@ class DomainWorld:
         return encode_request(Retire(id="job", nonce="n", topic=name, topic_id=topic_id, seen=seen))
 
     def send(self, effects: Effects) -> None:
-        """Puts a batch's output into the log, also once more."""
+        """Append a batch's output to the log. It may be a duplicate."""
         for stamped in effects.stamps:
             for part in encode_stamps(stamped, self.max_part_bytes):
                 self.append("stamps", stamped.partition, part)
@@ -146,7 +146,7 @@ class DomainWorld:
         )
 
     def deliver(self, subscriber: str, topics: Iterable[str], *, first: int = 1, count: int | None = None) -> Receipts:
-        """A receipt of the events of some topics, in order, from the `first` on."""
+        """Write receipts for the events of some topics in order, starting with number `first`."""
         wanted = {self.topics[topic] for topic in topics}
         rows = [row for row in self._stamped() if row[0] in wanted][first - 1 :][:count]
         columns = {name: np.array([row[at] for row in rows]) for at, name in ((2, "offset"), (3, "n"), (4, "g"))}
@@ -189,11 +189,11 @@ class DomainWorld:
 
 
 class CrashedHere(Exception):
-    """What a test lets happen between two tables."""
+    """A simulated crash between the writes to two tables."""
 
 
 class MemoryTables:
-    """The tables as Arrow; the job dies at the next write to `crash_before`, or after `crash_after` writes."""
+    """In-memory Arrow tables. The job crashes at the next write to `crash_before`, or after `crash_after` writes."""
 
     def __init__(self, domain: str = "d") -> None:
         self.domain = domain
@@ -202,7 +202,7 @@ class MemoryTables:
         self.crash_before: str | None = None
         self.crash_after: int | None = None
         self.sizes: list[tuple[str, int]] = []
-        """Each append's table and rows."""
+        """The table and row count of each append."""
         self.merged: list[Mapping[Interval, int | None]] = []
 
     @property
@@ -288,7 +288,7 @@ class MemoryTables:
 
 
 def run_once(world: DomainWorld, tables: MemoryTables, *, limit: int | None = None, size: int = 1000) -> RowCounts:
-    """One run of the job over the log as it is: starts where the tables say, and takes `size` records at a time."""
+    """Run the job once over the current log, from the tables' position, reading `size` records at a time."""
     writer = LineageWriter(
         world.domain, tables, lambda events: [with_reads(events, reads(world, event_ranges(events)))]
     )
@@ -313,7 +313,7 @@ def run_once(world: DomainWorld, tables: MemoryTables, *, limit: int | None = No
 
 
 def reads(world: DomainWorld, ranges: Mapping[Source, tuple[int, int]]) -> pa.Table:
-    """What the log still has of the events asked for."""
+    """Return the requested events that the log still has."""
     found: list[dict[str, object]] = []
     for source, (first, end) in ranges.items():
         held = world.events.get(source.topic, []) if world.ids[source.topic] == source.topic_id else []
@@ -338,8 +338,9 @@ def busy_world(**settings: object) -> DomainWorld:
 
 
 def world_made_anew(**settings: object) -> DomainWorld:
-    """`busy_world`, of which topic a is deleted and created again, with two events less; b too, in a batch with events
-    of both, and nothing lost.
+    """Return `busy_world` after topics a and b were deleted and recreated.
+
+    Topic a loses two events. Topic b loses none, and one batch has events of both its incarnations.
     """
     world = busy_world(**settings)
     world.batch(("a", b"9"), Anew(topic="a", lost=2), Change("t", frozenset("ab")), ("a", b"10"), ("b", b"11"))
@@ -349,6 +350,6 @@ def world_made_anew(**settings: object) -> DomainWorld:
 
 
 def contents(tables: MemoryTables) -> dict[str, list[str]]:
-    """Every table's rows as texts, sorted, and the groups."""
+    """Return the sorted rows of every table as strings, and the groups."""
     rows = {name: sorted(map(repr, table.to_pylist())) for name, table in tables.tables.items()}
     return rows | {"sequencing_groups": sorted(map(repr, tables.intervals.items()))}

@@ -1,8 +1,8 @@
-"""Headers as other clients can send them."""
+"""Unusual headers that other Kafka clients can send."""
 
 
 class NotUtf8(str):
-    """A header's name, to kafka-python's producer."""
+    """A header name that kafka-python's producer encodes as invalid UTF-8."""
 
     def encode(self, *_: object) -> bytes:
         return b"\xff\xfe"

@@ -1,4 +1,4 @@
-"""Random histories of a domain, as a job that was killed leaves them on Kafka, and the states that it had."""
+"""Random domain histories as a killed job leaves them in Kafka, together with the job's states."""
 
 import random
 from collections import Counter
@@ -40,7 +40,7 @@ KAFKA_TOPICS = [f"k{number}" for number in range(4)]
 
 
 def config_of(rng: random.Random) -> EngineConfig:
-    """Random fixed settings of a domain whose events are named by their keys."""
+    """Return random fixed settings of a domain that routes events by key."""
     partitions = rng.randint(1, 4)
     return EngineConfig(
         domain="d",
@@ -55,33 +55,33 @@ def config_of(rng: random.Random) -> EngineConfig:
 
 @dataclass
 class History:
-    """`run` does batches; what they wrote is in `stamps`, `answers` and `control`."""
+    """`run` processes batches. Their output is in `stamps`, `answers` and `control`."""
 
     rng: random.Random
     config: EngineConfig
     signatures: Signatures | None = None
-    """Most requests are signed then."""
+    """If set, most requests are signed."""
     former_keys: tuple[str, ...] = ()
-    """A recovery is given these too."""
+    """Additional keys that a recovery is given."""
     to_come: Signatures | None = None
-    """Some are signed by this, which the job does not know yet."""
+    """A key that signs some requests and that the job does not know yet."""
     stamps: list[list[Record]] = field(default_factory=list)
     answers: list[Answer] = field(default_factory=list)
     control: list[bytes] = field(default_factory=list)
     stamped: list[StampedBatch] = field(default_factory=list)
     told: list[Record] = field(default_factory=list)
-    """What is on the state topic."""
+    """The records of the state topic."""
     marks: list[SnapshotMark] = field(default_factory=list)
     trimmed: list[int] = field(default_factory=list)
     """How many records retention has removed, by stamps partition."""
     late: tuple[int, ...] = ()
-    """Where stamps ended when something was written late, the last time."""
+    """The end offsets of stamps at the time of the last stale duplicate."""
     states: list[State] = field(default_factory=list)
     starts: dict[Source, int] = field(default_factory=dict)
     time_ms: int = 10**6
     cut: int = 0
     handed_over: int = 0
-    """Control records that a batch has had."""
+    """The number of control records that batches have consumed."""
     offsets: Counter[tuple[str, str, int]] = field(default_factory=Counter)
     ids: dict[str, str] = field(default_factory=dict)
     generations: Counter[str] = field(default_factory=Counter)
@@ -98,12 +98,12 @@ class History:
         return replace(self.config, shard=shard)
 
     def run(self, batches: int) -> None:
-        """So many cuts, each of which is stamped as a whole."""
+        """Process this many cuts completely."""
         for _ in range(batches):
             self.write(self.next_batch(), None)
 
     def next_batch(self) -> Batch:
-        """What comes next, in some slices."""
+        """Return the next batch, in several slices."""
         rng = self.rng
         self.time_ms += rng.choice([10, 10, 15_000])
         self.cut += 1
@@ -119,7 +119,7 @@ class History:
         slices = sorted(rng.randint(0, 2) for _ in rows)
         rows = [row._replace(slice=slice_) for row, slice_ in zip(rows, slices, strict=True)]
         latest: dict[tuple[str, str, int], int] = {}
-        for at, row in enumerate(rows):  # along a partition they never fall
+        for at, row in enumerate(rows):  # never decreasing within a partition
             source = (row.kafka_topic, row.topic_id, row.partition)
             latest[source] = max(latest.get(source, 0), row.slice)
             rows[at] = row._replace(slice=latest[source])
@@ -179,7 +179,7 @@ class History:
         return self._encoded(request)
 
     def _skip(self) -> bytes:
-        """Some offsets are lost; what comes behind them may be stamped before that is told, or after."""
+        """Skip some lost offsets. Later events may be stamped before or after the skip request."""
         name, partition = self.rng.choice(KAFKA_TOPICS), self.rng.randint(0, 1)
         begin = self.offsets[name, self.ids[name], partition]
         end = self.offsets[name, self.ids[name], partition] = begin + self.rng.randint(1, 4)
@@ -187,12 +187,13 @@ class History:
         return self._encoded(Skip(id="job", nonce="n", **where, partition=partition, begin=begin, end=end))
 
     def results(self, batch: Batch) -> list[tuple[State, Effects]]:
-        """What the engine makes of it, by shard."""
+        """Return the engine's result for each shard."""
         return [step(state, batch, self.starts, signatures=self.signatures) for state in self.states]
 
     def write(self, batch: Batch, crash_after: int | None) -> int:
-        """Writes all, or only so many records of what the batch gives; answers and each stamps partition keep their
-        order. Returns how many there were.
+        """Write the batch's output, or only `crash_after` records of it, and return the full record count.
+
+        The responses and each stamps partition keep their order.
         """
         results = self.results(batch)
         streams: list[list[tuple[int, Answer | Record]]] = [[(-1, one) for _, done in results for one in done.answers]]
@@ -214,7 +215,7 @@ class History:
         return size
 
     def run_and_tell(self, batches: int) -> None:
-        """So many cuts, or none, and a snapshot behind the last one, where there was a batch."""
+        """Process this many cuts, possibly none. Write a snapshot after the last one if there has been a batch."""
         begins = self.stamps_ends
         self.run(batches)
         if not self.states[0].hot.batch:
@@ -242,7 +243,7 @@ class History:
         self.marks.append(mark)
 
     def write_late(self) -> None:
-        """A job that was replaced writes a batch of the past once more, or a few, or parts of them, as it likes."""
+        """Write stale duplicates of random earlier batches or parts of them, as a replaced job may."""
         self.late = self.stamps_ends
         rng, past = self.rng, sorted({one.batch for one in self.stamped})[-8:]
         begin = rng.randint(0, len(past))
@@ -256,28 +257,28 @@ class History:
 
     @property
     def stamps_ends(self) -> tuple[int, ...]:
-        """Where the stamps partitions end."""
+        """Return the end offsets of the stamps partitions."""
         return tuple(map(len, self.stamps))
 
     @property
     def stamps_bounds(self) -> dict[int, tuple[int, int]]:
-        """Where they begin by now, and end."""
+        """Return the current start and end offsets of the stamps partitions."""
         return dict(enumerate(zip(self.trimmed, self.stamps_ends, strict=True)))
 
     def trim(self) -> None:
-        """Retention removes some of the oldest stamps, in each partition as it likes."""
+        """Delete a random prefix of each stamps partition, as retention does."""
         for partition, records in enumerate(self.stamps):
             self.trimmed[partition] = self.rng.choice([0, self.rng.randint(0, len(records)), len(records)])
 
     def gone(self, batch: int) -> bool:
-        """Whether a partition has lost some record of a batch behind this one."""
+        """Whether any partition has lost a record of a batch after this one."""
         trimmed = zip(self.stamps, self.trimmed, strict=True)
         return any(int(headers["batch"]) > batch for records, gone in trimmed for _, headers in records[:gone])
 
     def recovery(
         self, config: EngineConfig | None = None, *, behind: SnapshotMark | None = None
     ) -> tuple[Recovery, StampsLog]:
-        """What is recovered from the batches that all partitions have, read in some order."""
+        """Recover from the batches that all partitions have, reading them in random order."""
         made, log = self._beginning(config or self.config, behind)
         begins = behind.stamps_begins if behind else (0,) * len(self.stamps)
         left = {
@@ -303,7 +304,7 @@ class History:
         return made, StampsLog(config.domain, self.config.stamps_partitions, behind=snapshot)
 
     def snapshot(self, mark: SnapshotMark) -> Snapshot:
-        """That of a mark, as it is read."""
+        """Read the snapshot that a mark refers to."""
         marks = [decode_mark(value, headers, self.config.domain) for value, headers in self.told]
         assembler = SnapshotAssembler(mark=next(found for found in marks if found == mark))
         for value, headers in self.told:
@@ -312,8 +313,9 @@ class History:
 
 
 def canonical(states: Sequence[State]) -> list[tuple[bytes, bytes, object]]:
-    """The states' bytes, which are equal for equal states. Ranks that nothing hangs on any more, of topics that came
-    and were retired in one batch, are left out.
+    """Serialize the states so that equal states compare equal.
+
+    The ranks of topics that were added and retired in one batch are omitted, because nothing depends on them.
     """
     found: list[tuple[bytes, bytes, object]] = []
     for state in states:

@@ -1,6 +1,6 @@
-"""Brokers that are sockets of this process and speak Kafka's bytes, so that a test decides which of them says what.
+"""Fake in-process brokers that speak the Kafka protocol, so that a test controls each broker's responses.
 
-A cluster of several real brokers would take a machine of its own; what one real broker answers is tested on one.
+A cluster of real brokers would need a machine of its own. Other tests check the responses of one real broker.
 """
 
 import socket
@@ -17,17 +17,17 @@ HOST = "127.0.0.1"
 LIST_OFFSETS, METADATA, API_VERSIONS = 2, 3, 18
 NOT_LEADER, UNKNOWN_TOPIC = 6, 3
 EARLIEST = -2
-"""In the place of a time: where the log begins, which is 0 here."""
+"""The timestamp that requests the log start offset, which is always 0 here."""
 _Topic = MetadataResponse.MetadataResponseTopic
 _Told = ListOffsetsResponse.ListOffsetsTopicResponse
 
 
 class FakeBrokers:
-    """`leaders` has the number of the broker that leads a partition, `ends` and `epochs` what it tells of it.
+    """A fake cluster. `leaders`, `ends` and `epochs` hold each partition's leader, end offset and leader epoch.
 
-    A broker that has ids in `stale` tells those, one in `frozen` answers nothing. `mangle` may change an answer: it is
-    given the broker's number, the request's key and the answer's bytes, and returns bytes to send in their place, or
-    None to hang up.
+    A broker with ids in `stale` returns those ids, and a broker in `frozen` does not respond. `mangle` can change a
+    response: it receives the broker number, the API key and the response bytes, and returns the bytes to send, or None
+    to close the connection.
     """
 
     def __init__(self, count: int) -> None:
@@ -52,23 +52,23 @@ class FakeBrokers:
 
     @property
     def bootstrap_servers(self) -> str:
-        """All of them."""
+        """The addresses of all brokers."""
         return ",".join(f"{HOST}:{listener.getsockname()[1]}" for listener in self._listeners)
 
     def freeze(self, number: int) -> None:
-        """Returns when the broker holds a question back: all that it answered before was asked before."""
+        """Freeze a broker and wait until it holds back a request, so that no earlier response is still to be sent."""
         with self._thawed:
             self.frozen.add(number)
             assert self._thawed.wait_for(lambda: number in self._held, timeout=30)
 
     def thaw(self, number: int) -> None:
-        """The broker answers what it was asked meanwhile."""
+        """Let the broker respond to the requests that it held back."""
         with self._thawed:
             self.frozen.discard(number)
             self._thawed.notify_all()
 
     def close(self) -> None:
-        """Ends all."""
+        """Stop all brokers."""
         with self._thawed:
             self._closed = True
             self.frozen.clear()

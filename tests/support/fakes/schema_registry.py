@@ -1,7 +1,7 @@
-"""A schema registry of a few lines, which speaks as much of the HTTP protocol as confluent's (de)serializers ask for.
+"""A minimal schema registry with the part of the HTTP API that Confluent's serializers and deserializers use.
 
-It registers and gives schemas by id and guid, and knows no associations of topics and subjects: as registries do that
-are older than those. It says what it was asked, stands still, answers an error or is away when a test wants it so.
+It registers schemas and returns them by id or GUID. Like older registries, it has no associations of topics and
+subjects. It records all requests, and a test can make it hang, return errors or be unreachable.
 """
 
 import json
@@ -20,28 +20,28 @@ _ASSOCIATIONS = re.compile(r"/associations/resources/[^/]+/([^/]+)")
 
 
 class SchemaRegistry:
-    """Answers at `url` from entry to exit, and between `start` and `stop`; what it knows stays."""
+    """Serves at `url` inside a `with` block, or between `start` and `stop`. Schemas survive a restart."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []
-        """The paths of all questions, in their order."""
+        """The paths of all requests, in order."""
         self.failure: tuple[int, dict[str, Any]] | None = None
-        """What it answers to all that is asked, while there is something here."""
+        """If set, the response to every request."""
         self.answers = threading.Event()
         self.answers.set()
-        """While this is cleared, a question has no answer."""
+        """While this is cleared, requests get no response."""
         self._schemas: list[dict[str, Any]] = []
         self._port = 0
         self.start()
 
     @property
     def url(self) -> str:
-        """The same through all that happens to it."""
+        """The URL, which stays the same across restarts."""
         return f"http://127.0.0.1:{self._port}"
 
     @property
     def asked_for(self) -> list[str]:
-        """Of what was asked, what schema each question was for, by its id or guid."""
+        """Return the id or GUID of each requested schema."""
         return [found[1] for found in map(_SCHEMA.fullmatch, self.asked) if found is not None]
 
     def start(self) -> None:
@@ -66,7 +66,7 @@ class SchemaRegistry:
         self.stop()
 
     def answer(self, path: str, body: dict[str, Any] | None) -> tuple[int, dict[str, Any]]:
-        """The status and the answer to a question, which has a body when something is to be registered."""
+        """Return the status and body of the response. Only requests that register a schema have a body."""
         self.asked.append(path)
         assert self.answers.wait(60)
         if self.failure is not None:
@@ -106,7 +106,7 @@ def _handler_of(registry: SchemaRegistry) -> type[BaseHTTPRequestHandler]:
             self.send_header("Content-Type", "application/vnd.schemaregistry.v1+json")
             self.send_header("Content-Length", str(len(answer)))
             self.end_headers()
-            with suppress(ConnectionError):  # who asked has had enough of waiting
+            with suppress(ConnectionError):  # the client has timed out
                 self.wfile.write(answer)
 
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002

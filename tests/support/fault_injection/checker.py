@@ -1,4 +1,4 @@
-"""Judges what subscribers printed, by what Kafka holds: an own client, own rules, and nothing of the product."""
+"""Checks the subscribers' output against the contents of Kafka, with its own client and no product code."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ _SILENT_POLLS = 60
 
 @dataclass(frozen=True)
 class Delivered:
-    """One event as a subscriber printed it. `marked`: it says that it may be a repetition."""
+    """One event as a subscriber printed it. `marked` means that it is tagged as a possible redelivery."""
 
     place: Place
     number: int
@@ -24,13 +24,13 @@ class Delivered:
 
     @classmethod
     def of(cls, printed: Mapping[str, Any]) -> "Delivered":
-        """From a line of `totalorder subscribe --json`."""
+        """Parse a line of `totalorder subscribe --json`."""
         place = printed["kafka_topic"], printed["partition"], printed["offset"]
         return cls(place, int(printed["value"]), printed["g"], printed["tag"] == "redelivered")
 
 
 def logs_of(servers: str, topics: Iterable[str]) -> dict[Place, int]:
-    """Every event of the topics that is there now, and the number that it holds."""
+    """Return every event that the topics currently hold, with the number in its value."""
     consumer = Consumer({"bootstrap.servers": servers, "group.id": "judge", "enable.auto.commit": False})
     try:
         sources = [
@@ -46,7 +46,7 @@ def logs_of(servers: str, topics: Iterable[str]) -> dict[Place, int]:
             message = consumer.poll(_POLL_S)
             if message is None or message.error():
                 silent += 1
-                assert silent < _SILENT_POLLS, f"Kafka gives {len(found)} of {left} events"
+                assert silent < _SILENT_POLLS, f"Kafka returned {len(found)} of {left} events"
                 continue
             topic, partition, offset = message.topic(), message.partition(), message.offset()
             value = message.value()
@@ -60,7 +60,7 @@ def logs_of(servers: str, topics: Iterable[str]) -> dict[Place, int]:
 def violations(
     logs: Mapping[Place, int], told: Mapping[str, Sequence[Delivered]], topics: Mapping[str, set[str]]
 ) -> list[str]:
-    """What is wrong, in words; nothing where the promise held. `topics` are each subscriber's."""
+    """Return a description of each violated guarantee. `topics` gives each subscriber's topics."""
     first = {name: _first_deliveries(events) for name, events in told.items()}
     found = []
     for name, events in told.items():
@@ -73,7 +73,7 @@ def violations(
 
 
 def pairs(told: Mapping[str, Sequence[Delivered]]) -> int:
-    """How many pairs of events two subscribers both got, and were compared."""
+    """Return the number of event pairs that two subscribers both received and that were therefore compared."""
     sets = [{event.place for event in events} for events in told.values()]
     return sum(len(common) * (len(common) - 1) // 2 for one, other in combinations(sets, 2) if (common := one & other))
 
@@ -116,7 +116,7 @@ def _against_the_log(first: Sequence[Place]) -> list[str]:
 
 
 def _wrong_g(events: Sequence[Delivered]) -> list[str]:
-    """Each event has one g, which is its alone; new ones come by rising g."""
+    """Check that events and values of g correspond one to one, and that new events arrive with increasing g."""
     places: dict[int, Place] = {}
     found, reached = [], 0
     for event in events:
@@ -137,7 +137,7 @@ def _wrong_of_two(ours: Sequence[Place], theirs: Sequence[Place]) -> list[str]:
 
 
 def _circle(orders: Iterable[Sequence[Place]]) -> list[Place]:
-    """Events of which each comes before another for somebody, in a circle; none where all is well."""
+    """Return events that form a cycle in the union of the orders, or an empty list if there is none."""
     after: dict[Place, set[Place]] = {}
     waits: dict[Place, int] = {}
     for order in orders:

@@ -1,4 +1,7 @@
-"""The faults of a storm, by their names. When a function returns its fault is over; what it hit may still be down."""
+"""The faults of a fault-injection run, by name.
+
+A fault is over when its function returns, but the process that it hit may still be down.
+"""
 
 import signal
 from collections.abc import Callable
@@ -16,7 +19,7 @@ _FULL = "a disk is full"
 Fault = Callable[["Storm"], None]
 
 
-# --- killed -----------------------------------------------------------------------------------------------------------
+# --- kills ------------------------------------------------------------------------------------------------------------
 
 
 def _kill_driver(storm: "Storm") -> None:
@@ -50,7 +53,7 @@ def _kill_broker(storm: "Storm") -> None:
 
 
 def _kill_broker_amid_a_start(storm: "Storm") -> None:
-    """The job's, in whatever step of it."""
+    """Kill the broker at a random step of the job's start-up."""
     storm.job.kill()
     storm.pass_time(storm.pick(0, 15))
     _kill_broker(storm)
@@ -77,7 +80,7 @@ def _kill_lineage_java(storm: "Storm") -> None:
     signalled(_lineage(storm).below("java"), signal.SIGKILL)
 
 
-# --- standing still ---------------------------------------------------------------------------------------------------
+# --- stalls -----------------------------------------------------------------------------------------------------------
 
 
 def _stand(storm: "Storm", pids: list[int]) -> None:
@@ -111,13 +114,13 @@ def _stop_lineage(storm: "Storm") -> None:
 
 
 def _stop_machine(storm: "Storm") -> None:
-    """All but the publisher, which is the storm's own."""
+    """Suspend everything except the publisher, which runs in the test's own process."""
     assert storm.broker.pid is not None
     _stand(storm, [storm.broker.pid, *storm.everybody])
 
 
 def _stop_machine_without_broker(storm: "Storm") -> None:
-    """For longer than an outage is borne, from when requests were under way that the broker did not answer any more."""
+    """Freeze the broker with requests in flight, then suspend the rest for longer than the outage timeout."""
     assert storm.broker.pid is not None
     with stopped([storm.broker.pid]):
         storm.pass_time(1)
@@ -128,7 +131,7 @@ def _stop_machine_without_broker(storm: "Storm") -> None:
     storm.broker.start()
 
 
-# --- the rest ---------------------------------------------------------------------------------------------------------
+# --- other faults -----------------------------------------------------------------------------------------------------
 
 
 def _clock_jump(storm: "Storm") -> None:
@@ -138,7 +141,7 @@ def _clock_jump(storm: "Storm") -> None:
 
 
 def _fill_checkpoint(storm: "Storm") -> None:
-    """Until the job has ended and said why; it is started anew all the time, as a supervisor does."""
+    """Fill the checkpoint disk until the job exits and reports why. The job is restarted as by a supervisor."""
     before = len(storm.job.said_last)
 
     def has_said_so() -> bool:
@@ -146,22 +149,22 @@ def _fill_checkpoint(storm: "Storm") -> None:
         return any(_FULL in words for words in storm.job.said_last[before:])
 
     with Full(storm.disks["checkpoint"]) as full:
-        storm.until("the job has ended for want of room", has_said_so)
+        storm.until("the job has exited because its disk is full", has_said_so)
         storm.pass_time(storm.pick(0, 20))
     assert all(_FULL in words for words in storm.job.said_last[before:]), storm.job.said_last[before:]
 
 
 def _fill_broker(storm: "Storm") -> None:
-    """Until Kafka has ended itself; somebody makes room, and starts it again."""
+    """Fill the broker's disk until Kafka exits, then free the space and restart it."""
 
     def has_ended() -> bool:
         full.fill()
         return not storm.broker.running
 
     with Full(storm.disks["broker"]) as full:
-        wait_until(has_ended, "the broker has ended for want of room", bound_s=HEALED_S)
+        wait_until(has_ended, "the broker has exited because its disk is full", bound_s=HEALED_S)
         assert "is full" in storm.broker.log_tail()
-    storm.broker.kill()  # lets go of what is left of it
+    storm.broker.kill()  # cleans up what is left of the process
     storm.broker.start()
 
 
@@ -195,10 +198,10 @@ OF_LINEAGE: dict[str, Fault] = {
     "kill lineage's Java": _kill_lineage_java,
     "stop a process of lineage for a while": _stop_lineage,
 }
-"""Where lineage runs too."""
+"""Faults that need the lineage job."""
 OF_DISKS: dict[str, Fault] = {
     "fill the disk under the checkpoint": _fill_checkpoint,
     "fill the disk under the broker": _fill_broker,
 }
-"""Where disks can be mounted."""
+"""Faults that need mounted disks."""
 EVERY = FAULTS | OF_LINEAGE | OF_DISKS

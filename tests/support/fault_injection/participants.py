@@ -1,4 +1,4 @@
-"""Who takes part in a storm: a publisher, subscribers and commands as processes that are started anew when they end."""
+"""The participants of a fault-injection run: a publisher, and subscribers and commands that restart when they exit."""
 
 import contextlib
 import json
@@ -26,19 +26,19 @@ PARTITIONS = 2
 SUBSCRIBERS = {"s1": {"a", "b"}, "s2": {"b", "c"}, "s3": {"c", "d", "a"}, "s4": set(TOPICS)}
 DOMAIN = "storm"
 HEALED_S = 1_200.0
-"""Bound of every wait for life after a fault: a kill of the job amid its start has taken 315 s on a busy machine."""
+"""The bound on every wait after a fault. Recovering from a kill during start-up can take minutes on a busy machine."""
 OUTAGE_S = 30.0
-"""How long a subscriber bears an outage."""
+"""The subscribers' outage timeout."""
 LAST_LINES = 12
 _RATE = 50
 
 
 class Publisher:
-    """Events at an even rate, each with the next number as its value; a thread and a client of its own."""
+    """Publishes consecutively numbered events at a constant rate, with its own thread and client."""
 
     def __init__(self, servers: str, seed: int) -> None:
         self.number = 0
-        """Of the next event."""
+        """The number of the next event."""
         self.clock_off_ms = 0
         self._producer = Producer({"bootstrap.servers": servers, "message.timeout.ms": 0, "log_level": 0})
         self._random = random.Random(seed)
@@ -62,14 +62,14 @@ class Publisher:
             self._producer.poll(0)
 
     def stop(self) -> None:
-        """Publishes no more; what it was about to is on the log."""
+        """Stop publishing and flush the pending events."""
         self._stop.set()
         self._thread.join()
-        assert not self._producer.flush(HEALED_S), "the broker does not take what was published"
+        assert not self._producer.flush(HEALED_S), "the broker did not accept the published events"
 
 
 class Subscriber:
-    """An application, started anew whenever it has ended; what its processes printed, in order."""
+    """An application that is restarted whenever it exits, and the output of its processes in order."""
 
     def __init__(self, name: str, servers: str, folder: Path) -> None:
         self.name = name
@@ -92,7 +92,7 @@ class Subscriber:
             return subprocess.Popen(self._command, stdout=out, stderr=err)
 
     def look(self) -> None:
-        """Reads what is new; starts another process where there is none."""
+        """Read new output, and start a process if none is running."""
         if self._is_over:
             return
         gone = self._process.poll()
@@ -100,7 +100,7 @@ class Subscriber:
         if gone is not None:
             self.ends[gone] += 1
             assert gone in (-signal.SIGKILL, torture_subscriber.OUTAGE), self._errors.read_text()
-            self._rest = b""  # half a line: its process died before it had handed the event out
+            self._rest = b""  # a partial line: the process died before it finished the delivery
             self._cut()
             self._process = self._start()
 
@@ -110,14 +110,14 @@ class Subscriber:
         self.events += [Delivered.of(json.loads(line)) for line in lines]
 
     def _cut(self) -> None:
-        """Takes half a line away from the file's end."""
+        """Remove a partial line from the end of the file."""
         size = self._read.tell()
         data = self._path.read_bytes()[:size]
         os.truncate(self._path, data.rfind(b"\n") + 1)
         self._read.seek(0, os.SEEK_END)
 
     def state(self) -> str:
-        """How far it is, and what its processes said last."""
+        """Describe its progress and the last output of its processes."""
         newest = self.events[-1].number if self.events else None
         said = self._errors.read_text().splitlines()[-LAST_LINES:]
         return "\n".join([f"{self.name}: {len(self.events)} events, the last is number {newest}", *said])
@@ -129,18 +129,18 @@ class Subscriber:
 
     @property
     def pid(self) -> int:
-        """Of the present process."""
+        """The id of the current process."""
         return self._process.pid
 
     def end(self) -> None:
-        """For good, and in good order where it is subscribed."""
+        """Stop it permanently, and gracefully if it is subscribed."""
         self._is_over = True
         self._process.terminate()
         self.ends[self._process.wait(HEALED_S)] += 1
         self._take()
 
     def close(self) -> None:
-        """Ends it."""
+        """Stop the process."""
         self._process.kill()
         self._process.wait()
         self._read.close()
@@ -153,17 +153,17 @@ class LineageProcess(SequencerProcess):
 
 
 class Command:
-    """A command of totalorder's, started anew whenever it has ended."""
+    """A totalorder command that is restarted whenever it exits."""
 
     def __init__(self, kind: type[SequencerProcess], settings: Mapping[str, object]) -> None:
         self._kind, self._settings = kind, settings
         self.ends: Counter[int] = Counter()
         self.said_last: list[str] = []
-        """The last words of each process that has ended."""
+        """The last output of each process that has exited."""
         self.process = kind(**settings)
 
     def look(self) -> None:
-        """Starts another process where there is none."""
+        """Start a process if none is running."""
         if not self.process.running:
             code = self.process.wait()
             self.process.kill()
@@ -175,7 +175,7 @@ class Command:
             self.process = self._kind(**self._settings)
 
     def below(self, part: str = "") -> list[int]:
-        """Its processes with these words in their command, but for the first one."""
+        """Return its descendant processes whose command line contains `part`."""
         return [pid for pid in processes_below(self.process.pid) if part in _command_of(pid)]
 
     @property
@@ -184,7 +184,7 @@ class Command:
         return [self.process.pid, *self.below()]
 
     def kill(self) -> None:
-        """The end of it, as the end of a machine would be."""
+        """Kill all its processes, as a machine failure would."""
         self.process.kill()
 
 
@@ -196,7 +196,7 @@ def _command_of(pid: int) -> str:
 
 
 def signalled(pids: list[int], number: signal.Signals) -> None:
-    """Sends a signal to those that are still there."""
+    """Send a signal to those processes that still exist."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, number)
@@ -204,7 +204,7 @@ def signalled(pids: list[int], number: signal.Signals) -> None:
 
 @contextlib.contextmanager
 def stopped(pids: list[int]) -> Iterator[None]:
-    """Within, they stand still."""
+    """Suspend the processes for the duration of the block."""
     signalled(pids, signal.SIGSTOP)
     try:
         yield

@@ -1,4 +1,4 @@
-"""What something does in a fork of this process."""
+"""Runs a function in a fork of this process."""
 
 import os
 import signal
@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 
 def in_a_fork(work: Callable[[], str]) -> str:
-    """What it says there."""
+    """Run `work` in a forked child and return its result."""
     reads, writes = os.pipe()
     if (child := os.fork()) == 0:
         signal.alarm(20)
@@ -18,5 +18,5 @@ def in_a_fork(work: Callable[[], str]) -> str:
     os.close(writes)
     with os.fdopen(reads) as said:
         found = said.read()
-    assert os.waitpid(child, 0)[1] == 0, "it ended otherwise than it should"
+    assert os.waitpid(child, 0)[1] == 0, "the child exited abnormally"
     return found

@@ -1,4 +1,4 @@
-"""A Python of its own that has the packages which a requirement needs, and not the project; made without a network."""
+"""A virtual environment with a requirement's dependencies but without the project, built offline."""
 
 import importlib.metadata
 import os
@@ -12,7 +12,7 @@ SCRIPTS = sysconfig.get_path("scripts")
 
 
 def needed_by(requirement: str) -> set[str]:
-    """What an installed package with these extras needs, and that in turn: requirements such as "grpcio" or "a[b]"."""
+    """Return the transitive requirements of an installed package and its extras, such as "grpcio" or "a[b]"."""
     needed, queue = set(), [requirement]
     while queue:
         name, extras = split_extras(queue.pop())
@@ -29,7 +29,7 @@ def needed_by(requirement: str) -> set[str]:
 
 
 def split_extras(requirement: str) -> tuple[str, set[str]]:
-    """ "a[b,c]" as ("a", {"b", "c"})."""
+    """Split "a[b,c]" into ("a", {"b", "c"})."""
     name, _, extras = requirement.rstrip("]").partition("[")
     return name, set(extras.split(",")) if extras else set()
 
@@ -66,7 +66,7 @@ class FreshPython:
 
     def _link(self, package: importlib.metadata.Distribution) -> None:
         site = Path(str(package.locate_file("")))
-        # Of what an old pip has installed by setup.py, Python 3.11.2 lists the sources, and not the metadata.
+        # For packages that an old pip installed with setup.py, Python 3.11.2 lists the sources but not the metadata.
         names = {file.parts[0] for file in package.files or ()} - {"..", "__pycache__"}
         for path in (*(site / name for name in names), *site.glob(f"{package.name}-*.egg-info")):
             link = self.site / path.name
@@ -74,7 +74,7 @@ class FreshPython:
                 link.symlink_to(path)
 
     def run(self, *command: str, code: int = 0) -> str:
-        """What a command says; it must end with this exit code."""
+        """Run a command, check its exit code and return its output."""
         done = subprocess.run(
             command, cwd=self.folder, env=self.environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT, text=True, timeout=120, check=False,

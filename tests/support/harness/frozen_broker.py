@@ -1,4 +1,4 @@
-"""A broker that stands still."""
+"""Suspends a broker."""
 
 import os
 import signal
@@ -13,13 +13,13 @@ from totalorder.broker import LocalBroker
 
 @contextmanager
 def frozen(broker: LocalBroker) -> Iterator[None]:
-    """The broker stands still: its connections stay open, and nothing is answered."""
+    """Suspend the broker. Its connections stay open, but it does not respond."""
     assert broker.pid is not None
     os.kill(broker.pid, signal.SIGSTOP)
     try:
-        # Its threads stop one after the other, and one that still runs may answer.
+        # Its threads stop one at a time, and one that is still running may respond.
         tasks = Path(f"/proc/{broker.pid}/task")
-        wait_until(lambda: all(_state(task) == "T" for task in tasks.iterdir()), "the broker stands still")
+        wait_until(lambda: all(_state(task) == "T" for task in tasks.iterdir()), "the broker is suspended")
         yield
     finally:
         os.kill(broker.pid, signal.SIGCONT)

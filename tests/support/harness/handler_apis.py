@@ -1,4 +1,4 @@
-"""A handler that is run by a Subscriber, and by an AsyncSubscriber, over Kafka in memory."""
+"""Runs a handler with a Subscriber or an AsyncSubscriber on in-memory Kafka."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,17 +10,17 @@ from totalorder.errors import Error
 from totalorder.subscriber import Event
 
 Handle = Callable[[Any, Any], None]
-"""What an application does with an event: it has the subscriber, to stop it."""
+"""An event handler. It also receives the subscriber, so that it can stop it."""
 BOUND_S = 60
 
 
 class Face:
-    """Runs a handler within a subscriber's life."""
+    """Runs a handler for the lifetime of one subscriber."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.left: BaseException | None = None
-        """What the subscriber says behind the end of run()."""
+        """The error that the subscriber reports after run() has returned."""
 
     def run(self, world: World, handle: Handle, *, settings: dict[str, Any] | None = None, **options: Any) -> None:
         if self.name == "run":
@@ -60,7 +60,7 @@ def world_with(count: int, **domain: object) -> World:
 
 
 def rest(world: World) -> list[Event]:
-    """What the next subscriber of the id is given."""
+    """Return the events that the next subscriber of the id receives."""
     events: list[Event] = []
     with world.subscriber("abc") as subscriber:
         while (event := subscriber.poll(20)) is not None:

@@ -1,8 +1,8 @@
-"""A whole domain as a commit left it: Kafka's data, the checkpoint and the lineage tables, in one archive.
+"""An archived domain for upgrade tests: Kafka's data, the checkpoint and the lineage tables of an earlier version.
 
-format_vectors.py has examples of each format; this is what they come to together, on the day of an upgrade. Stamps,
-positions and checkpoint name Kafka topics by their ids, which the broker gives and nobody chooses: so records are kept
-as the broker's own files. `keep` lives the story once, tests/integration/test_kept_domains.py goes on with it.
+format_vectors.py has examples of each format, and this archive shows them working together. Stamps, positions and the
+checkpoint refer to Kafka topics by ids that the broker assigns, so the archive holds the broker's own files. `keep`
+runs the scenario once, and tests/integration/test_kept_domains.py continues it.
 """
 
 import fnmatch
@@ -34,14 +34,14 @@ DOMAIN, TOPICS = "shop", ("orders", "payments")
 BILLING, AUDIT = "billing", "audit"
 WAIT_S = 200.0
 _LEFT_OUT = (
-    *("broker.log*", "server.properties", "in-use.lock", "lock"),  # made at each start, and they know the machine
-    ".*.crc",  # Hadoop's check sums: what has none is read without
+    *("broker.log*", "server.properties", "in-use.lock", "lock"),  # machine-specific, and recreated at each start
+    ".*.crc",  # Hadoop checksums, which are optional for reading
 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class KeptDomain:
-    """A domain that nobody runs, in a folder."""
+    """A stopped domain in a directory."""
 
     root: Path
 
@@ -52,7 +52,7 @@ class KeptDomain:
 
     @property
     def checkpoint(self) -> Path:
-        """The job's."""
+        """The job's checkpoint directory."""
         return self.root / "checkpoint"
 
     @property
@@ -61,7 +61,7 @@ class KeptDomain:
         return self.root / "tables"
 
     def settings(self, bootstrap_servers: str) -> Settings:
-        """The job's settings; those that the checkpoint fixed are as they were."""
+        """Return the job's settings, including the original values of those that the checkpoint fixes."""
         record = self.checkpoint / RECORD
         fixed = json.loads(record.read_text(encoding="utf-8"))["fixed"] if record.exists() else {}
         given = {"topics": TOPICS, "topic_settings": {"stamps_retention_ms": -1}}
@@ -75,20 +75,20 @@ class KeptDomain:
         )
 
     def story(self) -> dict[str, Any]:
-        """`g`: the last position of π. `owed`: by id, what comes next, each as `place` has it."""
+        """The scenario's result: `g` is the last position, and `owed` has each id's pending events in `place` form."""
         found: dict[str, Any] = json.loads((self.root / "story.json").read_text(encoding="utf-8"))
         return found
 
 
 def subscriber(id_: str, topics: Sequence[str], bootstrap_servers: str) -> to.Subscriber:
-    """One whose subscription never expires: years lie between two starts."""
+    """Return a subscriber whose lease never expires, because years may pass between two starts."""
     return to.Subscriber(
         topics, id=id_, domain=DOMAIN, bootstrap_servers=bootstrap_servers, lease_s=0, start_timeout_s=WAIT_S
     )
 
 
 def take(of: to.Subscriber, count: int) -> list[to.Event]:
-    """The next events, so many."""
+    """Return the next `count` events."""
     found: list[to.Event] = []
     while len(found) < count:
         event = of.poll(WAIT_S)
@@ -98,12 +98,12 @@ def take(of: to.Subscriber, count: int) -> list[to.Event]:
 
 
 def place(event: to.Event) -> list[Any]:
-    """As `story` has it."""
+    """Return an event in the form that `story` uses."""
     return [event.kafka_topic, event.partition, event.offset, event.n, event.g, event.tag]
 
 
 def publish(producer: KafkaProducer, numbers: Iterable[int]) -> None:
-    """Events on both partitions of both topics, with keys and headers; the value is the number, of each fifth null."""
+    """Publish numbered events with keys and headers to both partitions of both topics. Every fifth value is null."""
     for number in numbers:
         producer.send(
             TOPICS[number % 2],
@@ -116,14 +116,14 @@ def publish(producer: KafkaProducer, numbers: Iterable[int]) -> None:
 
 
 def catch_up(settings: LineageSettings, spark: Any) -> None:
-    """Writes to the tables what Kafka has."""
+    """Run the lineage job until it has caught up."""
     with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
         lineage.wait()
         lineage.check_caught_up()
 
 
 def unpacked(archive: Path, root: Path) -> KeptDomain:
-    """A copy of a kept domain."""
+    """Unpack an archived domain under `root`."""
     with tarfile.open(archive) as packed:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4; Debian 12 has 3.11.2
         packed.extractall(root)
@@ -131,7 +131,7 @@ def unpacked(archive: Path, root: Path) -> KeptDomain:
 
 
 def keep(archive: Path) -> None:
-    """Lives the story with this commit, and keeps what it leaves."""
+    """Run the scenario with the current code and archive the result."""
     with tempfile.TemporaryDirectory(prefix="totalorder-kept-") as folder:
         _live(KeptDomain(root=Path(folder)))
         with tarfile.open(archive, "w:xz", preset=9) as packed:
@@ -139,7 +139,7 @@ def keep(archive: Path) -> None:
 
 
 def _kept(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    """An entry of the archive without its owner, or None for what is left out."""
+    """Return an archive entry without its owner, or None if it is excluded."""
     name = Path(entry.name).name
     if any(fnmatch.fnmatchcase(name, pattern) for pattern in _LEFT_OUT):
         return None
@@ -148,8 +148,9 @@ def _kept(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 
 def _live(domain: KeptDomain) -> None:
-    """Two subscribers whose sets differ: one does not acknowledge all that it got, the other one changes its set. What
-    comes behind that neither has got, and lineage has all.
+    """Run two subscribers with different topic sets: one leaves events unacknowledged, and the other changes its set.
+
+    Neither receives the events published after that. The lineage tables have all of them.
     """
     with LocalBroker(data_dir=domain.broker) as broker:
         servers = broker.bootstrap_servers
@@ -182,7 +183,7 @@ def _live(domain: KeptDomain) -> None:
 
 
 def _abort(servers: str) -> None:
-    """An event that was never published, and the marker that says so."""
+    """Write an aborted event and its transaction marker."""
     publisher = Producer({"bootstrap.servers": servers, "transactional.id": DOMAIN})
     publisher.init_transactions(60)
     publisher.begin_transaction()

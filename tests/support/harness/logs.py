@@ -1,4 +1,4 @@
-"""What the project itself has logged: clients of other tests go on saying things of their own."""
+"""Filters captured logs to this project's loggers, because Kafka clients of other tests keep logging."""
 
 import logging
 

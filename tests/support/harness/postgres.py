@@ -1,4 +1,4 @@
-"""A PostgreSQL server of the tests' own, where the machine has its programs."""
+"""A private PostgreSQL server for tests, if PostgreSQL is installed."""
 
 import os
 import shutil
@@ -16,11 +16,11 @@ _END_S = 30
 
 
 class NotFound(Exception):
-    """There is none, and what is missing."""
+    """PostgreSQL is not available. The message says what is missing."""
 
 
 def _programs() -> Path:
-    """The folder that has initdb and postgres, of the newest version."""
+    """Return the directory with the newest initdb and postgres."""
     found = shutil.which("initdb")
     if found is not None:
         return Path(found).resolve().parent
@@ -32,9 +32,9 @@ def _programs() -> Path:
 
 @contextmanager
 def postgres() -> Iterator[Path]:
-    """Runs one that listens in a folder alone, with the superuser `test`. Raises NotFound."""
+    """Run a server that listens only on a Unix socket, with the superuser `test`. Raises NotFound."""
     programs = _programs()
-    user = "nobody" if os.geteuid() == 0 else None  # it does not run as root
+    user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
     with tempfile.TemporaryDirectory(prefix="pg", ignore_cleanup_errors=True) as made:
         folder = Path(made)
         if user is not None:

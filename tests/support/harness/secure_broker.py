@@ -1,4 +1,4 @@
-"""A local broker that also listens with a login, with TLS, and with both, beside its plain port."""
+"""A local broker with SASL, TLS and SASL-over-TLS listeners in addition to its plaintext port."""
 
 import subprocess
 from pathlib import Path
@@ -11,12 +11,12 @@ from totalorder.java import find_java
 from totalorder.kafka.kafka_python import clients as kafka_clients
 
 USER, PASSWORD = "alice", "it's; 1=\\ one"
-# Java reads the broker's line as a client's: single quotes, an escaped one, and a backslash.
+# Java parses the broker's JAAS line like a client's: single quotes, an escaped quote, and a backslash.
 _JAAS = (
     "org.apache.kafka.common.security.plain.PlainLoginModule required user_alice='it\\'s; 1=\\\\ one';"  # as PASSWORD
 )
 SCRAM = "SCRAM-SHA-512"
-"""Taken at `login` from those whom `add_scram_user` has made known."""
+"""The `login` listener accepts this mechanism for users created with `add_scram_user`."""
 _SCRAM_JAAS = "org.apache.kafka.common.security.scram.ScramLoginModule required;"
 _STORE_PASSWORD = "changeit"
 _QUOTED = PASSWORD.replace("\\", "\\\\").replace("'", "\\'")
@@ -26,16 +26,16 @@ LOGIN = {
     "sasl.jaas.config": "org.apache.kafka.common.security.plain.PlainLoginModule required "
     f"username='{USER}' password='{_QUOTED}';",
 }
-"""Settings of a client of `login`."""
+"""Client settings for the `login` listener."""
 ACLS = {
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "super.users": "User:ANONYMOUS",
 }
-"""Settings with which nobody may do what no ACL allows, but who comes by the plain port."""
+"""Broker settings that enforce ACLs for all clients except those on the plaintext port."""
 
 
 class SecureBroker(LocalBroker):
-    """`login`, `tls` and `both` are addresses as `bootstrap_servers` is; `certificate` is what signs the last two."""
+    """`login`, `tls` and `both` are bootstrap addresses. `certificate` is the trust anchor of the last two."""
 
     login = tls = both = ""
 
@@ -45,7 +45,7 @@ class SecureBroker(LocalBroker):
         return self.data_dir / "broker.pem"
 
     def add_scram_user(self, user: str, password: str) -> None:
-        """From now on this user may log in by SCRAM."""
+        """Allow this user to log in with SCRAM."""
         with kafka_clients.admin(self.bootstrap_servers) as admin:
             admin.alter_user_scram_credentials([UserScramCredentialUpsertion(user, SCRAM, password)])
             known = admin.describe_user_scram_credentials

@@ -1,4 +1,4 @@
-"""A disk of its own, in memory, that a test can fill."""
+"""A small in-memory file system that a test can fill."""
 
 import contextlib
 import errno
@@ -12,7 +12,7 @@ _BLOCK = bytes(1 << 20)
 
 
 class NotMounted(Exception):
-    """Nothing can be mounted here, and why: it takes root."""
+    """Mounting failed, usually because it needs root. The message gives the reason."""
 
 
 @contextlib.contextmanager
@@ -47,7 +47,7 @@ class Full:
         self._file.close()
 
     def fill(self) -> None:
-        """Takes the room too that others have left since."""
+        """Also fill any space that has been freed since."""
         try:
             while self._file.write(_BLOCK):
                 pass

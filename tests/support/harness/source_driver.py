@@ -1,4 +1,4 @@
-"""What the runner does for a source, without Spark."""
+"""Sets up a source as the job does, but without Spark."""
 
 from kafka import KafkaAdminClient
 
@@ -10,7 +10,7 @@ from totalorder.streaming.source.settings import SourceSettings
 
 
 class Driver:
-    """Makes topics, a record and a folder, and sources that live from them."""
+    """Creates topics, a domain record and a directory, and sources that use them."""
 
     def __init__(self, settings: Settings, admin: KafkaAdminClient) -> None:
         self.settings, self.admin = settings, admin
@@ -28,7 +28,7 @@ class Driver:
         return {topic["name"]: str(topic["topic_id"]) for topic in self.admin.describe_topics(names)}
 
     def cutter(self) -> SourceCoordinator:
-        """As a new process of the source has it."""
+        """Return a coordinator as a newly started source process would create it."""
         self.cutters.append(SourceCoordinator(SourceSettings.of(self.settings, str(self.handover.folder))))
         return self.cutters[-1]
 

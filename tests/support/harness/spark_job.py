@@ -1,4 +1,4 @@
-"""Reading a domain's log back, and running the pure engine over what the job read."""
+"""Reads a domain's log, and runs the pure engine on the same input as the job."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -22,13 +22,13 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 
 @dataclass(frozen=True, kw_only=True)
 class DomainLog:
-    """Everything that the job wrote: stamped batches in log order with repetitions, and answers likewise."""
+    """The stamped batches and responses that the job wrote, in log order and including duplicates."""
 
     stamped: list[StampedBatch]
     answers: list[Answer]
 
     def batches(self) -> dict[int, dict[int, StampedBatch]]:
-        """Batch number → partition → content; fails when one was written twice with two contents."""
+        """Batch number → partition → content. Fails if a batch was written twice with different contents."""
         found: dict[int, dict[int, StampedBatch]] = {}
         for stamped in self.stamped:
             known = found.setdefault(stamped.batch, {}).setdefault(stamped.partition, stamped)
@@ -44,7 +44,7 @@ class DomainLog:
                 for row in range(len(rows)):
                     source = stamped.sources[int(rows.source[row])]
                     key = (source.topic, source.partition, int(rows.offset[row]))
-                    assert key not in found, "or a topic that was made again"
+                    assert key not in found, "an event is stamped twice, or its topic was recreated"
                     found[key] = (stamped.names[int(rows.topic[row])], int(rows.n[row]), int(rows.g[row]))
         return found
 
@@ -90,7 +90,7 @@ def read_cuts(settings: Settings) -> dict[int, Cut]:
 
 
 def by_engine(settings: Settings, record: DomainRecord, log: DomainLog) -> tuple[list[Answer], list[StampedBatch]]:
-    """What the pure engine gives for the very batches that the job cut, by what is public of the cuts."""
+    """Return the pure engine's output for the job's batches, reconstructed from the published cuts."""
     cuts, rows = read_cuts(settings), [*_event_rows(settings, record), *_control_rows(settings, record)]
     config = record.engine_config()
     states = [initial_state(replace(config, shard=shard)) for shard in range(config.shards)]
@@ -108,7 +108,7 @@ def by_engine(settings: Settings, record: DomainRecord, log: DomainLog) -> tuple
 
 
 def _in_slices(cut: Cut, rows: list[Row]) -> Iterator[Row]:
-    """Those of the rows that the cut has, with the numbers of their slices."""
+    """Yield the rows that the cut covers, with their slice numbers."""
     parts: dict[Source, list[SlicePart]] = {}
     for part in cut.parts:
         parts.setdefault(part.source, []).append(part)

@@ -1,4 +1,4 @@
-"""`totalorder sequence` as a process of its own, watched through its JSON log."""
+"""Runs `totalorder sequence` as a subprocess and watches its JSON log."""
 
 import json
 import os
@@ -17,12 +17,12 @@ START_BOUND_S = 200.0
 
 
 class SequencerProcess:
-    """Started when made; killed on exit, if it still runs."""
+    """Starts on construction, and is killed at the end of the `with` block if it is still running."""
 
     command: tuple[str, ...] = (str(Path(sys.executable).with_name("totalorder")), "sequence", "--verbose")
 
     spark: ClassVar[Mapping[str, object]] = {"spark": "=".join(*QUICK_JAVA.items())}
-    """Where nothing else is given: a process of a test is soon over."""
+    """The default Spark settings, which favour a quick start because test processes are short-lived."""
 
     def __init__(self, **settings: object) -> None:
         flags = [
@@ -57,7 +57,7 @@ class SequencerProcess:
         return [line for line in parsed if line["event"] == event]
 
     def until_ready(self) -> None:
-        """Waits until the first batch may come."""
+        """Wait until the job is ready for its first batch."""
         self.until("sequencer ready", lambda: bool(self.logged("sequencer ready")))
 
     def until(self, what: str, condition: Any) -> None:
@@ -67,7 +67,7 @@ class SequencerProcess:
 
     @property
     def pid(self) -> int:
-        """Of Python; under spark-submit of Java."""
+        """The id of the Python process, or of the JVM under spark-submit."""
         return self._process.pid
 
     @property
@@ -76,34 +76,34 @@ class SequencerProcess:
         return self._process.poll() is None
 
     def java(self) -> list[int]:
-        """Processes that it started: Java; under spark-submit, which is one, Python."""
+        """Return its child processes: the JVM, or Python under spark-submit."""
         listed = subprocess.run(
             ["ps", "-o", "pid=", "--ppid", str(self._process.pid)], stdout=subprocess.PIPE, text=True
         )
         return [int(pid) for pid in listed.stdout.split() if is_alive(int(pid))]
 
     def terminate(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Signals the process group, as a shell or a supervisor does; the exit code."""
+        """Signal the process group, as a shell or supervisor does, and return the exit code."""
         os.killpg(self._process.pid, number)
         return self._process.wait(START_BOUND_S)
 
     def wait(self) -> int:
-        """The exit code of a process that ends by itself."""
+        """Wait for the process to exit and return its exit code."""
         return self._process.wait(START_BOUND_S)
 
     def kill(self) -> None:
-        """SIGKILL for Python and its Java, as the end of a machine would be; waits until both are gone."""
+        """Send SIGKILL to Python and its JVM, as in a machine failure, and wait until both have exited."""
         children = self.java() if self.running else []
         self._process.kill()
         for pid in children:
             os.kill(pid, signal.SIGKILL)
         self._process.wait(START_BOUND_S)
-        wait_until(lambda: not any(is_alive(pid) for pid in children), "Java is gone", bound_s=START_BOUND_S)
+        wait_until(lambda: not any(is_alive(pid) for pid in children), "the JVM has exited", bound_s=START_BOUND_S)
         self._reader.join(START_BOUND_S)
 
 
 def uncommit(checkpoint: Path) -> int:
-    """Takes back the newest commit, as if the kill had come just before it; returns its number."""
+    """Remove the newest commit, as if the job had been killed just before it. Return its number."""
     commits = checkpoint / "query" / "commits"
     newest = max(int(path.name) for path in commits.iterdir() if path.name.isdecimal())
     (commits / str(newest)).unlink()

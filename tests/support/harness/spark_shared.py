@@ -1,4 +1,4 @@
-"""The one Spark session of a test run, and what tests do with it."""
+"""The Spark session that a test run shares, and helpers for using it."""
 
 from functools import cache
 
@@ -14,15 +14,16 @@ QUICK_JAVA = {"spark.driver.extraJavaOptions": SHORT_RUN}
 
 @cache
 def shared_session() -> SparkSession:
-    """Started when the first test asks, for sequencer and lineage; its Java ends with this process.
+    """Return the session for sequencer and lineage tests. It starts on first use and ends with this process.
 
-    Queries over few rows are run as they are; who wants them compiled asks for it in a session of its own.
+    Queries are interpreted, because they have few rows. A test that needs code generation enables it in its own
+    session.
     """
     return start_delta_session("tests", SPARK | QUICK_JAVA | INTERPRETED)
 
 
 def settings_for(domain: str, bootstrap_servers: str, checkpoint_dir: object, **more: object) -> Settings:
-    """Settings of a small test domain that looks for topics often."""
+    """Return the settings of a small test domain with frequent topic discovery."""
     given: dict[str, object] = {"topic_poll_s": 0.3, "stamps_partitions": 2, "master": "local[2]"}
     return make_settings(
         **given

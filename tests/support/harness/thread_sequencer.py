@@ -25,7 +25,7 @@ from totalorder.subscriber.fetch.topic_names import topic_of
 
 
 class ThreadSequencer:
-    """Runs from entry to exit."""
+    """Runs for the duration of a `with` block."""
 
     def __init__(
         self, bootstrap_servers: str, domain: str, event_topics: Iterable[str], *, partitions: int = 2, **engine: Any
@@ -64,7 +64,7 @@ class ThreadSequencer:
 
     @contextmanager
     def apart_from(self, topic: str) -> Iterator[None]:
-        """Within this block the topic is not read, and may be deleted and created again. It is retired at the end."""
+        """Stop reading a topic during the block, so that it can be deleted and recreated. Retire it afterwards."""
         former, seen = self._ids[topic], {at.partition: end for at, end in self._next.items() if at.topic == topic}
         self._ask([name for name in self.event_topics if name != topic])
         assert self._reading.wait(30)
@@ -78,7 +78,7 @@ class ThreadSequencer:
         assert self._reading.wait(30)
 
     def _ask(self, topics: Iterable[str]) -> None:
-        """The thread is to read these event topics."""
+        """Make the thread read these event topics."""
         self._read = list(topics)
         with kafka_clients.admin(self.servers) as admin:
             self._ids |= {topic["name"]: str(topic["topic_id"]) for topic in admin.describe_topics(self._read)}
@@ -118,7 +118,7 @@ class ThreadSequencer:
             consumer.seek(at, self._next.setdefault(at, 0))
 
     def _sequence(self, state: State, consumer: Any, producer: Any) -> State:
-        """Until other topics are to be read."""
+        """Stamp events until the set of topics changes."""
         while not self._stop.is_set() and not self._asked.is_set():
             found = consumer.poll(timeout_ms=50)
             rows = [self._row(record) for records in found.values() for record in records]

@@ -1,4 +1,4 @@
-"""One thread within a call, while another one tries its luck."""
+"""Holds one thread inside a call while another thread uses the same object."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -9,7 +9,7 @@ from sim.kafka import SimTransport
 
 @contextmanager
 def within(call: Callable[[], object], transport: SimTransport) -> Iterator[None]:
-    """Another thread makes a call that asks the transport, and is held there until the block ends."""
+    """Start `call` in another thread, and hold it at its transport call until the block ends."""
     inside, go_on = threading.Event(), threading.Event()
 
     def hold(_: float) -> None:

@@ -22,12 +22,12 @@ Key: TypeAlias = Callable[[EptoEvent], Any]
 
 
 def by_ts_alone(event: EptoEvent) -> int:
-    """What EpTO compares (algorithm 2, lines 11, 25, 28 and 39)."""
+    """The key that EpTO compares (algorithm 2, lines 11, 25, 28 and 39)."""
     return event.ts
 
 
 def by_total_key(event: EptoEvent) -> tuple[int, str, int]:
-    """What it has to compare: the key that line 36 sorts by, made unique."""
+    """The key that it should compare: the sort key of line 36, made unique."""
     return event.ts, event.source, event.sequence
 
 
@@ -41,7 +41,7 @@ class EptoProcess:
         self._key = key
 
     def order_events(self, ball: Mapping[EptoEvent, int]) -> None:
-        """One round: age what is held, take the ball in (event -> age), deliver what is stable and not overtaken."""
+        """Run one round: age the held events, add the ball (event -> age), and deliver stable events not overtaken."""
         self._received = {event: age + 1 for event, age in self._received.items()}
         for event, age in ball.items():
             if event not in self.delivered and not self._is_late(event):

@@ -1,8 +1,7 @@
-"""A reader of stamps, grants, cuts and the rest as docs/reference/formats.md describes them: it imports nothing of
-totalorder.
+"""An independent reader of the formats in docs/reference/formats.md. It imports nothing from totalorder.
 
-Written from that page alone, slowly and in plain integers, so that the page is shown to say enough. It trusts its
-input: what a reader must refuse is tested elsewhere.
+It is written from that page alone, with plain integers and no optimization, to show that the page is complete. It
+trusts its input. Other tests cover the input that a reader must reject.
 """
 
 import hashlib
@@ -88,7 +87,7 @@ def columns_of(data: bytes, counts: Mapping[str, int], widths: Sequence[int]) ->
         planes = [data[at + plane * count : at + (plane + 1) * count] for plane in range(width)]
         found[name] = [int.from_bytes(bytes(each), "little", signed=True) for each in zip(*planes, strict=True)]
         at += width * count
-    assert at == len(data), "something is behind the last column"
+    assert at == len(data), "data remains after the last column"
     return found
 
 
@@ -170,7 +169,7 @@ def _rows(columns: Mapping[str, list[int]], head: Object, ids: Sequence[int]) ->
 
 
 def join_parts(parts: Sequence[Object]) -> Object:
-    """The batch; its parts are all there, in order."""
+    """Join all parts of a batch, given in order."""
     assert all({**part, "rows": 0, "names": 0} == {**parts[0], "rows": 0, "names": 0} for part in parts)
     names = {topic: name for part in parts for topic, name in part["names"].items()}
     return {**parts[0], "names": dict(sorted(names.items())), "rows": [row for part in parts for row in part["rows"]]}
@@ -202,7 +201,7 @@ def first_digest(domain: str, partition: int, owner: str) -> str:
 
 
 def read_cut(value: bytes, before: Object | None = None) -> Object:
-    """A cut; one that is no key cut goes on from the one before."""
+    """Decode a cut. Unless it is a key cut, it is relative to the previous one."""
     head, data = unpacked(value)
     domain, incarnation, number, check, slices, advances, widths, *key = head
     counts = {"slices": slices, "place": advances, "count": advances}
@@ -215,7 +214,7 @@ def read_cut(value: bytes, before: Object | None = None) -> Object:
         begins, order = columns["begin"], key[2]
     else:
         assert before is not None, "reading begins at a key cut"
-        assert before["end_check"] == check, "it goes on from another cut"
+        assert before["end_check"] == check, "the cut continues a different cut"
         sources, begins, order = before["sources"], before["ends"], before["topic_order"]
     parts, at = [], 0
     ends = list(begins)
@@ -241,11 +240,11 @@ def read_cut(value: bytes, before: Object | None = None) -> Object:
     }
 
 
-# --- answers, positions, receipts, state ------------------------------------------------------------------------------
+# --- responses, positions, receipts, state ----------------------------------------------------------------------------
 
 
 def in_order(value: Any) -> Any:
-    """The same with the keys of all objects ascending."""
+    """Return the value with the keys of all objects sorted."""
     if isinstance(value, dict):
         return {key: in_order(value[key]) for key in sorted(value)}
     return [in_order(one) for one in value] if isinstance(value, list) else value
@@ -302,5 +301,5 @@ def read_snapshot(parts: Sequence[bytes], digest: str) -> tuple[bytes, bytes]:
 
 
 def key_print(key: str, domain: str) -> str:
-    """What a mark says of a control key."""
+    """Return the fingerprint of a control key as it appears in a snapshot mark."""
     return hmac.new(key.encode(), b"totalorder print\0" + domain.encode(), hashlib.sha256).hexdigest()

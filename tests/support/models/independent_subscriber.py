@@ -1,9 +1,9 @@
-"""A subscriber that was written from docs/reference/formats.md and docs/internals/protocol.md alone: it imports
-nothing of totalorder.
+"""An independent subscriber, written only from docs/reference/formats.md and docs/internals/protocol.md.
 
-It stands for another release beside ours, and for a client in another language. At each step it reads the domain's
-topics anew, from their beginnings, and it serves domains by Kafka topic with `min_subscriptions = 1`, in which g is the
-order: slow and short. To all that it writes it adds what a later release might: a header and keys that nobody knows.
+It imports nothing from totalorder, and represents another release or a client in another language. To stay short, it
+rereads the domain's topics from the start at each step. It supports only domains that route by Kafka topic with
+`min_subscriptions = 1`, where g is the order. Like a future release, it adds an unknown header and unknown keys to
+everything it writes.
 """
 
 import json
@@ -27,7 +27,7 @@ class Replaced(Exception):
 
 
 class Taken(NamedTuple):
-    """What was handed out."""
+    """A delivered event."""
 
     kafka_topic: str
     topic_id: str
@@ -40,14 +40,14 @@ class Taken(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """A whole batch of a stamps partition, and the offset behind its last part."""
+    """A complete batch of a stamps partition, and the offset after its last part."""
 
     content: Object
     end: int
 
 
 class OtherSubscriber:
-    """One process of an id. Events are handed out by `take`, and acknowledged by `ack`."""
+    """One process of an id. `take` delivers events and `ack` acknowledges them."""
 
     def __init__(self, servers: str, *, domain: str, id_: str, topics: Iterable[str], nonce: str) -> None:
         self._domain, self._id, self._topics, self._nonce = domain, id_, sorted(topics), nonce
@@ -74,7 +74,7 @@ class OtherSubscriber:
         return [TopicPartition(topic, number) for number in sorted(self._consumer.partitions_for_topic(topic))]
 
     def _records(self, kind: str) -> list[Any]:
-        """All of one of the domain's topics, to its present end, by partition."""
+        """Return all records of one of the domain's topics, by partition."""
         parts = self._partitions(self._own(kind))
         self._consumer.assign(parts)
         self._consumer.seek_to_beginning(*parts)
@@ -95,7 +95,7 @@ class OtherSubscriber:
         assert all(answer["v"] == 2 for answer in found)
         return found
 
-    # --- the beginning ------------------------------------------------------------------------------------------------
+    # --- start-up -----------------------------------------------------------------------------------------------------
 
     def _start(self) -> None:
         ends = self._consumer.end_offsets(self._partitions(self._own("stamps")))
@@ -131,7 +131,7 @@ class OtherSubscriber:
         raise AssertionError("no grant came")
 
     def _saves(self) -> dict[str, Object]:
-        """By key what is saved of the id."""
+        """Return the id's saved records by key."""
         found: dict[str, Object] = {}
         for record in self._records("positions"):
             key = record.key.decode()
@@ -159,13 +159,13 @@ class OtherSubscriber:
     # --- delivery -----------------------------------------------------------------------------------------------------
 
     def take(self, count: int) -> list[Taken]:
-        """The next events of the order. Replaced where another process was granted before they are handed out."""
+        """Return the next events. Raises Replaced if another process was granted the id before their delivery."""
         until = time.monotonic() + WAIT_S
         while len(owed := self._owed()) < count:
             self._require_held()
             assert time.monotonic() < until, f"{len(owed)} of {count} events came"
         self._save(promised=owed[count - 1]["g"])
-        self._require_held()  # behind the promise
+        self._require_held()  # after the delivery reservation is written
         found = [self._read(row) for row in owed[:count]]
         self._reached = found[-1].g
         self._taken += found
@@ -178,7 +178,7 @@ class OtherSubscriber:
             raise Replaced
 
     def _owed(self) -> list[Object]:
-        """Rows behind what was handed out, in the order, as far as all partitions of the set tell it."""
+        """Return the undelivered rows in order, as far as all partitions of the topic set are complete."""
         batches = self._batches()
         horizon = min(max(batches[part], default=0) for part in self._needed)
         found = [
@@ -192,7 +192,7 @@ class OtherSubscriber:
         return sorted(mine, key=lambda row: row["g"])
 
     def _batches(self) -> dict[int, dict[int, Batch]]:
-        """By stamps partition and number, what is whole; each goes on from the one before."""
+        """Return the complete batches by stamps partition and number. Each must continue the previous one."""
         parts: dict[tuple[int, int], list[Object]] = {}
         found: dict[int, dict[int, Batch]] = {part: {} for part in self._needed}
         for record in self._records("stamps"):
@@ -200,7 +200,7 @@ class OtherSubscriber:
             assert (headers["kind"], headers["version"]) == (b"stamps", b"4")
             number, count = int(headers["batch"]), int(headers["parts"])
             begun = parts.setdefault((record.partition, number), [])
-            assert len(begun) == int(headers["part"]), "no job died in the midst of a batch"
+            assert len(begun) == int(headers["part"]), "a partly written batch is not supported"
             begun.append(read_part(record.value))
             if len(begun) == count and record.partition in found:
                 whole, before = join_parts(begun), found[record.partition].get(number - 1)
@@ -218,16 +218,16 @@ class OtherSubscriber:
         until = time.monotonic() + WAIT_S
         while time.monotonic() < until:
             for record in self._consumer.poll(timeout_ms=100).get(at, ()):
-                assert record.offset == row["offset"], "the event is gone"
+                assert record.offset == row["offset"], "the event was deleted"
                 assert row["crc"] == (0 if record.value is None else zlib.crc32(record.value))
                 tag = "redelivered" if row["g"] <= self._former_through else None
                 return Taken(topic, topic_id, partition, row["offset"], row["n"], row["g"], tag, record.value)
         raise AssertionError(f"{at} was not read")
 
-    # --- what it says -------------------------------------------------------------------------------------------------
+    # --- positions and receipts ---------------------------------------------------------------------------------------
 
     def ack(self, event: Taken) -> None:
-        """Everything through this event is done with: told, then saved."""
+        """Acknowledge everything through this event: write the receipts, then save the position."""
         self._tell()
         position, done = self._position, [one for one in self._taken if one.g <= event.g]
         sources = {tuple(source): offset for *source, offset in position["sources"]}
@@ -269,7 +269,7 @@ class OtherSubscriber:
         self._send("positions", written(in_order(record)).encode(), key=key, partition=partition)
 
     def _tell(self) -> None:
-        """Receipts of all that was handed out and not told yet."""
+        """Write receipts for all deliveries that have none yet."""
         rows = self._taken[self._told :]
         if not rows:
             return

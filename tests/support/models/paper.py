@@ -1,12 +1,12 @@
-"""The paper's protocol as its pseudo-code has it: slow, deterministic, and driven by hand.
+"""The paper's protocol as its pseudo-code defines it: slow, deterministic, and driven by hand.
 
 This is *not* totalorder's protocol (that is `reference.py`). It is the one of "Efficient Notification Ordering for
-Geo-Distributed Pub/Sub Systems", supplement figures 1 to 5, kept so that its defects can be shown and not only told.
+Geo-Distributed Pub/Sub Systems", supplement figures 1 to 5, kept so that its defects can be demonstrated.
 
 How to drive it: an operation (`publish`, `subscribe`, ...) puts messages on links; nothing moves until the test says
 so. `deliver(source, target)` hands over the oldest message of one link (links are FIFO, paper section 2), `notify(
 subscriber, event)` lets the event notification service (ENS) hand one event to one subscriber. The ENS is reliable and
-promises no order at all: reordering is what the paper's timestamps are for. `in_flight` and `pending` list what the
+guarantees no order at all: reordering is what the paper's timestamps are for. `in_flight` and `pending` list what the
 test may pick.
 
 Topics are strings; `ranks` lists them from the highest rank down (T -> T' when T comes first). Processes are named
@@ -19,7 +19,7 @@ Where the pseudo-code cannot be meant literally, the text decides, always in the
 - updateSubLC takes the timestamp's value (figure 3, lines 14 and 25 pass sub_LC's own, which would change nothing);
 - LLC holds one number per topic of the sequencing group ("LLC union pair" in figure 4 would keep two);
 - sub_LC has a pair for each topic of subs and no other, so UNSUBSCRIBE drops the pair (figure 5 leaves it);
-- a buffered subscriptionUpdate is looked at again by its own rule (figure 3, line 20 would apply isNext to it).
+- a buffered subscriptionUpdate is checked again by its own rule (figure 3, line 20 would apply isNext to it).
 """
 
 import itertools
@@ -129,7 +129,7 @@ class TopicManager:
         return self._ranks.index(self.topic) < self._ranks.index(topic)
 
     def _pass_on(self, step: str, end: str, message: Message, ts: Timestamp) -> None:
-        """Send the timestamp to the nearest higher-ranked manager in it, or back to who asked."""
+        """Send the timestamp to the nearest higher-ranked manager in it, or back to the requester."""
         above = [topic for topic in self._ranks[: self._ranks.index(self.topic)] if topic in ts]
         target, kind = (f"TM_{above[-1]}", step) if above else (message.origin, end)
         passed = Message(kind=kind, ts=ts, event=message.event, origin=message.origin, topics=message.topics)
@@ -184,7 +184,7 @@ class Subscriber:
         return held.topic in self.sub_lc
 
     def _dummy_is_next(self, held: Notification) -> bool:
-        """Figure 3, line 02: every topic of mine but the dummy's own must stand in the timestamp, one higher."""
+        """Figure 3, line 02: every subscribed topic except the dummy's must be in the timestamp, one higher."""
         return all(held.ts.get(topic) == mine + 1 for topic, mine in self.sub_lc.items() if topic != held.topic)
 
 
@@ -202,7 +202,7 @@ class PaperModel:
         self._ens: dict[str, dict[str, Notification]] = {}
 
     def preload(self, **subscriptions: Iterable[str]) -> None:
-        """Let these subscriptions have been there for ever, with all clocks at 0 (the paper's static case)."""
+        """Start with these subscriptions in place and all clocks at 0 (the paper's static case)."""
         held = {name: frozenset(topics) for name, topics in subscriptions.items()}
         for name, topics in held.items():
             subscriber = self._subscriber(name)
@@ -255,11 +255,11 @@ class PaperModel:
             self.deliver(*links[0])
 
     def pending(self, name: str) -> list[str]:
-        """The events that the ENS still owes this subscriber, in the order of their publication."""
+        """Return the events that the ENS has yet to pass to this subscriber, in publication order."""
         return list(self._ens.get(name, {}))
 
     def notify(self, name: str, *events: str) -> None:
-        """ENSnotify: hand these events to the subscriber, in this order; all that it is owed if none is named."""
+        """ENSnotify: pass these events to the subscriber in this order. The default is all pending events."""
         for event in events or self.pending(name):
             self.subscribers[name].receive(self._ens[name].pop(event))
 

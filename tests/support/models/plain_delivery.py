@@ -1,7 +1,7 @@
-"""The delivery machine event by event and stamp by stamp: the dumb twin of totalorder.subscriber.delivery.
+"""The reference implementation of totalorder.subscriber.delivery, which handles one event or stamp at a time.
 
-An event is delivered when its stamp is the next of its topic, its entries are met (or, by frontiers, its g is the
-least), it lies before the next switch, and it is the first of its event partition that is still owed.
+An event is delivered when its stamp is the next of its topic, its entries are satisfied (or, when ordering by
+frontiers, its g is the smallest), it precedes the next switch, and it is the first pending event of its partition.
 """
 
 import heapq
@@ -41,11 +41,11 @@ from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, swit
 
 Ints = npt.NDArray[np.int64]
 MAX_UNACKNOWLEDGED = 1_000_000
-"""More than this delivered and not acknowledged means that the application forgot to acknowledge."""
+"""More unacknowledged deliveries than this mean that the application does not acknowledge."""
 
 
 class _Row(NamedTuple):
-    """A stamp that is owed. `gates` are its entries for topics of the set in force at `g`."""
+    """A pending stamp. `gates` are its entries for topics of the set in force at `g`."""
 
     topic: int
     n: int
@@ -69,7 +69,7 @@ class _Held(NamedTuple):
 
 @dataclass(eq=False)
 class _EventPartition:
-    """One event partition. Nothing that is owed lies below `delivered_to`."""
+    """One event partition. No pending event is below `delivered_to`."""
 
     read_from: int
     received_to: int
@@ -97,13 +97,12 @@ class _Acknowledged:
 
 
 class PlainDelivery:
-    """The machine of one process of a subscriber id. After an error it must not be used any more.
+    """The delivery machine of one subscriber process. It must not be used after an error.
 
-    `nonce` tells the process's own answers from others'. `position` is where to go on; without one it begins at the
-    first grant of its own. `delivered_through`: a former process may have delivered events up to this g that come
-    again. What Kafka has no longer is told in its place (DeliverLost).
-    `max_buffered` events per event partition and `max_waiting` stamps per stamps partition are held before the
-    partition is paused.
+    `nonce` identifies the responses to this process. `position` is where to resume; without one, delivery starts at the
+    process's first grant. An earlier process may have delivered the events up to `delivered_through`. A DeliverLost
+    replaces each event that Kafka has deleted. A partition is paused once it holds `max_buffered` events or
+    `max_waiting` stamps.
     """
 
     def __init__(
@@ -142,17 +141,17 @@ class PlainDelivery:
         self._sources: dict[Source, _EventPartition] = {}
         self._unready: set[Source] = set()
         self._retiring: dict[KafkaTopic, int] = {}
-        """By topic the position behind which none of it is stamped, until all stamps through there are known."""
+        """The position after which a retired topic has no stamps. It is kept until all stamps up to there are known."""
         self._closed: set[Source] = set()
         self._notices: deque[Skipped] = deque()
-        """What was lost before it was stamped, from the place on that delivery has reached."""
+        """The undelivered notices of events that were lost before they were stamped."""
         self._skipped: dict[Source, list[tuple[int, int]]] = {}
         """Offsets that were never stamped, and never will be."""
         self._rows: dict[tuple[Source, int], _Row] = {}
         self._waiting: dict[int, deque[_Row]] = {}
         self._todo: set[int] = set()
         self._blocked: dict[tuple[int, int], set[int]] = {}
-        """By the clock, as (topic, n), that is not yet reached: the topics whose next event waits for it."""
+        """For each clock value (topic, n) that is not reached yet, the topics whose next event waits for it."""
         self._by_g: list[tuple[int, int]] = []
         self._lagging = -1
         self._sequence = 0
@@ -161,7 +160,7 @@ class PlainDelivery:
         self._passed: deque[TopicSetChange] = deque()
         """The switches among `_unacked`."""
         self._owed_offsets: dict[Source, list[int]] = {}
-        """Heaps of the offsets of all rows that are not acknowledged: a position is made for each acknowledgement."""
+        """Heaps of the offsets of all unacknowledged rows, because a position is built for each acknowledgement."""
         self._acked = _Acknowledged(0, 0, 0, {}, {}, {})
         if position is not None:
             self._begin(position)
@@ -169,11 +168,11 @@ class PlainDelivery:
     # --- inputs -------------------------------------------------------------------------------------------------------
 
     def start(self) -> list[Any]:
-        """What must be read from the position that the machine was made with; nothing without one."""
+        """Return the reads that the initial position requires, if there is one."""
         return self._flush()
 
     def answer(self, answer: Answer) -> list[Any]:
-        """The next record of grants. Fenced when another process has taken the id over."""
+        """Handle the next grants record. Raises Fenced if another process has taken over the id."""
         self._answers_g = max(self._answers_g, answer.g)
         if not self._dropped and isinstance(answer, Grant | Ended) and answer.id == self._id:
             self._take_link(answer)
@@ -196,7 +195,7 @@ class PlainDelivery:
         return self._flush()
 
     def event(self, *, source: Source, offset: int, topic: str | None, crc: int, handle: object = None) -> list[Any]:
-        """The next record of an event partition; `topic` is None when its pub/sub topic cannot be told."""
+        """Handle the next record of an event partition. `topic` is None if the record is unroutable."""
         state = self._sources.get(source)
         if self._over or state is None or offset < state.received_to:
             return []
@@ -216,9 +215,9 @@ class PlainDelivery:
         return self._flush()
 
     def gone(self, source: Source, offset: int) -> list[Any]:
-        """Kafka has nothing below `offset` of an event partition any longer; the next record lies there or behind.
+        """Note that Kafka has deleted everything below `offset` in an event partition.
 
-        With events.GONE its topic is not there any more, or is another one under the same name.
+        The offset events.GONE means that the topic was deleted or recreated.
         """
         state = self._sources.get(source)
         if self._over or state is None or offset <= state.received_to:
@@ -229,7 +228,7 @@ class PlainDelivery:
         return self._flush()
 
     def acknowledge(self, sequence: int) -> None:
-        """Everything through delivery number `sequence` is done with."""
+        """Acknowledge everything through delivery number `sequence`."""
         while self._acked_sequence < min(sequence, self._sequence):
             item = self._unacked.popleft()
             if isinstance(item, TopicSetChange):
@@ -246,7 +245,7 @@ class PlainDelivery:
         self._acknowledge_switches()
 
     def drop(self) -> None:
-        """Delivers nothing more: what was owed is given up, and the position is the end of the chain."""
+        """Discard all pending events, stop delivering, and move the position to the end of the chain."""
         self._over = self._dropped = True
         self._unacked.clear()
         self._passed.clear()
@@ -257,7 +256,7 @@ class PlainDelivery:
         self._acked_sequence = self._sequence
         self._acked = _Acknowledged(self._generation, self._chain_g, self._chain_g, {}, {}, {})
 
-    # --- what can be asked --------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     @property
     def topics(self) -> tuple[str, ...]:
@@ -266,17 +265,17 @@ class PlainDelivery:
 
     @property
     def g(self) -> int:
-        """The last position of π that was passed: by an event delivered, or a switch."""
+        """The last position passed, by a delivered event or a switch."""
         return self._g
 
     @property
     def acknowledged_g(self) -> int:
-        """Like `g`, of what is acknowledged."""
+        """Like `g`, but for acknowledged deliveries."""
         return self._acked.g
 
     @property
     def topic_by(self) -> str:
-        """What names an event's pub/sub topic, as the grants say."""
+        """How an event's pub/sub topic is determined, according to the grants."""
         return self._topic_by
 
     @property
@@ -290,7 +289,7 @@ class PlainDelivery:
         return self._acked_sequence
 
     def buffered(self) -> BufferSizes:
-        """Counts of what is held."""
+        """Return the sizes of the buffers."""
         return BufferSizes(
             events=sum(len(state.queue) for state in self._sources.values()),
             stamps=len(self._rows) + sum(part.held_rows for part in self._parts.values()),
@@ -318,9 +317,9 @@ class PlainDelivery:
         )
 
     def _resume_offsets(self) -> dict[Source, int]:
-        """Per event partition: the oldest record that is not acknowledged, or else how far all stamps are known.
+        """Return each event partition's oldest unacknowledged offset, or else the offset up to which stamps are known.
 
-        The second keeps the offset of a partition that has no event for us from falling out of retention.
+        The latter keeps the offset of a partition without events for this subscriber from falling out of retention.
         """
         frontiers = [part.frontier for part in self._parts.values() if part.reading]
         offsets = {}
@@ -363,7 +362,8 @@ class PlainDelivery:
         if answer.g <= self._chain_g:
             return  # a repetition, or history from before the position
         if self._live and not own and self._is_anothers(answer):
-            # Also one that is over: what it has ready may be handed out only while nobody else begins with it.
+            # This also applies to an ended subscription: its ready events may be delivered only while no other process
+            # starts with them.
             raise Fenced(
                 f"another process took over subscriber id {self._id!r} with generation {answer.generation}, at g "
                 f"{answer.g}; this one, of generation {self._generation}, has stopped",
@@ -380,13 +380,13 @@ class PlainDelivery:
             self._effects.append(Granted(generation=answer.generation, g=answer.g, lease_s=answer.lease_s))
 
     def _is_anothers(self, answer: Grant | Ended) -> bool:
-        """Whether another process was granted the id since: compaction may have left only the end of what it had."""
+        """Whether another process has been granted the id since. Compaction may have left only the end of its grant."""
         return isinstance(answer, Grant) or answer.reason == "expired" or answer.generation > self._generation + 1
 
     def _link(self, answer: Grant | Ended) -> None:
         """Appends a change to the chain and begins to read what it adds."""
         if self._switches and self._switches[-1].lapse and self._min_subscriptions == 1:
-            # The lease ran out and the id was subscribed again. That loses nothing: the old set goes on until then.
+            # The lease expired and the id subscribed again. Nothing is lost, as the old set applies until then.
             self._switches.pop()
         former = self._switches[-1].topics if self._switches else self._topics
         switch = switch_of(answer, generation=self._generation, topics=former)
@@ -425,7 +425,7 @@ class PlainDelivery:
             if state is None:
                 self._read(source, offset)
             elif self._topic_by != "topic" and joined and offset < state.received_to:
-                # Events of the new topics were let pass when they were read.
+                # Events of the new topics were skipped when they were first read.
                 self._read(source, min([offset, *(held.offset for held in state.queue)]))
 
     def _switch_due(self) -> bool:
@@ -446,7 +446,7 @@ class PlainDelivery:
         return True
 
     def _switch(self) -> None:
-        """The old set is delivered through the position of the change: the new one takes its place."""
+        """Replace the old set with the new one, once the old set is delivered through the position of the change."""
         switch = self._switches.popleft()
         for topic in self._topics.keys() & switch.topics.keys():
             if self._clock[topic] != switch.clock[topic]:
@@ -454,7 +454,7 @@ class PlainDelivery:
         self._g = max(self._g, switch.g)
         self._topics, self._clock = switch.topics, {topic: switch.clock[topic] for topic in switch.topics}
         for topic in self._topics:
-            # Stamps from before the switch may still come from a partition that is read anew: they are known to be old.
+            # A partition that is read again may return stamps from before the switch. They are recognized as old.
             self._join(topic, switch.g + 1)
         self._find_stamped_by()
         self._blocked, self._lagging, self._by_g = {}, -1, []
@@ -470,7 +470,7 @@ class PlainDelivery:
             self._resume(source, state)
             self._stop_closed(source, state)
         self._todo = set(self._topics)
-        self._frontier_moved()  # the partitions that are read are fewer now
+        self._frontier_moved()  # fewer partitions are read now
         if not switch.topics and not self._switches:
             self._finish(switch)
         else:
@@ -479,10 +479,10 @@ class PlainDelivery:
             self._enter_frontier_order()
 
     def _check_healed(self) -> None:
-        """With m = 2 a lapse cannot be healed.
+        """Refuse to resume after a lease expiry if m = 2.
 
-        While an id is not subscribed it does not count, and others may deliver in an order of their own what only
-        its absence left without entries; by frontiers this one could contradict them.
+        An unsubscribed id does not count towards sequencing groups. Other subscribers may therefore choose their own
+        order for events that lack entries only because of its absence, and ordering by frontiers could contradict them.
         """
         if len(self._switches) > 1:
             raise self._unordered(f"the lease ran out at g {self._switches[0].g}", self._switches[1].g)
@@ -546,9 +546,10 @@ class PlainDelivery:
         self._stamped_by = [self._parts[number] for number in self._partitions_of(self._topics)]
 
     def _set_at(self, g: int) -> Mapping[int, str]:
-        """The set that is owed the events at a position that is not before the set in force now.
+        """Return the topic set that applies at a position at or after the start of the current set.
 
-        Behind a lapse it is the old set: what heals the lapse, in this process or a later one, is owed them.
+        After a lease expiry this is the old set, because the process that resumes the subscription must deliver its
+        events.
         """
         in_force = self._topics
         for switch in self._switches:
@@ -560,7 +561,7 @@ class PlainDelivery:
     # --- stamps -------------------------------------------------------------------------------------------------------
 
     def _release(self) -> None:
-        """Takes the rows of every batch up to whose end all answers are known."""
+        """Accept the rows of every batch for which all responses up to its end are known."""
         for part in self._parts.values():
             moved = False
             while released := part.release(self._answers_g, self._stamps_partitions):
@@ -621,7 +622,7 @@ class PlainDelivery:
             self._expected[topic] = joins.popleft()[1] + 1
 
     def _find_event(self, source: Source, offset: int, batch: int) -> None:
-        """Sees to it that a stamped event is read."""
+        """Make sure that a stamped event is read."""
         state = self._sources.get(source)
         if state is None:
             state = self._read(source, offset)
@@ -633,8 +634,8 @@ class PlainDelivery:
             self._read(source, offset)
         else:
             return
-        # Other stamps partitions may still name a smaller offset, in this batch or one before: not in a later one, for
-        # which a partition may be paused until what is owed of this batch is delivered.
+        # Other stamps partitions may still name a smaller offset in this batch or an earlier one. Later batches must
+        # not be awaited, because a partition may be paused until this batch's pending events are delivered.
         state.ready_batch = batch
         self._unready.add(source)
 
@@ -648,7 +649,7 @@ class PlainDelivery:
             self._new_head(source, state)
 
     def _close_retired(self) -> None:
-        """Forgets what has no stamp of topics of which nothing more will be stamped."""
+        """Drop the unstamped events of topics that will get no more stamps."""
         if not self._retiring:
             return
         through = min((part.complete_g for part in self._parts.values() if part.reading), default=0)
@@ -664,7 +665,7 @@ class PlainDelivery:
             self._stop_closed(source, state)
 
     def _stop_closed(self, source: Source, state: _EventPartition) -> None:
-        """Reads a partition no longer of which all is delivered that will ever be stamped."""
+        """Stop reading a partition once all events that will ever be stamped are delivered."""
         if state.closed and not state.due:
             del self._sources[source]
             self._unready.discard(source)
@@ -683,7 +684,7 @@ class PlainDelivery:
                 raise self._contradicts(f"batch {batch.batch} has another number for topic {name!r}: {topic}")
 
     def _complete_g(self) -> int:
-        """π is known through here for the set in force."""
+        """Return the position through which the total order is known for the set in force."""
         return min((part.complete_g for part in self._stamped_by), default=2**63)
 
     def _regulate(self, part: StampsPartition) -> None:
@@ -698,7 +699,7 @@ class PlainDelivery:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def _read(self, source: Source, offset: int) -> _EventPartition:
-        """Reads an event partition from an offset on, anew if it was read before."""
+        """Start or restart reading an event partition at an offset."""
         state = self._sources.get(source)
         if state is None:
             state = self._sources[source] = _EventPartition(offset, offset)
@@ -710,7 +711,7 @@ class PlainDelivery:
         return state
 
     def _is_owed(self, topic: int, source: Source, offset: int, state: _EventPartition) -> bool:
-        """Whether an event is, or may turn out to be, one that a set of the chain is owed."""
+        """Whether a set of the chain needs, or may turn out to need, an event."""
         if (state.closed or self._is_skipped(source, offset)) and (source, offset) not in self._rows:
             return False
         if topic in self._topics and offset >= state.delivered_to:
@@ -718,9 +719,10 @@ class PlainDelivery:
         return any(topic in switch.topics and offset >= switch.next_offsets.get(source, 0) for switch in self._switches)
 
     def _new_head(self, source: Source, state: _EventPartition) -> None:
-        """Another event is the first of its partition, or more stamps are known: is it deliverable, or unstamped?
+        """Check a partition after its first event changed or more stamps arrived.
 
-        Or else is what is due now not among those that have come? What is lost has no event that could say so.
+        The first event may now be deliverable or known to have no stamp. The event that is due may also be missing,
+        which no arriving record would signal.
         """
         if state.due and state.due[0] < state.received_to:
             self._todo.add(self._rows[source, state.due[0]].topic)
@@ -731,7 +733,7 @@ class PlainDelivery:
         if (source, held.offset) in self._rows or held.topic not in self._topics:
             return
         if any(held.topic not in switch.topics for switch in self._switches):
-            return  # it may lie behind the position where its topic is dropped
+            return  # it may come after the position where its topic is dropped
         part = self._parts[stamps_partition(self._names[held.topic], self._stamps_partitions)]
         if part.frontier.get(source, 0) > held.offset:
             raise self._contradicts(
@@ -740,7 +742,7 @@ class PlainDelivery:
             )
 
     def _has_come(self, row: _Row) -> bool:
-        """Whether a row's event is here, and is the first of its partition; or is known to be lost."""
+        """Whether a row's event has arrived and is the first of its partition, or is known to be lost."""
         state = self._sources[row.source]
         if state.ready_batch:
             return False
@@ -789,7 +791,7 @@ class PlainDelivery:
             if not self._switch_due():
                 return
             if self._switches[0].lapse:
-                # The switch stays: a later process heals the lapse, and delivers the old set on until its own grant.
+                # Keep the switch: a later process resumes and delivers the old set up to its own grant.
                 self._check_healed()
                 self._finish(self._switches[0])
             else:
@@ -853,7 +855,7 @@ class PlainDelivery:
         self._regulate(row.partition)
 
     def _count(self, item: _Row | Skipped) -> None:
-        """It is delivered now, and waits to be acknowledged."""
+        """Record a delivery that awaits acknowledgement."""
         if len(self._unacked) >= MAX_UNACKNOWLEDGED:
             raise LimitExceeded(
                 f"{len(self._unacked)} events were delivered and not acknowledged",
@@ -893,7 +895,7 @@ class PlainDelivery:
     def _tag(self, g: int) -> Tag | None:
         return "redelivered" if g <= self._delivered_through else None
 
-    # --- what was lost before it was stamped --------------------------------------------------------------------------
+    # --- events lost before they were stamped -------------------------------------------------------------------------
 
     def _note_skipped(self, answer: Skipped) -> None:
         for source, begin, end in _ranges(answer):
@@ -911,7 +913,7 @@ class PlainDelivery:
         return any(begin <= offset < end for begin, end in self._skipped.get(source, ()))
 
     def _next_notice(self) -> Skipped | None:
-        """The next one that the set in force is owed, if it lies before the next change."""
+        """Return the next loss notice for the set in force, if it precedes the next change."""
         while self._notices:
             notice = self._notices[0]
             if self._switches and self._switches[0].g < notice.g:
@@ -922,11 +924,11 @@ class PlainDelivery:
         return None
 
     def _concerns(self, notice: Skipped) -> bool:
-        """Where keys or headers name topics, what is lost may have been events of any."""
+        """Whether a loss affects the set. If keys or headers name topics, lost events may belong to any topic."""
         return bool(self._topics) and (self._topic_by != "topic" or notice.topic in self._topics.values())
 
     def _is_due(self, notice: Skipped) -> bool:
-        """Whether all that is owed before it is delivered."""
+        """Whether all pending events before the notice are delivered."""
         owed = any(rows and rows[0].g < notice.g for rows in self._waiting.values())
         return not owed and self._complete_g() >= notice.g
 
@@ -949,7 +951,7 @@ class PlainDelivery:
             )
         self._todo = set(self._topics)
 
-    # --- small things -------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _contradicts(self, what: str) -> Contradiction:
         return Contradiction(
@@ -963,7 +965,7 @@ class PlainDelivery:
 
 
 def _ranges(answer: Skipped) -> list[tuple[Source, int, int]]:
-    """What was lost, at most one range."""
+    """Return the lost offsets, as at most one range."""
     return [(Source(answer.topic, answer.topic_id, part), begin, end) for part, (begin, end) in answer.lost.items()]
 
 

@@ -1,9 +1,9 @@
-"""The dumb twin of totalorder's protocol: everything is counted from scratch out of the list pi, in O(n^2).
+"""The reference implementation of the protocol. It computes everything from the total order (pi) in O(n^2).
 
-Of the records of a batch `reference_order` makes their part of pi; all else begins with the list.
+`reference_order` sorts the records of a batch into their part of pi. Everything else takes pi as a list.
 
 An item's place in the list is its position: `items[0]` has g = 1. Events and subscription changes alike take one.
-Clever code (the sequencer's kernel, the subscriber's machine) is compared with this; nothing here is fast or
+The sequencer's kernel and the subscriber's delivery machine are compared with this code. Nothing here is fast or
 incremental, so that each rule can be read off one expression. The rules:
 
 - `n` is the event's number in its topic, an entry X the number of X's events before the event's position;
@@ -31,7 +31,7 @@ class Event:
 
 @dataclass(frozen=True)
 class Change:
-    """From this position on subscription `id` holds exactly `topics` (none: it is gone). It may also change nothing."""
+    """From this position on, subscription `id` holds exactly `topics` (none ends it). The set may be unchanged."""
 
     id: str
     topics: frozenset[str]
@@ -39,7 +39,7 @@ class Change:
 
 @dataclass(frozen=True)
 class Loss:
-    """Here so many offsets of an event partition are lost, which may have held events of any topic."""
+    """A loss of some offsets of an event partition, which may have held events of any topic."""
 
     partition: int
     count: int
@@ -55,7 +55,7 @@ Intervals: TypeAlias = Sequence[tuple[int, frozenset[str]]]
 
 @dataclass(frozen=True, kw_only=True)
 class ReferenceStamp:
-    """An event's timestamp with all its entries (no delta coding): topic X -> X's events before position g."""
+    """An event's stamp with all entries and no delta coding: topic X -> the number of X's events before position g."""
 
     g: int
     topic: str
@@ -64,7 +64,7 @@ class ReferenceStamp:
 
 
 class Logged(NamedTuple):
-    """What decides the place of a Kafka record in its batch."""
+    """The fields that determine a Kafka record's place in its batch."""
 
     kafka_topic: str
     partition: int
@@ -77,9 +77,9 @@ class Logged(NamedTuple):
 def reference_order(
     records: Sequence[Logged], *, time_ms: int, topic_order: Sequence[str], ranks: Mapping[KafkaTopic, int]
 ) -> list[Logged]:
-    """The records in the order of pi. `ranks` are by name and id of the Kafka topic.
+    """Return the records in total order. `ranks` is keyed by the name and id of the Kafka topic.
 
-    Where an event ties with control, which alone has no rank, control is first.
+    Control records have no rank, and come first in a tie with an event.
     """
 
     def tau(record: Logged) -> int:
@@ -89,7 +89,7 @@ def reference_order(
 
     def key(record: Logged) -> tuple[int, ...]:
         name, incarnation = record.kafka_topic, KafkaTopic(record.kafka_topic, record.topic_id)
-        preference = [*topic_order, name].index(name)  # none: behind all that are in the list
+        preference = [*topic_order, name].index(name)  # unlisted topics follow all listed ones
         topic = (preference, ranks[incarnation]) if incarnation in ranks else (-1, -1)
         return (record.slice, tau(record), *topic, record.partition, record.offset)
 
@@ -132,7 +132,7 @@ def reference_stamps(
     `closing=False` leaves the closing entries out, to show why they are there. `opening=True` adds opening entries:
     when a subscription gains X at p, the first event of X after p carries an entry for each topic that ANY one
     subscription holds together with X. With m = 1 that changes nothing; with m = 2 pairwise order needs it as soon as
-    a subscription swaps topics (tests/model/test_reference.py tells the story).
+    a subscription swaps topics (tests/model/test_reference.py has the example).
     """
     stamps = []
     for g, item in enumerate(items, 1):
@@ -163,14 +163,14 @@ def _gains(items: Sequence[Item], q: int, topic: str) -> bool:
 
 
 def reference_intervals(items: Sequence[Item], subscription: str) -> list[tuple[int, frozenset[str]]]:
-    """The subscription's sets with the positions that they hold from."""
+    """Return the subscription's topic sets, each with the position at which it starts."""
     return [(p, item.topics) for p, item in enumerate(items, 1) if isinstance(item, Change) and item.id == subscription]
 
 
 def reference_deliveries(items: Sequence[Item], intervals: Intervals) -> list[int]:
-    """The positions g that a subscriber with these sets delivers: pi restricted, at each one, to the set in force.
+    """Return the positions that a subscriber with these sets delivers: the order restricted to the set in force.
 
-    A loss is told to all who hold a topic.
+    Every subscriber that holds any topic is notified of a loss.
     """
     delivered = []
     for g, item in enumerate(items, 1):
@@ -181,10 +181,10 @@ def reference_deliveries(items: Sequence[Item], intervals: Intervals) -> list[in
 
 
 class GreedySubscriber:
-    """Delivers whatever the delivery rule allows, as soon as it can; full vectors, unbounded buffer.
+    """Delivers whatever the delivery rule allows as early as possible, with full vectors and an unbounded buffer.
 
-    Stamps may come in any order. Through a change of its set at p it delivers what the old set owes up to p, all of it,
-    and only then goes on with the new set from the clock at p. `delivered` lists positions g in the order of delivery.
+    Stamps may arrive in any order. At a change of its set at p, it delivers all events of the old set up to p, and only
+    then continues with the new set from the clock at p. `delivered` lists positions g in delivery order.
     """
 
     def __init__(self, items: Sequence[Item], intervals: Intervals, *, rule: Rule = operator.ge) -> None:
@@ -214,7 +214,7 @@ class GreedySubscriber:
         return self._sub_lc[stamp.topic] == stamp.n - 1 and all(self._rule(mine, number) for mine, number in gates)
 
     def _enter_next_set(self) -> None:
-        """Move on for as long as the present set owes nothing before its end."""
+        """Advance to the next set while the current one has no pending events before its end."""
         while self._phase + 1 < len(self._sets) and self._owes_nothing():
             self._phase += 1
             clock = self._clocks[self._phase]
@@ -250,7 +250,7 @@ def first_disagreement(one: Sequence[int], other: Sequence[int]) -> tuple[int, i
 
 
 class ReferenceLeases:
-    """Leases by the words of the protocol page, for one batch after the other: every lease is looked at in each."""
+    """Leases as the protocol page defines them. Every batch checks every lease."""
 
     def __init__(self) -> None:
         self.generations: dict[str, int] = {}
@@ -270,7 +270,7 @@ class ReferenceLeases:
         self.held[id_] = (lease_ms, time_ms + lease_ms)
 
     def renew(self, id_: str, time_ms: int) -> int | None:
-        """When the lease ends from now on; None for an id without a live subscription."""
+        """Return the new expiry time, or None for an id without a live subscription."""
         if id_ not in self.held:
             return None
         lease_ms, _ = self.held[id_]
@@ -278,7 +278,7 @@ class ReferenceLeases:
         return time_ms + lease_ms
 
     def unsubscribe(self, id_: str) -> bool:
-        """Whether there was something to end."""
+        """End a subscription and return whether it existed."""
         if id_ not in self.held:
             return False
         self.generations[id_] += 1

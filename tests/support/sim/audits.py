@@ -1,7 +1,7 @@
-"""The audits' own SQL, asked of a world's tables without Spark, which takes some eighty times as long.
+"""Runs the audit SQL on the tables of a simulation run with DuckDB, which is about 80 times faster than Spark here.
 
-sqlglot translates each file once in a process, and DuckDB runs it. That this finds what is planted,
-tests/sinks/test_audits_translated.py shows; that it says what Spark says, tests/integration/test_audits_simulated.py.
+sqlglot translates each file once per process. tests/sinks/test_audits_translated.py checks that the translations find
+planted faults, and tests/integration/test_audits_simulated.py checks that they agree with Spark.
 """
 
 import re
@@ -22,11 +22,11 @@ from totalorder.sinks.audit.cycles import CycleFinder
 
 _ALL_ROWS = 10**6
 _CIRCLE = re.compile(r"find_circle\(TABLE\((\w+)\) WITH SINGLE PARTITION ORDER BY \(([^)]*)\)\)$")
-"""A table function in Python, which only Spark has: here the query ends with the rows that it is given."""
+"""Matches the call of a Python table function that only Spark has. Here the query stops at that function's input."""
 
 
 def check_audits(world: World, tables: Mapping[str, pa.Table]) -> None:
-    """AssertionError where an audit finds something in the tables of a world that kept its promises."""
+    """Raise AssertionError if an audit reports rows for a run that kept all guarantees."""
     with DuckAuditor(tables) as auditor:
         results = ask_all(auditor)
     for result in results:
@@ -36,23 +36,23 @@ def check_audits(world: World, tables: Mapping[str, pa.Table]) -> None:
 
 
 def _is_untold(world: World, row: Mapping[str, Any]) -> bool:
-    """A process without receipts was handed it: that looks left out, if a later one tells what came behind it."""
+    """Whether a process without receipts delivered the event, which looks like a gap once later ones have receipts."""
     mute = [process for process in world.by_nonce.values() if process.id == row["subscriber"] and not process.receipts]
     return any(event.g == row["g"] for process in mute for event in process.events)
 
 
 def _is_forgotten(world: World, row: Mapping[str, Any]) -> bool:
-    """Compaction took a change that no process saw, so the set before it went on; lineage has read it in time."""
+    """Whether compaction removed a change that lineage read but no process saw, so the previous topic set stayed."""
     is_fenced = row.get("taken_over_g") is not None and row["g"] > row["taken_over_g"]
     return not is_fenced and row["g"] in Checker(world).forgotten(row["subscriber"])
 
 
 _EXCUSES = {"gaps": (_is_untold, _is_forgotten), "subscribed": (_is_forgotten,)}
-"""By audit, which of its rows an honest world may have: docs/operations/audits.md, "Limits"."""
+"""For each audit, the rows that a correct run may produce. See "Limits" in docs/operations/audits.md."""
 
 
 class DuckAuditor(Auditor):
-    """The Auditor, with its verdicts, over DuckDB; within `with`."""
+    """An Auditor that runs on DuckDB. Use it as a context manager."""
 
     def __init__(self, tables: Mapping[str, pa.Table]) -> None:
         self._counts = {name: len(rows) for name, rows in tables.items()}
@@ -73,14 +73,14 @@ class DuckAuditor(Auditor):
     def query(
         self, sql: str, values: Mapping[str, str] = {}, *, most_rows: int | None = None, where: str = "the query"
     ) -> tuple[tuple[str, ...], list[tuple[Any, ...]]]:
-        """As Spark would answer, but without parameters."""
+        """Return the result that Spark would return. Parameters are not supported."""
         assert not values
         given, circles = _CIRCLE.subn(r"\1 ORDER BY \2", sql)
         try:
             found = self._duck.execute(_translated(given))
             columns, rows = tuple(column[0] for column in found.description), found.fetchall()
         except (duckdb.Error, sqlglot.errors.SqlglotError) as error:
-            error.add_note(f"in {where}: say it otherwise, or mend its translation in sim_audits.py")
+            error.add_note(f"in {where}: rewrite the SQL, or fix its translation in sim/audits.py")
             raise
         if circles:
             columns, rows = _circle(columns, rows)
@@ -88,12 +88,12 @@ class DuckAuditor(Auditor):
 
 
 def ask_all(auditor: Auditor, names: Sequence[str] = ()) -> list[Result]:
-    """What these audits come to, with all their rows; by default all that need no parameter."""
+    """Run the named audits without a row limit. The default is all audits that need no parameter."""
     return [auditor.ask(audit, most_rows=_ALL_ROWS) for audit in choose(names)]
 
 
 def rows_of(result: Result) -> list[dict[str, Any]]:
-    """Its rows, by the names of the columns."""
+    """Return the rows as dictionaries keyed by column name."""
     return [dict(zip(result.columns, row, strict=True)) for row in result.rows]
 
 
@@ -109,12 +109,12 @@ def _translated(sql: str) -> str:
     tree = sqlglot.parse_one(sql, read="spark")
     for mend in (_entries_exploded, _fields_named, _counted_from_one, _percentiles_exact):
         tree = tree.transform(mend)
-    # All names in quotes: `at` and `offset` are DuckDB's own words.
+    # Quote all names, because `at` and `offset` are keywords in DuckDB.
     return tree.sql("duckdb", identify=True, unsupported_level=sqlglot.ErrorLevel.RAISE)
 
 
 def _entries_exploded(node: exp.Expr) -> exp.Expr:
-    """DuckDB takes lists apart, and no maps: what explodes into two columns is a map."""
+    """DuckDB can unnest lists but not maps. An explode that yields two columns is taken to be a map."""
     if not (isinstance(node, exp.Lateral) and type(node.this) is exp.Explode and len(node.alias_column_names) == 2):
         return node
     source, (key, value) = node.this.this.sql("duckdb"), node.alias_column_names
@@ -123,21 +123,21 @@ def _entries_exploded(node: exp.Expr) -> exp.Expr:
 
 
 def _fields_named(node: exp.Expr) -> exp.Expr:
-    """ORDER BY knows `a.b` of the result as `b`: in DuckDB only if that is said, where `a` is a struct."""
+    """Alias the struct field `a.b` as `b`. Spark does so implicitly for ORDER BY, but DuckDB does not."""
     if isinstance(node, exp.Column) and node.table and isinstance(node.parent, exp.Select) and not node.is_star:
         return exp.alias_(node, node.name) if node.arg_key == "expressions" else node
     return node
 
 
 def _counted_from_one(node: exp.Expr) -> exp.Expr:
-    """Spark's `a[0]` is DuckDB's `a[1]`: sqlglot shifts an index only where it knows that `a` is a list."""
+    """Turn Spark's `a[0]` into DuckDB's `a[1]`. sqlglot shifts an index only if it knows that `a` is a list."""
     if isinstance(node, exp.Bracket) and node.expressions[0].is_int:
         return exp.Anonymous(this="list_extract", expressions=[node.this, node.expressions[0] + 1])
     return node
 
 
 def _percentiles_exact(node: exp.Expr) -> exp.Expr:
-    """Of so few rows Spark's estimate is the true value, and DuckDB's is not."""
+    """Use exact percentiles. For so few rows Spark's estimate is exact, but DuckDB's is not."""
     if isinstance(node, exp.ApproxQuantile):
         return exp.Anonymous(this="quantile_disc", expressions=[node.this, node.args["quantile"]])
     return node

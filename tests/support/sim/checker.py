@@ -1,6 +1,6 @@
-"""Judges a finished World by the records of its batches, and by what applications were handed and did.
+"""Checks a finished simulation run against its batches' records and what the applications received and did.
 
-It takes nothing from what the product saved. sim_truth.py says what should have come; this compares.
+The checker uses nothing that the product saved. sim/truth.py computes the expected results.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,22 +23,22 @@ Place = tuple[Source, int]
 
 
 def place(event: Event | Lost) -> Place:
-    """Where the event's record is, or the first that is lost."""
+    """Return the location of the event's record, or of the first lost record."""
     source = Source(event.kafka_topic, event.topic_id, event.partition)
     return source, event.first_offset if isinstance(event, Lost) else event.offset
 
 
 def single(events: Sequence[Event | Lost]) -> list[Event | Lost]:
-    """All that has one place in the order for everybody: where one goes on behind stamps that are gone is its own."""
+    """Drop stamp-gap notices, whose position differs between subscribers, and return the rest."""
     return [event for event in events if not passed_over(event)]
 
 
 @dataclass
 class Stream:
-    """What an id is owed in an order that is its own: all of it, or with m = 2 each topic by itself."""
+    """The events that an id must receive in a fixed order: all of them, or with m = 2 those of one topic."""
 
     items: list[tuple[Item, bool]]
-    """Whether each is owed for certain."""
+    """Each item, and whether its delivery is required rather than optional."""
     index: dict[Place, int]
 
     @classmethod
@@ -46,11 +46,11 @@ class Stream:
         return cls(items, {item.place: at for at, (item, _) in enumerate(items)})
 
     def behind(self, g: int) -> int:
-        """Index of the first one behind a position."""
+        """Return the index of the first item after position `g`."""
         return next((at for at, (item, _) in enumerate(self.items) if item.g > g), len(self.items))
 
     def run(self, events: Sequence[Event | Lost]) -> list[int]:
-        """Indexes of what was handed out; a notice that stamps are gone stands for all that it passes over."""
+        """Return the indexes of the delivered items. A stamp-gap notice counts for every item that it skips."""
         found: list[int] = []
         for event in events:
             if passed := passed_over(event):
@@ -61,7 +61,7 @@ class Stream:
 
 
 class Checker:
-    """`check` raises AssertionError where the world broke the promise."""
+    """`check` raises AssertionError if the run violated a guarantee."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -70,7 +70,7 @@ class Checker:
         self.processes = [process for slot in world.slots for process in slot.processes]
 
     def check(self) -> int:
-        """Every promise; returns how many events were delivered."""
+        """Check every guarantee and return the number of delivered events."""
         DomainChecker(self.world.sequencer, self.truth).check()
         for process in self.processes:
             self._check_events(process)
@@ -88,10 +88,10 @@ class Checker:
     # --- one process --------------------------------------------------------------------------------------------------
 
     def _check_events(self, process: Process) -> None:
-        """What was handed out is what was published, with a true timestamp."""
+        """Check that delivered events equal the published ones and have correct stamps."""
         first = process.events[0].sequence if process.events and self._stores(process) else 1
         if self.world.domain.min_subscriptions == 1:
-            assert all(one.g < other.g for one, other in pairwise(process.events)), f"{process.nonce}: g does not rise"
+            assert all(one.g < other.g for one, other in pairwise(process.events)), f"{process.nonce}: g is not rising"
         for number, event in enumerate(process.events, first):
             assert event.sequence == number, f"{event} is delivery {number}"
             if passed_over(event):
@@ -104,7 +104,7 @@ class Checker:
             assert event.entries.items() <= true.may.items(), f"{event} is {true}"
 
     def _check_lost(self, lost: Lost, true: Item) -> None:
-        """What is called lost is not there any more, or was never stamped."""
+        """Check that a record reported as lost was deleted or never stamped."""
         kafka, at = self.world.kafka, Partition(lost.kafka_topic, lost.partition)
         is_gone = kafka.ids.get(lost.kafka_topic) != lost.topic_id or lost.last_offset < kafka.begin(at)
         assert is_gone, f"{lost} is not lost"
@@ -114,7 +114,7 @@ class Checker:
         assert (lost.g, lost.n, lost.topic, lost.last_offset) == said, f"{lost} is {true}"
 
     def _check_end(self, process: Process) -> None:
-        """No process is told that it was replaced, or that its lease ran out, when that is not so."""
+        """Check that no process is wrongly notified of a takeover or an expired lease."""
         chain = self.truth.chain(process.id)
         own = max((told.generation for told in chain if told.nonce == process.nonce), default=0)
         if process.ended == "Fenced":
@@ -123,7 +123,7 @@ class Checker:
             assert any(told.kind == "Ended" for told in chain), f"{process}: ended"
         if process.ended == "Rejected":
             of = [told for told in self.truth.told if (told.kind, told.nonce) == ("Rejection", process.nonce)]
-            assert any(told.offset not in self.world.keys.forged for told in of), f"{process}: rejected for another's"
+            assert any(told.offset not in self.world.keys.forged for told in of), f"{process}: rejected for a forgery"
         if process.ended == "unordered":
             vague = self.world.compacts_grants or any(told.said == "expired" for told in chain)
             assert vague, f"{process}: no order"
@@ -141,7 +141,7 @@ class Checker:
         known = {at for stream in streams for at in stream.index}
         for process in slot.processes:
             strange = [event for event in single(process.events) if place(event) not in known]
-            assert not strange, f"{process.nonce} was not owed {strange[0]}"
+            assert not strange, f"{process.nonce} must not receive {strange[0]}"
             for handed in process.handed:
                 if passed_over(handed.event):
                     self._check_passed_over(handed, streams[0], chain)
@@ -153,7 +153,7 @@ class Checker:
             self._check_effects(slot, streams[0])
 
     def _check_passed_over(self, handed: Handed, stream: Stream, chain: Sequence[Told]) -> None:
-        """Its stamps are gone; it names all that it stands for, and that is no more than needs be."""
+        """Check that a stamp-gap notice covers only items with expired stamps, and names all of them."""
         lost, kafka = handed.event, self.world.kafka
         assert isinstance(lost, Lost)
         assert lost.passed_over is not None
@@ -161,10 +161,10 @@ class Checker:
         assert lost.first_offset <= lost.last_offset < kafka.begin(Partition(lost.kafka_topic, lost.partition)), lost
         items = [stream.items[at] for at in stream.run([lost])]
         is_vague = self.world.compacts_grants or any(told.said == "expired" for told in chain)
-        assert items or is_vague, f"{lost} stands for nothing"
+        assert items or is_vague, f"{lost} covers no item"
         for item in (item for item, is_certain in items if is_certain):
-            # A partition that has nothing left does not show whether it has had the newest batch.
-            assert item.batch <= handed.trimmed + 1, f"{lost} passes over {item}, whose stamps were there"
+            # An emptied partition does not show whether it contained the newest batch.
+            assert item.batch <= handed.trimmed + 1, f"{lost} skips {item}, whose stamps still existed"
             assert item.lost_to or item.topic in lost.passed_over.topics, f"{lost} does not name {item}"
             first, last = lost.passed_over.offsets.get(item.partition.source, (None, None))
             if first is None:
@@ -176,15 +176,15 @@ class Checker:
                 assert last is None or item.offset <= last, f"{lost} does not name {item}"
 
     def _check_stream(self, slot: Slot, stream: Stream) -> None:
-        """Each process delivers a gapless run of it, from where former ones were; the last one through its end."""
+        """Check that each process resumes where earlier ones stopped, without gaps, and that the last one finishes."""
         runs = {}
         for process in slot.processes:
             runs[process.nonce] = run = stream.run(process.events)
             begin, end = self._allowed(slot, stream, process, runs)
             if slot.stores and process.events and passed_over(process.events[0]):
-                begin = 0  # Kafka's position lags behind the database's, and which events lay between nothing says
+                begin = 0  # Kafka's position lags the database's by an unknown number of events
             if run:
-                assert run == self._gapless(stream, run), f"{process.nonce} is not in order, or leaves out: {run}"
+                assert run == self._gapless(stream, run), f"{process.nonce} is out of order or has a gap: {run}"
                 assert begin <= run[0] <= end, f"{process.nonce} begins at {run[0]}, should be within {begin}..{end}"
                 if process.ended == "lost":
                     self._check_stopped(process, stream, run[-1] + 1)
@@ -194,19 +194,19 @@ class Checker:
         assert not missing, f"{slot.id} never got {missing[0]} ({len(missing)} of {len(stream.items)})"
 
     def _check_stopped(self, process: Process, stream: Stream, begin: int) -> None:
-        """What stopped it was a loss, and all that stands before was handed out."""
+        """Check that a loss stopped the process, and that it delivered everything before the loss."""
         for item, is_certain in stream.items[begin:]:
             if self._is_gone(item):
                 return
-            assert not is_certain, f"{process.nonce} was stopped by a loss, and {item} comes before"
-        raise AssertionError(f"{process.nonce} was stopped by a loss, and there is none")
+            assert not is_certain, f"{process.nonce} was stopped by a loss, before it delivered {item}"
+        raise AssertionError(f"{process.nonce} was stopped by a loss, but nothing was lost")
 
     def _is_gone(self, item: Item) -> bool:
         kafka, at = self.world.kafka, item.partition
         return item.lost_to > 0 or kafka.ids.get(at.topic) != at.topic_id or item.offset < kafka.begin(at)
 
     def _gapless(self, stream: Stream, run: Sequence[int]) -> list[int]:
-        """The run as it should be: all from its first one on, but for what only a compacted answer said."""
+        """Return the expected run: every item from the first on, except those granted only by a compacted response."""
         got = set(run)
         return [
             at
@@ -215,14 +215,14 @@ class Checker:
         ]
 
     def forgotten(self, id: str) -> set[int]:  # noqa: A002
-        """The g of what an id gets or not as compaction takes an answer that none of its processes has seen."""
+        """Return the g of events that are optional for an id because compaction may remove a response it never saw."""
         if not self.world.compacts_grants:
             return set()
         perhaps = self.truth.owed(self.truth.chain(id), self._is_vague, forgets=True)
         return {item.g for item, is_certain in perhaps if not is_certain}
 
     def _is_vague(self, told: Told) -> bool:
-        """Whether its process may not know of it, and so have saved nothing: then nobody else knows for certain."""
+        """Whether the process may have missed the response and saved nothing, so that successors may not know it."""
         process = self.world.by_nonce.get(told.nonce)
         if process is None or not process.started_at:
             return True
@@ -231,7 +231,7 @@ class Checker:
         return not process.has_ended if told.kind == "Ended" else told.generation not in process.known
 
     def _allowed(self, slot: Slot, stream: Stream, process: Process, runs: dict[str, list[int]]) -> tuple[int, int]:
-        """The least and the largest index at which a process may begin."""
+        """Return the smallest and largest index at which a process may start."""
         if process.anew:
             bases = self._own_bases(stream, process)
             return min(bases, default=0), max(bases, default=0)
@@ -255,8 +255,9 @@ class Checker:
         return low, high
 
     def _own_bases(self, stream: Stream, process: Process) -> list[int]:
-        """Where one that begins anew may begin: behind its first grant, or the first that it knew of. One that was over
-        and forgotten before it was seen is asked for again.
+        """Return where a process without a saved position may start: after its first grant, or the first that it saw.
+
+        A process requests a grant again if the grant ended and was compacted before the process saw it.
         """
         grants = [told for told in self.truth.chain(process.id) if told.nonce == process.nonce and told.kind == "Grant"]
         if not self.world.compacts_grants:
@@ -268,7 +269,7 @@ class Checker:
     def _marks(
         self, stream: Stream, process: Process, run: Sequence[int], *, certain: bool
     ) -> Iterator[tuple[int, int]]:
-        """(moment, index): from then on all before the index is done with, for certain or perhaps."""
+        """Yield (moment, index): from that moment, all items before the index are certainly or possibly finished."""
         for at, count in process.durable if certain else process.acking:
             done = stream.run(process.events[:count])
             if done:
@@ -279,34 +280,34 @@ class Checker:
                 yield (process.started_at if certain else 0), base
         at = process.dropped_at if certain else process.dropping_at
         if at and own and own[-1].kind == "Ended":
-            # Of a lease that ran out what lies behind is given up too, until the id is subscribed again.
+            # Events after an expired lease are discarded too, until the id subscribes again.
             later = [told.g for told in self.truth.chain(process.id) if told.g > own[-1].g]
             lapsed = own[-1].said == "expired" and not certain
             yield at, stream.behind(own[-1].g if not lapsed else min(later, default=10**9))
 
     def _check_tags(self, slot: Slot, stream: Stream) -> None:
-        """Nothing comes twice without a tag; and none is tagged that no other process held ready."""
+        """Check that every redelivery is tagged, and that only events that another process had ready are tagged."""
         untagged: dict[Place, str] = {}
         for process in slot.processes:
             held = max((other.seen_g for other in slot.processes if other is not process), default=0)
             for event in process.events:
                 passed = passed_over(event)
                 if event.tag is not None:
-                    assert (passed.after_g + 1 if passed else event.g) <= held, f"{event} is tagged, and nobody held it"
+                    assert (passed.after_g + 1 if passed else event.g) <= held, f"{event} is tagged but was not held"
                     continue
                 for where in [stream.items[at][0].place for at in stream.run([event])] if passed else [place(event)]:
                     assert where not in untagged, f"{where} came untagged to {untagged[where]} and to {process.nonce}"
                     untagged[where] = process.nonce
 
     def _stores(self, process: Process) -> bool:
-        """Whether its application has the position: what that is done with is counted, and not handed out."""
+        """Whether the application stores the position. Events that it has finished are counted but not delivered."""
         return any(slot.stores and process in slot.processes for slot in self.world.slots)
 
     def _check_effects(self, slot: Slot, stream: Stream) -> None:
-        """Each event has its effect once, in order, and all that is owed has one, unless it was given up."""
+        """Check that each event takes effect exactly once and in order, unless it was discarded."""
         effects = self.world.stores.effects(slot.id)
         done = [(effect.source, effect.offset, effect.g) for effect in effects]
-        assert len(set(done)) == len(done), f"{slot.id}: an effect twice"
+        assert len(set(done)) == len(done), f"{slot.id}: duplicate effect"
         assert [effect.g for effect in effects] == sorted(effect.g for effect in effects), f"{slot.id}: not in order"
         events = [self.world.by_nonce[effect.nonce].events[effect.delivery] for effect in effects]
         for event, where in zip(events, done, strict=True):
@@ -318,7 +319,7 @@ class Checker:
         assert not missing, f"{slot.id}: no effect of {missing[0]}"
 
     def _check_receipts(self, slot: Slot) -> None:
-        """No receipt without a delivery, and no delivery that was saved without its receipt."""
+        """Check that every receipt has a delivery, and every saved delivery has a receipt."""
         receipts = receipts_of(self.world.kafka, slot.id)
         by_process: dict[str, list[Receipt]] = {}
         for receipt in receipts:
@@ -328,32 +329,34 @@ class Checker:
             mine = by_process.pop(process.nonce, [])
             handed = process.events
             if slot.stores:
-                # What was done before the process began, or handed out and given up, it tells of and does not hand out.
+                # A process writes receipts for, but does not deliver, events that were finished before it started or
+                # were delivered and then discarded.
                 own = [receipt for receipt in mine if handed and receipt.sequence >= handed[0].sequence]
                 known = {effect[2:4] for effect in self.world.stores.effects(slot.id)}
                 known |= {place(event) for other in slot.processes if other.dropping_at for event in other.events}
                 others = [r for r in mine if r not in own and r.source.topic != self.world.names.stamps]
                 strange = [r for r in others if (r.source, r.offset) not in known]
-                assert not strange, f"{process.nonce}: {strange[0]} of what was not done"
+                assert not strange, f"{process.nonce}: {strange[0]} has no delivery"
                 mine = own
-            assert process.receipts or not mine, f"{process.nonce}: receipts that were not asked for"
-            assert len(mine) <= len(handed), f"{process.nonce}: receipts of more than was delivered"
+            assert process.receipts or not mine, f"{process.nonce}: receipts although they are disabled"
+            assert len(mine) <= len(handed), f"{process.nonce}: more receipts than deliveries"
             for receipt, event in zip(mine, handed, strict=False):
                 assert receipt.is_of(event), f"{process.nonce}: {receipt} of {event}"
             generations = [receipt.generation for receipt in mine]
-            assert generations == sorted(generations), f"{process.nonce}: generations fall"
-            is_sure = process.receipts and not slot.stores  # what is committed there is told later
+            assert generations == sorted(generations), f"{process.nonce}: generations decrease"
+            is_sure = process.receipts and not slot.stores  # with a store, receipts follow the commit
             done = max((count for _, count in process.durable), default=0) if is_sure else 0
             unsaid = [event for event in process.events[:done] if place(event) not in told]
             assert not unsaid, f"{process.nonce}: no receipt of {unsaid[0]}"
             if process.receipts and not slot.stores:
                 assert done <= len(mine), f"{process.nonce}: {len(mine)} receipts, and {done} deliveries were saved"
-        assert not by_process, f"receipts of nobody: {by_process}"
+        assert not by_process, f"receipts of unknown processes: {by_process}"
         self._check_told(slot, told)
 
     def _check_told(self, slot: Slot, told: set[Place]) -> None:
-        """What was delivered and never given up is told, wherever its processes died: else it would have come again,
-        or lies within what a notice that is told stands for.
+        """Check that every delivered event that was not discarded has a receipt, wherever processes crashed.
+
+        An event without a receipt would have been redelivered, unless a stamp-gap notice with a receipt covers it.
         """
         if any(process.anew or process.dropping_at or not process.receipts for process in slot.processes):
             return
@@ -361,19 +364,19 @@ class Checker:
         leaps = [(passed.after_g, one.g) for one in events if (passed := passed_over(one)) and place(one) in told]
         for event in events:
             is_passed = any(after < event.g <= through for after, through in leaps)
-            assert place(event) in told or is_passed, f"{slot.id}: nobody told of {event}"
+            assert place(event) in told or is_passed, f"{slot.id}: no receipt for {event}"
 
     # --- Readers that follow ------------------------------------------------------------------------------------------
 
     def _check_life(self, life: Life) -> None:
-        """It gave all of its topics behind where it began, in the one order, as far as it came; if it lives, all."""
+        """Check that a Reader returned its topics' events in order without gaps, and all of them if it still runs."""
         owed = self._owed_to(life)
         due = iter(owed)
         for number, event in enumerate(life.given, 1):
             item, is_certain = next(due, (None, True))
             while not is_certain and item is not None and place(event) != item.place:
                 item, is_certain = next(due, (None, True))
-            assert item is not None, f"{life} was not owed {event}"
+            assert item is not None, f"{life} must not return {event}"
             assert (event.sequence, event.g, place(event)) == (number, item.g, item.place), f"{event}, next is {item}"
             if isinstance(event, Lost):
                 self._check_lost(event, item)
@@ -382,33 +385,34 @@ class Checker:
         rest = list(due)
         if life.ended == "lost":
             before = next((item for item, is_certain in rest if is_certain or self._is_gone(item)), None)
-            assert before is not None, f"{life} was stopped by a loss, and there is none"
-            assert self._is_gone(before), f"{life} was stopped by a loss, and {before} comes before"
+            assert before is not None, f"{life} was stopped by a loss, but nothing was lost"
+            assert self._is_gone(before), f"{life} was stopped by a loss, before it returned {before}"
         if not life.ended:
             missing = [item for item, is_certain in rest if is_certain]
-            assert not missing, f"{life} never gave {missing[0]}"
+            assert not missing, f"{life} never returned {missing[0]}"
 
     def _owed_to(self, life: Life) -> list[tuple[Item, bool]]:
-        """What comes behind where it began, and whether it does for certain. Before it knows that Kafka topics name the
-        topics, losses of all of them concern it.
+        """Return the items after the Reader's start, and whether each is required.
+
+        Until the Reader knows that pub/sub topics are named by Kafka topic, it reports losses of every topic.
         """
         begin, present = life.begin_g, life.begin_g
         if life.start == "now":
             ends = [batch.g for batch in self.truth.batches]
             present = max((batch.g for batch in self.truth.batches if batch.cut <= life.cuts), default=0)
-            assert begin in (0, *ends), f"{life} begins amid a batch"
-            # A log that ends with much that was written late, or has nothing any more, tells of an earlier present.
-            # What lies between comes, or does not.
-            assert present <= begin or not life.is_shown, f"{life} begins before what was stamped, which is {present}"
+            assert begin in (0, *ends), f"{life} starts inside a batch"
+            # A log that is empty or ends with many stale duplicates suggests an earlier end of the order. The events in
+            # between are optional.
+            assert present <= begin or not life.is_shown, f"{life} starts before the stamped end {present}"
         elif life.start == "earliest":
-            # Of what retention has removed of stamps it is not known how far it goes.
+            # The extent of the stamps that retention deleted is unknown.
             begin = life.given[0].g - 1 if life.given and self.world.has("trims") else begin
             if not life.given:
                 present = max([begin, *(batch.g for batch in self.truth.batches if batch.number <= life.trimmed)])
             is_whole = not any(map(self.world.has, ("trims", "loses", "deletes", "starts")))
-            assert begin == 0 or not is_whole, f"{life} begins behind what is there"
+            assert begin == 0 or not is_whole, f"{life} skips available events"
         else:
-            assert begin == life.start.g, f"{life} begins elsewhere"
+            assert begin == life.start.g, f"{life} starts at the wrong position"
         by_topic = self.world.domain.topic_by == "topic"
         owed = []
         for item in sorted([*self.truth.items, *self.truth.losses], key=lambda item: item.g):
@@ -421,7 +425,7 @@ class Checker:
     # --- all subscribers ----------------------------------------------------------------------------------------------
 
     def _check_pairs(self) -> None:
-        """Any two, subscribers and Readers, saw any two common events in one order."""
+        """Check that any two subscribers or Readers saw their common events in the same order."""
         sequences = [(id_, list(map(place, events))) for id_, events in self._sequences() if events]
         for (one_id, one), (other_id, other) in combinations(sequences, 2):
             common = set(one) & set(other)
@@ -429,13 +433,13 @@ class Checker:
                 assert [at for at in one if at in common] == [at for at in other if at in common], (one_id, other_id)
 
     def _sequences(self) -> list[tuple[str, list[Event | Lost]]]:
-        """What each saw. With m = 2 subscribers agree on what they have in common, and not with a Reader."""
+        """Return each participant's events. With m = 2, subscribers agree with each other but not with a Reader."""
         lives = [(follower.name, life.given) for follower in self.world.followers.all for life in follower.lives]
         processes = [(process.id, single(process.events)) for process in self.processes]
         return [*processes, *(lives if self.world.domain.min_subscriptions == 1 else ())]
 
     def _check_circles(self) -> None:
-        """No chain of subscribers, each of whom saw one event before the next, comes back to where it began."""
+        """Check that the union of all subscribers' orders has no cycle."""
         after: dict[Place, set[Place]] = {}
         for _, events in self._sequences():
             for one, other in pairwise(map(place, events)):
@@ -453,4 +457,4 @@ class Checker:
                 before[other] -= 1
                 if not before[other]:
                     free.append(other)
-        assert done == len(after), "the order of all subscribers together has a circle"
+        assert done == len(after), "the order of all subscribers together has a cycle"

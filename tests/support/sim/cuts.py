@@ -1,4 +1,4 @@
-"""Cuts on a SimKafka: a batch's cut as the job makes it public, and what everybody can make of those that are there."""
+"""Cuts on a SimKafka: how the job publishes a batch's cut, and how a reader interprets the published cuts."""
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
@@ -12,17 +12,17 @@ from totalorder.sequencer.wire.cuts import Cut as PublicCut, CutsAssembler
 
 @dataclass(frozen=True, eq=False)
 class Look:
-    """The ends of all partitions as one look found them, each at the moment at which it was asked for."""
+    """One offset sample: the end offset of every partition, each read at a slightly different moment."""
 
     ends: dict[Partition, int]
     asked: dict[Partition, int]
     end: int
-    """The moment at which the last answer was there."""
+    """The moment at which the last response arrived."""
 
 
 @dataclass(frozen=True)
 class Cut:
-    """What the write-ahead log has of a batch, and the records themselves, slice by slice."""
+    """A batch's entry in the write-ahead log, together with its records by slice."""
 
     number: int
     time_ms: int
@@ -30,11 +30,11 @@ class Cut:
     slices: list[list[Record]]
     begins: dict[Partition, int]
     ends: list[dict[Partition, int]]
-    """How far the batch went with each slice."""
+    """The end offsets of each slice."""
     looks: tuple[Look, ...] = ()
-    """Those that it took as a whole."""
+    """The offset samples that the batch consumed completely."""
     keys: tuple[str, ...] = ()
-    """The control keys under which it ran, once it is over. No log has them."""
+    """The control keys with which the batch ran, set when it completes. No log stores them."""
 
     def ends_elsewhere(self, other: "Cut") -> bool:
         """Whether the two end at different offsets of a partition that both have."""
@@ -42,7 +42,7 @@ class Cut:
         return any(ends.get(at, end) != end for at, end in other.ends[-1].items())
 
     def public(self, kafka: SimKafka, domain: str, incarnation: int) -> PublicCut:
-        """As it is told to everybody: what advances, and all that Kafka has."""
+        """Return the published form: the partitions that advance, and all partitions that exist."""
         last = self.ends[-1]
         sources = sorted(at for at, end in last.items() if end > self.begins.get(at, 0) or kafka.has(at))
         place = {at: number for number, at in enumerate(sources)}
@@ -65,7 +65,7 @@ class Cut:
 
 
 def read_cuts(records: Iterable[Record], domain: str) -> tuple[dict[int, PublicCut], tuple[PublicCut, ...]]:
-    """By its number the cut that counts, and all contents that the newest came with."""
+    """Return the valid cut for each number, and all versions of the newest cut."""
     assembler = CutsAssembler(domain=domain)
     found: dict[int, PublicCut] = {}
     for record in records:
@@ -75,7 +75,7 @@ def read_cuts(records: Iterable[Record], domain: str) -> tuple[dict[int, PublicC
 
 
 def taken(cut: PublicCut, log: Callable[[Partition], Sequence[Record]]) -> list[list[Record]]:
-    """The records that a cut takes, slice by slice, of the logs of partitions."""
+    """Return the records that a cut covers, by slice."""
     slices: list[list[Record]] = [[] for _ in range(len(cut.slice_start) - 1)]
     for number, source, begin, end in cut.parts:
         records = log(Partition.of(source))

@@ -1,4 +1,4 @@
-"""Judges what the job of a finished world wrote to the domain's own topics, by the records of its batches."""
+"""Checks what the job wrote to the domain's topics in a finished run against the records of its batches."""
 
 from collections.abc import Mapping, Sequence
 
@@ -27,28 +27,28 @@ from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
 
 class DomainChecker:
-    """`check` raises AssertionError where something was written that is not true."""
+    """`check` raises AssertionError if the job wrote something incorrect."""
 
     def __init__(self, sequencer: SimSequencer, truth: Truth) -> None:
         self.sequencer, self.truth = sequencer, truth
         self.kafka, self.names, self.domain = sequencer.kafka, sequencer.names, sequencer.domain
         self.stamped: dict[int, dict[int, StampedBatch]] = {}
-        """By batch and stamps partition what is on stamps."""
+        """The contents of the stamps topic, by batch and partition."""
         self._digests: dict[tuple[int, int], str] = {}
-        """By stamps partition and batch."""
+        """Keyed by stamps partition and batch."""
         self._numbers: dict[str, int] = {}
         self._names: dict[int, str] = {}
-        """The numbers by which stamps and grants call pub/sub topics."""
+        """The pub/sub topic for each topic number used in stamps and grants."""
 
     def check(self) -> None:
-        """Grants, stamps, cuts, and the order."""
+        """Check grants, stamps, cuts and the order."""
         self._check_answers()
         self._check_stamps()
         self._check_cuts()
         self._check_looks()
 
     def _check_answers(self) -> None:
-        """Grants holds the answers that the requests deserve, and nothing else."""
+        """Check that the grants topic has exactly the expected responses."""
         told = {each.g: each for each in self.truth.told}
         found = [_told(answer) for answer in self.sequencer.answered]
         assert found == self.truth.told, _first_difference(found, self.truth.told)
@@ -61,31 +61,31 @@ class DomainChecker:
                 self._check_settings(answer)
 
     def _check_bounds(self, grant: Grant) -> None:
-        """An event of a partition that the grant names lies behind it if and only if its offset is not below."""
+        """Check that an event comes after the grant if and only if its offset is at least the grant's bound."""
         for item in self.truth.items:
             least = grant.next_offsets.get(item.partition.source)
             if item.topic in grant.topics and item.g > grant.g:
-                assert (least or 0) <= item.offset, f"{grant} begins behind {item}"
+                assert (least or 0) <= item.offset, f"{grant} begins after {item}"
             elif item.topic and item.g < grant.g and least is not None:
                 assert item.offset < least, f"{grant} begins before {item}"
 
     def _check_settings(self, grant: Grant) -> None:
-        """What a subscriber knows of the domain, and of its topics' numbers, it has from there."""
+        """Check the domain settings and topic numbers in a grant, which is where subscribers learn them."""
         domain, told = self.domain, (grant.stamps_partitions, grant.min_subscriptions, grant.topic_by)
         assert told == (domain.partitions_at(grant.batch), domain.min_subscriptions, domain.topic_by), (
             f"{grant}: {domain}"
         )
-        assert grant.ids.keys() == {*grant.topics, *grant.former}, f"{grant} has no number of a topic"
+        assert grant.ids.keys() == {*grant.topics, *grant.former}, f"{grant} lacks a topic number"
         self._check_numbers(grant.ids)
 
     def _check_numbers(self, numbers: Mapping[str, int]) -> None:
-        """A number is of one topic, for ever."""
+        """Check that a topic number always refers to the same topic."""
         for name, number in numbers.items():
             found = self._numbers.setdefault(name, number), self._names.setdefault(number, name)
-            assert found == (number, name), f"{name} is number {number}, and by another record {found}"
+            assert found == (number, name), f"{name} is number {number}, but another record has {found}"
 
     def _check_stamps(self) -> None:
-        """Every attempt of every batch in every stamps partition says the same, and what is true."""
+        """Check that all attempts of a batch wrote the same, correct stamps to each partition."""
         rows: dict[tuple[int, int], list[Item]] = {}
         for item in self.truth.items:
             if item.topic:
@@ -97,7 +97,7 @@ class DomainChecker:
                 headers = {name: value for name, value in record.headers if value is not None}
                 batch = assembler.add(record.value, headers, offset=record.offset)
                 if batch is not None:
-                    assert batch.batch <= through + 1, f"batch {through + 1} is left out of stamps[{number}]"
+                    assert batch.batch <= through + 1, f"batch {through + 1} is missing from stamps[{number}]"
                     through = max(through, batch.batch)
                     self.stamped.setdefault(batch.batch, {})[number] = batch
                     self._check_batch(batch, rows.get((batch.batch, number), []))
@@ -106,7 +106,7 @@ class DomainChecker:
     def _check_batch(self, batch: StampedBatch, items: Sequence[Item]) -> None:
         true = self.truth.batches[batch.batch - 1]
         assert (batch.cut, batch.time_ms, batch.g) == (true.cut, true.time_ms, true.g), f"{batch} is not {true}"
-        assert batch.control_g == true.control_g, f"{batch} has another frontier of grants than {true}"
+        assert batch.control_g == true.control_g, f"{batch} has a different grants frontier than {true}"
         digest = self._digests.setdefault((batch.partition, batch.batch), batch.digest)
         parent = batch.partition % self.domain.partitions_at(batch.batch - 1)
         before = self._digests.get((parent, batch.batch - 1), batch.previous_digest)
@@ -125,16 +125,16 @@ class DomainChecker:
             assert item.must.items() <= entries.items() <= item.may.items(), f"{item} has entries {entries}"
 
     def _check_cuts(self) -> None:
-        """Cuts, events and stamps alone give what each batch took, and π, to everybody who reads them."""
+        """Check that cuts, events and stamps are enough to reconstruct each batch and the total order."""
         log = self.kafka.ever(Partition(self.names.cuts, 0))
         cuts, _ = read_cuts(log, self.domain.name)
         for batch in self.sequencer.batches:
             found = _places(self._taken(cuts[batch.number]))
-            assert found == _places(batch.slices), f"cut {batch.number} takes something else than its batch"
+            assert found == _places(batch.slices), f"cut {batch.number} does not match its batch"
         later, _ = read_cuts(log[len(log) // 2 :], self.domain.name)
-        # Each cut at which reading began, also anew behind old ones that came late, may be one that never ran.
+        # The cut at which reading starts, or restarts after stale duplicates, may be one that never ran.
         for number in (one for one in later if one - 1 in later):
-            assert later[number].same_as(cuts[number]), f"cut {number} is another to who begins to read in the middle"
+            assert later[number].same_as(cuts[number]), f"cut {number} differs for a reader that starts mid-log"
         self._check_order(cuts)
 
     def _check_order(self, cuts: Mapping[int, PublicCut]) -> None:
@@ -144,13 +144,13 @@ class DomainChecker:
             batch = list(parts.values())
             ranks = ranked(ranks, batch[0])
             cut = cuts[batch[0].cut]
-            # Of a topic that was retired nothing counts; in the batch itself what came before does.
+            # Events of a retired topic are ignored, except those before the retirement in the same batch.
             gone = {topic for topic, at in retired.items() if at < number or (at == number and topic not in ranks)}
             wrong = misplaced(cut, self._records(cut, gone), batch, ranks)
-            assert wrong is None, f"stamps of batch {number} put {wrong} in this order, and π does not"
+            assert wrong is None, f"stamps of batch {number} put {wrong} in this order, but the total order does not"
 
     def _taken(self, cut: PublicCut) -> list[list[Record]]:
-        """The records of a cut, without those that its own requests pass over."""
+        """Return the records of a cut, without those that the cut's own requests skip."""
         slices = taken(cut, self.kafka.ever)
         control = (record for records in slices for record in records if record.topic == self.names.control)
         passed = skipped_by(control, self.sequencer.batches[cut.cut - 1].keys, self.domain.name)
@@ -170,19 +170,24 @@ class DomainChecker:
         return BatchRecords(source=source, offset=offset, timestamp_ms=timestamp_ms)
 
     def _check_looks(self) -> None:
-        """What was written after a look that already had another record never comes before it, whatever clocks say."""
+        """Check that a record written after an offset sample follows all records in that sample, whatever the
+        timestamps.
+        """
         items = [(item.g, item.partition, self.kafka.written[item.partition, item.offset]) for item in self.truth.items]
         for look in self.sequencer.remembered:
             had = (g for g, partition, at in items if at <= look.asked.get(partition, -1))
             after = (g for g, _, at in items if at > look.end)
             assert max(had, default=0) < min(after, default=10**9), (
-                f"a look told them apart, and π inverts them: {look}"
+                f"the total order inverts records that an offset sample separated: {look}"
             )
 
 
 def _places(slices: Sequence[Sequence[Record]]) -> list[list[tuple[Partition, int]]]:
-    """A look at which only what is gone by now had moved leaves an empty slice. One of two equal cuts may lack it, or a
-    claim, which has no position: a recovery then goes on from the shorter one, and the next cut has the claim.
+    """Return record locations by slice, without empty slices and claims.
+
+    A slice is empty if its records were deleted after the sample, so one of two equal cuts may lack it. One may also
+    lack a claim, which has no position. Recovery then continues from the shorter cut, and the next cut includes the
+    claim.
     """
     found = [[(one.at, one.offset) for one in records if not _is_claim(one)] for records in slices]
     return [sorted(places) for places in found if places]
@@ -193,7 +198,7 @@ def _is_claim(record: Record) -> bool:
 
 
 def _told(answer: Answer) -> Told:
-    """An answer as sim_truth says it."""
+    """Convert a response to the form that sim/truth.py uses."""
     said: object = None
     if isinstance(answer, Grant):
         clock = tuple(sorted(answer.clock.items()))
@@ -233,5 +238,5 @@ def _told(answer: Answer) -> Told:
 def _first_difference(found: Sequence[object], true: Sequence[object]) -> str:
     for one, other in zip(found, true, strict=False):
         if one != other:
-            return f"answered was {one}, and should be {other}"
-    return f"{len(found)} answers, and there should be {len(true)}"
+            return f"the response is {one}, expected {other}"
+    return f"{len(found)} responses, expected {len(true)}"

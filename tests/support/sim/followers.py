@@ -1,4 +1,4 @@
-"""Readers without an end in a simulated world: they read while the job runs, die, and go on from what they kept."""
+"""Simulated Readers that follow the log: they read while the job runs, crash, and resume from a saved position."""
 
 import re
 from dataclasses import dataclass, field
@@ -17,33 +17,33 @@ if TYPE_CHECKING:
     from sim.world import World
 
 _QUIET = 3
-"""So often in a row nothing comes, and nothing will."""
+"""A Reader counts as caught up after this many consecutive empty polls."""
 
 
 @dataclass
 class Life:
-    """One Reader, from where it began on."""
+    """The history of one Reader instance."""
 
     pattern: str
-    """Of the topics that it reads."""
+    """The pattern of the topics that it reads."""
     start: Position | Literal["earliest", "now"]
     cuts: int
-    """So many batches were over before it began."""
+    """The number of batches that had completed when it started."""
     is_shown: bool
-    """Whether the last of these, or a newer one, is among the last records of a stamps partition that it reads."""
+    """Whether the last of those batches, or a newer one, is near the end of a stamps partition that it reads."""
     begin_g: int = 0
     trimmed: int = 0
-    """The last batch of which retention had taken stamps by then."""
+    """The last batch whose stamps retention had partly deleted by then."""
     given: list[Event | Lost] = field(default_factory=list, repr=False)
     ended: str = ""
 
     def reads(self, topic: str) -> bool:
-        """Whether it is one of its topics."""
+        """Whether the Reader reads this topic."""
         return bool(topic) and re.fullmatch(self.pattern, topic) is not None
 
 
 class FollowerTransport(SimTransport):
-    """While one waits for Kafka others publish, and the job runs, or dies."""
+    """A transport during whose waits producers publish and the job runs or crashes."""
 
     def __init__(self, world: "World") -> None:
         super().__init__(world.kafka, world.rng, self._let_others, most=world.rng.choice([1, 3, 20]))
@@ -58,7 +58,7 @@ class FollowerTransport(SimTransport):
 
 
 class Follower:
-    """Who reads the same topics again and again, and what it keeps of where it is."""
+    """An application that reads the same topics with successive Readers and saves its position."""
 
     def __init__(self, world: "World", name: str) -> None:
         self.name = name
@@ -74,7 +74,7 @@ class Follower:
         self._skips = self._rng.random() < 0.5
 
     def go_on(self) -> bool:
-        """Begins, dies, or takes what has come; whether anything came."""
+        """Start, crash or poll the Reader. Return whether anything arrived."""
         if self.reader is None:
             self._begin()
         elif not self._world.healing and self._rng.random() < 0.05:
@@ -100,20 +100,21 @@ class Follower:
         except BrokerUnavailable:
             return
         except SettingsError as error:
-            # Of a log that ends with much that was written late, that is taken for the present until the job goes on.
+            # If a log ends with many stale duplicates, the Reader takes them for the current end until the job writes
+            # again.
             if life.is_shown or "which is the present" not in str(error):
                 raise
             return
         except EventsLost:
-            # While it reads stamps are kept for it, and not while it does not.
-            assert self._world.has("trims"), f"{life}: no stamps are gone"
+            # The simulation retains stamps for a Reader only while it is running.
+            assert self._world.has("trims"), f"{life}: no stamps have expired"
             self._start = "now"
             return
         life.begin_g, life.trimmed = self.reader.position.g, self._world.retention.last_trimmed()
         self.lives.append(life)
 
     def _is_present_shown(self) -> bool:
-        """Whether the last batch that all stamps partitions have had is where a Reader looks for the present."""
+        """Whether the last batch on all stamps partitions is in the range where a Reader seeks the current end."""
         kafka, count = self._world.kafka, self._world.domain.stamps_partitions
         stamps = [Partition(self._world.names.stamps, number) for number in range(count)]
         over = min(
@@ -134,12 +135,12 @@ class Follower:
             self._end("silence")
             return True
         except BatchesMissing:
-            # Stamps that were gone before it began, where the log begins with what was written late and hides that.
-            assert self._world.has("trims"), f"{life}: no stamps are gone"
-            assert self._world.has("late"), f"{life} began where stamps are gone"
-            # Where each partition is trimmed by itself, such a copy may be all that one has, whatever others show.
+            # Stale duplicates at the start of the log can hide that stamps expired before the Reader started.
+            assert self._world.has("trims"), f"{life}: no stamps have expired"
+            assert self._world.has("late"), f"{life} started in a stamp gap"
+            # Partitions are trimmed independently, so one may contain nothing but a stale duplicate.
             is_misled = not life.is_shown or self._world.has("outruns")
-            assert isinstance(life.start, Position) or is_misled, f"{life} needs nothing of before"
+            assert isinstance(life.start, Position) or is_misled, f"{life} needs no earlier stamps"
             self._start = "now"
             self._end("unordered")
             return True
@@ -148,9 +149,9 @@ class Follower:
                 self._start = "earliest"
                 self._end("unordered")
                 return True
-            # Of events that are not stamped yet it is not known where a Reader will want them.
+            # Retention cannot know which unstamped events a Reader will need.
             assert self._world.loses_events or self._world.has("trims"), f"{life}: nothing is lost"
-            assert not self._skips, f"{life} skips what is lost"
+            assert not self._skips, f"{life} should skip losses"
             self._skips = True
             self._end("lost")
             return True
@@ -168,7 +169,7 @@ class Follower:
 
 
 class Followers:
-    """Those of a world."""
+    """All followers of a simulation run."""
 
     def __init__(self, world: "World") -> None:
         self._world = world
@@ -177,16 +178,16 @@ class Followers:
 
     @property
     def reading(self) -> list[Follower]:
-        """Those whose Reader lives."""
+        """The followers whose Reader is running."""
         return [follower for follower in self.all if follower.reader is not None]
 
     def go_on(self) -> None:
-        """One of them."""
+        """Advance one follower."""
         if not self._world.silent:
             self._world.rng.choice(self.all).go_on()
 
     def settle(self) -> None:
-        """All that is stamped is read."""
+        """Let every follower read all stamped events."""
         for follower in self.all:
             quiet = 0
             for _ in range(3_000):
@@ -195,4 +196,4 @@ class Followers:
                 if quiet > _QUIET:
                     break
             else:
-                raise AssertionError(f"{follower.name} does not come to rest")
+                raise AssertionError(f"{follower.name} never becomes idle")

@@ -1,4 +1,4 @@
-"""Kafka in memory, for simulations: logs, and a Transport that polls them as unfairly as a seed says."""
+"""In-memory Kafka for simulations: partition logs, and a Transport whose polls are unfair in a seeded way."""
 
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -10,53 +10,53 @@ from totalorder.kafka.transport import Partition, Record
 
 @dataclass
 class SimKafka:
-    """Topics with partitions with records. An offset may be skipped (a transaction marker) or removed (retention).
+    """Topics, partitions and records. An offset can be skipped (a transaction marker) or deleted (retention).
 
-    A Partition without an id is that of the present topic of its name; with one, it may be of a topic that is gone.
+    A Partition without an id refers to the current topic of that name. One with an id may refer to a deleted topic.
     """
 
     topics: dict[str, int] = field(default_factory=dict)
     ids: dict[str, str] = field(default_factory=dict)
     policies: dict[str, str] = field(default_factory=dict)
-    """cleanup.policy of topics, where it is not delete; empty: ACLs hide it."""
+    """The cleanup.policy of each topic for which it is not "delete". An empty string means that ACLs hide it."""
     made: int = 0
     """How many topics were created."""
     logs: dict[Partition, list[Record]] = field(default_factory=dict)
     ends: dict[Partition, int] = field(default_factory=dict)
     begins: dict[Partition, int] = field(default_factory=dict)
     held: dict[Partition, int] = field(default_factory=dict)
-    """Where an open transaction begins: what lies behind is not committed, or not to be seen before it is."""
+    """The first offset of each open transaction. Records from there on are invisible until it ends."""
     moment: int = 0
-    """Real time: how many records were written."""
+    """Logical time: the number of records written so far."""
     written: dict[tuple[Partition, int], int] = field(default_factory=dict)
-    """(partition with its id, offset) → the moment that began with this record."""
+    """The moment at which each record was written, keyed by (partition with id, offset)."""
     history: dict[Partition, list[Record]] = field(default_factory=dict)
-    """Of each partition, with its id: all that was ever to be read, also what is gone by now."""
+    """All records that were ever readable, including deleted ones, keyed by partition with id."""
 
     def create(self, topic: str, partitions: int) -> None:
-        """A topic, or more partitions of it."""
+        """Create a topic, or add partitions to it."""
         self.topics[topic] = partitions
         if topic not in self.ids:
             self.made += 1
             self.ids[topic] = f"id{self.made}"
 
     def delete(self, topic: str) -> None:
-        """A topic with all that it has; another one may be created under its name."""
+        """Delete a topic and its records. The name can be reused."""
         del self.topics[topic], self.ids[topic]
         for known in (self.logs, self.ends, self.begins, self.held):
             for partition in [partition for partition in known if partition.topic == topic]:
                 del known[partition]
 
     def has(self, partition: Partition) -> bool:
-        """Whether the topic is there, and is the one of the id."""
+        """Whether the topic exists and has the partition's topic id."""
         return partition.topic in self.ids and partition.topic_id in ("", self.ids[partition.topic])
 
     def begin(self, partition: Partition) -> int:
-        """The first offset that may be there."""
+        """Return the log start offset."""
         return self.begins.get(_named(partition), 0) if self.has(partition) else 0
 
     def end(self, partition: Partition) -> int:
-        """The next offset, as readers of committed records see it."""
+        """Return the end offset as a read_committed consumer sees it."""
         named = _named(partition)
         return self.held.get(named, self.ends.get(named, 0)) if self.has(partition) else 0
 
@@ -82,11 +82,14 @@ class SimKafka:
         return offset
 
     def hold(self, partition: Partition) -> None:
-        """A transaction begins, if none is open."""
+        """Begin a transaction unless one is open."""
         self.held.setdefault(partition, self.ends.get(partition, 0))
 
     def release(self, partition: Partition, aborted: Callable[[Record], bool]) -> None:
-        """It ends, with a marker; some of what was written meanwhile is aborted, the rest is there from now on."""
+        """End the transaction with a marker.
+
+        The records selected by `aborted` are dropped and the rest become visible.
+        """
         begin = self.held.pop(partition)
         kept = [record for record in self.logs.get(partition, []) if record.offset < begin or not aborted(record)]
         self.logs[partition] = kept
@@ -98,7 +101,7 @@ class SimKafka:
         self.skip(partition)
 
     def skip(self, partition: Partition, count: int = 1) -> None:
-        """Offsets that hold no record (markers, aborted records)."""
+        """Add offsets that hold no record, like those of markers and aborted records."""
         self.ends[partition] = self.ends.get(partition, 0) + count
 
     def trim(self, partition: Partition, offset: int) -> None:
@@ -107,7 +110,7 @@ class SimKafka:
         self.logs[partition] = [record for record in self.logs.get(partition, []) if record.offset >= offset]
 
     def compact(self, partition: Partition, before: int | None = None) -> None:
-        """Keeps the last record of each key, of those below an offset; what lies behind is too young."""
+        """Keep the last record of each key below `before`. Later records are too recent to be compacted."""
         log = self.logs.get(partition, [])
         old = [record for record in log if before is None or record.offset < before]
         last = {record.key: record.offset for record in old}
@@ -115,7 +118,10 @@ class SimKafka:
         self.logs[partition] = [*kept, *log[len(old) :]]
 
     def ever(self, partition: Partition) -> list[Record]:
-        """All that was ever to be read of a partition; without an id, of the present topic of the name."""
+        """Return all records that were ever readable in a partition.
+
+        Without an id, use the current topic of that name.
+        """
         id_ = partition.topic_id or self.ids.get(partition.topic, "")
         return self.history.get(partition._replace(topic_id=id_), [])
 
@@ -141,15 +147,15 @@ def _named(partition: Partition) -> Partition:
 
 
 class SimCrash(BaseException):
-    """The process is killed here."""
+    """Raised to simulate that the process is killed."""
 
 
 class SimTransport:
-    """A Transport. Each poll serves a random choice of partitions, a random number of records of each.
+    """A Transport whose polls return a random number of records from a random choice of partitions.
 
-    `on_poll` runs the rest of the world before each poll, so that one that waits is answered. With `crash_in` = k the
-    k-th poll or send from here on kills the process, a send before or after the record is written. `refused` holds the
-    errors that sends to some topics raise; `sent` are the topics of all others, in order.
+    `on_poll` runs the rest of the simulation before each poll, so that a waiting caller gets its response. With
+    `crash_in` = k, the k-th next poll or send kills the process; a send may crash before or after the write. `refused`
+    maps topics to the errors that sends to them raise. `sent` lists the topics of all other sends in order.
     """
 
     def __init__(
@@ -197,11 +203,11 @@ class SimTransport:
         self.paused.discard(partition)
 
     def pause(self, partition: Partition) -> None:
-        assert partition in self.positions, f"{partition} is paused and not read"
+        assert partition in self.positions, f"{partition} is paused but not assigned"
         self.paused.add(partition)
 
     def resume(self, partition: Partition) -> None:
-        assert partition in self.positions, f"{partition} is resumed and not read"
+        assert partition in self.positions, f"{partition} is resumed but not assigned"
         self.paused.discard(partition)
 
     def position(self, partition: Partition) -> int:
@@ -237,7 +243,7 @@ class SimTransport:
         position, end = self.positions[partition], self.kafka.end(partition)
         count = self.most if self.fair else self.rng.randint(1, self.most)
         records = self.kafka.records(partition, position, count)
-        # A consumer steps over a gap at the end too.
+        # A consumer also skips a gap at the end of the log.
         self.positions[partition] = records[-1].offset + 1 if len(records) == count else end
         return [record._replace(topic_id=partition.topic_id) for record in records]
 
@@ -246,7 +252,7 @@ class SimTransport:
         return found
 
     def at_ends(self) -> bool:
-        """Whether every partition that is read is read to its end."""
+        """Whether every assigned partition has been read to its end."""
         return all(position >= self.kafka.end(at) for at, position in self.positions.items())
 
     def send(

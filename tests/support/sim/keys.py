@@ -1,5 +1,6 @@
-"""Keys of a simulated domain whose requests must be signed: who has which, who asks for what is not his, and which
-signatures are good, by docs/reference/formats.md alone.
+"""Control keys of a simulated domain: key distribution, rotation, forged requests and signature checks.
+
+The signature code follows docs/reference/formats.md and does not use the product's implementation.
 """
 
 import hashlib
@@ -15,20 +16,20 @@ if TYPE_CHECKING:
     from sim.world import World
 
 CONTROL_KEYS = ("newer" * 8, "older" * 8)
-"""Of a domain that is replacing its key."""
+"""The keys of a domain in the middle of a key rotation."""
 _RETIRE = "/retire"
 _OF_TOPICS = ("retire", "skip")
 
 
 def is_signed(request: Mapping[str, Any], keys: Sequence[str], domain: str) -> bool:
-    """Whether a request is signed by who may ask for it; without keys each is."""
+    """Whether a request has an authorized signature. Without keys, every request does."""
     signer = _RETIRE if request.get("kind") in _OF_TOPICS else request.get("id")
     given = request.get("signature")
     return not keys or any(given == _signature(key, domain, str(signer), request) for key in keys)
 
 
 def signed(request: Request, key: str | None, domain: str) -> bytes:
-    """A tenant's request as it goes to control, signed with its own key that follows from the domain's."""
+    """Encode a tenant's request, signed with the tenant key derived from the domain key."""
     record = json.loads(encode_request(request))
     signature = {"signature": _signature(key, domain, request.id, record)} if key is not None else {}
     return json.dumps(record | signature).encode()
@@ -49,19 +50,19 @@ def _h(key: str, *parts: str) -> str:
 
 
 class Keys:
-    """Of a world. What others ask in a subscriber's or the job's name, and sign in vain, is noted."""
+    """The keys of a simulation run, and a record of the requests forged in the name of a subscriber or the job."""
 
     def __init__(self, world: "World") -> None:
         self._world, self._rng = world, world.rng
         self.forged: set[int] = set()
-        """Where on control that stands which nobody may have asked for."""
+        """The control offsets of forged requests."""
         self._changes = 0
-        """How many keys have come since the domain began."""
+        """The number of keys added since the domain was created."""
         self._in_front_at = 0
-        """Where control ended when the job began to sign with its present key."""
+        """The end offset of the control topic when the job started to sign with its current key."""
 
     def of(self, id: str) -> str | None:  # noqa: A002
-        """What a subscriber is given: the domain's key, the one before it, or its own alone."""
+        """Return the key given to a subscriber: the domain key, the previous one, or its own derived key."""
         keys, name = self._world.domain.keys, self._world.domain.name
         if not keys:
             return None
@@ -71,14 +72,14 @@ class Keys:
         return given[sum(id.encode()) % len(given)]
 
     def at_hand(self) -> str | None:
-        """One of the domain's keys, from which a tenant's follows."""
+        """Return one of the domain's keys, from which a tenant key can be derived."""
         keys = self._world.domain.keys
         if self._world.has("rekeys"):
             return self._any_key()
         return self._rng.choice(keys) if keys else None
 
     def _any_key(self) -> str:
-        """Some are given the next key before the job has it, and some keep one that was taken out."""
+        """Pick a key. Some clients get the next key before the job does, and some keep a removed key."""
         job, rng = self._world.sequencer, self._rng
         return rng.choice(job.domain.keys if rng.random() < 0.7 else (self._coming, *job.former_keys[-1:]))
 
@@ -95,12 +96,12 @@ class Keys:
         if len(job.domain.keys) == 1:
             job.rekey((self._coming, *job.domain.keys))
             self._changes, self._in_front_at = self._changes + 1, world.kafka.end(control)
-        elif job.offsets.get(control, 0) >= self._in_front_at:  # what the job itself has signed with it is answered
+        elif job.offsets.get(control, 0) >= self._in_front_at:  # the job's own signed requests are all answered
             job.rekey(job.domain.keys[:1])
         world.domain = job.domain
 
     def forge(self) -> None:
-        """Somebody who has the key of one tenant, and all that lies on control, asks for what is not his."""
+        """Send a forged request, as a party that has one tenant's key and can read the control topic."""
         world, rng = self._world, self._rng
         control = Partition(world.names.control, 0)
         request = json.loads(encode_request(rng.choice([self._change, self._of_topic])()))
@@ -113,7 +114,7 @@ class Keys:
         world.kafka.append(control, key=str(request["id"]).encode(), value=value)
 
     def _change(self) -> Request:
-        """What would be the next change of a subscription, or a renewal, if it were signed."""
+        """Return a subscription change or renewal that would be accepted if it were signed."""
         world, rng = self._world, self._rng
         id_ = rng.choice(world.slots).id
         held = next((answer for answer in reversed(world.sequencer.answers) if answer.id == id_), None)
@@ -130,7 +131,7 @@ class Keys:
         return Subscribe(id=id_, generation=generation + 1, nonce=new, topics=topics, lease_s=lease_s, stamps_ends=ends)
 
     def _of_topic(self) -> Request:
-        """That a topic be passed over, which is there."""
+        """Return a request to retire or skip part of a topic that still exists."""
         world, rng = self._world, self._rng
         topic = rng.choice(sorted(world.kafka.topics.keys() & set(world.kafka_topics)) or ["t0"])
         id_, at = world.kafka.ids.get(topic, "id0"), Partition(topic, 0)
@@ -141,7 +142,7 @@ class Keys:
         return Skip(id="job", nonce="n", topic=topic, topic_id=id_, partition=0, begin=begin, end=end)
 
     def _wrong(self, request: dict[str, Any]) -> tuple[str | None, bool]:
-        """A signature that is not one of this request; and whether it is by chance."""
+        """Return a signature that was not made for this request, and whether it happens to be valid."""
         world, rng = self._world, self._rng
         domain, signer = world.domain, _RETIRE if request["kind"] in _OF_TOPICS else str(request["id"])
         key, true = rng.choice(domain.keys), _signature(domain.keys[0], domain.name, signer, request)
@@ -162,7 +163,7 @@ class Keys:
         return found, is_signed(request | {"signature": found}, domain.keys, domain.name)
 
     def _copied(self) -> str | None:
-        """The signature of something that was asked before."""
+        """Return the signature of an earlier request."""
         log = self._world.kafka.logs.get(Partition(self._world.names.control, 0), [])
         found = [json.loads(record.value) for record in log if record.value and b'"signature"' in record.value]
         return str(self._rng.choice(found).get("signature")) if found else None

@@ -1,4 +1,4 @@
-"""The processes of subscriber ids in a simulated world: how they begin and end, and what applications do meanwhile."""
+"""Simulated subscriber processes: how they start and end, and what their applications do in between."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,48 +30,49 @@ START_MS = 1_700_000_000_000
 
 
 class Slot:
-    """A subscriber id and its processes, oldest first. More than one may think that it holds the id."""
+    """A subscriber id and its processes, oldest first. Several may believe that they hold the id."""
 
     def __init__(self, id: str, topics: list[str]) -> None:  # noqa: A002
         self.id, self.topics = id, topics
         self.processes: list[Process] = []
         self.stores = False
-        """Whether its position is in a database of its application."""
+        """Whether the application keeps the position in its own database."""
         self.must_begin_anew = False
-        """After a lapse that cannot be healed."""
+        """Set after a lease expiry from which the subscriber cannot resume."""
         self.must_skip = False
-        """After a loss that stopped a process."""
+        """Set after a loss has stopped a process."""
 
 
 class Lives:
-    """All processes that there ever were, by nonce. Each is told everything that it does by the world's seed."""
+    """All processes of the run, by nonce. The run's seed decides all their actions."""
 
     def __init__(self, world: "World") -> None:
         self.by_nonce: dict[str, Process] = {}
         self._world, self._rng = world, world.rng
 
     def begin(self, slot: Slot) -> None:
-        """A process begins when its turn comes; a former one, if there is one, may not know."""
+        """Create a process, which starts when it is scheduled. Its predecessor may still be running."""
         process = self._new(slot)
         self._world.turns.begin(process, lambda: self._guarded(slot, process, lambda: self._live(slot, process)))
 
     def kill(self, process: Process) -> None:
-        """It ends here, in the middle of whatever it does."""
+        """Kill the process at its current step."""
         process.note_ready()
         process.dead, process.ended = True, process.ended or "killed"
         self._world.turns.end(process)
         end(process)
 
     def finish(self, process: Process) -> None:
-        """The call that it is amid of comes back, now that nothing is in its way; if it never does, the world's time is
-        over.
+        """Run the process, without faults, until its current call returns.
+
+        A call that hangs hits the run's time limit.
         """
         if process.run:
             process.transport.crash_in, process.transport.fair, process.transport.most = None, True, 50
             process.run.switch()
 
     def renew_late(self) -> None:
-        """A process that slept renews what it was granted once, or one that is dead by now had a slow client."""
+        """Send a late renewal of an old grant, as from a suspended process or a dead one with a slow client."""
         granted = [answer for answer in self._world.sequencer.answers if isinstance(answer, Grant)]
         if granted:
             one = self._rng.choice(granted[-10:])
@@ -81,7 +82,7 @@ class Lives:
             self._world.kafka.append(control, key=one.id.encode(), value=value)
 
     def settle(self, slot: Slot) -> None:
-        """Polls until nothing comes for a long time; a process that is found to be over gets a successor."""
+        """Poll until the subscriber stays idle. Replace any process that turns out to have ended."""
         quiet = 0
         for _ in range(3_000):
             process = slot.processes[-1] if slot.processes else None
@@ -97,9 +98,9 @@ class Lives:
             quiet = quiet + 1 if len(process.handed) == before and transport.at_ends() else 0
             if quiet > 3 and not process.ended:
                 return
-        raise AssertionError(f"{slot.id} does not come to rest")
+        raise AssertionError(f"{slot.id} never becomes idle")
 
-    # --- a life -------------------------------------------------------------------------------------------------------
+    # --- process lifecycle --------------------------------------------------------------------------------------------
 
     def _new(self, slot: Slot) -> Process:
         rng, world = self._rng, self._world
@@ -126,7 +127,7 @@ class Lives:
         return process
 
     def _guarded(self, slot: Slot, process: Process, work: Callable[[], None]) -> None:
-        """Runs a process's code; notes how it ends."""
+        """Run a process's code and record how it ends."""
         locked = (StoreUnavailable,) if slot.stores else ()  # by a transaction of another process
         try:
             process.idle = False
@@ -178,7 +179,7 @@ class Lives:
 
     def _make(self, slot: Slot, process: Process) -> None:
         world, rng = self._world, self._rng
-        # Told to the process before it is made, so that what it holds ready while it begins can be seen.
+        # Store the subscriber before initializing it, so that the events it buffers during start-up are visible.
         process.making = Subscriber.__new__(Subscriber)
         process.making.__init__(  # type: ignore[misc]
             **self._chosen(slot, world.some_topics() if world.has("changes") else slot.topics),
@@ -202,7 +203,7 @@ class Lives:
         process.known.add(process.subscriber.metrics().generation)
 
     def _chosen(self, slot: Slot, topics: list[str]) -> dict[str, Any]:
-        """These topics, or now and then a pattern, which a topic that is yet to come may fit."""
+        """Return these topics, or sometimes a pattern that a future topic may match."""
         world, rng = self._world, self._rng
         can_follow = world.has("patterns") and world.domain.topic_by == "topic" and not slot.stores
         if not can_follow or world.healing or rng.random() < 0.5:
@@ -212,7 +213,7 @@ class Lives:
     # --- an application -----------------------------------------------------------------------------------------------
 
     def _act(self, slot: Slot, process: Process) -> None:
-        """One thing that an application does."""
+        """Perform one random application action."""
         rng, world, subscriber = self._rng, self._world, process.subscriber
         assert subscriber is not None
         if process.drained and subscriber.finished:
@@ -231,7 +232,7 @@ class Lives:
                 upto = len(process.handed) if rng.random() < 0.7 else rng.randint(1, len(process.handed))
                 self._acknowledge(slot, process, upto)
         elif draw < 0.90 and world.has("changes") and not process.drained and not process.undone:
-            for _ in range(rng.choice([1, 1, 2, 3])):  # one right after another
+            for _ in range(rng.choice([1, 1, 2, 3])):  # back to back
                 subscriber.subscribe(**self._chosen(slot, world.some_topics()))
                 process.known.add(subscriber.metrics().generation)
         elif draw < 0.93 and world.has("drops") and not process.drained:
@@ -242,10 +243,10 @@ class Lives:
             (subscriber.pause if rng.random() < 0.5 else subscriber.resume)()
 
     def _take(self, process: Process) -> bool:
-        """Polls once; whether anything came."""
+        """Poll once and return whether anything arrived."""
         assert process.subscriber is not None
         events = polled(process.subscriber, self._rng)
-        # Topics that came to a pattern have changed it.
+        # Topics that newly match a pattern may have changed the subscription.
         process.known.add(process.subscriber._session.subscription.generation)
         for event in events:
             process.seen_g = max(process.seen_g, event.g)
@@ -275,7 +276,7 @@ class Lives:
             process.durable.append((self._world.moment, self._acked(process)))
 
     def close(self, process: Process) -> None:
-        """Ends the process in good order; what it acknowledged is saved, unless Kafka was silent."""
+        """Close the process gracefully. Its acknowledgements are saved unless Kafka was unreachable."""
         assert process.subscriber is not None
         silences = process.transport.silences
         process.subscriber.close()

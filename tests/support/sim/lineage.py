@@ -1,8 +1,7 @@
-"""The lineage of a finished simulated world: the tables that the job's own writer makes of its log, and whether they
-are true.
+"""Builds the lineage tables of a finished simulation run with the product's writer, and checks them.
 
-They are compared row by row with what the records of the batches say (sim_truth.py), and with what applications were
-handed; then the audits are asked of them (sim_audits.py).
+Each row is compared with the expected results (sim/truth.py) and with what the applications received. The audits then
+run on the tables (sim/audits.py).
 """
 
 import random
@@ -35,11 +34,11 @@ _KINDS = {
     "Skipped": "skipped",
 }
 _TAGS = {(False, False): None, (True, False): "redelivered", (False, True): "lost", (True, True): "lost again"}
-"""By whether it is told as redelivered, and as lost."""
+"""The delivery tag, keyed by (redelivered, lost)."""
 
 
 def lineage_of(world: World) -> MemoryTables:
-    """The tables of all that was ever written to the domain's topics; the job died now and then."""
+    """Build the tables from all records ever written to the domain's topics, with occasional crashes of the job."""
     tables, rng = MemoryTables(world.domain.name), random.Random(world.seed)
     for _ in range(3):
         tables.crash_after = rng.randint(1, 40)
@@ -51,7 +50,7 @@ def lineage_of(world: World) -> MemoryTables:
 
 
 def _run(world: World, tables: MemoryTables, rng: random.Random) -> None:
-    """One life of the job, from where the tables are: some records at a time, of any partition first."""
+    """Run the job once from the tables' position, reading a few records at a time from random partitions."""
     domain, names = world.domain, world.names
     writer, written = LineageWriter(domain.name, tables, lambda events: _read(world.kafka, events)), RowCounts()
     marks = writer.marks
@@ -87,7 +86,7 @@ def _records(kafka: SimKafka, at: Partition, begin: int) -> list[LogRecord]:
 
 
 def _read(kafka: SimKafka, events: pa.Table) -> list[pa.Table]:
-    """The events with what Kafka still has of them."""
+    """Return the events joined with the records that Kafka still has."""
     found = [
         dict(zip(_READS.names, (*source, record.offset, record.timestamp_ms * 1000, _crc(record.value)), strict=True))
         for source, (begin, end) in event_ranges(events).items()
@@ -100,11 +99,11 @@ def _crc(value: bytes | None) -> int:
     return zlib.crc32(value) if value is not None else 0
 
 
-# --- whether they are true --------------------------------------------------------------------------------------------
+# --- checks -----------------------------------------------------------------------------------------------------------
 
 
 def check_lineage(world: World, truth: Truth) -> None:
-    """AssertionError where a table says something else than what happened."""
+    """Raise AssertionError if a table differs from what happened."""
     tables = lineage_of(world)
     _check_events(tables, truth)
     _check_batches(tables, truth)
@@ -123,8 +122,8 @@ def _rows(tables: MemoryTables, table: str, *columns: str) -> list[tuple[Any, ..
 
 def _require_equal(what: str, found: list[Any], true: list[Any]) -> None:
     wrong = next((pair for pair in zip(found, true, strict=False) if pair[0] != pair[1]), None)
-    assert wrong is None, f"{what}: a row is {wrong[0]}, and should be {wrong[1]}"
-    assert len(found) == len(true), f"{what}: {len(found)} rows, and should be {len(true)}"
+    assert wrong is None, f"{what}: a row is {wrong[0]}, expected {wrong[1]}"
+    assert len(found) == len(true), f"{what}: {len(found)} rows, expected {len(true)}"
 
 
 def _check_events(tables: MemoryTables, truth: Truth) -> None:

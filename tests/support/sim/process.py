@@ -1,4 +1,4 @@
-"""One process of a subscriber id in a simulated world: its life, and a transport at whose every call things happen."""
+"""The history of one simulated subscriber process, and a transport that can inject a fault at every call."""
 
 import random
 import sqlite3
@@ -22,7 +22,7 @@ Handing = TypeVar("Handing", Event, Event | Lost)
 
 
 def polled(subscriber: Subscriber[Handing], rng: random.Random) -> list[Handing]:
-    """What comes of one call: of `poll`, or of `poll_batch`."""
+    """Return the result of one call of either `poll` or `poll_batch`."""
     timeout_s = rng.choice([0, 0.05])
     if rng.random() < 0.5:
         return list(subscriber.poll_batch(rng.randint(1, 5), timeout_s))
@@ -31,23 +31,23 @@ def polled(subscriber: Subscriber[Handing], rng: random.Random) -> list[Handing]
 
 
 def passed_over(event: Event | Lost) -> PassedOver | None:
-    """What it says of stamps that are gone."""
+    """Return the stamp gap that the event reports, if any."""
     return event.passed_over if isinstance(event, Lost) else None
 
 
 @dataclass
 class Handed:
-    """An event that the application was handed, or what stands in its place, at a moment of the world."""
+    """An event or loss notice that the application received, and the moment at which it did."""
 
     at: int
     event: Event | Lost
     trimmed: int = 0
-    """Of a notice that stamps are gone: the last batch of which some were by then."""
+    """For a stamp-gap notice, the last batch whose stamps had partly expired by then."""
 
 
 @dataclass(eq=False)
 class Process:
-    """What a process did and saw; moments count the world's steps."""
+    """What a process did and saw. Moments are counted in simulation steps."""
 
     id: str
     nonce: str
@@ -55,41 +55,44 @@ class Process:
     save_interval_s: float
     receipts: bool
     skips: bool = field(default=False, init=False)
-    """Whether it goes on without what is lost."""
+    """Whether it skips lost events."""
     transport: "StormTransport" = field(repr=False)
     making: Subscriber[Event | Lost] | None = field(default=None, repr=False)
-    """Its subscriber, also before it has begun and after it has ended."""
+    """Its subscriber, which is also set during start-up and after it has ended."""
     subscriber: Subscriber[Event | Lost] | None = field(default=None, repr=False)
     run: greenlet | None = field(default=None, repr=False)
     idle: bool = True
     """Whether it is between two calls of its subscriber."""
     dead: bool = False
     kept: list[tuple[Mapping[int, int], Mapping[Source, int]]] = field(default_factory=list)
-    """From where on the id needed stamps and events when the process was made, or asked how far it has to read
-    positions: it goes on from one of those, though others of the id save later ones before it has."""
+    """The first stamp and event offsets that the id needed when the process was created or fetched the end of
+    positions.
+
+    The process resumes from one of these, even if other processes of the id save later positions in the meantime.
+    """
     asked_at: int = 0
-    """When it sent the request that was granted, as far as it has come."""
+    """When it sent the latest request that was granted."""
     started_at: int = 0
-    """When it had begun; 0 before."""
+    """When start-up completed, or 0 before that."""
     known: set[int] = field(default_factory=set)
     """Generations that it had been granted when its call returned."""
     has_ended: bool = False
     """Whether it knows that it has unsubscribed."""
     connection: sqlite3.Connection | None = field(default=None, repr=False)
-    """To the application's database, where that has its position."""
+    """The connection to the application's database, if that stores the position."""
     committed: int = 0
-    """The effects of so many of `handed` are there for certain."""
+    """The number of items of `handed` whose effects are certainly committed."""
     undone: bool = False
-    """Whether its last transaction came to nothing: the topics do not change before that is done again."""
+    """Whether its last transaction was rolled back. The topics do not change until the work is redone."""
     handed: list[Handed] = field(default_factory=list, repr=False)
     acking: list[tuple[int, int]] = field(default_factory=list)
-    """(moment, count): from then on so many of `handed` may be acknowledged."""
+    """(moment, count): from that moment, this many items of `handed` may be acknowledged."""
     durable: list[tuple[int, int]] = field(default_factory=list)
-    """(moment, count): by then so many of `handed` were acknowledged and saved for certain."""
+    """(moment, count): by that moment, this many items of `handed` were certainly acknowledged and saved."""
     dropping_at: int = 0
-    """When it began to give up what was owed; 0 if it did not."""
+    """When it started to discard pending events, or 0 if it never did."""
     dropped_at: int = 0
-    """When it had."""
+    """When it finished discarding them."""
     drained: bool = False
     seen_g: int = 0
     """The largest g that it held ready for its application."""
@@ -97,11 +100,11 @@ class Process:
 
     @property
     def events(self) -> list[Event | Lost]:
-        """What the application was handed."""
+        """The events that the application received."""
         return [handed.event for handed in self.handed]
 
     def note_ready(self) -> None:
-        """Looks at what is ready for the application."""
+        """Update `seen_g` from the events that are ready for the application."""
         session = getattr(self.making, "_session", None)
         if session is not None:
             self.seen_g = max(self.seen_g, session.ready.max_g(len(session.ready)))
@@ -109,7 +112,7 @@ class Process:
 
 @dataclass(eq=False)
 class Late:
-    """What a process gave up waiting for, and may be written yet: before whatever it writes there later."""
+    """A send that timed out but may still be written, before the process's later writes to that partition."""
 
     process: Process
     partition: Partition
@@ -119,9 +122,9 @@ class Late:
 
 
 class StormTransport(SimTransport):
-    """At each call that a network is needed for others go on, the process may be killed, or Kafka is silent.
+    """A transport at whose network calls other processes run, the process can be killed, or Kafka can be unreachable.
 
-    `crash_in` = k kills the process at the k-th of these calls from here on.
+    `crash_in` = k kills the process at the k-th next call.
     """
 
     def __init__(self, world: "World") -> None:
@@ -131,10 +134,10 @@ class StormTransport(SimTransport):
         self.silences = 0
         """How many calls Kafka did not answer."""
         self.noted: dict[Partition, int] = {}
-        """Ends that the process may yet want to read from."""
+        """End offsets from which the process may still start to read."""
 
     def _call(self, *, bears: bool = True) -> None:
-        """Raises BrokerUnavailable for a call that is not answered: soon, or after as long as an outage is borne."""
+        """Raise BrokerUnavailable if the call gets no response, either quickly or after the outage timeout."""
         self._go_on()
         if not self.world.silent:
             return
@@ -156,7 +159,7 @@ class StormTransport(SimTransport):
             raise GreenletExit
 
     def _is_killed(self) -> bool:
-        return False  # each call here looks for itself
+        return False  # each call checks for an outage itself
 
     def _killed(self) -> bool:
         if self.crash_in is not None:
@@ -224,7 +227,7 @@ class StormTransport(SimTransport):
     def _take(self, partition: Partition) -> list[Record]:
         found = super()._take(partition)
         if found and not self.fair and self.rng.random() < 0.3:
-            # It steps over the gap that follows no sooner than at the next poll.
+            # The consumer does not skip the following gap before the next poll.
             self.positions[partition] = found[-1].offset + 1
         return found
 

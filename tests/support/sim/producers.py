@@ -1,4 +1,4 @@
-"""Who writes to Kafka in a simulated world, beside the job and the subscribers; and who makes topics there."""
+"""Simulated producers and administrators: everything that writes to Kafka except the job and the subscribers."""
 
 from typing import TYPE_CHECKING
 
@@ -26,7 +26,7 @@ _JUNK = [
 
 
 class Producers:
-    """Those who publish to one Kafka topic have one clock, which may be off."""
+    """The producers of a run. Those of one Kafka topic share a clock, which may be skewed."""
 
     def __init__(self, world: "World") -> None:
         self._world, self._rng = world, world.rng
@@ -35,7 +35,7 @@ class Producers:
         self._count = self._filled = 0
 
     def publish(self) -> None:
-        """An event, with or without a topic."""
+        """Publish one event, with or without a pub/sub topic."""
         rng, world = self._rng, self._world
         self._count += 1
         topic = rng.choice(world.topics)
@@ -59,7 +59,7 @@ class Producers:
             world.kafka.skip(at, rng.randint(1, 3))
 
     def _partition_of(self, partitions: int) -> int:
-        """Any; in lopsided worlds one for a while, then another, in which there was nothing yet, or not for long."""
+        """Pick a random partition. `lopsided` runs stay on one for a while, then move to a new or long-idle one."""
         if not self._world.has("lopsided"):
             return self._rng.randrange(partitions)
         if self._rng.random() < 0.1:
@@ -67,7 +67,7 @@ class Producers:
         return self._filled % partitions
 
     def begin_or_end_transaction(self) -> None:
-        """What is written meanwhile is seen at its end, or never."""
+        """Begin or end a transaction. Its records become visible at the end, unless they are aborted."""
         kafka = self._world.kafka
         if kafka.held and self._rng.random() < 0.6:
             kafka.release(self._rng.choice(list(kafka.held)), lambda _: self._rng.random() < 0.3)
@@ -77,14 +77,14 @@ class Producers:
                 kafka.hold(Partition(topic, self._rng.randrange(kafka.topics[topic])))
 
     def write_junk(self) -> None:
-        """To control: what somebody wrote before, or something that is no request."""
+        """Write a copy of an earlier request, or an invalid record, to the control topic."""
         control = Partition(self._world.names.control, 0)
         log = self._world.kafka.logs.get(control, [])
         again = self._rng.choice(log).value if log and self._rng.random() < 0.5 else None
         self._world.kafka.append(control, value=again if again is not None else self._rng.choice(_JUNK))
 
     def lose_beginnings(self) -> None:
-        """Retention was there before the job: some partitions have lost their first records."""
+        """Delete the first records of some partitions, as if retention ran before the job started."""
         kafka = self._world.kafka
         for topic in self._world.kafka_topics:
             for number in range(kafka.topics[topic]):
@@ -94,7 +94,7 @@ class Producers:
                     kafka.trim(at, kafka.end(at))
 
     def grow(self) -> None:
-        """The job is given another Kafka topic, or one gets another partition."""
+        """Add a Kafka topic to the job, or a partition to a topic."""
         world = self._world
         if world.to_admit:
             self.admit()
@@ -103,12 +103,12 @@ class Producers:
             world.kafka.create(grown, world.kafka.topics.get(grown, 0) + 1)
 
     def admit(self) -> None:
-        """The job is given another Kafka topic, if there is one that it has not."""
+        """Add a Kafka topic to the job, if any is left."""
         if self._world.to_admit:
             self._world.sequencer.event_topics.append(self._world.to_admit.pop())
 
     def delete_or_create(self) -> None:
-        """The job may notice at once, or after it has read what has the name now."""
+        """Delete or recreate a topic. The job may notice at once, or only after reading from the new topic."""
         kafka, topic = self._world.kafka, self._rng.choice(self._world.kafka_topics)
         if topic in kafka.topics:
             kafka.delete(topic)

@@ -1,5 +1,6 @@
-"""Readers of a finished simulated world, whose job is down, and subscribers that come late, when it runs again: what
-they give, against the records of the batches.
+"""Checks Readers and late subscribers on a finished simulation run against the records of the batches.
+
+The job is down while the Readers run, and runs again for the late subscribers.
 """
 
 import random
@@ -24,11 +25,11 @@ from totalorder.subscriber.fetch import stamps_scanner
 from totalorder.subscriber.session.reader_session import ReaderSettings
 
 READERS = 3
-"""Of each world that is looked at."""
+"""The number of Readers for each checked run."""
 
 
 def check_readers(world: World, truth: Truth) -> int:
-    """AssertionError where one gives something else than π restricted to its topics; how many events they gave."""
+    """Check that each Reader returns the total order restricted to its topics. Return the number of events read."""
     rng = random.Random(f"{world.seed} readers")
     most = rng.choice([1, 5, 50_000])
     smaller = partial(ReaderSettings, max_waiting=most)
@@ -40,7 +41,7 @@ def check_readers(world: World, truth: Truth) -> int:
 class _Owed(NamedTuple):
     items: list[Item]
     stops: bool
-    """Whether a loss comes behind them, and ends it."""
+    """Whether a loss follows the items and stops the Reader."""
 
 
 class _ReaderCheck:
@@ -72,7 +73,7 @@ class _ReaderCheck:
         got: list[Any] = []
         try:
             assert self._is_stopped(got, reader) == expected.stops, f"from {start} to {until}"
-        except BatchesMissing:  # a log that begins with what was written late told of a beginning that it has not
+        except BatchesMissing:  # stale duplicates at the log's start suggested an earlier first batch
             assert not certain, f"from {start} no stamps are missing"
             return 0
         assert [_said(event) for event in got] == [self._true(item) for item in expected.items], (
@@ -85,12 +86,12 @@ class _ReaderCheck:
         return len(got)
 
     def _owed(self, items: list[Item]) -> "_Owed":
-        """All of them; for who does not skip, those before the first that is gone."""
+        """Return the expected items. Without skipping, they end before the first deleted one."""
         before = list(items) if self.skips else list(takewhile(lambda item: not self._is_gone(item), items))
         return _Owed(before, len(before) < len(items))
 
     def _is_stopped(self, got: list[Any], events: Iterable[Any]) -> bool:
-        """Takes what comes; whether a loss ended that. BatchesMissing where stamps are."""
+        """Collect the events and return whether a loss stopped them. Raises BatchesMissing if stamps are missing."""
         try:
             for event in events:
                 got += [event]
@@ -115,22 +116,22 @@ class _ReaderCheck:
             wall_clock=lambda: 2e9,
         )
 
-    # --- where it begins and ends -------------------------------------------------------------------------------------
+    # --- start and end ------------------------------------------------------------------------------------------------
 
     def _start(self) -> tuple[Any, set[int], bool]:
-        """What it is told, behind which g that may be, and whether it can begin there for certain."""
+        """Return a start argument, the values of g after which it may start, and whether the start must succeed."""
         batches = self.truth.batches
         last_g = batches[-1].g if batches else 0
         kind = self.rng.choice(["earliest", "position", "time", "now"])
         if kind == "earliest":
             gone = [item.g for item in self.items if self._is_gone(item) and (item.lost_to or item.g > self.first_g)]
-            # Of what comes before the first stamps it is not known how far it goes.
+            # The extent of the order before the first retained stamps is unknown.
             return "earliest", {max(gone, default=0)}, True
         if kind == "now":
             return "now", {last_g}, True
         if kind == "time" and batches:
             batch = self.rng.choice(batches)
-            # The job's clock may fall back, and its batches be written again: then it may begin earlier.
+            # The Reader may start earlier if the job's clock went back or batches were written again.
             earlier = {one.g for one in batches if one.time_ms < batch.time_ms}
             return datetime.fromtimestamp(batch.time_ms / 1000, UTC), {0, *earlier}, False
         g = self.rng.randint(0, last_g)
@@ -148,7 +149,7 @@ class _ReaderCheck:
         return Position(self.world.domain.name, self.kafka.ids[self.world.names.stamps], g)
 
     def _first_of_all(self) -> int:
-        """The first batch from which on each is there in the partitions that had the topics at its time."""
+        """Return the first batch from which all are retained in the partitions that had the topics at the time."""
         firsts = [self._first_batch(number) for number in range(self.world.domain.stamps_partitions)]
         for batch in range(len(self.truth.batches), 0, -1):
             needed = {self.truth.partition_of(topic, batch) for topic in self.topics}
@@ -159,9 +160,9 @@ class _ReaderCheck:
         return 1
 
     def _first_batch(self, number: int) -> int:
-        """The first one from which on a stamps partition has all, from its first part on; behind all, if it has none.
+        """Return the first batch from which a stamps partition is complete, or one past the last batch if it is empty.
 
-        A log may begin with what was written late once more: what comes behind that need not be the next batch.
+        A log may start with a stale duplicate, so the record after it need not belong to the next batch.
         """
         first, last = len(self.truth.batches) + 1, -1
         for record in self.kafka.logs.get(Partition(self.world.names.stamps, number), []):
@@ -172,10 +173,10 @@ class _ReaderCheck:
             last = max(last, batch)
         return first
 
-    # --- what is true -------------------------------------------------------------------------------------------------
+    # --- expected results ---------------------------------------------------------------------------------------------
 
     def _chosen(self, item: Item) -> bool:
-        """A loss concerns whom its topic, or where nothing says that Kafka topics name them, all."""
+        """Whether the Reader gets the item. A loss goes to all Readers unless topics are known to be Kafka topics."""
         if self.everything:
             return bool(item.topic or item.lost_to)
         if not item.lost_to:
@@ -203,7 +204,7 @@ def _said(event: Event | Lost) -> tuple[int, Source, int, bool]:
 
 
 class _LateCheck(_ReaderCheck):
-    """A Subscriber that begins in the past, in two processes."""
+    """Checks a Subscriber that starts in the past and is restarted once."""
 
     patterns = False
     now = 0.0
@@ -235,7 +236,7 @@ class _LateCheck(_ReaderCheck):
             id="late",
             domain=self.world.domain.name,
             start=start,
-            start_timeout_s=1_000,  # a poll takes its time here though something comes, and may bring one record
+            start_timeout_s=1_000,  # each poll uses up simulated time and may return only one record
             on_lost="skip" if self.skips else "fail",
             max_buffered=self.rng.choice([1, 3, 100]),
             control_key=self.world.keys.of("late"),
@@ -245,7 +246,7 @@ class _LateCheck(_ReaderCheck):
         )
 
     def _taken(self, subscriber: Subscriber[Any], most: int) -> Iterator[Any]:
-        """So many events, acknowledged, of a process that is killed then; fewer when no more come."""
+        """Yield and acknowledge up to `most` events, then abandon the process as if it were killed."""
         for _ in range(most):
             if (event := self._next(subscriber)) is None:
                 return
@@ -253,7 +254,7 @@ class _LateCheck(_ReaderCheck):
             yield event
 
     def _next(self, subscriber: Subscriber[Any]) -> Any:
-        """None where nothing is read for a while: a poll may bring one record, and many may lie before an event."""
+        """Return the next event, or None once nothing is read for a while. Many polls may precede an event."""
         while True:
             before = dict(self._transport.positions)
             if (event := subscriber.poll(30)) is not None or self._transport.positions == before:

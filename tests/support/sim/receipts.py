@@ -1,4 +1,4 @@
-"""What the receipts in a SimKafka say."""
+"""Decodes the receipts in a SimKafka."""
 
 from typing import NamedTuple
 
@@ -27,7 +27,7 @@ class Receipt(NamedTuple):
     delivered_ms: int
 
     def is_of(self, event: Event | Lost) -> bool:
-        """Whether it is the event's, or tells of the loss."""
+        """Whether this is the receipt for the event or loss notice."""
         place = (
             event.topic or event.kafka_topic,
             Source(event.kafka_topic, event.topic_id, event.partition),
@@ -40,8 +40,9 @@ class Receipt(NamedTuple):
 
 
 def receipts_of(kafka: SimKafka, id: str) -> list[Receipt]:  # noqa: A002
-    """All receipts that there ever were of an id, once each, by process (nonce) and order of delivery; a repeated one
-    must be equal.
+    """Return all receipts ever written for an id, ordered by process (nonce) and delivery.
+
+    Duplicates must be equal and are returned once.
     """
     partition = Partition("d.receipts", stamps_partition(id, kafka.topics["d.receipts"]))
     found: dict[tuple[str, int], Receipt] = {}
@@ -63,5 +64,5 @@ def receipts_of(kafka: SimKafka, id: str) -> list[Receipt]:  # noqa: A002
                 bool(receipts.lost[row]),
                 int(receipts.delivered_ms[row]),
             )
-            assert found.setdefault((receipt.nonce, receipt.sequence), receipt) == receipt, "repeated, and not equal"
+            assert found.setdefault((receipt.nonce, receipt.sequence), receipt) == receipt, "duplicate receipts differ"
     return [found[at] for at in sorted(found)]

@@ -1,4 +1,4 @@
-"""A lost checkpoint made anew from a SimKafka, in the steps of `totalorder recover` (docs/adr/0016)."""
+"""Rebuilds a lost checkpoint from a SimKafka, following the steps of `totalorder recover` (docs/adr/0016)."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -31,7 +31,7 @@ from totalorder.sequencer.wire.stamps_codec import encode_stamps
 
 @dataclass
 class _Past:
-    """What Kafka has of the domain, from a snapshot on or from the first batch; answers with their records' times."""
+    """The domain's history in Kafka, from a snapshot or the first batch on. Responses carry their record timestamps."""
 
     made: Recovery
     log: StampsLog
@@ -42,7 +42,7 @@ class _Past:
 
 @dataclass
 class _Last:
-    """The newest cut; where its batch had to be run again, that, what it gave, and which stamps partitions lack it."""
+    """The newest cut and, if its batch was rerun, the batch, its results and the stamps partitions that lack it."""
 
     cut: PublicCut
     is_over: bool = True
@@ -52,10 +52,10 @@ class _Last:
 
 
 def recover(lost: SimSequencer, shards: int, *, split_by: int = 1) -> bool:
-    """The job goes on with what Kafka tells, in so many shards; False where that is not enough for now.
+    """Recover the job from Kafka with `shards` shards. Return False if Kafka does not have enough data yet.
 
-    It has `split_by` times as many stamps partitions.
-    What is recovered must be what was lost: the states behind the last batch, which may have been on its way.
+    The number of stamps partitions is multiplied by `split_by`. The recovered states must equal the lost states after
+    the last batch, which may have been in progress.
     """
     past = _read(lost, shards)
     last = _last(lost, past) if past is not None and past.newest else None
@@ -65,7 +65,7 @@ def recover(lost: SimSequencer, shards: int, *, split_by: int = 1) -> bool:
     claim = Claim(incarnation=lost.incarnation + 1, owner=identity_of(lost.incarnation + 1))
     claimed_at = lost.kafka.append(Partition(lost.names.control, 0), value=encode_claim(claim))
     if lost.planned is not None:
-        lost.forget(lost.planned.looks)  # it is run again as its cut says, or never
+        lost.forget(lost.planned.looks)  # the batch is rerun from its cut, or never
     if last.batch is not None:
         _write_missing(lost, past, last)
     if lost.planned is not None and last.is_over:
@@ -73,7 +73,7 @@ def recover(lost: SimSequencer, shards: int, *, split_by: int = 1) -> bool:
         lost.commit(batch, lost.results(batch))
     past.made.in_incarnation(lost.incarnation)
     former = of_shards(lost.states, past.made.config) if shards != len(lost.states) else lost.states
-    assert _canonical(past.made.states, lost) == _canonical(former, lost), "what is recovered is not what was lost"
+    assert _canonical(past.made.states, lost) == _canonical(former, lost), "the recovered state is wrong"
     del lost.batches[last.cut.cut - (not last.is_over) :]
     ends = last.cut.ends if last.is_over else last.cut.begins
     places = map(Partition.of, last.cut.sources)
@@ -83,7 +83,7 @@ def recover(lost: SimSequencer, shards: int, *, split_by: int = 1) -> bool:
 
 
 def _canonical(states: Sequence[State], lost: SimSequencer) -> object:
-    """Whichever checkpoint they were in."""
+    """Return the states in a form that does not depend on the checkpoint."""
     mine = {"identity": lost.identity, "incarnation": lost.incarnation}
     return canonical(
         [replace(one, cold=replace(one.cold, config=replace(one.cold.config, **mine))) for one in states]  # type: ignore[arg-type]
@@ -94,8 +94,9 @@ def _canonical(states: Sequence[State], lost: SimSequencer) -> object:
 
 
 def _read(lost: SimSequencer, shards: int) -> _Past | None:
-    """From the newest snapshot on that gives all, or from the first batch on; None where neither does, which is right
-    only where something is gone.
+    """Read the history from the newest usable snapshot or from the first batch.
+
+    Return None if neither works, which is allowed only if records have expired.
     """
     beginnings: list[Callable[[], _Past]] = [partial(_behind, lost, shards, mark) for mark in _marks(lost)]
     beginnings.append(partial(_from_the_first, lost, shards))
@@ -104,22 +105,23 @@ def _read(lost: SimSequencer, shards: int) -> _Past | None:
         with suppress(StateError, EventsLost):
             found.append(beginning())
     states = [_canonical(past.made.states, lost) for past in found]
-    assert all(state == states[0] for state in states), "snapshots tell of different pasts"
+    assert all(state == states[0] for state in states), "snapshots lead to different states"
     if not found:
-        assert not any(_is_there(lost, mark) for mark in (*_marks(lost), None)), "nothing is gone, and all is refused"
+        assert not any(_is_there(lost, mark) for mark in (*_marks(lost), None)), "recovery failed without a loss"
     return found[0] if found else None
 
 
 def _marks(lost: SimSequencer) -> list[SnapshotMark]:
-    """Newest first."""
+    """Return the snapshot marks, newest first."""
     records = lost.kafka.logs.get(Partition(lost.names.state, 0), [])
     marks = [decode_mark(record.value, _headers(record), lost.domain.name) for record in records]
     return [mark for mark in reversed(marks) if mark is not None]
 
 
 def _is_there(lost: SimSequencer, mark: SnapshotMark | None) -> bool:
-    """Whether nothing is gone of stamps and cuts since a snapshot, or since the domain began. What came late proves
-    nothing: where cuts begin with an old one that was written once more, those behind it may be gone.
+    """Whether all stamps and cuts since a snapshot, or since the domain's creation, are retained.
+
+    Stale duplicates prove nothing: if the cuts topic starts with one, the cuts after it may have expired.
     """
     begins = (mark.stamps_ends or mark.stamps_begins) if mark is not None else (0,) * lost.domain.stamps_partitions
     stamps = all(_bounds(lost)[at][0] <= begin for at, begin in _of_all(lost, begins))
@@ -137,7 +139,7 @@ def _behind(lost: SimSequencer, shards: int, mark: SnapshotMark) -> _Past:
     snapshot = assembler.snapshot()
     (goes_on,) = (offset for source, offset in mark.ends.items() if source.topic == lost.names.control)
     made = Recovery.behind(snapshot, _config(lost, shards), _requests(lost, goes_on), _handed_in(lost))
-    # The job admits no topic whose beginning is gone, and that of a world does.
+    # The real job admits no topic whose first records have expired, but the simulated job does.
     later = {source: begin for source, begin in lost.starts.items() if source not in mark.ends}
     made.starts = {**mark.starts, **later}
     log = StampsLog(lost.domain.name, lost.domain.stamps_partitions, behind=snapshot)
@@ -157,7 +159,7 @@ def _from_the_first(lost: SimSequencer, shards: int) -> _Past:
     if lost.kafka.begin(Partition(lost.names.cuts, 0)):
         raise StateError("the first cut is gone")
     config = replace(_config(lost, shards), identity=identity_of(1), incarnation=1)
-    # Of a topic that was gone before any cut named it, what is lost is told too large: nothing else hangs on its start.
+    # If a topic was deleted before any cut named it, its loss is overstated. Nothing else depends on its start offset.
     starts = lost.starts | _starts(cuts)
     made = Recovery.from_the_first(config, starts, _requests(lost, 0), _handed_in(lost))
     log = StampsLog(lost.domain.name, lost.domain.stamps_partitions)
@@ -193,18 +195,18 @@ def _answers(lost: SimSequencer) -> list[tuple[Answer, int]]:
 
 
 def _bounds(lost: SimSequencer) -> dict[int, tuple[int, int]]:
-    """Where the stamps partitions begin and end."""
+    """Return the start and end offsets of the stamps partitions."""
     places = [Partition(lost.names.stamps, number) for number in range(lost.domain.stamps_partitions)]
     return {at.number: (lost.kafka.begin(at), lost.kafka.end(at)) for at in places}
 
 
 def _of_all(lost: SimSequencer, begins: Sequence[int]) -> list[tuple[int, int]]:
-    """Each stamps partition with its begin, also those that were not there yet."""
+    """Return each stamps partition with its start offset, including partitions that were created later."""
     return [(at, begins[at] if at < len(begins) else 0) for at in range(lost.domain.stamps_partitions)]
 
 
 def _absorb(lost: SimSequencer, made: Recovery, log: StampsLog, begins: Sequence[int]) -> None:
-    """Goes on to the last batch that all stamps partitions have; records come of any partition first."""
+    """Replay up to the last batch that all stamps partitions have, reading the partitions in random order."""
     left = {
         at: [record for record in lost.kafka.logs.get(Partition(lost.names.stamps, at), []) if record.offset >= begin]
         for at, begin in _of_all(lost, begins)
@@ -223,7 +225,7 @@ def _headers(record: Record) -> dict[str, bytes]:
 
 
 def _starts(cuts: Mapping[int, PublicCut]) -> dict[Source, int]:
-    """Where event partitions begin that do not begin at 0: where the first cut has them that names them."""
+    """Return the non-zero start offsets of event partitions, taken from the first cut that names each."""
     first: dict[Source, int] = {}
     for cut in cuts.values():
         for source, begin in zip(cut.sources, cut.begins.tolist(), strict=True):
@@ -235,8 +237,9 @@ def _starts(cuts: Mapping[int, PublicCut]) -> dict[Source, int]:
 
 
 def _last(lost: SimSequencer, past: _Past) -> _Last | None:
-    """The last batch as a whole: one that is not on all stamps, or not on grants, is run again as its cut says. None
-    where Kafka has its events no longer, or not its cut.
+    """Complete the last batch. If stamps or grants lack part of it, rerun it from its cut.
+
+    Return None if Kafka no longer has its events or its cut.
     """
     made, begun, newest = past.made, past.log.begun(), past.newest[-1]
     before = made.cut
@@ -244,12 +247,12 @@ def _last(lost: SimSequencer, past: _Past) -> _Last | None:
     if newest.cut < before or ((begun or more) and newest.cut == before):
         return None  # the cuts end before the stamps
     if not (begun or more):
-        if newest.cut > before:  # planned, and nothing of it is written, or it has nothing that is stamped
+        if newest.cut > before:  # planned, but unwritten or with nothing to stamp
             return _Last(newest, is_over=False)
         if len(past.newest) == 1 and not _missing(past, made.answers):
             return _Last(newest)
     elif {one.cut for one in begun} - {newest.cut} or {one.batch for one in begun} - {made.batch + 1}:
-        raise AssertionError(f"{begun} was begun, and next is batch {made.batch + 1} of {newest}")
+        raise AssertionError(f"{begun} was started, but the next is batch {made.batch + 1} of {newest}")
     if not all(_is_whole(lost, cut) for cut in past.newest):
         return None
     if not (begun or more):
@@ -260,7 +263,7 @@ def _last(lost: SimSequencer, past: _Past) -> _Last | None:
 
 
 def _is_whole(lost: SimSequencer, cut: PublicCut) -> bool:
-    """Whether Kafka still has all that a cut takes."""
+    """Whether Kafka still has all records of a cut."""
     places = [(Partition.of(source), begin) for _, source, begin, _ in cut.parts]
     return all(lost.kafka.has(at) and lost.kafka.begin(at) <= begin for at, begin in places)
 
@@ -268,7 +271,7 @@ def _is_whole(lost: SimSequencer, cut: PublicCut) -> bool:
 def _run_again(
     lost: SimSequencer, past: _Past, stamps: Sequence[StampedBatch], time_ms: int, *, again: bool = False
 ) -> _Last:
-    """Of the contents that the cut came with, the shortest that gives what is there."""
+    """Rerun the batch with the shortest version of the cut that reproduces the existing output."""
     made, missed = past.made, frozenset[int]()
     if not again:
         missed = frozenset(range(lost.domain.stamps_partitions)) - past.log.whole()
@@ -287,11 +290,11 @@ def _run_again(
                 made.control.take(effects.controls)
                 made.go_on(after, effects)
             return _Last(cut, batch=batch, effects=effects, missed=missed)
-    raise AssertionError(f"what is there of batch {number} does not come out again")
+    raise AssertionError(f"no rerun reproduces the existing output of batch {number}")
 
 
 def _write_missing(lost: SimSequencer, past: _Past, last: _Last) -> None:
-    """What the last batch lacks; answers go first, as always."""
+    """Write the missing output of the last batch. As always, responses go first."""
     kafka, names = lost.kafka, lost.names
     assert last.effects is not None
     for answer in _missing(past, last.effects.answers):
@@ -302,7 +305,7 @@ def _write_missing(lost: SimSequencer, past: _Past, last: _Last) -> None:
 
 
 def _missing(past: _Past, answers: Sequence[Answer]) -> Sequence[Answer]:
-    """From the first on that is not there, and in whose place none stands by now."""
+    """Return the responses from the first one that is neither in the log nor superseded there."""
     newest: dict[bytes, int] = {}
     for answer, _ in past.answers:
         newest[answer_key(answer)] = max(answer.g, newest.get(answer_key(answer), 0))

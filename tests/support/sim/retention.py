@@ -1,4 +1,4 @@
-"""What Kafka forgets in a simulated world: what nobody needs any longer, or ever will."""
+"""Simulated retention and compaction."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
@@ -15,23 +15,22 @@ if TYPE_CHECKING:
     from sim.world import World
 
 Need = tuple[Mapping[int, int], Mapping[Source, int]]
-"""From where on someone may need stamps, by partition, and events."""
+"""The first offsets that a subscriber may need: of stamps by partition, and of events."""
 
 
 def batch_of(record: Record) -> int:
-    """Of a record of stamps."""
+    """Return the batch number of a stamps record."""
     return int(dict(record.headers)["batch"] or 0)
 
 
 class Retention:
-    """Of a world whose retention is long enough: who begins, or sleeps for minutes, finds all that it needs, but for
-    what `lose` and `outrun` take."""
+    """Deletes only records that no starting or suspended process can need, except in `lose` and `outrun`."""
 
     def __init__(self, world: "World") -> None:
         self._world = world
 
     def compact(self) -> None:
-        """Of positions, and of grants, the last record of each key stays."""
+        """Compact the positions and grants topics."""
         world = self._world
         for number in range(world.domain.partitions_at(0)):
             world.kafka.compact(Partition(world.names.positions, number))
@@ -40,27 +39,30 @@ class Retention:
         world.kafka.compact(grants, before)
 
     def _unheard_of(self, grants: Partition) -> int | None:
-        """Where the first of those reads grants that were granted something, and replaced, and have not heard of it:
-        none of them sleeps for longer than grants are kept whole. What one would do that does,
-        docs/internals/protocol.md says.
+        """Return the lowest grants offset of any process that was granted and replaced but has not noticed yet.
+
+        No simulated process is suspended for longer than the compaction lag of grants. docs/internals/protocol.md
+        describes what happens to one that is.
         """
         world = self._world
         granted = [answer for answer in world.sequencer.answers if isinstance(answer, Grant)]
-        granted = [answer for answer in granted if answer.id not in TENANTS]  # whose nonces are those of others
+        granted = [answer for answer in granted if answer.id not in TENANTS]  # tenants reuse the nonces of others
         newest = {answer.id: answer.nonce for answer in granted}
         nonces = {answer.nonce for answer in granted} - set(newest.values())
         replaced = [process for process in world.turns.alive if process.nonce in nonces]
         return min([*self._read_to(grants, replaced), *self._known_to_stores_alone(grants)], default=None)
 
     def _known_to_stores_alone(self, grants: Partition) -> list[int]:
-        """Offsets of grants without which no process of their id begins (docs/internals/protocol.md, "Compaction")."""
+        """Return the offsets of grants that an id needs to start (docs/internals/protocol.md, "Compaction")."""
         unsaved = {slot.id for slot in self._world.slots if slot.stores and not self._saves(slot.id)}
         log = ((one.offset, decode_answer(one.value or b"")) for one in self._world.kafka.logs.get(grants, []))
         return [at for at, link in log if isinstance(link, Grant) and link.id in unsaved]
 
     def _old_grants(self, grants: Partition) -> int:
-        """Where grants begin that are too young: the stamps of their batch are still there (`min.compaction.lag.ms` is
-        the stamps' retention), or a process has not read them.
+        """Return the first grants offset that is too recent to compact.
+
+        A grant is too recent if a process has not read it, or if its batch's stamps still exist
+        (`min.compaction.lag.ms` equals the retention of stamps).
         """
         world = self._world
         last = min(self._last_gone(number) for number in range(world.domain.stamps_partitions))
@@ -69,20 +71,20 @@ class Retention:
         return min([young, *self._read_to(grants)])
 
     def _last_gone(self, number: int) -> int:
-        """The last batch of which a stamps partition has nothing any more, at least."""
+        """Return a lower bound for the last batch that a stamps partition has deleted completely."""
         at = Partition(self._world.names.stamps, number)
         log = self._world.kafka.logs.get(at, [])
         return min(map(batch_of, log), default=1) - 1
 
     def trim(self) -> None:
-        """Stamps, events, receipts and cuts of the past."""
+        """Delete old stamps, events, receipts and cuts."""
         world, kafka, names = self._world, self._world.kafka, self._world.names
         control = Partition(names.control, 0, kafka.ids[names.control])
         unanswered = kafka.end(control) > world.sequencer.offsets.get(control, 0)
         if world.sequencer.planned is not None or unanswered or world.late:
-            return  # what is granted yet may need what lies behind the ends that the request names
+            return  # a pending grant may need the records after the end offsets in its request
         kept = [need for slot in world.slots for need in self.needs(slot.id)]
-        # One that begins may be about to read from a position that is no longer the newest.
+        # A starting process may be about to read from a position that is no longer the newest.
         kept += [need for process in world.turns.alive if not process.started_at for need in process.kept]
         for number in range(self._partitions_known()):
             at = Partition(names.stamps, number)
@@ -96,7 +98,7 @@ class Retention:
                 self._trim_one(Partition(topic, number), [world.sequencer.offsets.get(source, 0), *needed])
 
     def _partitions_known(self) -> int:
-        """Of so many stamps partitions everybody knows; of those that a later split has made all is needed."""
+        """Return the number of stamps partitions known to everyone. Partitions from later splits are kept in full."""
         world = self._world
         if not world.domain.splits or not all(process.started_at for process in world.turns.alive):
             return world.domain.partitions_at(0)
@@ -105,7 +107,7 @@ class Retention:
         return min([world.domain.stamps_partitions, *counts])
 
     def lose(self) -> None:
-        """Events are gone, whoever still needs them."""
+        """Delete events even if they are still needed."""
         world, kafka = self._world, self._world.kafka
         if not world.sequencer.event_topics:
             return  # none was admitted yet, or all have retired
@@ -114,14 +116,14 @@ class Retention:
             self._trim_some(Partition(topic, world.rng.randrange(kafka.topics[topic])))
 
     def outrun(self) -> None:
-        """Stamps are gone, whoever still needs them: of some partitions, each as far as it happens."""
+        """Delete a random prefix of some stamps partitions, even if it is still needed."""
         world = self._world
         for number in range(world.domain.stamps_partitions):
             if world.rng.random() < 0.7:
                 self._trim_some(Partition(world.names.stamps, number))
 
     def last_trimmed(self) -> int:
-        """The last batch of which some stamps are gone."""
+        """Return the last batch whose stamps are partly deleted."""
         kafka, count = self._world.kafka, self._world.domain.stamps_partitions
         stamps = (Partition(self._world.names.stamps, number) for number in range(count))
         gone = (one for at in stamps for one in kafka.ever(at) if one.offset < kafka.begin(at))
@@ -135,7 +137,7 @@ class Retention:
         kafka.trim(at, self._world.rng.randint(kafka.begin(at), kafka.end(at)))
 
     def _read_to(self, at: Partition, processes: "Iterable[Process] | None" = None) -> list[int]:
-        """Where these processes (all, and Readers) read a partition, or may want to."""
+        """Return the offsets that the processes (by default all, and Readers) are reading or may start to read."""
         found = self._world.turns.alive if processes is None else processes
         read = [places for process in found for places in (process.transport.positions, process.transport.noted)]
         if processes is None:
@@ -150,7 +152,7 @@ class Retention:
         return [decode_saved(value) for value in newest.values() if value is not None]
 
     def needs(self, subscriber: str) -> Iterator[Need]:
-        """What an id may need: by its saved positions, and the grants that came later."""
+        """Yield the offsets that an id may need, according to its saved positions and later grants."""
         saves = self._saves(subscriber)
         for saved in saves:
             marks = {number: mark.offset for number, mark in saved.position.stamps.items()}
@@ -161,5 +163,5 @@ class Retention:
                 yield self._later(0) | dict(answer.stamps_ends), answer.next_offsets
 
     def _later(self, known: int) -> dict[int, int]:
-        """The beginnings of all stamps partitions but so many."""
+        """Return the start offsets of the stamps partitions beyond the first `known`."""
         return dict.fromkeys(range(known, self._world.domain.stamps_partitions), 0)

@@ -1,4 +1,4 @@
-"""One world from its seed, and the smallest form of one that fails."""
+"""Runs one simulation from its seed, and shrinks a failing run."""
 
 import signal
 import traceback
@@ -18,18 +18,18 @@ from totalorder.subscriber import Lost
 
 STEPS = 400
 LINEAGE_EVERY = 10
-"""The lineage of each so many-th world is made and judged too."""
+"""Lineage is built and checked for one in this many runs."""
 READERS_EVERY = 5
-"""Readers look at each so many-th."""
+"""Readers are checked for one in this many runs."""
 WALKS_EVERY = 5
-"""Whole states are walked at each so many-th chance (sequencer/wire/invariants.py)."""
+"""The full state check (sequencer/wire/invariants.py) runs at one in this many opportunities."""
 LIMIT_S = 100
-"""No world takes so much time of a core."""
+"""The CPU time limit of a run. A correct run needs far less."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """What decides a world."""
+    """The parameters that determine a run."""
 
     seed: int
     steps: int = STEPS
@@ -37,28 +37,28 @@ class Case:
 
     @property
     def command(self) -> str:
-        """What repeats it."""
+        """The command that reproduces the run."""
         options = f" WITHOUT={','.join(self.without)}" if self.without else ""
         return f"make simulate FROM={self.seed} SEEDS=1 STEPS={self.steps}{options}"
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What came of a world; `failure` is a traceback, empty if all promises held."""
+    """The result of a run. `failure` is a traceback, or empty if all guarantees held."""
 
     case: Case
     delivered: int = 0
     lost: int = 0
     redelivered: int = 0
     leaps: int = 0
-    """Notices that stamps are gone."""
+    """The number of stamp-gap notices."""
     snapshots: int = 0
-    """With which a recovery began."""
+    """The number of recoveries that started from a snapshot."""
     failure: str = ""
 
 
 def run(case: Case) -> Outcome:
-    """Runs a world and judges it."""
+    """Run one simulation and check it."""
     try:
         walks = invariants.looking(WALKS_EVERY)
         with _limited(LIMIT_S), walks, World(case.seed, without=case.without) as world:
@@ -81,7 +81,7 @@ def run(case: Case) -> Outcome:
 
 
 def shrink(failed: Outcome, tell: Callable[[str], None] = lambda _: None) -> Outcome:
-    """The fewest steps, and the fewest faults, that still fail: in any way, for one fault shows itself in several."""
+    """Find the fewest steps and faults that still fail. Any failure counts, as one bug can have several symptoms."""
     while True:
         before = failed
         for smaller in _smaller(failed.case):
@@ -106,10 +106,10 @@ def _smaller(case: Case) -> Iterator[Case]:
 
 @contextmanager
 def _limited(seconds: int) -> Iterator[None]:
-    """TimeoutError for what goes on for ever."""
+    """Raise TimeoutError if the block uses more CPU time than this."""
 
     def over(number: int, frame: FrameType | None) -> None:
-        raise TimeoutError(f"the world is not over after {seconds} s of a core")
+        raise TimeoutError(f"the run did not finish within {seconds} s of CPU time")
 
     former = signal.signal(signal.SIGVTALRM, over)
     signal.setitimer(signal.ITIMER_VIRTUAL, seconds)

@@ -1,4 +1,4 @@
-"""Processes that take turns: greenlets of which one goes on at a time, up to its next call of Kafka."""
+"""A cooperative scheduler: processes are greenlets, and one at a time runs until its next Kafka call."""
 
 import random
 from collections.abc import Callable
@@ -8,7 +8,7 @@ from greenlet import getcurrent, greenlet
 
 
 class Alive(Protocol):
-    """Whatever has a life of its own."""
+    """A process that the scheduler can run."""
 
     run: greenlet | None
 
@@ -17,33 +17,35 @@ P = TypeVar("P", bound=Alive)
 
 
 class Turns(Generic[P]):
-    """The processes of a world; `alive` are those that have begun and are not over."""
+    """The processes of a run. `alive` lists those that have started and not ended."""
 
     def __init__(self, rng: random.Random) -> None:
         self.alive: list[P] = []
         self.are_over = False
-        """Whether nobody waits for others any more."""
+        """Whether processes have stopped yielding to each other."""
         self._rng, self._hub = rng, getcurrent()
         self._favourite: P | None = None
 
     def begin(self, process: P, life: Callable[[], None]) -> None:
-        """It goes on when its turn comes."""
+        """Add a process, which starts when it is first scheduled."""
         process.run = greenlet(life)
         self.alive.append(process)
 
     def end(self, process: P) -> None:
-        """It goes no further; not even its `finally` blocks reach Kafka."""
+        """Stop a process. Not even its `finally` blocks reach Kafka."""
         if process in self.alive:
             self.alive.remove(process)
 
     def let_others(self) -> None:
-        """Called by the process that goes on."""
+        """Yield to the scheduler. The running process calls this."""
         if not self.are_over:
             self._hub.switch()
 
     def go_on(self, change: float, stays: Callable[[P], bool] = lambda _: False) -> P | None:
-        """One process goes on by one call, if there is any: as a rule the one that did before. With the chance `change`
-        it may be another, unless the former one `stays`.
+        """Advance one process by one call, if any is alive.
+
+        This is usually the previous process. With probability `change` it is a random one, unless `stays` holds for the
+        previous one.
         """
         before = self._favourite
         if before is None or before not in self.alive or (self._rng.random() < change and not stays(before)):

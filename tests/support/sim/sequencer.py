@@ -1,4 +1,4 @@
-"""The sequencer job over SimKafka: looks, cuts, the engine, the wire codec, crashes between writes."""
+"""The sequencer job on a SimKafka: offset samples, cuts, the engine, the wire codec, and crashes between writes."""
 
 import random
 import zlib
@@ -37,9 +37,9 @@ from totalorder.subscriber.fetch.topic_names import topic_of
 
 LINKS = (Grant, Ended)
 KEY_EVERY = 5
-"""So many cuts at the most, and there is a key cut."""
+"""The maximum distance between key cuts."""
 MOST_LATE_CUTS = 2
-"""Of one number; who reads cuts remembers some more contents of one than that."""
+"""The limit on stale versions of one cut number. Readers of cuts remember a few more versions than this."""
 Write = tuple[Partition, bytes | None, bytes, tuple[tuple[str, bytes], ...]]
 
 
@@ -55,16 +55,16 @@ class Domain:
     keyframe_every: int = 4
     max_part_bytes: int = 600_000
     keys: tuple[str, ...] = ()
-    """With which requests must be signed, with any of them; none: need not."""
+    """The keys that may sign requests. If there are none, requests need no signature."""
     splits: tuple[tuple[int, int], ...] = ()
-    """Behind which batches stamps partitions were split, and how many there were until then."""
+    """For each split of the stamps topic, the last batch before it and the previous partition count."""
 
     def partitions_at(self, batch: int) -> int:
         """How many stamps partitions a batch has."""
         return next((count for last, count in self.splits if batch <= last), self.stamps_partitions)
 
     def made_behind(self, partition: int) -> int:
-        """The last batch before a stamps partition was there."""
+        """Return the last batch before a stamps partition was created."""
         return max((last for last, count in self.splits if partition >= count), default=0)
 
 
@@ -75,9 +75,10 @@ def identity_of(incarnation: int) -> str:
 
 @dataclass
 class SimSequencer:
-    """`look` notes the ends; `run` makes a batch of what has come, or, killed after a part of its output, repeats it.
+    """The simulated job. `look` samples end offsets, and `run` processes a batch or repeats one that crashed.
 
-    A batch takes whole slices. Of one that alone is too much it takes a part, and the next batch begins with the rest.
+    A batch takes whole slices. If a single slice is too large, the batch takes part of it and the next batch starts
+    with the rest.
     """
 
     kafka: SimKafka
@@ -87,50 +88,50 @@ class SimSequencer:
     time_ms: int = 1_000_000
     incarnation: int = 1
     identity: str = "simulated"
-    """Of the checkpoint."""
+    """The identity of the checkpoint."""
     claimed_at: int = -1
-    """Where on control its claim stands; the first one made none."""
+    """The control offset of the job's claim. The first incarnation makes no claim."""
     states: list[State] = field(default_factory=list)
     offsets: dict[Partition, int] = field(default_factory=dict)
     starts: dict[Source, int] = field(default_factory=dict)
-    """Where event partitions begin that had lost their first records before they were read."""
+    """The start offsets of event partitions whose first records expired before they were read."""
     batches: list[Cut] = field(default_factory=list)
-    """The cut of every batch that is over, the n-th at place n - 1; some had nothing that is stamped."""
+    """The cuts of all completed batches, with cut n at index n - 1. Some had nothing to stamp."""
     topic_order: tuple[str, ...] = ()
     looks: list[Look] = field(default_factory=list)
-    """Those that have something that is in no batch yet."""
+    """The offset samples that cover records that are not in a batch yet."""
     remembered: list[Look] = field(default_factory=list)
-    """All of them, but for those that a process had in memory when it died."""
+    """All offset samples, except those lost from memory in a crash."""
     meanwhile: Callable[[], None] = lambda: None
-    """What others do while a look is under way."""
+    """Runs other participants while an offset sample is in progress."""
     answers: list[Grant | Ended] = field(default_factory=list)
-    """All that changed a subscription, whatever became of the log of grants."""
+    """All responses that changed a subscription, even if the grants topic no longer has them."""
     ids: dict[str, str] = field(default_factory=dict)
     """Kafka's ids of the event topics that are read."""
     planned: Cut | None = None
-    """The write-ahead log: a batch that was begun and is not over runs again as it was."""
+    """The write-ahead log: an unfinished batch is rerun with the same cut."""
     answered: list[Answer] = field(default_factory=list)
-    """Every answer of a batch that is over, in order."""
+    """All responses of completed batches, in order."""
     recuts: bool = False
-    """Whether each run cuts its parts in its own way."""
+    """Whether each attempt splits its stamps into parts differently."""
     late_cuts: bool = False
-    """Whether cuts that never ran may come behind those that did."""
+    """Whether cuts that never ran may be written after cuts that did."""
     packs: bool = False
     """Whether records come to the engine in chunks, as in the job."""
     saves: bool = False
-    """Whether state goes through bytes: the hot part at each batch, the cold one when the engine says so."""
+    """Whether state is serialized: the hot part after each batch, the cold part when the engine requests it."""
     minds_losses: bool = False
-    """Whether it looks for events that are gone before they were read."""
+    """Whether the job checks for events that expired before it read them."""
     records_losses: bool = False
-    """Whether it goes on then, and records them; else it stands still."""
+    """Whether the job records such a loss and continues. Otherwise it stalls."""
     former: list[list[list[Write]]] = field(default_factory=list)
-    """The output of the last batches as streams, for a process that was replaced and still writes."""
+    """The output streams of recent batches, from which a replaced job writes stale duplicates."""
     begun_behind: int = 0
-    """How often a recovery has begun with a snapshot."""
+    """The number of recoveries that started from a snapshot."""
     published: dict[int, dict[Source, int]] = field(default_factory=dict)
-    """By number, where each cut ends as it was made public last."""
+    """The end offsets of the last published version of each cut, by cut number."""
     former_keys: tuple[str, ...] = ()
-    """Those that were taken out, the oldest first."""
+    """The removed keys, oldest first."""
 
     def __post_init__(self) -> None:
         self.names = DomainTopics(domain=self.domain.name)
@@ -142,7 +143,7 @@ class SimSequencer:
         self._encoder = CutEncoder(key_every=KEY_EVERY)
         self._published: Cut | None = None
         self._late_cuts: list[tuple[Cut, WireRecord]] = []
-        """Of processes that died before their cuts were in the write-ahead log."""
+        """The cuts of processes that crashed before writing them to the write-ahead log."""
         self.snapshots = Snapshots(self)
         self.go_on_with([initial_state(self.config(shard)) for shard in range(self.domain.shards)])
 
@@ -152,14 +153,14 @@ class SimSequencer:
         self._signer = self.signatures.signer(RETIRE) if self.signatures is not None else None
 
     def rekey(self, keys: tuple[str, ...]) -> None:
-        """It is started anew, with these in its file."""
+        """Restart the job with these keys in its key file."""
         self.former_keys += tuple(key for key in self.domain.keys if key not in keys)
         self.domain = replace(self.domain, keys=keys)
         self._read_keys()
         self.restart()
 
     def config(self, shard: int) -> EngineConfig:
-        """What is fixed for a shard."""
+        """Return the fixed configuration of a shard."""
         return EngineConfig(
             domain=self.domain.name,
             identity=self.identity,
@@ -173,12 +174,12 @@ class SimSequencer:
         )
 
     def go_on_with(self, states: Sequence[State]) -> None:
-        """These are the shards' states, in memory and saved."""
+        """Replace the shards' states, both in memory and in the checkpoint."""
         self.states = list(states)
         self._saved = [(encode_hot(state.hot), encode_cold(state.cold)) for state in states]
 
     def restart(self) -> None:
-        """A new process begins with what the one before it saved. What that had only looked at, nobody knows."""
+        """Start a new process from the saved state. Offset samples that were only in memory are lost."""
         self.forget(self.looks)
         self.looks.clear()
         self._encoder, self._published = CutEncoder(key_every=KEY_EVERY), None
@@ -187,11 +188,11 @@ class SimSequencer:
             self.states = [State(hot=decode_hot(hot), cold=decode_cold(cold)) for hot, cold in self._saved]
 
     def forget(self, looks: Sequence[Look]) -> None:
-        """No batch has what these looks told apart."""
+        """Drop these offset samples, because no batch preserves their slice boundaries."""
         self.remembered = [look for look in self.remembered if look not in looks]
 
     def write_late(self) -> None:
-        """A process that was replaced writes some of a former batch once more."""
+        """Write part of an earlier batch again, as a replaced job may."""
         for stream in self.rng.choice(self.former) if self.former else ():
             if self.rng.random() < 0.6:
                 begin = self.rng.randrange(len(stream))
@@ -199,7 +200,7 @@ class SimSequencer:
                     self.kafka.append(partition, key=key, value=value, headers=headers, timestamp_ms=self.time_ms)
 
     def retire(self) -> None:
-        """Asks for the end of each topic that Kafka has no longer, and reads what has its name now."""
+        """Request the retirement of each deleted topic, and start to read any new topic of the same name."""
         for topic in self.event_topics:
             former, present = self.ids.get(topic, ""), self.kafka.ids.get(topic, "")
             if former != present:
@@ -216,7 +217,7 @@ class SimSequencer:
     # --- cuts ---------------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Asks for the end of one partition after the other. A look at which nothing had moved tells nothing."""
+        """Sample the end offsets, one partition at a time. A sample in which nothing advanced is dropped."""
         asked, ends = {}, {}
         topics = [self.names.control, *self.event_topics]
         partitions = [
@@ -236,7 +237,7 @@ class SimSequencer:
             self.remembered.append(self.looks[-1])
 
     def stray(self, limit: int) -> None:
-        """A process plans a batch and dies before that is in the write-ahead log. Its cut is public, now or later."""
+        """Plan a batch and crash before it reaches the write-ahead log. Its cut is published now or later."""
         if self.planned is not None:
             return
         self.look()
@@ -252,14 +253,14 @@ class SimSequencer:
             self.restart()
 
     def _publish(self, cut: Cut) -> None:
-        """Makes it public, once in a process's life."""
+        """Publish a cut, at most once per process."""
         if self._published is not cut:
             self._published, public = cut, cut.public(self.kafka, self.domain.name, self.incarnation)
             self.published[cut.number] = dict(zip(public.sources, public.ends.tolist(), strict=True))
             self._send_cut(self._encoded(cut))
         while self._late_cuts and self.rng.random() < 0.5:
             late, record = self._late_cuts.pop(0)
-            # Where both end alike nothing shows which of them the next one goes on from.
+            # If both versions have the same end offsets, nothing shows which one the next cut continues.
             if late.number < cut.number or late.ends_elsewhere(cut):
                 self._send_cut(record)
 
@@ -272,7 +273,7 @@ class SimSequencer:
         self.kafka.append(cuts, value=record.value, headers=record.headers, timestamp_ms=self.time_ms)
 
     def _losses(self) -> dict[Partition, tuple[int, int]]:
-        """What is gone of each event partition, from where the next batch would begin."""
+        """Return the deleted offset range of each event partition, from where the next batch would start."""
         partitions = [
             Partition(topic, number, self.kafka.ids[topic])
             for topic in self.event_topics
@@ -282,7 +283,7 @@ class SimSequencer:
         return {partition: (first, end) for partition, (first, end) in found.items() if end > first}
 
     def _pass_over(self, lost: Mapping[Partition, tuple[int, int]]) -> Cut | None:
-        """A batch of control alone, which tells of it, and passes over it; or the process dies in between."""
+        """Plan a control-only batch that records the loss and skips it. The process may crash in between."""
         control = Partition(self.names.control, 0, self.kafka.ids[self.names.control])
         for (topic, number, topic_id), (begin, end) in lost.items():
             request = Skip(id="job", nonce="n", topic=topic, topic_id=topic_id, partition=number, begin=begin, end=end)
@@ -313,11 +314,11 @@ class SimSequencer:
         return Cut(len(self.batches) + 1, self.time_ms, self.topic_order, slices, begins, ends, tuple(whole))
 
     def _had(self, look: Look) -> dict[Partition, int]:
-        """How far the look saw, in topics that are still there."""
+        """Return the sample's end offsets for the topics that still exist."""
         return {partition: end for partition, end in look.ends.items() if self.kafka.has(partition)}
 
     def _slice(self, look: Look) -> list[Record]:
-        """What it has and no batch yet."""
+        """Return the sample's records that are not in a batch yet."""
         return [record for at, end in self._had(look).items() for record in self._records(at, self.offsets[at], end)]
 
     def _records(self, partition: Partition, begin: int, end: int) -> Iterator[Record]:
@@ -325,7 +326,7 @@ class SimSequencer:
         return (record for record in records if record.offset < end)
 
     def _part(self, records: list[Record], size: int) -> list[Record]:
-        """So many of a slice's records, of each partition the first ones."""
+        """Return `size` records of a slice, taking a prefix of each partition."""
         left: dict[Partition, list[Record]] = {}
         for record in records:
             left.setdefault(record.at, []).append(record)
@@ -339,12 +340,15 @@ class SimSequencer:
     # --- batches ------------------------------------------------------------------------------------------------------
 
     def run(self, *, limit: int = 10**9, crash_after: int | None = None) -> bool:
-        """One batch of at most `limit` records, if there is one; with `crash_after`, only that many writes of it."""
+        """Run one batch of at most `limit` records, if there are any.
+
+        With `crash_after`, crash after that many writes.
+        """
         if self.planned is None:
             self.look()
             lost = self._losses() if self.minds_losses else {}
             if lost:
-                self.restart()  # a process that meets a loss is over
+                self.restart()  # a loss ends the process
                 if not self.records_losses:
                     return False
             self.planned = self._pass_over(lost) if lost else self._plan(limit)
@@ -366,7 +370,7 @@ class SimSequencer:
         return True
 
     def results(self, cut: Cut) -> list[tuple[State, Effects]]:
-        """What the engine makes of a batch, by shard. Without records it is not asked."""
+        """Return the engine's result for each shard. The engine is not called for a batch without records."""
         if not any(cut.slices):
             return [(state, Effects()) for state in self.states]
         batch = self.batch(cut)
@@ -376,7 +380,7 @@ class SimSequencer:
         ]
 
     def batch(self, cut: Cut) -> Batch:
-        """A cut's records as the engine takes them, in any order."""
+        """Return a cut's records as engine input, in random order."""
         rows = [self._row(record, slice_) for slice_, records in enumerate(cut.slices) for record in records]
         self.rng.shuffle(rows)
         if not self.packs:
@@ -390,7 +394,7 @@ class SimSequencer:
         return to_batch(chunks, time_ms=cut.time_ms, control_topic=control, topic_by=topic_by)
 
     def commit(self, cut: Cut, results: Sequence[tuple[State, Effects]]) -> None:
-        """The batch is over."""
+        """Complete the batch."""
         self.states = [state for state, _ in results]
         self.batches.append(replace(cut, keys=self.domain.keys))
         self.answered += chain.from_iterable(effects.answers for _, effects in results)
@@ -404,8 +408,9 @@ class SimSequencer:
             ]
 
     def take_over(self, states: Sequence[State], offsets: Mapping[Partition, int], claimed_at: int) -> None:
-        """The job of the next incarnation begins with these states behind these offsets; of `planned` nothing is left.
-        Its claim is there.
+        """Start the next incarnation from these states and offsets, and drop `planned`.
+
+        Its claim is already written.
         """
         self.incarnation, self.identity = self.incarnation + 1, identity_of(self.incarnation + 1)
         self.claimed_at = claimed_at
@@ -435,7 +440,7 @@ class SimSequencer:
         )
 
     def _writes(self, after: State, effects: Effects) -> list[list[Write]]:
-        """Streams of writes, each of which keeps its order; with the state behind the batch if it is asked for."""
+        """Return the batch's writes as ordered streams, including a snapshot of the new state if one was requested."""
         streams: list[list[Write]] = [
             [(Partition(self.names.grants, 0), answer_key(a), encode_answer(a), ()) for a in effects.answers]
         ]

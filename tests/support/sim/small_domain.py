@@ -1,4 +1,4 @@
-"""A little domain over Kafka in memory, for tests of what a user sees of a Subscriber."""
+"""A small domain on in-memory Kafka, for tests of the Subscriber's visible behaviour."""
 
 import random
 from collections.abc import Iterable
@@ -18,7 +18,7 @@ class World:
         self.kafka = SimKafka()
         self.now = 0.0
         self.suspended = 0.0
-        """Of that time only the clock on the wall knows."""
+        """Time spent suspended, which only the wall clock counts."""
         for topic in "abc":
             self.kafka.create(topic, 2)
         self.rng = random.Random(1)
@@ -70,13 +70,13 @@ class World:
 
 
 def await_ready(subscriber: Subscriber, count: int) -> None:
-    """Reads until so many events wait to be taken."""
+    """Read until `count` events are ready for delivery."""
     while len(subscriber._session.ready) < count:
         subscriber._session.pump(0)
 
 
 def take(subscriber: Subscriber, count: int) -> list[Event]:
-    """The next events, acknowledged."""
+    """Return and acknowledge the next `count` events."""
     events = []
     for _ in range(count):
         event = subscriber.poll(60)

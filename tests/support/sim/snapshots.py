@@ -1,4 +1,4 @@
-"""Snapshots of the job's state in a simulated world: the driver's part, as in streaming/driver/snapshots.py."""
+"""The driver's part of taking state snapshots in a simulation, modelled on streaming/driver/snapshots.py."""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class _Asked:
-    """Where the request stands on control, and where state and stamps ended before it."""
+    """The control offset of a snapshot request, and the end offsets of state and stamps before it."""
 
     at: int
     state_end: int
@@ -22,33 +22,33 @@ class _Asked:
 
 @dataclass(frozen=True)
 class _Told:
-    """A batch that is over, and told the state behind it: its cut, and its number."""
+    """The cut and number of a completed batch that wrote a snapshot."""
 
     cut: int
     batch: int
 
 
 class Snapshots:
-    """Those of one job. What a process has asked for its successor does not know."""
+    """The snapshots of one job. A restarted process does not know its predecessor's requests."""
 
     def __init__(self, job: "SimSequencer") -> None:
         self._job = job
         self.restart()
 
     def restart(self) -> None:
-        """The driver is a new one."""
+        """Simulate a restart of the driver."""
         self._asked: _Asked | None = None
         self._told: _Told | None = None
         self._newest = self._marked = 0
 
     def note(self, cut: int, batch: int, asked_at: int | None) -> None:
-        """A batch is over."""
+        """Record that a batch has completed."""
         self._newest = batch
         if self._asked is not None and asked_at is not None and asked_at >= self._asked.at:
             self._told = _Told(cut, batch)
 
     def see_to_it(self) -> None:
-        """Asks for a snapshot, or marks the one that was told."""
+        """Request a snapshot, or write the mark for the one that was written."""
         names, kafka = self._job.names, self._job.kafka
         if self._told is not None and self._asked is not None:
             self._mark(self._told, self._asked)
@@ -80,7 +80,7 @@ class Snapshots:
         at, record = Partition(job.names.state, 0), encode_mark(mark)
         job.kafka.append(at, value=record.value, headers=record.headers)
         self._marked = told.batch
-        if job.rng.random() < 0.8:  # or it dies before that
+        if job.rng.random() < 0.8:  # otherwise the driver crashes first
             job.kafka.trim(at, asked.state_end)
 
     def _stamps_ends(self) -> tuple[int, ...]:

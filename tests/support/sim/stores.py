@@ -1,4 +1,4 @@
-"""Databases of applications in a simulated world: effects of events, and the position, in one transaction."""
+"""Simulated application databases, which commit the effects of events and the position in one transaction."""
 
 import sqlite3
 from contextlib import closing, suppress
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from sim.world import World
 
 _MEMORY = Path("/dev/shm")
-"""Where there is one, nothing waits for a disk."""
+"""A RAM disk, used if it exists to avoid disk waits."""
 _CREATE = "CREATE TABLE effects (number INTEGER PRIMARY KEY, nonce, delivery, name, id, partition, place, g)"
 _INSERT = "INSERT INTO effects (nonce, delivery, name, id, partition, place, g) VALUES (?, ?, ?, ?, ?, ?, ?)"
 _READ = "SELECT nonce, delivery, name, id, partition, place, g FROM effects ORDER BY number"
 
 
 class Effect(NamedTuple):
-    """What an application has done, and committed, for an event that a process was handed as its n-th, from 0."""
+    """The committed effect of the n-th event (counted from 0) that a process received."""
 
     nonce: str
     delivery: int
@@ -37,13 +37,13 @@ class Effect(NamedTuple):
 
 
 class Stores:
-    """Those of a world, by subscriber id; within `with`."""
+    """The databases of a run, by subscriber id. Use it as a context manager."""
 
     def __init__(self, world: "World") -> None:
         self._world, self._rng = world, world.rng
         self._directory = TemporaryDirectory(prefix="sim", dir=_MEMORY if _MEMORY.is_dir() else None)
         self._patch = patch.object(sqlite, "_WAIT_S", 0.0)
-        """Whoever has a lock goes on when all of this thread does, and no sooner."""
+        """Waiting for a lock is pointless, because its holder runs in the same thread."""
         self._made: set[str] = set()
         self._open: list[sqlite3.Connection] = []
 
@@ -58,7 +58,7 @@ class Stores:
         self._directory.cleanup()
 
     def positions(self, id: str) -> SqlitePositions:  # noqa: A002
-        """The store of an id, and a place for its effects."""
+        """Return an id's position store, with a table for its effects."""
         if id not in self._made:
             self._made.add(id)
             with closing(self._connect(id)) as connection, connection:
@@ -66,7 +66,7 @@ class Stores:
         return SqlitePositions(self._path(id))
 
     def effects(self, id: str) -> list[Effect]:  # noqa: A002
-        """All that was committed, in order."""
+        """Return all committed effects in order."""
         with closing(self._connect(id)) as connection:
             rows = connection.execute(_READ).fetchall()
         return [
@@ -75,8 +75,9 @@ class Stores:
         ]
 
     def work(self, process: "Process", count: int) -> None:
-        """The effects of the first `count` events that the process was handed, as far as it comes: some at a time, in
-        transactions that are committed, or rolled back, or left open by a process that dies.
+        """Try to apply the effects of the first `count` events that the process received, a few per transaction.
+
+        A transaction may be committed, rolled back, or left open by a crash.
         """
         if process.connection is None:
             process.connection = self._connect(process.id)
@@ -93,14 +94,14 @@ class Stores:
             self._die_perhaps(process)
 
     def _is_committed(self, process: "Process", connection: sqlite3.Connection, upto: int) -> bool:
-        """False where the application fails, or another process's transaction is open."""
+        """Run one transaction. Return False if the application fails or another process has a transaction open."""
         rng, healing = self._rng, self._world.healing
         assert process.subscriber is not None
         with suppress(StoreUnavailable, sqlite3.OperationalError):
             for at in range(process.committed, upto):
                 event = process.handed[at].event
                 connection.execute(_INSERT, (process.nonce, at, *_place(event), event.g))
-                # Behind one that came to nothing each is acknowledged again, in order.
+                # After a rollback, each event is acknowledged again, in order.
                 if at == upto - 1 or process.undone or rng.random() < 0.5:
                     process.subscriber.ack(event, within=connection)
             if not healing:
@@ -113,7 +114,7 @@ class Stores:
         return False
 
     def _let_others(self, process: "Process") -> None:
-        """The transaction is open for a while."""
+        """Let other processes run while the transaction is open."""
         for _ in range(self._rng.choice([0, 0, 1, 5])):
             self._world.let_others()
             if process.dead:
@@ -132,7 +133,7 @@ class Stores:
 
 
 def end(process: "Process") -> None:
-    """Of a process that is over nothing is committed any more."""
+    """Close the connection of an ended process without committing."""
     if process.connection is not None:
         process.connection.close()
         process.connection = None

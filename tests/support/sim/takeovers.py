@@ -1,8 +1,8 @@
-"""Processes of one subscriber id that overlap, from one seed: each may stall at any of its calls to Kafka.
+"""A seeded simulation of overlapping processes of one subscriber id, each of which may stall at any Kafka call.
 
-Every process is a greenlet that yields before and after each call of its transport; the schedule picks who goes on. So
-other processes run within a start, `subscribe`, `ack`, `close` and `poll` of each. The checker takes nothing from what
-the product saved: it knows what was published, what the batches held, which event was handed out when, and which
+Every process is a greenlet that yields before and after each transport call, and the schedule picks the next to run.
+Other processes therefore run during its start-up, `subscribe`, `ack`, `close` and `poll`. The checker uses nothing that
+the product saved. It knows what was published, what the batches held, when each event was delivered, and which
 acknowledgements had returned by then.
 """
 
@@ -36,7 +36,7 @@ def place(event: Event | Lost) -> Place:
 
 @dataclass
 class Delivery:
-    """An event handed to an application, at one moment of the world."""
+    """An event delivered to an application, and the moment of delivery."""
 
     at: int
     event: Event
@@ -44,23 +44,23 @@ class Delivery:
 
 @dataclass(eq=False)
 class Twin:
-    """One process and what it did; moments count the world's steps."""
+    """One process and its history. Moments are counted in simulation steps."""
 
     nonce: str
     run: greenlet | None = None
     subscriber: Subscriber | None = None
     asked_at: int = 0
-    """When it sent the request that was granted, as far as it has come."""
+    """When it sent the latest request that was granted."""
     started: bool = False
     deliveries: list[Delivery] = field(default_factory=list)
     acked: list[tuple[int, int]] = field(default_factory=list)
-    """(moment, count): by then so many of `deliveries` were acknowledged, and `ack` had returned."""
+    """(moment, count): by that moment, `ack` had returned for this many `deliveries`."""
     seen_g: int = 0
     """The largest g that it held ready for its application."""
 
 
 class YieldingTransport(SimTransport):
-    """Lets others go on before and after each call that a network is needed for."""
+    """Yields to other processes before and after each network call."""
 
     def __init__(self, world: "TwinWorld", twin: Twin) -> None:
         super().__init__(world.kafka, world.rng, world.pass_time, most=3)
@@ -94,7 +94,7 @@ class YieldingTransport(SimTransport):
 
 
 class TwinWorld:
-    """`run` lets processes of one id race, `heal` lets one last process take all that is owed."""
+    """`run` lets processes of one id race. `heal` lets one last process receive all pending events."""
 
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(seed)
@@ -118,7 +118,7 @@ class TwinWorld:
 
     @property
     def forgets(self) -> bool:
-        """Whether what was granted to a process that died before it began may be gone."""
+        """Whether compaction may have removed the grant of a process that crashed during start-up."""
         return self.compacts or self.sleeps
 
     # --- the schedule -------------------------------------------------------------------------------------------------
@@ -133,7 +133,7 @@ class TwinWorld:
             self.sequencer.run()
 
     def run(self, steps: int) -> None:
-        """Random steps: the world moves, or one of the processes goes on by one call."""
+        """Run random steps. Each advances either the environment or one process by one call."""
         alive = self.turns.alive
         for _ in range(steps):
             self.moment += 1
@@ -160,8 +160,10 @@ class TwinWorld:
             self._fall_asleep_or_wake()
 
     def _fall_asleep_or_wake(self) -> None:
-        """For longer than grants are kept whole. Meanwhile a process of the job that was replaced writes an old grant
-        once more, and compaction leaves nothing else. Nobody sleeps so in the middle of a takeover.
+        """Suspend a process for longer than the compaction lag of grants, or resume it.
+
+        Meanwhile a replaced job writes an old grant again, and compaction keeps only that one. No process is suspended
+        in the middle of a takeover.
         """
         alive, grants = self.turns.alive, Partition("d.grants", 0)
         if self.asleep is None and alive:
@@ -246,7 +248,7 @@ class TwinWorld:
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """One last process, alone, takes everything that is owed."""
+        """Let one last process, running alone, receive all pending events."""
         self.turns.alive.clear()
         self.turns.are_over = True
         twin = Twin(nonce="last")
@@ -259,7 +261,7 @@ class TwinWorld:
             self.acknowledge(twin, len(twin.deliveries))
 
     def check(self) -> int:
-        """AssertionError where a promise to the id's application was broken; returns how many deliveries there were."""
+        """Raise AssertionError if a guarantee was violated. Return the number of deliveries."""
         owed = self._owed()
         index = {where: at for at, where in enumerate(owed)}
         untagged: dict[Place, str] = {}
@@ -270,7 +272,7 @@ class TwinWorld:
             indices = [index[where] for where in places]
             first = min(indices, default=0)
             expected = sorted(indices) if self.forgets else list(range(first, first + len(indices)))
-            assert indices == expected, f"{twin.nonce} is not in order, or leaves out: {indices}"
+            assert indices == expected, f"{twin.nonce} is out of order or has a gap: {indices}"
             for delivery in twin.deliveries:
                 where = place(delivery.event)
                 if delivery.event.tag is None:
@@ -285,7 +287,7 @@ class TwinWorld:
         others = [other for other in self.twins if other is not twin]
         done: set[Place] = set()
         for other in others:
-            # Who was taken over from may acknowledge on, too late for those that have looked at positions.
+            # A replaced process may keep acknowledging after its successors have read the positions.
             until = min(
                 (later.asked_at for later in self.twins if later.asked_at > other.asked_at), default=self.moment
             )
@@ -294,11 +296,11 @@ class TwinWorld:
         held = max((other.seen_g for other in others), default=0)
         for delivery in twin.deliveries:
             where = place(delivery.event)
-            assert where not in done, f"{where} came to {twin.nonce}, acknowledged before it asked"
-            assert delivery.event.tag is None or delivery.event.g <= held, f"{where} is tagged and nobody held it"
+            assert where not in done, f"{where} came to {twin.nonce}, but was acknowledged before its request"
+            assert delivery.event.tag is None or delivery.event.g <= held, f"{where} is tagged but no process had it"
 
     def _owed(self, *, begun: bool = False) -> list[Place]:
-        """π restricted to the sets that were granted, from the first grant on; or to those of processes that began."""
+        """Return the total order restricted to the granted topic sets. With `begun`, only started processes count."""
         truth = Truth(self.sequencer.batches, self.domain, self.sequencer.names.control)
         started = {twin.nonce for twin in self.twins if twin.started}
         links = [link for link in truth.chain(ID) if link.nonce in started or not begun]

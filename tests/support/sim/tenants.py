@@ -1,7 +1,7 @@
-"""A hostile tenant of a simulated domain: what it asks is well-formed, under ids of its own, and rightly signed.
+"""A hostile tenant of a simulated domain. Its requests are well-formed, correctly signed and use its own ids.
 
-It reads control, so it knows nonces and generations of the others. The truth answers it as it answers anybody, and the
-others are owed what they would be without it.
+It reads the control topic, so it knows the nonces and generations of other subscribers. The reference model treats its
+requests like any others. The other subscribers must receive the same events as without it.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -16,22 +16,22 @@ if TYPE_CHECKING:
     from sim.world import World
 
 TENANTS = ("s", "s00", "s0.", "s1:", "S0", "sequencer", "job", "renew", "reject")
-"""Like those of honest subscribers and of the job, and like the beginnings of keys on grants."""
+"""Ids that resemble those of honest subscribers and the job, and the prefixes of keys on the grants topic."""
 _MOST_CLIMBED = 4
-"""So many generations it goes through at once, to be granted the same one as somebody else."""
+"""The most generations that a tenant steps through at once to reach another subscriber's generation."""
 
 
 class Tenants:
-    """Of a world."""
+    """The hostile tenants of a run."""
 
     def __init__(self, world: "World") -> None:
         self._world, self._rng = world, world.rng
         self._control = Partition(world.names.control, 0)
         self._ownership: set[tuple[str, str, int]] = set()
-        """Id and nonce of honest processes, and where they said that their grant lies."""
+        """The id and nonce of each honest process, and the position that it gave for its grant."""
 
     def ask(self) -> None:
-        """It copies what an honest process has asked of late."""
+        """Send requests modelled on a recent request of an honest process."""
         self._note_grants()
         honest = self._honest()
         if not honest:
@@ -47,18 +47,18 @@ class Tenants:
         return [one for one in found if (one.get("id"), one.get("nonce")) in asked and "generation" in one]
 
     def _held(self, id_: str) -> tuple[int, str]:
-        """Generation and nonce, as far as it was answered."""
+        """Return the generation and nonce of the id according to the responses so far."""
         answers = reversed(self._world.sequencer.answers)
         return next(((answer.generation, answer.nonce) for answer in answers if answer.id == id_), (0, "x"))
 
     def _climbing(self, id_: str, copied: dict[str, Any]) -> list[Request]:
-        """Up to the generation that the other one has asked for, or will next."""
+        """Return requests that reach the other subscriber's current or next generation."""
         first = self._held(id_)[0] + 1
         last = min(max(first, copied["generation"] + self._rng.randint(0, 1)), first + _MOST_CLIMBED)
         return [self._subscribe(id_, generation, copied["nonce"]) for generation in range(first, last + 1)]
 
     def _any(self, id_: str, copied: dict[str, Any]) -> list[Request]:
-        """Of any kind; half of them would be granted, the others are as they were copied."""
+        """Return requests of a random kind. Half of them are valid, and the rest keep the copied values."""
         rng, (generation, nonce) = self._rng, self._held(id_)
         kind = rng.choice([Subscribe, Renew, Unsubscribe, Withdraw])
         if rng.random() < 0.5:
@@ -72,7 +72,7 @@ class Tenants:
         return [kind(id=id_, generation=generation, nonce=nonce)]
 
     def _subscribe(self, id_: str, generation: int, nonce: str) -> Subscribe:
-        """Also to what nobody publishes, and with ends that stamps never had, of partitions that they have not."""
+        """Build a subscription, possibly to unused topics or with end offsets and partitions that never existed."""
         rng = self._rng
         topics = tuple(sorted({*self._world.some_topics(), *rng.sample(["t", "t00", "s0"], rng.randint(0, 1))}))
         ends = {number: rng.choice([0, 1, 10**12]) for number in rng.sample(range(14), rng.randint(0, 4))}
@@ -80,17 +80,17 @@ class Tenants:
         return Subscribe(id=id_, generation=generation, nonce=nonce, topics=topics, lease_s=lease_s, stamps_ends=ends)
 
     def _note_grants(self) -> None:
-        """A process asks for its next set by the grant that it holds, but few do while a wrong one would show."""
+        """Record the grant that each process holds. Few would reveal a wrong one through their next request."""
         alive = self._world.turns.alive
         self._ownership |= {
             (one.id, one.nonce, one.subscriber.granted_g) for one in alive if one.subscriber is not None
         }
 
     def check(self, truth: Truth) -> None:
-        """Nobody took for his own what the tenant was granted, or refused, under his nonce."""
+        """Check that no process mistook a response to a tenant that used its nonce for its own."""
         strange = self._ownership - {(told.id, told.nonce, told.g) for told in truth.told if told.kind == "Grant"}
         assert not strange, f"(id, nonce, g) {min(strange)} holds a grant that is not its own"
         refused = {(told.id, told.nonce) for told in truth.told if told.kind == "Rejection"}
         for process in self._world.by_nonce.values():
             is_true = process.ended != "Rejected" or (process.id, process.nonce) in refused
-            assert is_true, f"{process}: rejected for a tenant's"
+            assert is_true, f"{process}: rejected for a tenant's request"

@@ -1,7 +1,7 @@
-"""What the records of the batches alone make of a world, by docs/internals/protocol.md and with no code of the engine.
+"""Computes the expected results of a run from its batches, following docs/internals/protocol.md without engine code.
 
-π, who is subscribed to what at each of its positions, what each request is answered, and which entries each event's
-timestamp must have. Everything is counted by dictionaries, one record after the other.
+The results are the total order, the subscriptions at each position, the response to each request, and the entries that
+each stamp must have. Records are processed one at a time with plain dictionaries.
 """
 
 import hashlib
@@ -31,7 +31,7 @@ _FIELDS = {
 
 @dataclass(kw_only=True)
 class Item:
-    """One position of π that a record takes; or that of a loss, whose place is the first offset that is lost."""
+    """A position in the total order, taken by a record or a loss. The place of a loss is its first lost offset."""
 
     g: int
     batch: int
@@ -42,22 +42,22 @@ class Item:
     value: bytes | None
     n: int = 0
     must: dict[str, int] = field(default_factory=dict)
-    """The entries that the timestamp must have."""
+    """The entries that the stamp must have."""
     may: dict[str, int] = field(default_factory=dict)
-    """All that it may have: those of the whole group, and the closing and opening ones."""
+    """The entries that it may have: those of the whole group, and the closing and opening entries."""
     clock: dict[str, int] = field(default_factory=dict)
-    """LC of every topic before it."""
+    """The sequence number of every topic before this item."""
     lost_to: int = 0
-    """Of a loss, behind its last offset."""
+    """For a loss, the offset after the last lost one."""
 
     @property
     def place(self) -> tuple[Source, int]:
-        """Where the record is, whichever topic has its name now."""
+        """The location of the record, regardless of which topic has the name now."""
         return self.partition.source, self.offset
 
 
 class Told(NamedTuple):
-    """What a request, or the end of a lease, is answered."""
+    """The expected response to a request or a lease expiry."""
 
     kind: str
     id: str
@@ -70,9 +70,11 @@ class Told(NamedTuple):
     former: tuple[str, ...] = ()
     clock: tuple[tuple[str, int], ...] = ()
     said: object = None
-    """Of a grant: is it continuous, its lease, and the ends of stamps that were asked with; of an end its reason, of a
-    renewal its expiry, of a repetition its answer's; of a topic that was retired its name and id, and what is lost of
-    it; of a loss the Kafka topic, and by partition the offsets.
+    """The details, which depend on the kind of response.
+
+    Grant: whether it is continuous, its lease, and the stamps end offsets from the request. End: the reason. Renewal:
+    the expiry time. Repetition: the position of the original response. Retirement: the topic's name, id and lost
+    offsets. Loss: the Kafka topic, and the offsets by partition.
     """
 
 
@@ -86,11 +88,11 @@ class Numbered:
     g: int
     """The last position."""
     control_g: int
-    """That of the last answer."""
+    """The position of the last response."""
     ends: dict[Source, int]
-    """Behind the last record of each partition that it has something of."""
+    """The offset after the batch's last record, for each partition in the batch."""
     stamped_ends: dict[Source, int]
-    """Behind the last event that takes a position."""
+    """The offset after the last event that takes a position."""
 
 
 @dataclass
@@ -105,7 +107,7 @@ class _Held:
 
 
 class Truth:
-    """Made of all committed batches, in order."""
+    """The reference model, built from all committed batches in order."""
 
     def __init__(
         self, cuts: Iterable[Cut], domain: Domain, control: str, starts: Mapping[Source, int] = MappingProxyType({})
@@ -117,11 +119,11 @@ class Truth:
         self.losses: list[Item] = []
         self.by_place: dict[tuple[Source, int], Item] = {}
         self.retired: dict[KafkaTopic, int] = {}
-        """By topic the batch in which it was retired."""
+        """The batch in which each topic was retired."""
         self.members: dict[tuple[str, str, int], int | None] = {}
-        """(topic, member of its group, from which position on) → until which, None while it is one."""
+        """Maps (topic, group member, first position) to the end of the membership, or None while it lasts."""
         self._since: dict[tuple[str, str], int] = {}
-        """Of (topic, member) from which position on it is one."""
+        """The position at which each (topic, member) membership started."""
         self._g = self._control_g = 0
         self._clock: dict[str, int] = {}
         self._held: dict[str, _Held] = {}
@@ -239,7 +241,7 @@ class Truth:
         return True
 
     def group(self, topic: str) -> set[str]:
-        """SG_T without T."""
+        """Return the other members of the topic's sequencing group."""
         least = self.domain.min_subscriptions
         return {x for x, count in self._together.get(topic, {}).items() if count >= least}
 
@@ -348,7 +350,7 @@ class Truth:
         self.told.append(Told(kind, id_, generation, nonce, self._g, offset, self._number, topics, former, clock, said))
 
     def _change(self, id_: str, new: _Held) -> None:
-        """From the present position on the id holds what `new` says."""
+        """Replace the id's subscription with `new` from the current position on."""
         former = set(self._held[id_].topics) if id_ in self._held else set()
         touched = former | set(new.topics)
         groups = {topic: self.group(topic) for topic in touched}
@@ -374,19 +376,21 @@ class Truth:
             self._since[topic, member] = self._g
             self.members[topic, member, self._g] = None
 
-    # --- what follows from it -----------------------------------------------------------------------------------------
+    # --- derived results ----------------------------------------------------------------------------------------------
 
     def chain(self, id_: str) -> list[Told]:
-        """What changed the subscription of an id."""
+        """Return the responses that changed an id's subscription."""
         return [told for told in self.told if told.id == id_ and told.kind in ("Grant", "Ended")]
 
     def owed(
         self, links: Sequence[Told], is_vague: Callable[[Told], bool] = lambda _: False, *, forgets: bool = False
     ) -> list[tuple[Item, bool]]:
-        """π restricted to the set that is in force at each position by a chain, and whether it is for certain. A lease
-        that ran out ends no set: who comes back is owed what lies between. A loss is owed to all who may have lost
-        something. A link that is vague may have been taken back; where such are forgotten (`forgets`) what was in force
-        before may go on behind it.
+        """Return the total order restricted to the chain's topic set at each position, and whether each item is
+        required.
+
+        An expired lease does not end a set: a returning subscriber gets the events in between. A loss goes to everyone
+        who may have lost an event. A vague link may have been withdrawn. If compaction can remove such links
+        (`forgets`), the previous set may stay in force after it.
         """
         owed: list[tuple[Item, bool]] = []
         at, is_taken_back = 0, False
@@ -419,7 +423,7 @@ def read_request(value: bytes | None) -> dict[str, Any]:
 
 
 def is_good(request: dict[str, Any], keys: Sequence[str], domain: str) -> bool:
-    """Whether it has all that its kind must have, and nothing else but a signature; a good one, if there must be."""
+    """Whether a request has exactly the fields of its kind, plus a signature that is valid if one is required."""
     kind = request.get("kind")
     fields = _FIELDS.get(kind) if isinstance(kind, str) else None
     is_whole = request.keys() - {"signature"} == fields and request["v"] == 1
@@ -428,7 +432,7 @@ def is_good(request: dict[str, Any], keys: Sequence[str], domain: str) -> bool:
 
 
 def skipped_by(control: Iterable[Record], keys: Sequence[str], domain: str) -> dict[Source, int]:
-    """By event partition the offset to before which requests say that all is lost."""
+    """Return, for each event partition, the offset before which skip requests declare all records lost."""
     requests = [read_request(record.value) for record in control]
     skips = [request for request in requests if is_good(request, keys, domain) and request["kind"] == "skip"]
     passed: dict[Source, int] = {}

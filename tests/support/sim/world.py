@@ -1,9 +1,9 @@
-"""A whole domain from one seed: publishers, the sequencer, processes of subscribers, and storms over all of them.
+"""Simulates a whole domain from one seed: producers, the sequencer, subscriber processes, and faults in all of them.
 
-The production code runs unchanged: engine, codec, state, cuts, recovery, delivery machine, session, Subscriber. Each
-process is a greenlet that yields before and after each call of its transport; so others run within a start,
-`subscribe`, `ack` and `close`. Which faults there are is the seed's; each is drawn by itself, so that one may be left
-out (`without`) and the rest remain. sim_checker.py judges.
+The production code runs unchanged: engine, codec, state, cuts, recovery, delivery machine, session and Subscriber. Each
+process is a greenlet that yields before and after each transport call, so others run during its start-up, `subscribe`,
+`ack` and `close`. The seed selects the faults. Each is drawn independently, so `without` can disable one and keep the
+rest. sim/checker.py checks the result.
 """
 
 import random
@@ -81,20 +81,28 @@ FAULTS = {
     "tenants": 0.25,
     "rekeys": 0.5,
 }
-"""What may happen in a world, and in how many of them it may. `wide`: few Kafka topics of eight partitions, by key;
-`lopsided`: producers fill one partition of each topic, then another. `tells`: the job tells snapshots of its state.
-`stale`: renewals come late, also of generations that are over. `loses`: retention is quicker than the job, or
-than subscribers; with `stands` the job is not told to go on then, until all heals. `fails`: nor are some processes of
-subscribers, which a loss stops; the next one of the id is. `patterns`: subscriptions are by patterns too, and more
-Kafka topics come late. `signed`: requests must be, and others ask for what they may not.
-`stores`: some subscribers keep their positions in databases of their applications. `follows`: Readers
-read on while all that happens. `splits`: stamps get more partitions. `tenants`: somebody asks under ids of his own,
-with the nonces of others. `rekeys`, where requests are signed: keys are replaced, and checkpoints lost behind that.
-`outruns`: where stamps are trimmed, those too that somebody needs."""
+"""The faults, each with the share of runs in which it is enabled.
+
+- `wide`: a few Kafka topics have eight partitions, and events are routed by key.
+- `lopsided`: producers fill one partition of each topic, then another.
+- `tells`: the job writes state snapshots.
+- `stale`: renewals arrive late, including those of ended generations.
+- `loses`: retention overtakes the job or the subscribers.
+- `stands`: the job does not skip such a loss until the run heals.
+- `fails`: a loss stops some subscriber processes, and the next process of the id skips it.
+- `patterns`: some subscriptions use patterns, and more Kafka topics are added during the run.
+- `signed`: requests must be signed, and some are forged.
+- `stores`: some subscribers keep their positions in application databases.
+- `follows`: Readers follow the log during the run.
+- `splits`: the stamps topic gets more partitions.
+- `tenants`: a tenant sends requests under its own ids with the nonces of others.
+- `rekeys` (with `signed`): keys are rotated, and checkpoints are lost afterwards.
+- `outruns` (with `trims`): retention also deletes stamps that are still needed.
+"""
 
 
 class World:
-    """`run` does random steps, `heal` lets everything come to rest; both within `with`."""
+    """One simulation run. Inside a `with` block, `run` takes random steps and `heal` lets all work finish."""
 
     def __init__(self, seed: int, *, without: Iterable[str] = ()) -> None:
         self.seed = seed
@@ -105,16 +113,16 @@ class World:
             for name, share in FAULTS.items()
             if name not in left_out and random.Random(f"{seed} {name}").random() < share
         }
-        # What is stamped of a topic and not read when it is deleted is lost, which with m = 2 stops a subscriber.
+        # Deleting a topic loses its stamped but unread events, which stops a subscriber if m = 2.
         if self.has("two"):
             self.faults -= {"deletes", "loses"}
-            self.faults.discard("stores")  # there is no position there
+            self.faults.discard("stores")  # position stores need m = 1
         if self.has("two") or not self.has("trims"):
             self.faults.discard("outruns")
-        # Patterns are of Kafka topics, which come late and one by one.
+        # Patterns match Kafka topics, which are added one at a time during the run.
         if self.has("patterns"):
             self.faults -= {"wide", "grows"}
-        # Without all stamps nothing can be recovered, but from a snapshot.
+        # Once stamps have expired, recovery needs a snapshot.
         if self.has("trims") and not self.has("tells"):
             self.faults.discard("recovers")
         if not self.has("signed"):
@@ -132,17 +140,20 @@ class World:
         if self.has("starts"):
             self.producers.lose_beginnings()
         self.to_admit = [name for name in self.kafka_topics if self.comes_late()]
-        """Kafka topics that are not there from the start, but admitted to the job in mid-run."""
+        """Kafka topics that are added to the job during the run."""
         first = [name for name in self.kafka_topics if name not in self.to_admit]
         self.sequencer = SimSequencer(self.kafka, self.domain, first, rng, meanwhile=self.while_looking)
         self.sequencer.recuts, self.sequencer.packs = self.has("recuts"), self.has("packs")
         self.sequencer.saves = self.has("bytes")
         self.sequencer.minds_losses, self.sequencer.records_losses = True, not self.has("stands")
-        # Of a topic that is gone when the next cut is made, nothing shows from which cut that goes on.
+        # If a topic is deleted before the next cut is made, nothing shows which cut that one continues.
         self.sequencer.late_cuts = not self.has("deletes")
         self.compacts_grants = self.has("compacts")
-        """Whether grants are compacted at once, and not when they are old enough. Then a process that died before it
-        knew what it was granted may leave no trace of it, nor may an end that one asked for after it."""
+        """Whether grants are compacted immediately instead of after the compaction lag.
+
+        If so, a process that crashed before it saw its grant may leave no trace of the grant or of a later
+        unsubscription.
+        """
         self.slots = [
             Slot(f"s{i}", self.some_topics())
             for i in range(rng.randint(1, 2) if self.has("trims") else rng.randint(2, 4))
@@ -164,23 +175,23 @@ class World:
         self._patches = ExitStack()
 
     def has(self, fault: str) -> bool:
-        """Whether this world has it."""
+        """Whether the fault is enabled in this run."""
         assert fault in FAULTS, fault
         return fault in self.faults
 
     @property
     def loses_events(self) -> bool:
-        """Whether events may be gone before all have them."""
+        """Whether events may be deleted before every subscriber has them."""
         return self.has("deletes") or self.has("loses") or self.has("outruns")
 
     @property
     def by_nonce(self) -> dict[str, Process]:
-        """Every process that there ever was."""
+        """All processes of the run, including ended ones."""
         return self.lives.by_nonce
 
     @property
     def healing(self) -> bool:
-        """Whether there are no more faults."""
+        """Whether fault injection has stopped."""
         return self.turns.are_over
 
     def _domain(self) -> Domain:
@@ -206,8 +217,8 @@ class World:
         return self.rng.sample(self.topics, self.rng.randint(1, len(self.topics)))
 
     def __enter__(self) -> "World":
-        """Limits that are never reached in a small world are lower here."""
-        # Many processes decode the same records: that is a third of the time.
+        """Lower the limits that a small simulation would otherwise never reach."""
+        # Many processes decode the same records, which takes a third of the time without a cache.
         self._patches.enter_context(
             patch.object(stamps_codec, "decode_part", lru_cache(maxsize=5_000)(stamps_codec.decode_part))
         )
@@ -234,19 +245,19 @@ class World:
         return self.now < self.silent_until
 
     def pass_time(self, timeout_s: float) -> None:
-        """Someone waits."""
+        """Advance the clock for a caller that waits."""
         self.now += max(timeout_s, 0.001)
         if self.healing:
             self._set_time()
             self.sequencer.run()
 
     def let_others(self) -> None:
-        """Others go on while a process calls Kafka."""
+        """Let other processes run while one calls Kafka."""
         self.moment += 1
         self.turns.let_others()
 
     def run(self, steps: int) -> None:
-        """Random steps: the world moves, or one of the processes goes on by one call."""
+        """Run random steps. Each advances either the environment or one process by one call."""
         rng, alive = self.rng, self.turns.alive
         for _ in range(steps):
             self.moment += 1
@@ -258,10 +269,10 @@ class World:
             if process is not None and self.has("crashes") and rng.random() < 0.003:
                 self.lives.kill(process)
 
-    # --- the rest of the world ----------------------------------------------------------------------------------------
+    # --- the environment ----------------------------------------------------------------------------------------------
 
     def moves(self) -> None:
-        """Something happens that is no subscriber's doing."""
+        """Perform one random action outside the subscribers."""
         rng = self.rng
         self.now += rng.choice([0.001, 0.1, 1])
         if rng.random() < 0.4:
@@ -303,20 +314,20 @@ class World:
             self.sequencer.retire()
 
     def write_late(self, which: Callable[[Late], bool]) -> None:
-        """What somebody gave up waiting for is written after all."""
+        """Write records whose sends had timed out."""
         for late in [late for late in self.late if which(late)]:
             self.late.remove(late)
             self.kafka.append(late.partition, key=late.key, value=late.value, headers=late.headers)
 
     def _sleep(self) -> None:
-        """Minutes pass for whoever is in the middle of something."""
+        """Advance the clock by minutes while processes are in the middle of their calls."""
         self.now += self.rng.choice([5, 20, 300])
 
     def _fall_silent(self) -> None:
         self.silent_until = self.now + self.rng.choice([3, 10, 30])
 
     def _recover(self) -> None:
-        """The checkpoint is lost."""
+        """Lose the checkpoint and recover it."""
         shards, most = len(self.sequencer.states), self.domain.stamps_partitions
         recover(self.sequencer, shards if self.rng.random() < 0.7 else self.rng.randint(1, most))
 
@@ -326,12 +337,12 @@ class World:
             self.domain = self.sequencer.domain
 
     def while_looking(self) -> None:
-        """A look takes a while, and others do not wait for it."""
+        """Let others act while an offset sample is in progress."""
         if self.rng.random() < 0.05 and not self.healing:
             self.producers.publish()
 
     def publish(self) -> None:
-        """Some events."""
+        """Publish some events."""
         for _ in range(self.rng.randint(1, 4)):
             self.producers.publish()
 
@@ -340,7 +351,7 @@ class World:
         self.sequencer.time_ms = START_MS + round(self.now * 1000) - fallen_ms
 
     def sequence(self) -> None:
-        """The job runs, or dies after a part of its output, once or several times."""
+        """Run the job, which may crash one or more times after part of its output."""
         rng = self.rng
         self._set_time()
         if self.has("kills") and rng.random() < 0.25:
@@ -355,7 +366,7 @@ class World:
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """No more faults: everything that was published is stamped, and every id delivers all that it is owed."""
+        """Stop injecting faults, stamp all published events, and let every id deliver all its pending events."""
         self.silent_until = 0.0
         for partition in list(self.kafka.held):
             self.kafka.release(partition, lambda _: False)
@@ -379,7 +390,7 @@ class World:
             self.followers.settle()
 
     def _let_go(self, process: Process) -> None:
-        """It is not killed amid of a call: then one that hangs would look like one that died. The newest goes on."""
+        """Let the process finish its call, since a kill would hide a hang. Only the newest process continues."""
         if not process.idle:
             self.lives.finish(process)
         newest = next(slot for slot in self.slots if slot.id == process.id).processes[-1]
@@ -387,5 +398,5 @@ class World:
             self.lives.kill(process)
 
     def positions_of(self, id: str) -> Partition:  # noqa: A002
-        """Where an id's positions are saved."""
+        """Return the partition that holds an id's positions."""
         return Partition(self.names.positions, stamps_partition(id, self.kafka.topics[self.names.positions]))
