@@ -91,10 +91,10 @@ def test_bad_input_is_told(
     where = ("--domain", unique_name("domain"), "-b", broker.bootstrap_servers)
     code, _, err = run(capsys, "a", *where)
     assert code == 1
-    assert f"there is no domain {where[1]!r} on this broker: it has no topic {where[1]}.stamps" in err
+    assert f"Domain not found: {where[1]!r} has no topic {where[1]}.stamps on this broker" in err
     assert "--start 'yesterday' is unknown" in run(capsys, "a", "--start", "yesterday", *where)[2]
-    assert "is no position" in run(capsys, "a", "--start", "a/b/c/d", *where)[2]
+    assert "Invalid position" in run(capsys, "a", "--start", "a/b/c/d", *where)[2]
     assert "--follow and --until exclude each other" in run(capsys, "a", "--follow", "--until", "2026-01-01", *where)[2]
     assert run(capsys, *where)[0] == 2
-    with pytest.raises(Error, match="there is no domain"):
+    with pytest.raises(Error, match="Domain not found"):
         Reader(["a"], domain="nobody", bootstrap_servers=broker.bootstrap_servers)

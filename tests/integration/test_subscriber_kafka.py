@@ -558,7 +558,7 @@ def test_what_was_stamped_of_a_deleted_topic_and_not_read_is_lost(
             publish(producer, topic, *"456")
         seen = take(watch, 3)
         watch.close()
-        told = rf"{topic}\[0\]@1 .* is stamped .* topic {topic} with id \S+ was deleted, or created again"
+        told = rf"{topic}\[0\]@1 .* is stamped .* topic {topic} with id \S+ was deleted or recreated"
         with pytest.raises(EventsLost, match=told), Subscriber([topic, other], **settings) as subscriber:
             take(subscriber, 1)
         with Subscriber([topic, other], on_lost="skip", **settings) as subscriber:

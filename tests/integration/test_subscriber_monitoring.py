@@ -84,7 +84,7 @@ def test_a_dead_sequencer_is_told_when_events_come_and_a_broker_that_stops_for_a
         assert (metrics.hold.wait, metrics.stalled, metrics.lag_events) == (stall.wait, True, 1)
         assert 0 < metrics.lag_s < 60
         (line,) = [line for line in by_us(caplog) if line.startswith("subscriber")]
-        assert "Check that `totalorder sequence` runs for domain 'dead' and reads topic 'orders'" in line
+        assert "Check that `totalorder sequence` is running for domain 'dead' and reads topic 'orders'" in line
         with frozen(own):
             told.until(lambda _: told.stalls[-1].wait.kind == "broker")
             assert told.subscriber.metrics().silent_s > 0

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from torture import Storm
 
 _CLOCK_JUMP_MS = 3_600_000
-_FULL = "a disk is full"
+_FULL = "Disk is full"
 Fault = Callable[["Storm"], None]
 
 

@@ -366,8 +366,8 @@ class PlainDelivery:
             # starts with them.
             raise Fenced(
                 f"another process took over subscriber id {self._id!r} with generation {answer.generation}, at g "
-                f"{answer.g}; this one, of generation {self._generation}, has stopped",
-                remedy="Give each process an id of its own, or run one process per id",
+                f"{answer.g}; this process (generation {self._generation}) has stopped",
+                remedy="Give each process its own id, or run one process per id",
             )
         if self._over:
             return
@@ -391,7 +391,7 @@ class PlainDelivery:
         former = self._switches[-1].topics if self._switches else self._topics
         switch = switch_of(answer, generation=self._generation, topics=former)
         if not switch.exact and former and self._min_subscriptions > 1:
-            raise self._unordered("links of its chain of grants are gone", switch.g)
+            raise self._unordered("some of its grants are missing", switch.g)
         self._generation, self._chain_g = answer.generation, answer.g
         self._switches.append(switch)
         self._name(switch.topics)
@@ -485,14 +485,14 @@ class PlainDelivery:
         order for events that lack entries only because of its absence, and ordering by frontiers could contradict them.
         """
         if len(self._switches) > 1:
-            raise self._unordered(f"the lease ran out at g {self._switches[0].g}", self._switches[1].g)
+            raise self._unordered(f"the lease expired at g {self._switches[0].g}", self._switches[1].g)
 
     def _unordered(self, why: str, g: int) -> EventsLost:
         return EventsLost(
-            f"subscriber {self._id!r}: {why}; with min_subscriptions = 2 the events from there to g {g} cannot be put "
-            "in an order that all share",
-            remedy='start="now" (--start now) begins at the present and gives up all that is owed; '
-            "give the subscription a longer lease_s",
+            f"Cannot order events for subscriber {self._id!r}: {why}. With min_subscriptions = 2, the events from "
+            f"there to g {g} have no order that all subscribers share",
+            remedy='start="now" (--start now) discards all pending events and starts with new ones. '
+            "To prevent this, increase lease_s",
         )
 
     def _finish(self, switch: TopicSetChange) -> None:
@@ -586,7 +586,7 @@ class PlainDelivery:
         if place in self._rows:
             raise self._contradicts(f"{_place(*place)} is stamped twice, as g {self._rows[place].g} and {g}")
         if self._is_skipped(source, offset):
-            raise self._contradicts(f"{_place(*place)} is stamped, as g {g}, and was told as lost before that")
+            raise self._contradicts(f"{_place(*place)} is stamped as g {g}, but was already reported as lost")
         self._find_event(source, offset, batch.batch)
         heapq.heappush(self._sources[source].due, offset)
         gates = [entry for entry in entries if entry[0] in in_force and entry[0] != topic]
@@ -607,8 +607,8 @@ class PlainDelivery:
         expected = self._expected[topic]
         if n > expected:
             raise EventsLost(
-                f"the stamps {expected} to {n - 1} of {self._names[topic]!r} are missing before g {g}",
-                remedy='start="now" (--start now) goes on behind the present end, and gives up what is owed before',
+                f"Stamps missing: numbers {expected} to {n - 1} of {self._names[topic]!r} are missing before g {g}",
+                remedy='start="now" (--start now) discards all pending events and starts with new ones',
             )
         if n < expected:
             return False
@@ -628,7 +628,7 @@ class PlainDelivery:
             state = self._read(source, offset)
         elif offset < state.delivered_to:
             raise self._contradicts(
-                f"{_place(source, offset)} is stamped after {state.delivered_to - 1}, which has passed"
+                f"{_place(source, offset)} is stamped after delivery has passed offset {state.delivered_to - 1}"
             )
         elif offset < state.read_from:
             self._read(source, offset)
@@ -676,12 +676,12 @@ class PlainDelivery:
         found = (batch.domain, batch.partitions, batch.min_subscriptions)
         if found != (self._domain, self._stamps_partitions, self._min_subscriptions):
             raise self._contradicts(
-                f"batch {batch.batch} was made with domain, stamps_partitions, min_subscriptions = {found}, and the "
-                f"grant says {(self._domain, self._stamps_partitions, self._min_subscriptions)}"
+                f"batch {batch.batch} was written with domain, stamps_partitions, min_subscriptions = {found}, but the "
+                f"grant has {(self._domain, self._stamps_partitions, self._min_subscriptions)}"
             )
         for topic, name in batch.names.items():
             if self._names.get(topic, name) != name or self._ids.get(name, topic) != topic:
-                raise self._contradicts(f"batch {batch.batch} has another number for topic {name!r}: {topic}")
+                raise self._contradicts(f"batch {batch.batch} has a different id for topic {name!r}: {topic}")
 
     def _complete_g(self) -> int:
         """Return the position through which the total order is known for the set in force."""
@@ -738,7 +738,8 @@ class PlainDelivery:
         if part.frontier.get(source, 0) > held.offset:
             raise self._contradicts(
                 f"{_place(source, held.offset)} of topic {self._names[held.topic]!r} has no stamp, though "
-                f"{self._domain}.stamps[{part.partition}] is complete through offset {part.frontier[source] - 1} of it"
+                f"{self._domain}.stamps[{part.partition}] is complete through offset {part.frontier[source] - 1} "
+                "of that partition"
             )
 
     def _has_come(self, row: _Row) -> bool:
@@ -758,13 +759,14 @@ class PlainDelivery:
             self._check_topic(row, self._names[held.topic])
         if held.crc != row.crc:
             raise self._contradicts(
-                f"{_place(row.source, row.offset)} has a value with crc32 {held.crc:08x}; its stamp says {row.crc:08x}"
+                f"{_place(row.source, row.offset)} has a value with crc32 {held.crc:08x}, "
+                f"but its stamp has {row.crc:08x}"
             )
 
     def _check_topic(self, row: _Row, topic: str | None) -> None:
         raise self._contradicts(
-            f"{_place(row.source, row.offset)} is stamped as an event of {self._names[row.topic]!r}, and by "
-            f"topic_by={self._topic_by!r} it is one of {topic!r}"
+            f"{_place(row.source, row.offset)} is stamped as an event of {self._names[row.topic]!r}, but by "
+            f"topic_by={self._topic_by!r} it belongs to {topic!r}"
         )
 
     def _resume(self, source: Source, state: _EventPartition) -> None:
@@ -836,7 +838,9 @@ class PlainDelivery:
         if self._clock[row.topic] != row.n - 1:
             raise self._contradicts(f"event {row.n} of {self._names[row.topic]!r} follows {self._clock[row.topic]}")
         if self._min_subscriptions == 1 and row.g <= self._g:
-            raise self._contradicts(f"{_place(row.source, row.offset)} has g {row.g}, and {self._g} has passed")
+            raise self._contradicts(
+                f"{_place(row.source, row.offset)} has g {row.g}, but delivery has already passed g {self._g}"
+            )
         state = self._sources[row.source]
         held = state.queue.popleft() if state.queue and state.queue[0].offset == row.offset else None
         state.delivered_to = row.offset + 1
@@ -858,8 +862,8 @@ class PlainDelivery:
         """Record a delivery that awaits acknowledgement."""
         if len(self._unacked) >= MAX_UNACKNOWLEDGED:
             raise LimitExceeded(
-                f"{len(self._unacked)} events were delivered and not acknowledged",
-                remedy="Call ack() as events are done",
+                f"Too many unacknowledged events: {len(self._unacked)} were delivered and not acknowledged",
+                remedy="Call ack() as you process events",
             )
         self._g = max(self._g, item.g)
         self._sequence += 1
@@ -956,7 +960,8 @@ class PlainDelivery:
     def _contradicts(self, what: str) -> Contradiction:
         return Contradiction(
             f"subscriber {self._id!r} of domain {self._domain!r}: {what}",
-            remedy="Nothing contradictory was delivered. Find out who else writes to the domain or recreated a topic",
+            remedy="No contradictory event was delivered. Check whether another client writes to the domain's topics "
+            "or a topic was recreated",
         )
 
     def _flush(self) -> list[Any]:

@@ -102,7 +102,7 @@ class Follower:
         except SettingsError as error:
             # If a log ends with many stale duplicates, the Reader takes them for the current end until the job writes
             # again.
-            if life.is_shown or "which is the present" not in str(error):
+            if life.is_shown or "is after the latest stamp" not in str(error):
                 raise
             return
         except EventsLost:

@@ -138,14 +138,14 @@ class Lives:
         except (Fenced, SubscriptionEnded, Rejected, BrokerUnavailable, SequencerUnavailable, *locked) as error:
             process.ended = type(error).__name__
         except SettingsError as error:
-            if "so far fits the pattern" not in str(error):
+            if "No topic matches the pattern" not in str(error):
                 raise
             process.ended = "SettingsError"
         except EventsLost as error:
-            if "cannot be put in an order that all share" in str(error):
+            if "have no order that all subscribers share" in str(error):
                 process.ended, slot.must_begin_anew = "unordered", True
             elif self._world.has("outruns") and self._world.names.stamps in error.what:
-                if process.skips and "cannot go on behind them" not in error.what:
+                if process.skips and "cannot skip the gap" not in error.what:
                     raise
                 process.ended, slot.must_skip = "outrun", True
             elif self._world.loses_events and not process.skips:
