@@ -79,18 +79,18 @@ def test_a_full_disk_under_the_checkpoint_ends_the_job_and_the_order_goes_on_whe
 
     def check_told(error: Error) -> None:
         assert f"MB under {settings.checkpoint_dir}" in str(error)
-        assert "start again" in str(error)
+        assert "start the job again" in str(error)
 
     with Sequencer(settings, spark=spark) as job:
         publish(servers, topics, 10)
         until(job, 10)
         with Full(disk) as full:
             publish(servers, topics, 10)
-            with pytest.raises(Error, match="a disk is full") as told:
+            with pytest.raises(Error, match="Disk is full") as told:
                 until_on_full_disk(full, "the job has ended", lambda: job.wait(0))
             check_told(told.value)
             publish(servers, topics, 10)
-            with pytest.raises(Error, match="a disk is full") as told, Sequencer(settings, spark=spark) as again:
+            with pytest.raises(Error, match="Disk is full") as told, Sequencer(settings, spark=spark) as again:
                 until_on_full_disk(full, "the job has ended again", lambda: again.wait(0))
             check_told(told.value)
     with Sequencer(settings, spark=spark) as job:

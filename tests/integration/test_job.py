@@ -175,7 +175,7 @@ def test_an_event_without_a_topic_can_stop_the_job(
     )
     producer.send(topic, value=b"v", headers=[("kind", b"k")])
     producer.send(topic, value=b"v").get(30)
-    message = f"1 events name no pub/sub topic .*{topic}.0.@1"
+    message = f"Unroutable events: 1 have no pub/sub topic .*{topic}.0.@1"
     with pytest.raises(Error, match=message), Sequencer(settings, spark=spark) as sequencer:
         assert sequencer.wait(BOUND_S)
 
@@ -261,7 +261,7 @@ def test_topics_and_partitions_come(
             bound_s=BOUND_S,
         )
     assert told(logs, "topic refused") == [refused], "logged once, not at every discovery"
-    with pytest.raises(PreflightFailed, match=f"topic {second} has cleanup.policy=compact,delete"):
+    with pytest.raises(PreflightFailed, match=f"compacted: {second} has cleanup.policy=compact,delete"):
         Sequencer(settings, spark=spark).start()
     kafka_admin.alter_configs([ConfigResource("topic", second, {"cleanup.policy": "delete"})])
     with contextlib.closing(TopicAdmin(settings)) as topics:
@@ -288,9 +288,9 @@ def test_checkpoints_that_are_refused(
             producer.send(topic, value=b"%d" % number).get(30)
             until_processed(sequencer, events=1)
     other = settings.model_copy(update={"domain": f"{domain}-other"})
-    with pytest.raises(PreflightFailed, match=r"domain is .* and the checkpoint was made with"):
+    with pytest.raises(PreflightFailed, match=r"Fixed setting changed: domain is .*, but the checkpoint has"):
         Sequencer(other, spark=spark).start()
-    with pytest.raises(PreflightFailed, match="clocks would start at 1 over existing stamps"):
+    with pytest.raises(PreflightFailed, match=r"existing domain: .* would restart at 1"):
         Sequencer(lost, spark=spark).start()
 
 
@@ -373,7 +373,7 @@ def test_a_checkpoint_that_is_behind_is_refused_at_every_start_and_left_as_it_is
         lose(tmp_path)
         before = checkpoint_files(tmp_path)
         for _ in range(2):
-            with pytest.raises(PreflightFailed, match=r"has batch 3 on .*stamps.* ends before it: it is an old copy"):
+            with pytest.raises(PreflightFailed, match=r"stamps.* has batch 3, .* ends before it\. It is an old copy"):
                 Sequencer(settings, spark=spark).start()
         assert checkpoint_files(tmp_path) == before
     assert len(read_log(settings).events()) == 3

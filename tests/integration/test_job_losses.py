@@ -126,7 +126,9 @@ def test_what_is_gone_when_the_job_starts_stops_it_or_stands_in_the_order(
     log.publish(log.a, 7)
     log.publish(log.b, 2)
     log.remove(8)
-    with pytest.raises(PreflightFailed, match=r"offsets 3 to 7 were removed before.*on_data_loss = \"record\""):
+    with pytest.raises(
+        PreflightFailed, match=r"removed before they were stamped: .*offsets 3 to 7.*on_data_loss = \"record\""
+    ):
         Sequencer(strict, spark=spark).start()
     settings = strict.model_copy(update={"on_data_loss": "record"})
     with capture_logs() as logs, Sequencer(settings, spark=spark) as sequencer:
@@ -194,7 +196,7 @@ def test_without_leave_a_loss_while_the_job_runs_ends_it(
                     lambda: sequencer.wait(0) or is_stamped(settings, log), "the job resumes or ends", bound_s=60
                 )
 
-    with pytest.raises(StateError, match=r"were removed from Kafka before they were stamped.*on_data_loss"):
+    with pytest.raises(StateError, match=r"were removed before they were stamped.*on_data_loss"):
         lose()
     assert told(settings) == []
 

@@ -235,10 +235,10 @@ def test_a_deleted_topic_stops_the_job_where_it_was_told_so(
             world.again(a, 2)
         else:
             world.admin.delete_topics([a])
-        with pytest.raises(StateError, match=f"topic {a} was deleted"):
+        with pytest.raises(StateError, match=f"Topic was deleted.*: {a}"):
             assert sequencer.wait(BOUND_S)
-    words = "was deleted and created again" if again else "does not exist any more"
-    with pytest.raises(PreflightFailed, match=f"topic {a} .*{words}"):
+    words = "was deleted and recreated:" if again else "was deleted: the checkpoint needs"
+    with pytest.raises(PreflightFailed, match=f"Topic {words} {a}"):
         Sequencer(settings, spark=spark).start()
     lenient = settings.model_copy(update={"on_topic_deleted": "retire"})
     with Sequencer(lenient, spark=spark) as sequencer:
@@ -293,7 +293,9 @@ def test_a_batch_that_is_half_written_is_not_answered_again_by_other_keys(
         (commits / name).unlink(missing_ok=True)
     keys.write_text(f"{new}\n{old}")
     for other in (settings, settings.model_copy(update={"control_key_file": None})):
-        with pytest.raises(StateError, match=f"offset {offset} of control was refused as not signed in a batch that"):
+        with pytest.raises(
+            StateError, match=f"control offset {offset} was rejected as unsigned in a partly written batch"
+        ):
             Sequencer(other, spark=spark).start()
     keys.write_text(old)
     with Sequencer(settings, spark=spark):

@@ -144,6 +144,6 @@ def test_another_version_stops_the_job_before_it_stamps(raise_version: Callable[
         settings = domain.settings(broker.bootstrap_servers)
         with kafka_clients.producer(broker.bootstrap_servers) as producer:
             publish(producer, range(18, 24))
-        with pytest.raises(StateError, match=r"version 1000; this program reads"):
+        with pytest.raises(StateError, match=r"version 1000; this release reads"):
             Sequencer(settings).start()
         assert len(read_log(settings).events()) == 18

@@ -420,7 +420,7 @@ def test_one_whose_java_is_stopped_says_so_goes_on_with_it_and_ends_in_time(
             os.kill(java, signal.SIGCONT)
             wait_until(lambda: said(GOES_ON), "the job resumes", bound_s=60)
             os.kill(java, signal.SIGSTOP)
-            stopped = rf"stood still for \d+ s in .*: Spark's Java, process {java}, is stopped"
+            stopped = rf"stalled for \d+ s in .*: Spark's JVM, process {java}, is stopped"
             with pytest.raises(Error, match=stopped):
                 lineage.wait(300)
         finally:
@@ -715,5 +715,5 @@ def test_one_that_goes_on_for_ever_ends_well_by_a_signal_and_with_words_where_it
         (java,) = process.java()
         os.kill(java, signal.SIGKILL)
         assert process.wait() == 1
-        assert process.lines[-1].startswith("totalorder: Spark's Java process has ended"), process.lines[-1]
+        assert process.lines[-1].startswith("totalorder: Spark's JVM has exited"), process.lines[-1]
         assert not any("Traceback" in line for line in process.lines)

@@ -138,7 +138,7 @@ def test_a_lost_checkpoint_is_made_anew_and_subscribers_go_on(
             reading.close()
             third = recover(settings.model_copy(update={"checkpoint_dir": str(tmp_path / "third")}), settle_s=0.5)
             assert (third.incarnation, third.subscriptions, third.missing_stamps) == (3, 4, 0)
-            with pytest.raises(StateError, match=r"taken over by .*, in incarnation 3"):
+            with pytest.raises(StateError, match=r"taken over: .* now belongs to checkpoint .* \(incarnation 3\)"):
                 sequencer.wait(START_BOUND_S)
         with pytest.raises(PreflightFailed, match="taken over"):
             Sequencer(before.model_copy(update={"checkpoint_dir": str(old)}), spark=spark).start()

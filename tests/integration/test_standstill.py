@@ -65,7 +65,10 @@ def until(job: Sequencer, condition: Callable[[], bool], what: str) -> None:
 
 @pytest.mark.parametrize(
     ("name", "step"),
-    [pytest.param(SOURCE, "its planning", marks=pytest.mark.long), (WORKER, "a task, which reads, stamps and writes")],
+    [
+        pytest.param(SOURCE, "while choosing its offsets", marks=pytest.mark.long),
+        (WORKER, "while a task reads, stamps and writes"),
+    ],
 )
 def test_a_python_process_that_is_stopped_is_told_and_borne_and_then_named(
     name: str,
@@ -95,7 +98,7 @@ def test_a_python_process_that_is_stopped_is_told_and_borne_and_then_named(
             wait_until(lambda: job.stands_still_s == 0, "the stall is over", bound_s=BOUND_S)
             stopped = stop(name)
             publish(broker, topic, 10)
-            with pytest.raises(Error, match=r"the job stood still for \d+ s in .*behind batch \d+, " + step) as told:
+            with pytest.raises(Error, match=r"The job stalled for \d+ s in .*after batch \d+, " + step) as told:
                 assert job.wait(BOUND_S)
         finally:
             job.stop()
@@ -141,7 +144,7 @@ def test_a_java_that_is_stopped_ends_the_process_with_words(
         job.kill()
     said = "".join(job.lines)
     assert job.logged(STANDS), said
-    assert "totalorder: the job stood still for" in said, said
+    assert "totalorder: The job stalled for" in said, said
     assert f"process {java}" in said, said
-    assert "and start again" in said, said
+    assert "and start the job again" in said, said
     assert "Traceback" not in said

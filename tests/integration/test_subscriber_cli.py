@@ -42,7 +42,7 @@ def test_subscribe_and_inspect(
         with kafka_clients.producer(servers) as producer:
             publish(producer, topic)
         code, out, err = run("subscribe", topic, "--id", "s", "--max", "2", *where)
-        assert (code, err) == (0, "subscribed at g 5, going on after g 1\n")
+        assert (code, err) == (0, "subscribed at g 5, resuming after g 1\n")
         assert [line.split()[1:4] for line in out.splitlines()] == [
             [f"{topic}#1", f"{topic}[0]@0", "one"],
             [f"{topic}#2", f"{topic}[0]@1", "k:"],

@@ -109,7 +109,7 @@ def test_a_topic_that_is_deleted_under_its_reader(
     read_all(transport, Partition(topic, 0), 10)
     transport.read(Partition(other, 0), 0)
     kafka_admin.delete_topics([topic])
-    assert f"{topic}[0]@10 and all behind it: the topic was deleted" in lost(transport)
+    assert f"{topic}[0]@10 and later offsets: the topic was deleted" in lost(transport)
 
 
 def test_a_partition_that_is_not_there_cannot_be_written(transport: KafkaTransport, new_topic: NewTopic) -> None:

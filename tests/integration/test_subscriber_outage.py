@@ -157,7 +157,7 @@ def test_a_broker_that_answers_and_takes_no_records_ends_the_subscriber_at_the_t
     ):
         monkeypatch.setattr(transport_of(client), "_sent", never)
         producer.send(topic, value=b"1").get(10)
-        with pytest.raises(BrokerUnavailable, match=rf"taken a record for \d+ s \({domain}\.positions\[\d\]\)"):
+        with pytest.raises(BrokerUnavailable, match=rf"accepted a record for \d+ s \({domain}\.positions\[\d\]\)"):
             _until(lambda: subscriber.poll(1), 30)
 
 
@@ -219,7 +219,7 @@ def test_a_call_that_waits_for_a_broker_says_so_and_hears_a_signal(
         if waits == "close":
             subscriber.ack(event)
         with frozen(own):
-            with signalled(lambda: "takes records; it is waited for, 35" in caplog.text), pytest.raises(Heard):
+            with signalled(lambda: "accepts records; retrying for 35" in caplog.text), pytest.raises(Heard):
                 subscriber.ack(event) if waits == "ack" else subscriber.close()
             subscriber.close()
 

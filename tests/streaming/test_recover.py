@@ -446,7 +446,7 @@ def test_stamps_that_are_gone_behind_a_snapshot_are_missed(job: Job, is_last: bo
     job.tell(is_last=is_last)
     job.run("b")
     job.expire()
-    with pytest.raises(StateError, match=r"begins at offset \d+ by now, and is needed from offset \d+ on"):
+    with pytest.raises(StateError, match=r"starts at offset \d+, but recovery needs it from offset \d+"):
         recover(job.settings, check=True)
 
 
@@ -538,10 +538,10 @@ def test_stamps_that_are_gone_as_a_whole_are_missed_where_cuts_and_grants_do_not
     begun.run("ab")
     begun.run("ba")
     kafka_admin.delete_records({at: end for at, end in begun.ends_of(begun.names.stamps).items() if at.partition == 1})
-    with pytest.raises(StateError, match=r"stamps\[1\] begins at offset \d+ by now"):
+    with pytest.raises(StateError, match=r"stamps\[1\] starts at offset \d+, but recovery needs it"):
         recover(begun.settings, settle_s=SETTLE_S)
     kafka_admin.delete_records(begun.ends_of(begun.names.stamps))
-    with pytest.raises(StateError, match=r"stamps\[0\] begins at offset \d+ by now"):
+    with pytest.raises(StateError, match=r"stamps\[0\] starts at offset \d+, but recovery needs it"):
         recover(begun.settings, settle_s=SETTLE_S)
 
 
@@ -651,11 +651,15 @@ def test_a_reshard_that_is_refused_or_only_checked_leaves_the_old_checkpoint_its
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        ("reshard --stamps-partitions 4", 2, "takes no default"),
-        ("reshard --stamps-partitions 2 --shards 1 --check", 0, "Its 2 stamps partitions stay"),
-        ("reshard --shards 1", 2, "takes no default"),
+        ("reshard --stamps-partitions 4", 2, "needs explicit values"),
+        ("reshard --stamps-partitions 2 --shards 1 --check", 0, "The domain's 2 stamps partitions stay"),
+        ("reshard --shards 1", 2, "needs explicit values"),
         ("recover --stamps-partitions 4", 1, "stamps has 2 and must have 4"),
-        ("reshard --stamps-partitions 4 --shards 3 --check", 0, "Its 2 stamps partitions would be split into 4"),
+        (
+            "reshard --stamps-partitions 4 --shards 3 --check",
+            0,
+            "The domain's 2 stamps partitions would be split into 4",
+        ),
     ],
 )
 def test_nothing_is_split_unless_reshard_is_told_to(
