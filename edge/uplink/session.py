@@ -78,18 +78,19 @@ class KafkaSession:
         producer = self._producer
         with self._errors():
             producer.begin_transaction()
-            sent = [
-                producer.send(self._topic, record.event.value, headers=formats.event_headers(record), partition=0)
-                for record in commit.records
-            ]
-            sent += [
-                producer.send(self._checkpoint_topic, value, key=key, partition=0)
-                for key, value in formats.encode_checkpoint(self._group, commit)
-            ]
-            # When a send is rejected for an old epoch, kafka-python gets a new epoch by itself and carries on without
-            # that record. So the transaction is committed only if every send has succeeded.
-            for future in sent:
-                future.get(self._timeout_s)
+            sent = []
+            try:
+                for record in commit.records:
+                    headers = formats.event_headers(record)
+                    sent.append(producer.send(self._topic, record.event.value, headers=headers, partition=0))
+                for key, value in formats.encode_checkpoint(self._group, commit):
+                    sent.append(producer.send(self._checkpoint_topic, value, key=key, partition=0))
+            finally:
+                # When a send is rejected for an old epoch, kafka-python gets a new epoch by itself and carries on
+                # without that record, so every send must succeed before the commit. If `send` itself raised because of
+                # an earlier failure, that failure's own error, such as being fenced, is the one to report.
+                for future in sent:
+                    future.get(self._timeout_s)
             producer.commit_transaction()
 
     def close(self) -> None:

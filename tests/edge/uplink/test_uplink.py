@@ -197,6 +197,7 @@ def test_two_gateways_at_once_write_each_event_once(servers, topic):
         wait_until(both_were_fenced_and_wrote, "each gateway was fenced and has written", bound_s=BOUND_S)
         wait_until(lambda: {7: len(events)} in (one.vector, other.vector), "all are uplinked", bound_s=BOUND_S)
     assert values(servers, topic) == [e.value for e in events]
+    assert not any("client" in str(error) for error in one.errors | other.errors), "being fenced is not a refusal"
 
 
 @pytest.mark.broker
