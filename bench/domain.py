@@ -1,4 +1,4 @@
-"""A domain on the paper's workload, moved on by the engine alone: no Kafka and no Spark."""
+"""Runs a domain with the paper's workload on the engine alone, without Kafka or Spark."""
 
 import numpy as np
 from kafka.partitioner.default import murmur2
@@ -12,23 +12,23 @@ from totalorder.sequencer.wire.stamps import KafkaTopic
 
 NAME = "bench"
 _TOPIC_ID = "2f1c8a57-6b0e-4d93-a1f4-7c5e90b3d826"
-"""As long as those that Kafka gives: it is in every record of stamps."""
+"""This has the length of a real topic id, because every stamps record contains it."""
 EVENTS = KafkaTopic("events", _TOPIC_ID)
 EVENT_PARTITIONS = 4
 EVENTS_PER_S = 5_000
-"""Events come at random moments at this rate: several share a millisecond, as they do."""
+"""Events arrive at random times at this mean rate, so several can share a millisecond, as in real traffic."""
 _BEGAN_MS = 1_700_000_000_000
 
 
 class Domain:
-    """One keyed event topic of four partitions; π, state and stamps are the engine's own.
+    """A domain with one keyed event topic of four partitions, ordered and stamped by the real engine.
 
-    A pub/sub topic is its key, and the key's hash chooses the partition, as any Kafka producer does. Control comes
-    first of all that one step is given.
+    An event's key is its pub/sub topic, and the hash of the key selects the partition, as in a Kafka producer.
+    Control records come before the events of the same step.
     """
 
     def __init__(self, workload: Workload, *, min_subscriptions: int, events: int) -> None:
-        """`events`: how many `next_batch` can give in all."""
+        """Prepares `events` events, which is the most that `next_batch` can return in total."""
         self.config = EngineConfig(domain=NAME, identity=NAME, topic_by="key", min_subscriptions=min_subscriptions)
         self.state: State = initial_state(self.config)
         self.topics = tuple(f"topic-{rank:04}" for rank in range(workload.topics))
@@ -42,11 +42,11 @@ class Domain:
         self._done = self._subscribed = self._cuts = 0
 
     def subscribe(self, subscriptions: Ints) -> Effects:
-        """Grants a row of topics to one new subscriber each, in one batch."""
+        """Subscribes one new subscriber per row of topics, in a single batch."""
         return self.run(self.requests(subscriptions))
 
     def requests(self, subscriptions: Ints) -> Batch:
-        """The batch that asks for them; ids are s0, s1 …"""
+        """Returns a batch with one subscribe request per row, for the ids s0, s1 and so on."""
         first, size = self._subscribed, len(subscriptions)
         self._subscribed += size
         self._cuts += 1
@@ -75,7 +75,7 @@ class Domain:
         return encode_request(Subscribe(id=id_, generation=1, nonce="n", topics=names, lease_s=0, stamps_ends=ends))
 
     def next_batch(self, size: int) -> Batch:
-        """The next events."""
+        """Returns the next `size` events as a batch."""
         rows = slice(self._done, self._done + size)
         self._done += size
         self._cuts += 1
@@ -97,12 +97,15 @@ class Domain:
         )
 
     def run(self, batch: Batch) -> Effects:
-        """Moves the state on."""
+        """Applies the batch to the state and returns its effects."""
         self.state, effects = step(self.state, batch, {})
         return effects
 
     def group_sizes(self) -> Ints:
-        """|SG_T| by rank of popularity, T itself counted, as the paper does; 0 where nobody subscribed."""
+        """Returns each topic's sequencing group size |SG_T|, most popular topic first.
+
+        As in the paper, a group includes its own topic. A topic without subscribers has size 0.
+        """
         sizes = np.zeros(len(self.topics), dtype=np.int64)
         rank = {name: at for at, name in enumerate(self.topics)}
         least = self.config.min_subscriptions
@@ -113,7 +116,7 @@ class Domain:
 
 
 def _occurrence(values: Ints) -> Ints:
-    """How often each value came before."""
+    """Returns, for each element, the number of equal elements before it."""
     before = np.empty_like(values)
     for value in np.unique(values).tolist():
         rows = values == value

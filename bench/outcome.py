@@ -1,4 +1,4 @@
-"""What a benchmark is asked and what it answers."""
+"""The input and output types shared by all benchmarks."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -9,24 +9,24 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 Say = Callable[[str], None]
-"""Takes one line on how far the benchmark is."""
+"""A callback that prints one line of progress."""
 
 
 class Size(StrEnum):
-    """How much a benchmark does: `smoke` proves that it runs and its figures mean nothing."""
+    """The size of a run. `smoke` only checks that the benchmark runs, and its figures are meaningless."""
 
     SMOKE = "smoke"
     QUICK = "quick"
     FULL = "full"
 
     def pick(self, *, smoke: T, quick: T, full: T) -> T:
-        """The value for this size."""
+        """Returns the argument that matches this size."""
         return {Size.SMOKE: smoke, Size.QUICK: quick, Size.FULL: full}[self]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """Figures for a person: cells are printed as they are."""
+    """A table of results whose cells are already formatted."""
 
     title: str
     columns: Sequence[str]
@@ -34,31 +34,34 @@ class Table:
 
 
 def markdown(table: Table) -> str:
-    """A table as a page has it, with its title above."""
+    """Formats a table and its title as Markdown."""
     ruler = ["---", *["---:"] * (len(table.columns) - 1)]
     rows = [f"| {' | '.join(cells)} |" for cells in (table.columns, ruler, *table.rows)]
     return "\n".join([f"{table.title}:", "", *rows, ""])
 
 
 def write_text(path: Path, text: str) -> Path:
-    """Writes a page or data below `--out`, whose folder is made when it is first needed."""
+    """Writes a text file, creates its directory if needed and returns the path."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text, encoding="utf-8")
     return path
 
 
 def write_page(out: Path, name: str, data: Mapping[str, Any], page: str) -> list[Path]:
-    """Writes a benchmark's page, and its data beside it, below `--out`."""
+    """Writes a benchmark's Markdown page and JSON data to `out`."""
     texts = {f"{name}.json": json.dumps(data, indent=1), f"{name}.md": page}
     return [write_text(out / file, text) for file, text in texts.items()]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """`data` is the one JSON object of `--json`.
+    """The results of a run.
 
-    `write` puts plots and data below `--out`, and is called when the figures have been shown: a full disk must not take
-    them along. `broken` names the claims that were not kept: the command shows all figures, and fails.
+    Attributes:
+        data: The JSON object that `--json` prints.
+        tables: The tables that are printed otherwise.
+        write: Writes plots and data to `--out`. It is called after printing, so a full disk cannot lose the figures.
+        broken: The claims that did not hold. If there are any, the command prints all figures and then fails.
     """
 
     data: Mapping[str, Any]
@@ -69,8 +72,13 @@ class Outcome:
 
 @dataclass(frozen=True, kw_only=True)
 class Request:
-    """One run. `out` is the directory for plots and data, made when it is first needed; `beside` is the Python of
-    another installation, which some compare themselves with.
+    """The options of a run.
+
+    Attributes:
+        size: How much to measure.
+        say: The progress callback.
+        out: The directory for plots and data, which is created when first needed.
+        beside: The Python of another installation, for benchmarks that can compare with one.
     """
 
     size: Size

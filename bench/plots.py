@@ -1,4 +1,4 @@
-"""Line plots as PNG files, without a display."""
+"""Draws line plots as PNG files, without a display."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -7,7 +7,7 @@ Points = Sequence[tuple[float, float]]
 
 
 def line_plot(path: Path, *, title: str, x: str, y: str, lines: Mapping[str, Points], log_y: bool = True) -> Path:
-    """Writes named lines over a logarithmic x axis; makes the folder; returns the path."""
+    """Plots named lines over a logarithmic x axis, creates the directory if needed and returns the path."""
     import matplotlib as mpl
 
     mpl.use("Agg")

@@ -1,4 +1,4 @@
-"""Processor time of this thread: what other processes take of the cores does not count."""
+"""Measures this thread's CPU time, which excludes the load of other processes."""
 
 import time
 from collections.abc import Callable
@@ -8,14 +8,14 @@ T = TypeVar("T")
 
 
 def timed(work: Callable[[], T]) -> tuple[T, float]:
-    """What is made, and the seconds that it took."""
+    """Calls `work` and returns its result and its CPU time in seconds."""
     began = time.thread_time()
     made = work()
     return made, time.thread_time() - began
 
 
 def best_of(tries: int, work: Callable[[], T]) -> tuple[T, float]:
-    """What the last try made, and the least time: a collection of garbage falls into some tries and not others."""
+    """Returns the last result and the shortest time of `tries` calls, since garbage collection slows down only some."""
     made, least = timed(work)
     for _ in range(tries - 1):
         made, seconds = timed(work)

@@ -1,7 +1,7 @@
-"""The paper's workload (§5.2, §5.3): power-law popularity of topics, for subscriptions and for events.
+"""The paper's workload (§5.2, §5.3), in which topic popularity follows a power law for subscriptions and events.
 
-With a shape s, the topic of rank r is chosen with probability proportional to r^-(1+s): at 10,000 subscribers of 10 out
-of 1,000 topics and m = 2 this gives the paper's mean timestamps of 46 (0.349) and 17 (0.901) entries.
+With shape s, the topic of rank r is chosen with probability proportional to r^-(1+s). With m = 2 and 10,000 subscribers
+that each have 10 of 1,000 topics, this gives the paper's mean timestamp sizes of 46 (0.349) and 17 (0.901) entries.
 """
 
 from dataclasses import dataclass
@@ -12,12 +12,12 @@ import numpy.typing as npt
 Ints = npt.NDArray[np.int64]
 SHAPES = (0.349, 0.901)
 _ROWS = 1_000
-"""Subscriptions that are drawn at once, so that millions fit in memory."""
+"""Subscriptions are drawn in blocks of this size, so that millions fit in memory."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Workload:
-    """Subscriptions and events over `topics` topics, from one seed."""
+    """Generates seeded subscriptions and events over `topics` topics."""
 
     topics: int
     shape: float
@@ -30,7 +30,7 @@ class Workload:
         return np.asarray(weights / weights.sum())
 
     def subscriptions(self, subscribers: int, size: int) -> Ints:
-        """A row of `size` different topics for each subscriber."""
+        """Returns a row of `size` distinct topics for each subscriber."""
         random = np.random.default_rng([self.seed, 1])
         scores = np.log(self.popularity)
         found = np.empty((subscribers, size), dtype=np.int64)
@@ -42,6 +42,6 @@ class Workload:
         return found
 
     def events(self, count: int) -> Ints:
-        """The topics of so many events."""
+        """Returns the topics of `count` events."""
         random = np.random.default_rng([self.seed, 2])
         return random.choice(self.topics, size=count, p=self.popularity)

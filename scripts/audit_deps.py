@@ -1,7 +1,7 @@
-"""Asks PyPI's database of advisories about all that constraints.txt pins (`make audit-deps`).
+"""Checks every package pinned in constraints.txt against PyPI's advisory database (`make audit-deps`).
 
-pip-audit takes a package that the database does not know for one without a flaw, and a mirror of packages has no such
-database: so whatever could not be asked about is told here, and is a failure. It has a `.venv` of its own, in .cache/.
+pip-audit does not fail on a package that the database does not know, and package mirrors have no such database. This
+script therefore reports every unchecked package and fails. pip-audit gets its own virtual environment in .cache/.
 """
 
 import json
@@ -26,7 +26,7 @@ _WAIT_S = 600
 
 
 def installed() -> Path:
-    """pip-audit, installed where it is not yet."""
+    """Returns the path of pip-audit, and installs it first if needed."""
     home = ROOT / ".cache" / _PIP_AUDIT.replace("==", "-")
     program = home / "bin" / "pip-audit"
     if not program.exists():
@@ -36,26 +36,26 @@ def installed() -> Path:
 
 
 def verdict(told: str) -> tuple[int, str]:
-    """The exit code, and what to say of pip-audit's JSON."""
+    """Returns the exit code and the report for pip-audit's JSON output."""
     try:
         packages = json.loads(told)["dependencies"]
     except (ValueError, KeyError, TypeError):
-        return 2, "audit-deps: the database of advisories could not be reached: nothing was audited"
+        return 2, "audit-deps: the advisory database is unreachable, so nothing was audited"
     skipped = [package["name"] for package in packages if "skip_reason" in package]
     if len(skipped) == len(packages):
-        return 2, "audit-deps: there is no database of advisories where packages come from here: nothing was audited"
+        return 2, "audit-deps: the configured package index has no advisory database, so nothing was audited"
     flaws = [
-        f"{package['name']} {package['version']}: {flaw['id']}, mended in {', '.join(flaw['fix_versions']) or 'none'}"
+        f"{package['name']} {package['version']}: {flaw['id']}, fixed in {', '.join(flaw['fix_versions']) or 'none'}"
         for package in packages
         for flaw in package.get("vulns", ())
     ]
     unknown = [f"{name}: not known to the database, not audited" for name in skipped]
     asked = len(packages) - len(skipped)
-    return int(bool(flaws or unknown)), "\n".join([*flaws, *unknown, f"audit-deps: asked about {asked} packages"])
+    return int(bool(flaws or unknown)), "\n".join([*flaws, *unknown, f"audit-deps: checked {asked} packages"])
 
 
 def main() -> int:
-    """The exit code: 0 where nothing is known against any, 1 where something is, 2 where nobody could be asked."""
+    """Returns 0 if all packages are clean, 1 if any is vulnerable or unchecked, and 2 if the audit could not run."""
     try:
         program = installed()
         done = subprocess.run([program, *_ASK], cwd=ROOT, capture_output=True, text=True, timeout=_WAIT_S, check=False)

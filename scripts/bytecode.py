@@ -1,7 +1,8 @@
-"""Compiles what Python would compile anew in each process; part of the set-up, under the Python of `.venv`.
+"""Precompiles the modules that Python would otherwise compile in every process. Setup runs this in `.venv`.
 
-Spark has its workers import pyspark from an archive of sources, where Python keeps nothing: a second of a core for each
-of the four processes that a job begins with. The rooms are compiled for where PYTHONDONTWRITEBYTECODE is set.
+Spark's workers import pyspark from a zip archive of sources, in which Python cannot cache bytecode. That costs one CPU
+second in each of the four processes that a job starts. The project's own packages are compiled too, for environments
+that set PYTHONDONTWRITEBYTECODE.
 """
 
 import compileall
@@ -17,7 +18,7 @@ _ROOMS = ("bench", "edge", "relay", "sequencer", "sinks", "streaming", "subscrib
 
 
 def add_bytecode(archive: Path) -> None:
-    """Beside each source in it; one that is broken off leaves the archive as it was."""
+    """Adds a .pyc file next to each source file in the archive. An interrupted run leaves the archive unchanged."""
     with tempfile.TemporaryDirectory(dir=archive.parent) as folder:
         copy, compiled = Path(shutil.copy(archive, folder)), str(Path(folder) / "compiled")
         with ZipFile(copy, "a") as packed:
@@ -33,7 +34,7 @@ def main() -> None:
     for room in _ROOMS:
         compileall.compile_dir(ROOT / room, quiet=1)
     spark = find_spec("pyspark")
-    assert spark is not None, "it was installed before"
+    assert spark is not None, "setup installs pyspark before it runs this script"
     for archive in Path(str(spark.origin)).parent.glob("python/lib/*.zip"):
         add_bytecode(archive)
 

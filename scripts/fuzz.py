@@ -1,8 +1,8 @@
-"""Hostile input for as long as it is given (`make fuzz`): changed and grown samples of everything that is decoded.
+"""Feeds mutated and enlarged samples to every decoder for a given time (`make fuzz`).
 
-Two engines. Ours draws from a seed and changes JSON as JSON; atheris, where it is installed, is led by which lines of
-the decoders its input reaches, and writes what it finds under .cache/fuzz. Each ends at the first thing that is neither
-decoded nor refused by an error of ours, or takes too long or too much, and says how to see it again.
+There are two engines. The built-in one is seeded and understands JSON. atheris, if installed, is coverage-guided and
+writes its findings to .cache/fuzz. Both stop at the first input that raises anything but a totalorder error or uses too
+much time or memory, and print how to reproduce it.
 """
 
 import argparse
@@ -16,7 +16,7 @@ _FOUND = Path(".cache") / "fuzz"
 
 
 def by_seed(seed: int, seconds: float, only: str) -> int:
-    """Runs from this seed on for so long; the exit code."""
+    """Runs consecutive seeds, starting at `seed`, for `seconds`. Returns the exit code."""
     from builders.hostile_input import TARGETS, attack, mutated
 
     targets = [target for target in TARGETS if only in target.name]
@@ -29,20 +29,20 @@ def by_seed(seed: int, seconds: float, only: str) -> int:
             except BaseException as error:
                 if not isinstance(error, KeyboardInterrupt):
                     again = f'make fuzz SEED={seed} SECONDS=0.001 ONLY="{target.name}"'
-                    print(f"fuzz: {target.name} at seed {seed}: {error!r}\nfuzz: again: {again}", file=sys.stderr)
+                    print(f"fuzz: {target.name} at seed {seed}: {error!r}\nfuzz: repeat it: {again}", file=sys.stderr)
                 raise
             tried += 1
         seed += 1
-    print(f"fuzz: {tried:,} inputs in {seconds:g} s, {decoded:,} decoded, the others refused; next seed {seed}")
+    print(f"fuzz: {tried:,} inputs in {seconds:g} s, {decoded:,} decoded, the others rejected; next seed {seed}")
     return 0
 
 
 def by_coverage(seconds: float, only: str) -> None:
-    """Lets atheris lead. The first byte of its input chooses the target, the rest is the layer."""
+    """Runs atheris. The first byte of its input selects the target, and the rest is passed to that target."""
     import atheris
-    import pandas  # noqa: F401  # pyarrow imports it at a first conversion, for seconds, which would be an input's
+    import pandas  # noqa: F401  # Otherwise pyarrow imports it lazily, and those seconds count against an input.
 
-    import totalorder.sequencer.kernel  # noqa: F401  # first: numba cannot compile what is instrumented
+    import totalorder.sequencer.kernel  # noqa: F401  # Import it first: numba cannot compile instrumented code.
 
     with atheris.instrument_imports(include=["totalorder.sequencer", "totalorder.streaming.checkpoint.domain_record"]):
         from builders.hostile_input import TARGETS, attack
@@ -64,11 +64,11 @@ def by_coverage(seconds: float, only: str) -> None:
 
 
 def main() -> int:
-    """Reads the command line."""
+    """Parses the command line and runs the selected engine."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=600.0)
-    parser.add_argument("--only", default="", help="of the targets, those whose name has this")
+    parser.add_argument("--only", default="", help="run only the targets whose name contains this text")
     parser.add_argument("--engine", choices=["seed", "atheris"], default="seed")
     given = parser.parse_args()
     if given.engine == "seed":

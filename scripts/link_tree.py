@@ -1,6 +1,6 @@
-"""Make build/typing/totalorder: the rooms as links, under the names that they are imported by.
+"""Creates build/typing/totalorder, a tree of symlinks that has each package under its import name.
 
-mypy follows folders, not setuptools' package-dir, so it has to see `totalorder/sequencer` where there is `sequencer`.
+mypy follows directories and ignores setuptools' package-dir, so it must find `sequencer` at `totalorder/sequencer`.
 """
 
 import shutil

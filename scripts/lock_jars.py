@@ -1,7 +1,7 @@
-"""Write totalorder/data/jars.toml: resolve the roots below with Ivy and note size and SHA-256 of every jar.
+"""Writes totalorder/data/jars.toml, with the size and SHA-256 of every jar that Ivy resolves from the roots below.
 
-Run it (`make lock-jars`) after a change of version, and read the difference before it is committed. The Spark set
-leaves out whatever pyspark ships itself, in its own version: two versions of one library on a class path are a riddle.
+Run `make lock-jars` after changing a version, and review the diff before committing. The Spark set omits the libraries
+that pyspark ships, because two versions of a library on one class path cause errors that are hard to diagnose.
 """
 
 import re
@@ -20,17 +20,17 @@ ROOTS = {
     ],
     "broker": [
         ("org.apache.kafka", "kafka_2.13", "4.1.1"),
-        # The binding of slf4j 1.7, which Kafka logs to, in the version of the log4j-core that Kafka brings.
+        # Kafka logs through slf4j 1.7. The binding's version must match the log4j-core that Kafka depends on.
         ("org.apache.logging.log4j", "log4j-slf4j-impl", "2.24.3"),
     ],
     "fastfs": [("com.globalmentor", "hadoop-bare-naked-local-fs", "0.1.0")],
 }
 
-# Declared by Delta and its parts, and not needed: the first two by nothing at run time (delta-kernel-api shades its
-# own copy of the first; the second holds annotations), the third by a RoaringBitmap older than pyspark's.
+# Delta declares these but does not need them. delta-kernel-api shades its own copy of the first, the second has only
+# annotations, and the third is used only by a RoaringBitmap version older than pyspark's.
 LEFT_OUT = {"jackson-datatype-jdk8", "javax.annotation-api", "shims"}
 
-# hadoop-bare-naked-local-fs asks for a whole Hadoop, which pyspark has.
+# hadoop-bare-naked-local-fs depends on all of Hadoop, which pyspark already ships.
 WITHOUT_DEPENDENCIES = {"fastfs"}
 
 PYSPARK_JARS = Path(pyspark.__file__).parent / "jars"

@@ -1,16 +1,17 @@
-"""Do the tests have teeth? Each small fault of tests/mutants is put into a copy of the tree, and some test must fail.
+"""Mutation testing: applies each small fault in tests/mutants to a copy of the repository and expects a test to fail.
 
     python scripts/mutants.py [--jobs N] [--only TEXT]… [--stages N] [--check]
 
-A file of faults names the source that it is about, the stages of tests that should find them (the smallest set first),
-and the faults: a name, the text to replace, which the source has exactly once, and what to put there. A fault that no
-test can find, since it changes nothing that anybody can see, says so as `equivalent`, with the reason.
+Each TOML file names a source file, the stages of tests to run (smallest first) and the mutants. A mutant has a name,
+the text to replace, which must occur exactly once, and its replacement. A mutant that has no observable effect gives
+the reason in `equivalent`.
 
-Each worker has a copy of its own. A run of tests is a fork of one process that has imported what is slow to import and
-not the tree's own; what Hypothesis finds is not made smaller. All stages run without a fault first, which also says how
-long each may take: a fault that makes tests run five times as long is found too. Exit 1 when a fault is not found, or
-is found though it is said to be equivalent, 2 when the tests fail without a fault or a fault no longer fits its source.
-`--check` looks only at that.
+Each worker has its own copy of the repository. Test runs are forked from a process that has imported the slow
+third-party modules but none of the project's, and Hypothesis does not shrink failures. Every stage first runs without a
+mutant, which sets its time limit: a mutant that makes it five times slower also counts as killed.
+
+The exit code is 1 if a mutant survives or an equivalent one is killed. It is 2 if the tests fail without a mutant or a
+mutant no longer matches its source. `--check` only checks that the mutants match.
 """
 
 import argparse
@@ -42,20 +43,20 @@ _LONGEST_S = 1_800.0
 _LEAST_S, _TIMES = 60.0, 5.0
 _END_S = 10.0
 _NO_TESTS, _FOREIGN = 5, 77
-"""What a run of tests may tell: pytest's own exit code, and that it would take another tree's sources."""
+"""Results of a test run: pytest's exit code for no tests, and our code for sources imported from another tree."""
 _SLOW = ("hypothesis", "kafka", "numba", "pandas", "pyarrow", "pyspark.sql", "pytest", "sqlalchemy")
-"""What takes most of the time in which tests are imported; of these, what is not installed is passed over."""
+"""The modules that dominate the tests' import time. Those that are not installed are skipped."""
 _FORKS = multiprocessing.get_context("forkserver")
 Stage = tuple[str, ...]
 
 
 class Unfit(Exception):
-    """A list of faults, or the tree, is not such that faults could be tried."""
+    """The mutants cannot be run, because a mutant file or the repository is invalid."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Mutant:
-    """One fault; `name` has the name of its list in front."""
+    """One fault. `name` is prefixed with the name of its TOML file."""
 
     name: str
     file: str
@@ -65,15 +66,15 @@ class Mutant:
     equivalent: str
 
     def mutated(self, source: str) -> str:
-        """The source with the fault; Unfit where it does not fit, or is no Python with it."""
+        """Returns the mutated source. Raises Unfit if the mutant does not match, is invalid or changes nothing."""
         count = source.count(self.old)
         if count != 1:
-            raise Unfit(f"{self.name}: {self.file} has its text {count} times, and must have it once")
+            raise Unfit(f"{self.name}: the text to replace occurs {count} times in {self.file}, but must occur once")
         changed = source.replace(self.old, self.new)
         try:
             same = ast.dump(ast.parse(changed)) == ast.dump(ast.parse(source))
         except SyntaxError as error:
-            raise Unfit(f"{self.name}: {self.file} is no Python with it ({error})") from None
+            raise Unfit(f"{self.name}: the mutated {self.file} is not valid Python ({error})") from None
         if same:
             raise Unfit(f"{self.name} changes nothing")
         return changed
@@ -81,7 +82,7 @@ class Mutant:
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """What became of a mutant: the test that found it, "" for none."""
+    """The result for one mutant. `killer` is the test that failed, or "" if the mutant survived."""
 
     mutant: Mutant
     killer: str
@@ -94,7 +95,7 @@ class Outcome:
     def __str__(self) -> str:
         equivalent = f"equivalent: {self.mutant.equivalent}" if self.mutant.equivalent else ""
         if self.killer:
-            return f"killed by {self.killer}" + (f", though said to be {equivalent}" if equivalent else "")
+            return f"killed by {self.killer}" + (f", although marked as {equivalent}" if equivalent else "")
         return equivalent or "SURVIVED"
 
 
@@ -107,11 +108,11 @@ def main() -> int:
             if any(text in mutant.name for text in options.only or [""])
         ]
         if not mutants:
-            raise Unfit(f"no fault has {options.only} in its name")
+            raise Unfit(f"no mutant's name contains any of {options.only}")
         for mutant in mutants:
             mutant.mutated((ROOT / mutant.file).read_text(encoding="utf-8"))
         if options.check:
-            print(f"{len(mutants)} faults fit")
+            print(f"{len(mutants)} mutants match their sources")
             return 0
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))
         os.environ["PYTHONHASHSEED"] = "0"
@@ -124,16 +125,16 @@ def main() -> int:
 
 
 def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Put small faults into a copy of the tree; some test must fail.")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="how many at a time (all cores)")
-    parser.add_argument("--only", action="append", help="those with this text in their names; may be given again")
-    parser.add_argument("--stages", type=int, help="so many stages at most: the first one is a quick look")
-    parser.add_argument("--check", action="store_true", help="see only whether each still fits its source")
+    parser = argparse.ArgumentParser(description="Apply small faults to a copy of the code and check that tests fail.")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="parallel workers (default: all cores)")
+    parser.add_argument("--only", action="append", help="run only mutants whose name contains this text; repeatable")
+    parser.add_argument("--stages", type=int, help="maximum number of test stages; use 1 for a quick check")
+    parser.add_argument("--check", action="store_true", help="only check that each mutant still matches its source")
     return parser.parse_args()
 
 
 def load() -> list[Mutant]:
-    """All faults; Unfit where a list is not as it should be."""
+    """Loads all mutants. Raises Unfit if a file has unknown fields or duplicate names."""
     found: list[Mutant] = []
     for path in sorted(LISTS.glob("*.toml")):
         content = tomllib.loads(path.read_text(encoding="utf-8"))
@@ -153,12 +154,12 @@ def load() -> list[Mutant]:
             )
     names = [mutant.name for mutant in found]
     if twice := sorted({name for name in names if names.count(name) > 1}):
-        raise Unfit(f"these names are there twice: {', '.join(twice)}")
+        raise Unfit(f"duplicate mutant names: {', '.join(twice)}")
     return found
 
 
 def run(mutants: list[Mutant], jobs: int) -> list[Outcome]:
-    """Tries each; prints how far it is."""
+    """Tests each mutant and prints the progress."""
     jobs = max(1, min(jobs, len(mutants)))
     with tempfile.TemporaryDirectory(prefix="totalorder-mutants-") as folder:
         trees = [Tree(Path(folder) / str(number)) for number in range(jobs)]
@@ -191,7 +192,7 @@ def run(mutants: list[Mutant], jobs: int) -> list[Outcome]:
         with ThreadPoolExecutor(jobs) as workers:
             try:
                 limits |= workers.map(measure, _stages(mutants))
-                # These go through all stages: one of them would be the last, and alone.
+                # Equivalent mutants run every stage, so start them first to keep all workers busy until the end.
                 longest_first = sorted(mutants, key=lambda mutant: not mutant.equivalent)
                 for done in [workers.submit(attempt, mutant) for mutant in longest_first]:
                     done.result()
@@ -210,14 +211,14 @@ def _report(outcomes: list[Outcome]) -> int:
     killed = sum(bool(outcome.killer) for outcome in outcomes)
     equivalent = sum(not outcome.killer and outcome.is_well for outcome in outcomes)
     wrong = [outcome for outcome in outcomes if not outcome.is_well]
-    print(f"\n{len(outcomes)} faults: {killed} found, {equivalent} equivalent, {len(wrong)} not as they should be")
+    print(f"\n{len(outcomes)} mutants: {killed} killed, {equivalent} equivalent, {len(wrong)} unexpected")
     for outcome in sorted(wrong, key=lambda outcome: outcome.mutant.name):
         print(f"  {outcome.mutant.name}: {outcome}")
     return 1 if wrong else 0
 
 
 class Tree:
-    """A copy of the tree, in which one fault at a time is tried."""
+    """A copy of the repository in which one mutant at a time is tested."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -229,11 +230,11 @@ class Tree:
         subprocess.run([sys.executable, root / "scripts" / "link_tree.py"], check=True)
 
     def baseline(self, stage: Stage) -> float:
-        """How many seconds a stage may take; Unfit where it fails without a fault."""
-        print(f"without a fault: {' '.join(stage)}", flush=True)
+        """Runs a stage without a mutant and returns its time limit in seconds. Raises Unfit if it fails."""
+        print(f"without a mutant: {' '.join(stage)}", flush=True)
         began_s = time.monotonic()
         if killer := self._run(stage, _LONGEST_S):
-            raise Unfit(f"without a fault {killer} fails")
+            raise Unfit(f"a test fails without a mutant: {killer}")
         return max(_LEAST_S, _TIMES * (time.monotonic() - began_s))
 
     def attempt(self, mutant: Mutant, limits: dict[Stage, float]) -> Outcome:
@@ -250,12 +251,12 @@ class Tree:
 
     def _write(self, path: Path, source: str) -> None:
         path.write_text(source, encoding="utf-8")
-        # Python tells an old .pyc by seconds and size alone.
+        # Python validates a .pyc only by the source's size and its mtime in seconds, so it could use a stale one.
         for compiled in (path.parent / "__pycache__").glob(f"{path.stem}.*.pyc"):
             compiled.unlink()
 
     def _run(self, stage: Stage, limit_s: float) -> str:
-        """The test that fails, "" when none does."""
+        """Runs a stage and returns the failing test, or "" if all pass."""
         told, tells = _FORKS.Pipe(duplex=False)
         self._process = _FORKS.Process(target=_test, args=(self._root, stage, self._output, tells))
         self._process.start()
@@ -265,33 +266,33 @@ class Tree:
         self._process.join(_END_S if in_time else 0)
         self._kill()
         if self._is_over:
-            raise Unfit("it was interrupted")
+            raise Unfit("the run was interrupted")
         if not in_time:
-            return f"time: {' '.join(stage)} took more than {limit_s:.0f} s"
+            return f"timeout: {' '.join(stage)} took more than {limit_s:.0f} s"
         output = self._output.read_text(encoding="utf-8", errors="replace")
         if code == _FOREIGN:
-            raise Unfit("a copy takes its sources from another tree")
+            raise Unfit("the tests imported sources from outside their copy of the repository")
         if code == _NO_TESTS:
             raise Unfit(f"{' '.join(stage)} has no tests:\n{output}")
         return "" if code == 0 else _killer(output)
 
     def end(self) -> None:
-        """Ends the tests that run, for good."""
+        """Kills the running tests and makes any later run fail."""
         self._is_over = True
         self._kill()
 
     def _kill(self) -> None:
-        """And all that they have started."""
+        """Kills the test process and all processes that it started."""
         if self._process is None or not self._process.is_alive():
             return
         try:
             os.killpg(self._process.pid or 0, signal.SIGKILL)
-        except ProcessLookupError:  # it has just begun
+        except ProcessLookupError:  # It has not created its process group yet.
             self._process.kill()
 
 
 def _code(told: Connection) -> int | None:
-    """What a run of tests tells last; None where it does not come to that."""
+    """Returns the exit code that a test run sent, or None if it died before sending one."""
     try:
         return int(told.recv())
     except EOFError:
@@ -299,16 +300,16 @@ def _code(told: Connection) -> int | None:
 
 
 def _test(root: Path, stage: Stage, output: Path, tells: Connection) -> None:
-    """Runs a stage within a tree, in a process of its own; tells what pytest says of it in the end."""
+    """Runs a stage in a copy of the repository, as a child process, and sends pytest's exit code over the pipe."""
     os.setsid()
     with output.open("w") as file:
         for stream in (1, 2):
             os.dup2(file.fileno(), stream)
     os.chdir(root)
-    own = str(root / "build" / "typing")  # before where the rooms are installed
+    own = str(root / "build" / "typing")  # This must precede the installed packages on the path.
     sys.path[:] = [own, *(path for path in sys.path if path != str(Path(__file__).parent))]
     os.environ.update(PYTHONPATH=own, PYTHONSAFEPATH="1")
-    sys.dont_write_bytecode = False  # else each run compiles all tests anew
+    sys.dont_write_bytecode = False  # Otherwise every run recompiles all tests.
     found = importlib.util.find_spec("totalorder.sequencer.engine")
     if found is None or not Path(found.origin or "").resolve().is_relative_to(root.resolve()):
         tells.send(_FOREIGN)

@@ -1,7 +1,7 @@
-"""Everything that the make targets need: `.venv` from constraints.txt, a Java, and the jars. Standard library only.
+"""Installs what the make targets need: `.venv` from constraints.txt, Java and the jars.
 
-Run by `make`; needs Python 3.11 or newer, and the network the first time. A second run finds that nothing has changed
-(by a stamp in .venv) and is over at once.
+`make` runs this script, which uses only the standard library. It needs Python 3.11 or newer, and network access the
+first time. A stamp file in .venv lets later runs finish at once if nothing has changed.
 """
 
 import hashlib
@@ -26,7 +26,7 @@ JAVA_PACKAGES = ("openjdk-17-jre-headless", "openjdk-21-jre-headless")
 
 def main() -> None:
     use_a_python_that_fits()
-    sys.path.insert(0, str(ROOT))  # the folder totalorder/ is importable from here without an installation
+    sys.path.insert(0, str(ROOT))  # Makes totalorder/ importable before it is installed.
     install_packages()
     ensure_java()
     fetch_jars()
@@ -46,7 +46,7 @@ def fail(text: str) -> NoReturn:
 
 
 def use_a_python_that_fits() -> None:
-    """Go on under a newer Python of this machine where the one that `make` took is too old."""
+    """Restarts the script with a newer Python from PATH if the current one is too old."""
     if sys.version_info >= OLDEST_PYTHON:
         return
     for name in NEWER_NAMES:
@@ -54,26 +54,26 @@ def use_a_python_that_fits() -> None:
         if newer:
             os.execv(newer, [newer, *sys.argv])
     fail(
-        f"this is Python {platform.python_version()}; install Python 3.11 or newer, "
-        "or name one that is not on PATH: make PYTHON=/path/to/python3"
+        f"Python {platform.python_version()} is too old. Install Python 3.11 or newer, "
+        "or select one that is not on PATH: make PYTHON=/path/to/python3"
     )
 
 
 def install_packages() -> None:
-    """Bring .venv up to what pyproject.toml and constraints.txt say."""
+    """Updates .venv to match pyproject.toml and constraints.txt."""
     wanted = fingerprint()
     if VENV_PYTHON.exists() and STAMP.exists() and STAMP.read_text() == wanted:
         return
     if not runs(VENV_PYTHON):
         make_venv()
     STAMP.unlink(missing_ok=True)
-    say("installing Python packages (the first time: some 500 MB)")
-    # The build tools first, and no isolated builds: those would take whatever versions are newest today.
+    say("installing Python packages (about 500 MB the first time)")
+    # Install the build tools first and disable build isolation, which would use their latest, unpinned versions.
     pip("setuptools")
-    # No dependencies: all are pinned, and one of them is newer than another one's bound (docs/adr/0026).
+    # Skip dependency resolution: all packages are pinned, and one pin exceeds another package's upper bound (ADR 26).
     pip("--no-build-isolation", "--no-deps", "-r", str(CONSTRAINTS))
     pip("--no-build-isolation", "--no-deps", "-e", str(ROOT))
-    say("compiling what stamps and what reads")
+    say("compiling the stamping and reading kernels")
     for module in ("sequencer import kernel", "kafka.librdkafka import ffi_columns as kernel"):
         subprocess.run([str(VENV_PYTHON), "-c", f"from totalorder.{module}; kernel.warm()"], check=True)
     subprocess.run([str(VENV_PYTHON), str(ROOT / "scripts" / "bytecode.py")], check=True)
@@ -81,7 +81,7 @@ def install_packages() -> None:
 
 
 def fingerprint() -> str:
-    """Changes with whatever the installed packages depend on; the folder too, since the installation points into it."""
+    """Hashes the inputs of the installation, including the repository's path, to which the editable install points."""
     digest = hashlib.sha256(f"{sys.version_info[:3]} {ROOT}".encode())
     for path in INPUTS:
         digest.update(path.read_bytes())
@@ -89,39 +89,39 @@ def fingerprint() -> str:
 
 
 def runs(python: Path) -> bool:
-    """Whether this interpreter works, is new enough and has pip; a .venv that was cut short or moved does not."""
+    """Returns whether this Python runs, is new enough and has pip. This detects an incomplete or moved .venv."""
     command = [str(python), "-c", f"import pip, sys; sys.exit(sys.version_info < {OLDEST_PYTHON})"]
     return python.exists() and subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 def make_venv() -> None:
-    say(f"making {VENV} with Python {platform.python_version()}")
+    say(f"creating {VENV} with Python {platform.python_version()}")
     if VENV.exists():
         shutil.rmtree(VENV)
     if not has_ensurepip():
         name = f"python{sys.version_info[0]}.{sys.version_info[1]}-venv"
         if not apt_install((name, "python3-venv")):
-            fail(f"this Python cannot make virtual environments; install its venv module (Debian, Ubuntu: {name})")
+            fail(f"this Python cannot create virtual environments; install its venv module (Debian, Ubuntu: {name})")
     subprocess.run([sys.executable, "-m", "venv", str(VENV)], check=True)
 
 
 def has_ensurepip() -> bool:
-    """Debian splits it off into a package of its own."""
+    """Returns whether ensurepip is available. Debian ships it in a separate package."""
     return subprocess.run([sys.executable, "-c", "import ensurepip"], capture_output=True, check=False).returncode == 0
 
 
 def pip(*words: str) -> None:
     command = [str(VENV_PYTHON), "-m", "pip", "install", "--disable-pip-version-check", "-c", str(CONSTRAINTS)]
-    quiet = [] if sys.stdout.isatty() else ["-q"]  # on a terminal pip shows its progress
+    quiet = [] if sys.stdout.isatty() else ["-q"]  # Show pip's progress only on a terminal.
     if subprocess.run([*command, *quiet, *words], check=False).returncode != 0:
-        fail("pip failed (see above). The first run needs the network; run the same command again to go on.")
+        fail("pip failed (see above). The first run needs network access. Run the same command again to resume.")
 
 
 # --- Java and jars ----------------------------------------------------------------------------------------------------
 
 
 def ensure_java() -> None:
-    """Find Java 17 or 21, or install it where that can be done without asking."""
+    """Finds Java 17 or 21, or installs it if that is possible without a prompt."""
     from totalorder.errors import EnvironmentProblem
     from totalorder.java import find_java
 
@@ -135,16 +135,16 @@ def ensure_java() -> None:
 
 
 def ensure_browser() -> None:
-    """Install Chromium and Node.js, which the tests of the relay's JavaScript client need."""
+    """Installs Chromium and Node.js, which the tests of the relay's JavaScript client need."""
     for program, package in (("chromium", "chromium"), ("node", "nodejs")):
         if shutil.which(program) is None and not apt_install((package,)):
             fail(f"the browser tests need {program} on PATH; install the package {package}")
 
 
 def apt_install(names: "tuple[str, ...]") -> bool:
-    """Install the first of these Debian packages that there is.
+    """Installs the first available of these Debian packages.
 
-    False where this is no Debian, where root's rights cannot be had without asking, or where none can be installed.
+    Returns False if apt-get is missing, if sudo would prompt for a password, or if no package can be installed.
     """
     apt = shutil.which("apt-get")
     if apt is None:
@@ -162,7 +162,7 @@ def apt_install(names: "tuple[str, ...]") -> bool:
 
 
 def fetch_jars() -> None:
-    """Under the new environment's Python: Ivy, which fetches them, comes with its pyspark."""
+    """Downloads the jars with the Python of .venv, because its pyspark provides Ivy."""
     if subprocess.run([str(VENV_PYTHON), "-m", "totalorder.jars"], check=False).returncode != 0:
         fail("the jars could not be fetched (see above)")
 

@@ -1,8 +1,8 @@
-"""Runs many simulated worlds on all cores; stops at the first that breaks a promise, and says how to repeat it.
+"""Runs many seeded simulations ("worlds") on all cores. Stops at the first failure and prints how to repeat it.
 
     make simulate SEEDS=10000 [FROM=0] [STEPS=600] [WITHOUT=fault,fault] [JOBS=2]
 
-Exit code 0: all promises held; 1: one did not; 2: wrong usage.
+The exit code is 0 if all guarantees held, 1 if one was violated and 2 for a usage error.
 """
 
 import argparse
@@ -22,13 +22,13 @@ from sim.world import FAULTS
 
 _TELL_S = 10
 _WORLDS_EACH = 200
-"""A process ends after so many: what stalls in a world when that ends is never freed."""
+"""A worker is replaced after this many simulations, because anything still blocked at the end of one is never freed."""
 _PROCESSES = multiprocessing.get_context("spawn")
-"""A process that is forked has its parent's handlers of signals and locks that were held, and may never end."""
+"""A forked process would inherit its parent's signal handlers and held locks, and could hang."""
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command."""
+    """Runs the simulations and returns the exit code."""
     options = _parsed(arguments)
     cases = [Case(seed, options.steps, options.without) for seed in range(options.first, options.first + options.seeds)]
     began = told = time.monotonic()
@@ -49,8 +49,8 @@ def main(arguments: list[str] | None = None) -> int:
 
 @contextmanager
 def _outcomes(cases: list[Case], jobs: int) -> Iterator[Iterator[Outcome]]:
-    """One job is this process itself."""
-    quiet = logging.ERROR  # that a subscriber is fenced or out of its lease is what worlds are for
+    """Yields an iterator over the outcomes. With one job, the simulations run in this process."""
+    quiet = logging.ERROR  # The simulations fence subscribers and expire leases on purpose, so do not log that.
     if jobs == 1:
         logging.disable(quiet)
         try:
@@ -64,19 +64,19 @@ def _outcomes(cases: list[Case], jobs: int) -> Iterator[Iterator[Outcome]]:
 
 def _parsed(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="make simulate", description="Faults of that may be left out: " + " ".join(FAULTS)
+        prog="make simulate", description="Faults that --without can disable: " + " ".join(FAULTS)
     )
     parser.add_argument("--from", dest="first", type=int, default=0, help="first seed")
-    parser.add_argument("--seeds", type=int, default=1_000, help="how many")
-    parser.add_argument("--steps", type=int, default=STEPS, help="of each world")
-    parser.add_argument("--without", default="", help="faults that are left out, with commas between")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="processes")
+    parser.add_argument("--seeds", type=int, default=1_000, help="number of seeds")
+    parser.add_argument("--steps", type=int, default=STEPS, help="steps per simulation")
+    parser.add_argument("--without", default="", help="comma-separated faults to disable")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="number of processes")
     options = parser.parse_args(arguments)
     options.without = tuple(name for name in options.without.split(",") if name)
     if unknown := set(options.without) - FAULTS.keys():
-        parser.error(f"unknown faults: {', '.join(sorted(unknown))}; known are {', '.join(FAULTS)}")
+        parser.error(f"unknown faults: {', '.join(sorted(unknown))}; choose from {', '.join(FAULTS)}")
     if min(options.seeds, options.steps, options.jobs) < 1:
-        parser.error("seeds, steps and jobs are at least 1")
+        parser.error("--seeds, --steps and --jobs must be at least 1")
     return options
 
 
@@ -86,12 +86,12 @@ def _progress(done: list[Outcome], of: int, seconds: float) -> str:
     )
     return (
         f"{len(done)} of {of} worlds in {seconds:.0f} s: {delivered} deliveries, "
-        f"{redelivered} of them again, {lost} as lost; every promise held"
+        f"{redelivered} redelivered, {lost} reported as lost; all guarantees held"
     )
 
 
 def _fail(outcome: Outcome) -> int:
-    print(f"seed {outcome.case.seed} fails:\n{outcome.failure}\nlooking for a smaller form of it", flush=True)
+    print(f"seed {outcome.case.seed} fails:\n{outcome.failure}\nshrinking it to a smaller case", flush=True)
     smallest = shrink(outcome, lambda text: print(text, flush=True))
     print(f"{smallest.failure}\nRepeat it: {smallest.case.command}", flush=True)
     return 1

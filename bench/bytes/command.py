@@ -1,4 +1,4 @@
-"""`totalorder bench bytes`: what timestamps take on the broker, an event, on the paper's workload (§5.2, §5.3)."""
+"""`totalorder bench bytes`: the broker storage that stamps take per event, on the paper's workload (§5.2, §5.3)."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -19,14 +19,14 @@ from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
 
 TOPICS, SUBSCRIPTION_SIZE = 1_000, 10
 STEADY_BATCH = 2_500
-"""Events a batch at which the figures are compared with their aims; a larger one is one of a backlog."""
+"""The batch size of the headline figures. Larger batches are treated as a backlog."""
 ENTRY_BYTES = 12
-"""An entry as such: a topic's number in four bytes, a clock in eight."""
+"""The size of an unencoded entry: four bytes for the topic number and eight for its sequence number."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How much is measured. `batches`: events a batch → how many such batches, after `settle` events."""
+    """The size of a run. After `settle` unmeasured events, `batches` maps each batch size to a number of batches."""
 
     subscribers: int
     settle: int
@@ -34,15 +34,16 @@ class Plan:
 
     @property
     def events(self) -> int:
-        """All events of one run."""
+        """The total number of events in a run."""
         return self.settle + sum(size * count for size, count in self.batches.items())
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stored:
-    """Bytes an event of one batch size. `envelope`: what Kafka adds around the values of the vector records.
+    """Stored bytes per event at one batch size.
 
-    `cuts` is what the record of the batch's cut takes, beside either kind of stamps.
+    `envelope` is Kafka's overhead around the values of the vector records. `cuts` is the size of the batch's cut
+    record, which both kinds of stamps need in addition.
     """
 
     vector: float
@@ -50,21 +51,21 @@ class Stored:
     cuts: float
     envelope: float
     entries: float
-    """Entries an event, keyframes' included."""
+    """Entries per event, including those of keyframes."""
     full_vector: float
-    """Mean size of the event's sequencing group, at 12 bytes an entry."""
+    """The mean size of the event's sequencing group, at 12 bytes per entry."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Measured:
-    """One shape and one m."""
+    """The results for one shape and one value of m."""
 
     mean_group: float
     by_batch: Mapping[int, Stored]
 
 
 def run(request: Request) -> Outcome:
-    """Both shapes, m = 2 as in the paper and m = 1, the default, on a broker of its own."""
+    """Measures both shapes on a local broker, with m = 2 (the paper's value) and m = 1 (the default)."""
     plan = request.size.pick(
         smoke=Plan(subscribers=200, settle=500, batches={100: 2, STEADY_BATCH: 1}),
         quick=Plan(subscribers=10_000, settle=30_000, batches={100: 20, STEADY_BATCH: 4, 100_000: 1}),
@@ -86,7 +87,7 @@ def run(request: Request) -> Outcome:
 
 
 def measure(workload: Workload, min_subscriptions: int, plan: Plan, bootstrap_servers: str) -> Measured:
-    """Runs the plan; each batch is stored twice: as it is, and without its entries."""
+    """Runs the plan and stores each batch twice: with its entries (vector) and without them (scalar)."""
     domain = Domain(workload, min_subscriptions=min_subscriptions, events=plan.events)
     domain.subscribe(workload.subscriptions(plan.subscribers, SUBSCRIPTION_SIZE))
     settled = domain.next_batch(plan.settle)
@@ -104,7 +105,7 @@ def measure(workload: Workload, min_subscriptions: int, plan: Plan, bootstrap_se
 
 
 class _Logs(NamedTuple):
-    """What is written of each batch."""
+    """The logs to which each batch is written."""
 
     vector: StampsLog
     scalar: StampsLog
@@ -141,13 +142,13 @@ def _stored(domain: Domain, size: int, count: int, logs: _Logs) -> Stored:
 
 
 def encoded(stamps: Iterable[StampedBatch]) -> list[tuple[int, WireRecord]]:
-    """The Kafka records of one batch with their stamps partitions, in the order in which they are sent."""
+    """Returns the Kafka records of one batch with their stamps partitions, in send order."""
     return [(stamped.partition, record) for stamped in stamps for record in encode_stamps(stamped)]
 
 
 def _delivery(request: Request, shape: float, subscribers: int) -> DeliveryCost:
     batches, readers = request.size.pick(smoke=(1, 1), quick=(4, 5), full=(8, 20))
-    request.say(f"shape {shape}: what {readers} subscribers pay to deliver")
+    request.say(f"shape {shape}: measuring the delivery cost of {readers} subscribers")
     workload = Workload(topics=TOPICS, shape=shape)
     return delivery_cost(workload, subscribers=subscribers, size=STEADY_BATCH, batches=batches, readers=readers)
 
@@ -181,8 +182,8 @@ def _cost(cost: ModeCost) -> dict[str, float]:
 
 def _bytes_table(found: Mapping[tuple[float, int], Measured]) -> Table:
     return Table(
-        title="Bytes an event on the broker",
-        columns=("shape", "m", "batch", "vector", "scalar", "of vector: Kafka's", "cuts", "entries", "full vector"),
+        title="Broker storage, bytes per event",
+        columns=("shape", "m", "batch", "vector", "scalar", "Kafka overhead", "cuts", "entries", "full vector"),
         rows=[
             (
                 *(str(shape), str(m), f"{size:,}", f"{stored.vector:.1f}", f"{stored.scalar:.1f}"),
@@ -197,7 +198,7 @@ def _bytes_table(found: Mapping[tuple[float, int], Measured]) -> Table:
 
 def _delivery_table(costs: Mapping[float, DeliveryCost]) -> Table:
     return Table(
-        title="A subscriber of 10 topics (m = 1), microseconds an event of the domain",
+        title="Cost for a subscriber of 10 topics (m = 1), microseconds per event in the domain",
         columns=("shape", "timestamps", "decode", "gate", "delivered", "before the last stamps"),
         rows=[
             (
@@ -213,9 +214,9 @@ def _delivery_table(costs: Mapping[float, DeliveryCost]) -> Table:
 def _plot(path: Path, found: Mapping[tuple[float, int], Measured]) -> Path:
     return line_plot(
         path,
-        title="Timestamps on the broker (m = 2)",
-        x="events a batch",
-        y="bytes an event",
+        title="Broker storage for stamps (m = 2)",
+        x="events per batch",
+        y="bytes per event",
         lines={
             f"{mode.replace('_', ' ')}, {shape}": [
                 (size, getattr(stored, mode)) for size, stored in found[shape, 2].by_batch.items()

@@ -1,4 +1,4 @@
-"""What a broker keeps of cuts: a topic like the domain's own, written as the job's source writes it."""
+"""Measures the broker storage for cuts, by writing a cuts topic in the same way as the job's source."""
 
 from types import TracebackType
 from typing import Self
@@ -23,10 +23,10 @@ _ID = "AAAAAAAA-AAAA-AAAA-AAAA-AAAAAAAAAAAA"
 
 
 class CutsLog:
-    """The topic of cuts of a domain of its own, and its size in bytes."""
+    """Writes the cuts topic of a dedicated domain and reports its size."""
 
     def __init__(self, bootstrap_servers: str, domain: str) -> None:
-        """Makes the topic as the job's preflight does, and the publisher of its source."""
+        """Creates the topic and the publisher with the job's own settings."""
         settings = make_settings(
             domain=domain, bootstrap_servers=bootstrap_servers, topics=("events",), checkpoint_dir="unused"
         )
@@ -53,14 +53,14 @@ class CutsLog:
         self._admin.close()
 
     def write(self, batch: Batch, *, is_backlog: bool) -> None:
-        """Sends the cut of a batch of `Domain`, and waits until the broker has it."""
+        """Sends the cut of a `Domain` batch and waits for the broker's acknowledgement."""
         self._publisher.send(self._encoder.encode(self.cut_of(batch, is_backlog=is_backlog)))
         self._publisher.await_acknowledged(_TIMEOUT_S)
 
     def cut_of(self, batch: Batch, *, is_backlog: bool) -> Cut:
-        """The cut of the next batch: a look each LOOK_MS, or one slice where all of it waited already."""
+        """Returns the cut of the next batch, with one slice per LOOK_MS, or a single slice for a backlog."""
         slices = np.zeros_like(batch.timestamp_ms) if is_backlog else batch.timestamp_ms // LOOK_MS
-        place = 1 + batch.partition  # control stands first, and stands still
+        place = 1 + batch.partition  # The control partition comes first and never advances.
         used, slice_ = np.unique(slices, return_inverse=True)
         advances = np.zeros((len(used), len(self._sources)), dtype=np.int64)
         np.add.at(advances, (slice_, place), 1)
@@ -79,5 +79,5 @@ class CutsLog:
         )
 
     def size(self) -> int:
-        """Bytes of the topic's log: batch headers, record headers and values."""
+        """Returns the size of the topic's log in bytes, including batch and record headers."""
         return log_bytes(self._admin, self._topic)

@@ -1,7 +1,7 @@
-"""What a subscriber pays for vector and for scalar timestamps: processor time, and what it must wait for.
+"""Compares a subscriber's CPU time and waiting with vector stamps and with scalar stamps.
 
-Both run in the production machine (subscriber/delivery/). With scalar timestamps it puts events in order by frontiers,
-as it does behind a lapsed lease: a grant that does not continue the one before holds it in that mode.
+Both run in the production state machine (subscriber/delivery/). With scalar stamps it orders events by frontiers, as it
+does after a lease has expired. The benchmark keeps it in that mode with a grant that does not continue the last one.
 """
 
 from collections.abc import Iterable, Sequence
@@ -30,27 +30,30 @@ _END_OF_TIME = 2**62
 
 @dataclass(frozen=True, kw_only=True)
 class ModeCost:
-    """Microseconds an event of the domain; `early` is the share of deliveries before the last of the batch's stamps."""
+    """The cost of one kind of stamps, in microseconds per event in the domain.
+
+    `early` is the fraction of deliveries that happen before the batch's last stamps arrive.
+    """
 
     decode_us: float
     gate_us: float
     early: float
     delivered: float
-    """Deliveries an event of the domain, of one subscriber."""
+    """One subscriber's deliveries per event in the domain."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class DeliveryCost:
-    """Both modes, of the same subscribers and events."""
+    """The costs of both kinds of stamps, for the same subscribers and events."""
 
     vector: ModeCost
     scalar: ModeCost
 
 
 def delivery_cost(workload: Workload, *, subscribers: int, size: int, batches: int, readers: int) -> DeliveryCost:
-    """The mean of `readers` subscribers over so many batches of `size` events, with m = 1."""
+    """Returns the mean cost of `readers` subscribers over `batches` batches of `size` events, with m = 1."""
     domain = Domain(workload, min_subscriptions=1, events=size * (1 + batches))
-    domain.run(domain.next_batch(size))  # a grant names the event partitions that were seen
+    domain.run(domain.next_batch(size))  # A grant lists only the event partitions that the engine has seen.
     answers = domain.subscribe(workload.subscriptions(subscribers, 10)).answers
     grants = [answer for answer in answers if isinstance(answer, Grant)]
     steps = []
@@ -96,9 +99,9 @@ def _cost(machines: Sequence[DeliveryMachine], steps: Sequence[Step]) -> ModeCos
 
 
 def _subscriber(grant: Grant, last: Grant, *, scalar: bool) -> DeliveryMachine:
-    """A machine that has read its own grant and, as it must before it delivers, all answers up to the last one."""
+    """Returns a machine that has read its own grant and the last response, which it needs before it can deliver."""
     machine = DeliveryMachine(id=grant.id, nonce=grant.nonce, domain="bench", max_buffered=10**9, max_waiting=10**9)
-    # The batches of the grants hold no event, and their stamps are not fed.
+    # The batches that issued the grants have no events, so their stamps are skipped.
     machine.answer(replace(grant, batch=last.batch + 1))
     machine.answer(last)
     if scalar:
@@ -107,7 +110,7 @@ def _subscriber(grant: Grant, last: Grant, *, scalar: bool) -> DeliveryMachine:
 
 
 def _publish(machine: DeliveryMachine, batch: Batch) -> None:
-    """All events of the batch, before any stamp: a subscriber of keyed topics reads whole Kafka partitions."""
+    """Feeds the machine all events of the batch, because a subscriber of keyed topics reads whole Kafka partitions."""
     for partition in np.unique(batch.partition).tolist():
         at = np.flatnonzero(batch.partition == partition)
         topics = [batch.topics[topic] for topic in batch.topic[at].tolist()]
@@ -116,7 +119,7 @@ def _publish(machine: DeliveryMachine, batch: Batch) -> None:
 
 
 def _deliveries(machine: DeliveryMachine, batch: Batch, stamps: Iterable[StampedBatch], number: int) -> list[int]:
-    """How many come with each part of a batch's stamps, after its events."""
+    """Feeds a batch's events and then its stamps, and returns the number of deliveries after each stamps partition."""
     _publish(machine, batch)
     return [_delivered(machine.stamped(each, offset=number, next_offset=number + 1)) for each in stamps]
 
@@ -126,7 +129,7 @@ def _delivered(effects: Iterable[Effect]) -> int:
 
 
 def _decode_seconds(steps: Sequence[Step]) -> float:
-    """Processor time to read all stamps partitions, as most subscribers of ten topics do; digests are checked."""
+    """Returns the CPU time to decode and verify all stamps partitions, as most subscribers of ten topics must."""
     log: list[tuple[int, WireRecord]] = [
         (stamped.partition, record) for _, stamps in steps for stamped in stamps for record in encode_stamps(stamped)
     ]

@@ -1,4 +1,4 @@
-"""What a broker keeps of stamps: a topic like the domain's own, written as the Spark job writes it."""
+"""Measures the broker storage for stamps, by writing a stamps topic in the same way as the Spark job."""
 
 from collections.abc import Iterable
 from types import TracebackType
@@ -14,15 +14,15 @@ from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.query.plan import sink_options
 
 _DECIDED_BY_CLIENTS = {"kafka.bootstrap.servers", "kafka.acks", "kafka.enable.idempotence"}
-"""kafka_clients sets these itself, to what the sink has."""
+"""`kafka_clients` sets these options itself, to the same values as the sink."""
 _TIMEOUT_S = 60
 
 
 class StampsLog:
-    """The stamps topic of a domain of its own, and its size in bytes."""
+    """Writes the stamps topic of a dedicated domain and reports its size."""
 
     def __init__(self, bootstrap_servers: str, domain: str) -> None:
-        """Makes the topic as the job's preflight does, and a producer with the settings of its sink."""
+        """Creates the topic and a producer with the job's own settings."""
         settings = make_settings(
             domain=domain, bootstrap_servers=bootstrap_servers, topics=("events",), checkpoint_dir="unused"
         )
@@ -45,7 +45,7 @@ class StampsLog:
         self._admin.close()
 
     def write(self, batch: Iterable[tuple[int, WireRecord]]) -> None:
-        """Sends the records (stamps partition, record) of one batch, and waits until the broker has them all."""
+        """Sends one batch of (stamps partition, record) pairs and waits for the broker's acknowledgements."""
         sent = [
             self._producer.send(self._topic, value=record.value, headers=list(record.headers), partition=partition)
             for partition, record in batch
@@ -55,12 +55,12 @@ class StampsLog:
             future.get(_TIMEOUT_S)
 
     def size(self) -> int:
-        """Bytes of the topic's log, all partitions: batch headers, record headers and values."""
+        """Returns the size of the topic's log in bytes, including batch and record headers."""
         return log_bytes(self._admin, self._topic)
 
 
 def log_bytes(admin: KafkaAdminClient, name: str) -> int:
-    """What the brokers keep of a topic, all partitions."""
+    """Returns the bytes that the brokers store for all partitions of a topic."""
     return sum(
         partition["partition_size"]
         for broker in admin.describe_log_dirs([name])

@@ -1,1 +1,1 @@
-"""`totalorder bench figures`: the paper's figures."""
+"""`totalorder bench figures`: repeats the paper's evaluation and writes plots, data and a page."""

@@ -1,7 +1,7 @@
-"""`totalorder bench figures`: the figures of the paper's evaluation (§5.3, §5.4), measured here.
+"""`totalorder bench figures`: measures the figures of the paper's evaluation (§5.3, §5.4).
 
-Timestamp size comes from subscriptions alone, what the paper's servers forward from its protocol, and delay and
-throughput from the real job.
+Timestamp size is computed from the subscriptions, and the traffic between the paper's servers from its protocol.
+Latency and throughput are measured on the real job.
 """
 
 import json
@@ -20,24 +20,24 @@ from totalorder.bench.workload import SHAPES, Workload
 
 TOPICS = 1_000
 Sizes = Mapping[tuple[float, int], Mapping[int, TimestampSize]]
-"""(shape, topic-subscriptions) → m → sizes."""
+"""Timestamp sizes by (shape, topic-subscriptions) and then by m."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How much is done. Subscriptions are pairs of a subscriber and a topic."""
+    """The size of a run. Subscriptions are counted as (subscriber, topic) pairs."""
 
     clients: int
     sizes: tuple[int, ...]
-    """Topics of each client, for the timestamps' size."""
+    """The numbers of topics per client at which timestamp size is computed."""
     events: int
     rates: tuple[int, ...]
     subscriptions: tuple[int, ...]
     rate: int
-    """At which the number of subscriptions varies."""
+    """The event rate that is used while the number of subscriptions varies."""
     live: Domains
     draws: int
-    """Of subscriptions, for what the paper's servers forward."""
+    """The number of random subscription sets over which the traffic between the paper's servers is averaged."""
 
     @classmethod
     def of(cls, size: Size) -> "Plan":
@@ -75,31 +75,31 @@ class Plan:
         )
 
     def by_rate(self, shape: float) -> list[Load]:
-        """Loads of figures 9 and 10."""
+        """Returns the loads for figures 9 and 10."""
         return [Load(shape=shape, subscriptions=self.subscriptions[0], rate=rate) for rate in self.rates]
 
     def by_subscriptions(self, shape: float) -> list[Load]:
-        """Loads of figures 13 and 14."""
+        """Returns the loads for figures 13 and 14."""
         return [Load(shape=shape, subscriptions=count, rate=self.rate) for count in self.subscriptions]
 
     def loads(self) -> list[Load]:
-        """All, each once."""
+        """Returns all loads without duplicates."""
         found = [load for shape in SHAPES for load in (*self.by_rate(shape), *self.by_subscriptions(shape))]
         return list(dict.fromkeys(found))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Found:
-    """All that was measured."""
+    """All measurements of a run."""
 
     sizes: Sizes
     forwarded: Mapping[tuple[float, int], Forwarded]
-    """By shape and topic-subscriptions."""
+    """Keyed by (shape, topic-subscriptions)."""
     live: Mapping[Load, Seen]
 
 
 def run(request: Request) -> Outcome:
-    """All figures; plots, data and a page that explains them below `request.out`."""
+    """Measures all figures. The outcome writes the plots, the data and a page to `request.out`."""
     plan = Plan.of(request.size)
     found = Found(
         sizes=_sizes(plan, request.say),
@@ -120,7 +120,7 @@ def _sizes(plan: Plan, say: Say) -> Sizes:
     found = {}
     for shape in SHAPES:
         for size in plan.sizes:
-            say(f"Timestamp size, shape {shape}: {plan.clients:,} clients of {size} topics")
+            say(f"Timestamp size, shape {shape}: {plan.clients:,} clients with {size} topics each")
             found[shape, plan.clients * size] = timestamp_sizes(
                 Workload(topics=TOPICS, shape=shape), plan.clients, size, plan.events
             )
@@ -128,7 +128,7 @@ def _sizes(plan: Plan, say: Say) -> Sizes:
 
 
 def _forwarded(plan: Plan, say: Say) -> dict[tuple[float, int], Forwarded]:
-    say("What the paper's servers would forward to each other")
+    say("Computing the traffic between the paper's servers")
     clients = plan.live.subscribers
     return {
         (shape, count): forwarded_by_site(Workload(topics=TOPICS, shape=shape), clients, count // clients, plan.draws)
@@ -141,7 +141,7 @@ def _forwarded(plan: Plan, say: Say) -> dict[tuple[float, int], Forwarded]:
 
 
 def summary(plan: Plan, found: Found) -> dict[str, Any]:
-    """The JSON of the benchmark."""
+    """Returns the benchmark's JSON output."""
 
     def live(axis: str, loads: Callable[[float], list[Load]], *names: str) -> dict[str, Any]:
         return {
@@ -189,7 +189,7 @@ def _server_points(shape: float, found: Mapping[tuple[float, int], Forwarded]) -
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
-    """The same for a person."""
+    """Formats the summary as tables."""
     return [
         _size_table(data["size"]),
         _live_table("rate", "events/s", data),

@@ -1,4 +1,4 @@
-"""Delay and throughput of the real job on a local broker: the paper's figures 9, 10, 13 and 14."""
+"""Measures the real job's latency and throughput on a local broker, for the paper's figures 9, 10, 13 and 14."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -22,14 +22,14 @@ from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
 Floats = npt.NDArray[np.float64]
 KAFKA_TOPICS = ("a", "b", "c", "d")
-"""Of one partition each. A key has its own, as with any producer."""
+"""Each topic has one partition. A key always goes to the same one, as with any producer."""
 _LOOK_S = 0.5
 _TIMEOUT_S = 120.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Load:
-    """One phase: events at `rate` a second, while subscribers hold `subscriptions` topics in all."""
+    """One phase: `rate` events per second, with a total of `subscriptions` (subscriber, topic) pairs."""
 
     shape: float
     subscriptions: int
@@ -38,9 +38,10 @@ class Load:
 
 @dataclass(frozen=True, kw_only=True)
 class Seen:
-    """What came of one phase. Delays are from publishing to the stamp at a consumer; bytes are the log's, an event.
+    """The results of one phase.
 
-    Speed is that of all events from the publishing of the first one to the stamp of the last one.
+    Latency is the time from publishing an event until a consumer has its stamp. Throughput is measured from the first
+    publication to the last stamp. Bytes are log sizes per event.
     """
 
     events: int
@@ -53,13 +54,13 @@ class Seen:
 
     @property
     def stamps_share(self) -> float:
-        """Of all bytes that leave the log when events and stamps are read once."""
+        """The stamps' fraction of all outgoing bytes when events and stamps are each read once."""
         return self.stamp_bytes / (self.event_bytes + self.stamp_bytes)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Domains:
-    """How domains are measured: one for each shape and number of subscriptions."""
+    """The parameters shared by all measured domains. Each shape and number of subscriptions gets its own domain."""
 
     subscribers: int
     warm_up_s: float
@@ -68,7 +69,7 @@ class Domains:
 
 
 def measured(domains: Domains, loads: Sequence[Load], say: Say) -> dict[Load, Seen]:
-    """All loads in one Spark session; those of one domain one after the other."""
+    """Runs all loads in one Spark session, grouped by domain."""
     say("Starting a broker and Spark")
     found: dict[Load, Seen] = {}
     with Cluster(KAFKA_TOPICS, topic_by="key") as cluster, kafka_clients.admin(cluster.servers) as admin:
@@ -86,13 +87,13 @@ def measured(domains: Domains, loads: Sequence[Load], say: Say) -> dict[Load, Se
 
 
 class Published:
-    """When each event was sent: by Kafka topic, at the event's offset."""
+    """Records each event's send time by Kafka topic and offset."""
 
     def __init__(self) -> None:
         self._sent: dict[str, Floats] = dict.fromkeys(KAFKA_TOPICS, np.zeros(0))
 
     def add(self, topics: Sequence[str], sent: Floats) -> dict[str, range]:
-        """Notes events in the order of their sending; returns which offsets they have."""
+        """Records events in send order and returns their offsets by topic."""
         names, found = np.array(topics), {}
         for topic, before in self._sent.items():
             self._sent[topic] = np.concatenate([before, sent[names == topic]])
@@ -100,7 +101,7 @@ class Published:
         return found
 
     def times_of(self, offsets: Mapping[str, range]) -> Floats:
-        """When these events were sent, Kafka topic by Kafka topic."""
+        """Returns the send times of these events, grouped by Kafka topic."""
         return np.concatenate([self._sent[topic][own.start : own.stop] for topic, own in offsets.items()])
 
 
@@ -111,7 +112,7 @@ class _Phase(NamedTuple):
 
 
 class _Domain:
-    """A domain with its subscriptions, its running job, warmed up, and a receiver of its stamps."""
+    """A domain with its subscriptions, a warmed-up job and a process that receives its stamps."""
 
     def __init__(self, cluster: Cluster, admin: Any, domains: Domains, load: Load, published: Published) -> None:
         self._cluster, self._admin, self._domains, self._published = cluster, admin, domains, published
@@ -142,7 +143,7 @@ class _Domain:
         self._left.close()
 
     def publish(self, rate: int, seconds: float) -> None:
-        """Events for so long, and waits until they are stamped."""
+        """Publishes events for `seconds` and waits until they are stamped."""
         count = round(rate * seconds)
         drawn = self._workload.events(count)
         topics = [KAFKA_TOPICS[topic % len(KAFKA_TOPICS)] for topic in drawn.tolist()]
@@ -153,14 +154,14 @@ class _Domain:
             while not publisher.pipe.poll(_LOOK_S):
                 self._times.look()
                 if time.monotonic() > deadline:
-                    raise Error(f"publishing {rate} events/s cannot keep up", remedy="The machine is too busy")
+                    raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
             offsets = self._published.add(topics, publisher.hear("publish", _LOOK_S))
         self._until_read(count)
         events, stamps = (after - was for after, was in zip(self._log_bytes(), before, strict=True))
         self._phases.append(_Phase(offsets, events, stamps))
 
     def seen(self) -> list[Seen]:
-        """Of each phase since the warm-up."""
+        """Returns the results of each phase after the warm-up."""
         self._receiver.pipe.send("enough")
         stamps = stamp_times(self._receiver.hear("receive stamps", _TIMEOUT_S), self._settings.domain)
         return [
@@ -182,7 +183,7 @@ class _Domain:
         self._times.until_read(self._read, _TIMEOUT_S)
 
     def _log_bytes(self) -> tuple[int, int]:
-        """Of the events, and of the stamps."""
+        """Returns the log sizes of the events and of the stamps."""
         stamps = self._settings.own_topics.stamps
         sizes = dict.fromkeys((*KAFKA_TOPICS, stamps), 0)
         for broker in self._admin.describe_log_dirs(list(sizes)):
@@ -193,7 +194,7 @@ class _Domain:
 
 
 def stamp_times(arrivals: Sequence[Arrival], domain: str) -> dict[tuple[str, int], float]:
-    """(Kafka topic, offset) of each event → when the last record came that its stamp needs to be read."""
+    """Maps each event's (Kafka topic, offset) to the arrival time of the record that completed its stamp."""
     assemblers: dict[int, StampsAssembler] = {}
     found: dict[tuple[str, int], float] = {}
     for arrival in arrivals:
@@ -209,17 +210,17 @@ def stamp_times(arrivals: Sequence[Arrival], domain: str) -> dict[tuple[str, int
 
 
 def times_of(offsets: Mapping[str, range], stamps: Mapping[tuple[str, int], float]) -> Floats:
-    """When these events' stamps came, Kafka topic by Kafka topic; Error when one has none."""
+    """Returns the arrival times of these events' stamps, grouped by Kafka topic. Raises Error if one is missing."""
     try:
         return np.array([stamps[topic, offset] for topic, own in offsets.items() for offset in own])
     except KeyError as missing:
         raise Error(
-            f"no stamp came for the event at {missing}", remedy="Please report it with the lines above"
+            f"No stamp arrived for the event at {missing}", remedy="Please report this with the output above"
         ) from None
 
 
 def summary(sent: Floats, stamped: Floats, event_bytes: int, stamp_bytes: int) -> Seen:
-    """The figures of one phase, from when each event was sent and when its stamp came."""
+    """Computes the results of one phase from the events' send times and their stamps' arrival times."""
     delays_ms = (stamped - sent) * 1_000
     return Seen(
         events=len(sent),

@@ -1,4 +1,4 @@
-"""What publishes events on keys, and what reads the stamps: each a process."""
+"""The worker processes that publish keyed events and read their stamps."""
 
 import time
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ _VALUES = 4_096
 
 
 class Arrival(NamedTuple):
-    """A record of the stamps topic, and when a consumer had it, in seconds."""
+    """A record of the stamps topic, with the time in seconds at which the consumer received it."""
 
     at: float
     partition: int
@@ -27,8 +27,8 @@ class Arrival(NamedTuple):
 
 
 def publish_keys(pipe: Connection, servers: str, topics: Sequence[str], keys: Sequence[str], rate: int) -> None:
-    """An event for each key in turn at an even rate, to the Kafka topic named beside it; says when it sent each."""
-    values = np.random.default_rng(1).bytes(VALUE_BYTES * _VALUES)  # which no compression shortens
+    """Publishes one event per (Kafka topic, key) pair at a steady rate, then sends the send times over the pipe."""
+    values = np.random.default_rng(1).bytes(VALUE_BYTES * _VALUES)  # Random bytes do not compress.
     # Idempotent, so that retries keep the order: the n-th event sent to a topic is the one at offset n.
     producer = fast_producer(servers, **{"enable.idempotence": True})
     sent = np.empty(len(keys))
@@ -42,12 +42,12 @@ def publish_keys(pipe: Connection, servers: str, topics: Sequence[str], keys: Se
         sent[number] = time.time()
         producer.produce(topic, value=values[first : first + VALUE_BYTES], key=key, partition=0)
     if left := producer.flush(_FLUSH_S):
-        raise Error(f"the broker did not take {left} events within {_FLUSH_S:g} s")
+        raise Error(f"Broker did not acknowledge {left} events within {_FLUSH_S:g} s")
     pipe.send(sent)
 
 
 def receive_stamps(pipe: Connection, servers: str, topic: str, partitions: int) -> None:
-    """Reads a stamps topic from its beginning; when asked, reads up to its end and says what came when."""
+    """Reads a stamps topic from the start. On request, reads to its end and sends all `Arrival`s over the pipe."""
     consumer = kafka_clients.consumer(servers, fetch_max_wait_ms=5)
     sources = [TopicPartition(topic, partition) for partition in range(partitions)]
     consumer.assign(sources)

@@ -1,4 +1,4 @@
-"""Which panels show what was measured, beside what the paper's text tells."""
+"""Defines the plots, which show the measurements next to the values stated in the paper's text."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -7,14 +7,14 @@ from typing import Any
 from totalorder.bench.figures.paper import SERVERS
 from totalorder.bench.figures.plots import Panel, Points, draw
 
-_SUBSCRIPTIONS = "topic-subscriptions in all"
+_SUBSCRIPTIONS = "total topic-subscriptions"
 _RATE = "events/s published"
 _SERVERS = [str(number) for number in range(1, SERVERS + 1)]
 Data = Mapping[str, Any]
 
 
 def draw_all(out: Path, data: Data) -> list[Path]:
-    """The paths of the four pictures."""
+    """Writes the four images and returns their paths."""
     return [
         draw(out / "figures-size.png", _size(data["size"])),
         draw(out / "figures-latency.png", _latency(data)),
@@ -60,14 +60,14 @@ def _latency(data: Data) -> list[Panel]:
             paper=of,
         )
         for title, x, axis, of in (
-            ("Delay by event rate (fig. 9)", _RATE, "rate", paper),
-            ("Delay by subscriptions (fig. 13)", _SUBSCRIPTIONS, "subscriptions", {}),
+            ("Latency by event rate (fig. 9)", _RATE, "rate", paper),
+            ("Latency by subscriptions (fig. 13)", _SUBSCRIPTIONS, "subscriptions", {}),
         )
     ]
 
 
 def _throughput(data: Data) -> list[Panel]:
-    paper = {"its peak, more than 4k (0.901)": [(5_000, 4_000)]}
+    paper = {"peak, more than 4k (0.901)": [(5_000, 4_000)]}
     return [
         Panel(
             title=title,
@@ -96,9 +96,9 @@ def _forwarded(point: Data, shape: str, figure: int) -> Panel:
     return Panel(
         title=f"Forwarded by the paper's protocol, {shape} (fig. {figure})",
         x="server",
-        y="% of the timestamps' bytes there",
+        y="% of the server's timestamp bytes",
         bars={
-            "a timestamp counted once": [100 * each for each in point["once"]],
+            "counted once per server": [100 * each for each in point["once"]],
             "counted at each manager": [100 * each for each in point["per_manager"]],
         },
         places=_SERVERS,

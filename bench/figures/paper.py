@@ -1,7 +1,7 @@
-"""The paper's deployment (§5.1, figures 11 and 12): what its protocol makes servers forward to each other.
+"""Computes the traffic between servers in the paper's deployment (§5.1, figures 11 and 12).
 
-Five servers hold the managers of 200 topics each, those of the topics of highest rank on the first. A timestamp begins
-at its topic's manager, and each manager passes it on to the next one above in the sequencing group (§3.4).
+Each of five servers hosts the managers of 200 topics, with the highest-ranked topics on the first server. A timestamp
+starts at its topic's manager, and each manager forwards it to the next higher one in the sequencing group (§3.4).
 """
 
 from dataclasses import dataclass, replace
@@ -18,10 +18,10 @@ Floats = npt.NDArray[np.float64]
 
 @dataclass(frozen=True, kw_only=True)
 class Forwarded:
-    """By server: bytes of timestamps that it forwards to other servers, as a share of those that it handles.
+    """For each server, the timestamp bytes that it forwards to other servers as a fraction of those that it handles.
 
-    The paper does not say whether a timestamp that several managers of one server fill in is handled `once` or by
-    each of them (`per_manager`).
+    A timestamp can pass through several managers on one server. The paper does not state whether it then counts
+    `once` or `per_manager`, so both are computed.
     """
 
     once: Floats
@@ -29,10 +29,11 @@ class Forwarded:
 
 
 def forwarded_by_site(workload: Workload, subscribers: int, size: int, draws: int) -> Forwarded:
-    """As many clients at the site of each server subscribe and publish by the same power law; mean of some draws.
+    """Returns the forwarded fractions, averaged over `draws` random sets of subscriptions.
 
-    The paper does not say how popularity differs between sites. Here a site's most popular topics are those of its own
-    server in the order of their ranks, then those of the next server, and so on around.
+    Each server's site has the same number of clients, which subscribe and publish by the same power law. The paper does
+    not state how popularity differs between sites. Here a site's most popular topics are its own server's, in rank
+    order, followed by the next server's, and so on in a ring.
     """
     first = np.arange(SERVERS) * (workload.topics // SERVERS)
     popularity = np.mean([np.roll(workload.popularity, at) for at in first], axis=0)
@@ -49,7 +50,7 @@ def forwarded_by_site(workload: Workload, subscribers: int, size: int, draws: in
 
 
 def forwarded(groups: Groups, popularity: Floats) -> Forwarded:
-    """With an event on each topic as often as `popularity` says; topics are in the order of their ranks."""
+    """Returns the forwarded fractions when events follow `popularity`. Topics must be in rank order."""
     topics = len(groups)
     above = groups & np.tri(topics, dtype=bool)
     managers = above.reshape(topics, SERVERS, topics // SERVERS).sum(axis=2)

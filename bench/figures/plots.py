@@ -1,4 +1,4 @@
-"""Panels beside each other as PNG files, without a display."""
+"""Draws grids of panels as PNG files, without a display."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -10,7 +10,7 @@ Points = Sequence[tuple[float, float]]
 
 @dataclass(frozen=True, kw_only=True)
 class Panel:
-    """Lines over a logarithmic x axis, or bars over named places."""
+    """One plot: lines over a logarithmic x axis, or bars over named categories."""
 
     title: str
     x: str
@@ -19,14 +19,14 @@ class Panel:
     dashed: Mapping[str, Points] = field(default_factory=dict)
     """Drawn in the colours of `lines`, in the same order."""
     paper: Mapping[str, Points] = field(default_factory=dict)
-    """What the paper's text tells, in black: a star, or a dotted line."""
+    """Values from the paper's text, drawn in black as a star or a dotted line."""
     bars: Mapping[str, Sequence[float]] = field(default_factory=dict)
     places: Sequence[str] = ()
     log_y: bool = False
 
 
 def draw(path: Path, panels: Sequence[Panel]) -> Path:
-    """Two panels a row; makes the folder; returns the path."""
+    """Draws two panels per row, creates the directory if needed and returns the path."""
     import matplotlib as mpl
 
     mpl.use("Agg")

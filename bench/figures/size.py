@@ -1,4 +1,4 @@
-"""Timestamp size as in the paper's figures 7 and 8, and what is left of it when only what has advanced is written."""
+"""Computes timestamp size as in the paper's figures 7 and 8, and the size when only changed entries are written."""
 
 from dataclasses import dataclass
 
@@ -8,12 +8,12 @@ import numpy.typing as npt
 from totalorder.bench.workload import Ints, Workload
 
 Groups = npt.NDArray[np.bool_]
-"""A row and a column a topic: row T tells which topics are in SG_T."""
+"""A topic-by-topic matrix. Row T marks the topics in T's sequencing group, SG_T."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TimestampSize:
-    """Entries, at one number of topic-subscriptions: of SG_T over all topics T, and of an event's delta."""
+    """Sizes in entries: the mean and standard deviation of |SG_T| over all topics, and an event's mean delta."""
 
     mean: float
     std: float
@@ -21,9 +21,9 @@ class TimestampSize:
 
 
 def timestamp_sizes(workload: Workload, subscribers: int, size: int, events: int) -> dict[int, TimestampSize]:
-    """By m: with 2 as the paper defines sequencing groups, and with 1 as totalorder does unless told otherwise.
+    """Returns the sizes for m = 2 (the paper's definition of sequencing groups) and m = 1 (totalorder's default).
 
-    Delta entries are those of the second half of so many events, on topics that had one before.
+    Deltas are averaged over the second half of the events, excluding the first event of each topic.
     """
     together = co_subscriptions(workload.subscriptions(subscribers, size), workload.topics)
     return {m: _size(sequencing_groups(together, m), workload.events(events)) for m in (2, 1)}
@@ -36,22 +36,22 @@ def _size(groups: Groups, events: Ints) -> TimestampSize:
 
 
 def co_subscriptions(subscriptions: Ints, topics: int) -> Ints:
-    """How many subscriptions hold both topics, for each two of them."""
-    # In float32, which is exact up to 2^24 and multiplied many times faster than integers.
+    """Returns, for each pair of topics, the number of subscriptions that include both."""
+    # float32 is exact up to 2^24, and its matrix product is many times faster than that of integers.
     held = np.zeros((len(subscriptions), topics), dtype=np.float32)
     np.put_along_axis(held, subscriptions, 1, axis=1)
     return (held.T @ held).astype(np.int64)
 
 
 def sequencing_groups(together: Ints, m: int) -> Groups:
-    """SG_T by the paper's definition 1: T itself, and all topics that at least m subscriptions hold together with T."""
+    """Returns each SG_T (the paper's definition 1): T and all topics that share at least m subscriptions with T."""
     groups: Groups = together >= m
     np.fill_diagonal(groups, val=True)
     return groups
 
 
 def delta_entries(groups: Groups, events: Ints) -> Ints:
-    """Of each event, how many topics of its group advanced since its topic's event before; -1 where there is none."""
+    """Counts, for each event, the topics in its group that advanced since its topic's previous event (-1 if none)."""
     others = [np.flatnonzero(row) for row in groups]
     last = np.full(len(groups), -1)
     found = np.full(len(events), -1)

@@ -1,7 +1,7 @@
-"""`totalorder bench growth`: what a larger domain costs, in the engine alone: processor time, and bytes of state.
+"""`totalorder bench growth`: how the engine's CPU time and state size grow with the domain.
 
-Two lines from one seed: more topics under as many subscriptions, and more topic-subscriptions (pairs of a subscriber
-and a topic) over as many topics, up to the paper's two million (§5.2).
+There are two seeded series. One adds topics while the subscriptions stay constant. The other adds topic-subscriptions,
+which are (subscriber, topic) pairs, while the topics stay constant, up to the paper's two million (§5.2).
 """
 
 import csv
@@ -26,13 +26,13 @@ BATCH = 2_500
 SHAPE = 0.349
 """The flatter of the paper's two shapes, which has the larger sequencing groups."""
 _BULK = 1_000
-"""Subscriptions that are asked for in one batch."""
+"""The number of subscribe requests per batch."""
 _SETTLE, _REPEATS = 20_000, 5
 
 
 @dataclass(frozen=True, kw_only=True)
 class Scale:
-    """One domain: `subscribers` hold `size` of `topics` topics each."""
+    """The size of a domain. Each of `subscribers` subscribes to `size` of the `topics` topics."""
 
     topics: int
     subscribers: int
@@ -40,13 +40,13 @@ class Scale:
 
     @property
     def topic_subscriptions(self) -> int:
-        """Pairs of a subscriber and a topic."""
+        """The number of (subscriber, topic) pairs."""
         return self.subscribers * self.size
 
 
 @dataclass(frozen=True, kw_only=True)
 class Point:
-    """What one domain costs. Times are the processor's."""
+    """The costs of one domain. All times are CPU times."""
 
     topics: int
     subscribers: int
@@ -55,18 +55,18 @@ class Point:
     mean_group: float
     subscriptions_per_s: float
     topic_subscription_us: float
-    """A subscription's cost, divided by its topics."""
+    """The cost of a subscription divided by its number of topics."""
     batch_ms: float
-    """Stamps of 2,500 events made and encoded."""
+    """The time to compute and encode the stamps of 2,500 events."""
     entries_per_event: float
     hot_bytes: int
     cold_bytes: int
     save_ms: float
-    """Both parts of the state encoded; the cold one only when a subscription or a name changed."""
+    """The time to encode the hot and cold state. The job encodes the cold one only if subscriptions or names change."""
     recovery_ms: float
-    """Both parts decoded."""
+    """The time to decode the hot and cold state."""
     first_batch_ms: float
-    """The first batch after that, in which what is derived from the state is derived anew."""
+    """The time for the first batch after decoding, which rebuilds the data derived from the state."""
 
 
 READING = "recovery_ms by bytes"
@@ -79,15 +79,15 @@ CLAIMS: Mapping[str, float | None] = {
     "recovery_ms": None,
     READING: 1.0,
 }
-"""Each measure, and what its exponent must not exceed along either line."""
+"""The upper limit on each measure's growth exponent, in both series."""
 
 
 def run(request: Request) -> Outcome:
-    """Both lines; plots and all points below `request.out`."""
+    """Measures both series. The outcome writes the plots and a CSV file of all points to `request.out`."""
     by_topics, by_subscriptions = request.size.pick(smoke=_SMOKE, quick=_QUICK, full=_FULL)
     known: dict[Scale, Point] = {}
     for scale in dict.fromkeys((*by_topics, *by_subscriptions)):
-        request.say(f"{scale.topics:,} topics, {scale.subscribers:,} subscribers of {scale.size}")
+        request.say(f"{scale.topics:,} topics, {scale.subscribers:,} subscribers with {scale.size} topics each")
         known[scale] = measure(scale)
     lines = {
         "topics": [known[scale] for scale in by_topics],
@@ -107,12 +107,12 @@ def run(request: Request) -> Outcome:
         },
         tables=[*(_table(axis, points) for axis, points in lines.items()), _slopes_table(slopes)],
         write=write,
-        broken=request.size.pick(smoke=(), quick=broken, full=broken),  # the smallest sizes say nothing about times
+        broken=request.size.pick(smoke=(), quick=broken, full=broken),  # Smoke sizes are too small to time.
     )
 
 
 def _scales(topics: Sequence[int], subscribers: int, sizes: Sequence[int]) -> tuple[list[Scale], list[Scale]]:
-    """The two lines. The second begins with a tenth of the subscribers."""
+    """Returns the two series. The second one starts with a tenth of the subscribers."""
     most = 1_000
     return (
         [Scale(topics=count, subscribers=subscribers, size=10) for count in topics],
@@ -129,7 +129,7 @@ _FULL = _scales([10, 100, 1_000, 10_000], 10_000, [10, 20, 50, 100, 200])
 
 
 def measure(scale: Scale) -> Point:
-    """Builds the domain through the engine, and takes its measure."""
+    """Builds the domain with the engine and measures its costs."""
     workload = Workload(topics=scale.topics, shape=SHAPE)
     domain = Domain(workload, min_subscriptions=1, events=_SETTLE + BATCH * (_REPEATS + 1))
     subscribing = _subscribe(domain, workload, scale)
@@ -156,7 +156,7 @@ def measure(scale: Scale) -> Point:
 
 
 def _subscribe(domain: Domain, workload: Workload, scale: Scale) -> float:
-    """Seconds for all subscriptions to be granted, answers encoded."""
+    """Returns the seconds needed to grant all subscriptions and encode the responses."""
     wanted = workload.subscriptions(scale.subscribers, scale.size)
     total = 0.0
     for first in range(0, scale.subscribers, _BULK):
@@ -172,7 +172,7 @@ def _grant(domain: Domain, requests: Batch) -> None:
 
 
 def _batch(domain: Domain) -> tuple[float, int]:
-    """Seconds for the next batch's stamps to be made and encoded, and their entries."""
+    """Returns the seconds needed to compute and encode the next batch's stamps, and their number of entries."""
     batch = domain.next_batch(BATCH)
 
     def work() -> int:
@@ -186,12 +186,12 @@ def _batch(domain: Domain) -> tuple[float, int]:
 
 
 def slope(x: Sequence[float], y: Sequence[float]) -> float:
-    """Growth exponent: the slope of the line through the points on logarithmic axes; 1: in proportion, 0: constant."""
+    """Returns the growth exponent, which is the slope of a log-log fit: 1 is linear and 0 is constant."""
     return float(np.polyfit(np.log(x), np.log(y), 1)[0])
 
 
 def slopes_of(points: Sequence[Point], axis: str) -> dict[str, float]:
-    """The exponent of each measure along one line; of recovery also against the bytes that it reads."""
+    """Returns each measure's exponent in one series, and that of recovery time against the size of the state."""
     x = [getattr(point, axis) for point in points]
     found = {name: slope(x, [getattr(point, name) for point in points]) for name in CLAIMS if name != READING}
     found[READING] = slope(
@@ -201,9 +201,9 @@ def slopes_of(points: Sequence[Point], axis: str) -> dict[str, float]:
 
 
 def exceeded(slopes: Mapping[str, Mapping[str, float]]) -> list[str]:
-    """A line for each claim that the exponents of the lines do not keep."""
+    """Returns a message for each exponent that exceeds its limit."""
     return [
-        f"the exponent of {_words(name)} as {_words(axis)} grow is {of[name]:.2f}, and must not exceed {most:g}"
+        f"Growth limit exceeded: {_words(name)} has exponent {of[name]:.2f} in {_words(axis)}; the limit is {most:g}"
         for axis, of in slopes.items()
         for name, most in CLAIMS.items()
         if most is not None and of[name] > most
@@ -225,8 +225,8 @@ def _csv(path: Path, points: Iterable[Point]) -> Path:
 
 def _plot(path: Path, points: Sequence[Point], axis: str) -> Path:
     shown: Mapping[str, Callable[[Point], float]] = {
-        "a topic-subscription, µs": lambda point: point.topic_subscription_us,
-        f"a batch of {BATCH:,}, ms": lambda point: point.batch_ms,
+        "per topic-subscription, µs": lambda point: point.topic_subscription_us,
+        f"per batch of {BATCH:,}, ms": lambda point: point.batch_ms,
         "recovery, ms": lambda point: point.recovery_ms,
         "cold state, MB": lambda point: point.cold_bytes / 1e6,
     }
@@ -256,8 +256,8 @@ def _table(axis: str, points: Sequence[Point]) -> Table:
 
 def _slopes_table(slopes: Mapping[str, Mapping[str, float]]) -> Table:
     return Table(
-        title="Exponents of growth (1: in proportion, 0: constant)",
-        columns=("measure", *map(_words, slopes), "must not exceed"),
+        title="Growth exponents (1 is linear, 0 is constant)",
+        columns=("measure", *map(_words, slopes), "upper limit"),
         rows=[
             (_words(name), *(f"{of[name]:.2f}" for of in slopes.values()), "" if most is None else f"{most:g}")
             for name, most in CLAIMS.items()

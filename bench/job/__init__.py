@@ -1,1 +1,1 @@
-"""`totalorder bench job`: the job beside copies, or beside another installation's."""
+"""`totalorder bench job`: compares the job with baseline Spark queries, or with another installation's job."""

@@ -1,8 +1,8 @@
-"""`totalorder bench job --beside PYTHON`: this installation's job against another one's, by turns in one run.
+"""`totalorder bench job --beside PYTHON`: compares this installation's job with another's, in alternating trials.
 
-Each is a process of its own with its own Python, Spark and subscriber, as users run them, so that the two need not
-understand each other's stamps; broker, topics, load and judge are the same. A turn is one domain: the job starts, warms
-up and is measured by its delays; then it stops, events gather, and it is measured by how fast it works them off.
+Each installation runs its own Python, Spark and subscriber processes, so the two need not understand each other's
+stamps. They share the broker, the topics, the load and the evaluation. Each trial uses a new domain. The job starts and
+warms up, and its latency is measured. It then stops while a backlog builds up, and its throughput is measured on that.
 """
 
 import contextlib
@@ -36,7 +36,7 @@ _END_S = 60.0
 _ARRIVAL_S = 60.0
 _BACKLOG_S = 400.0
 _PROBE_S = 120.0
-# The other installation's own subscriber; a connection by its number takes the place of the pipe.
+# Runs the installation's own subscriber. It inherits a socket's file descriptor instead of a multiprocessing pipe.
 _RECEIVE = """
 import sys
 from multiprocessing.connection import Connection
@@ -47,8 +47,10 @@ receive_ordered(Connection(int(sys.argv[1])), sys.argv[2], sys.argv[3].split(","
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How much is done. Java is new in every turn, so each publishes for `warm_up_s` first; and of a backlog of
-    `events` the first half of the batches does not count.
+    """The size of a run.
+
+    Every trial starts a new JVM, so it first publishes for `warm_up_s` and ignores the first half of the batches of the
+    backlog, which has `events` events.
     """
 
     events: int
@@ -69,16 +71,16 @@ class Plan:
 
 @dataclass
 class Measured:
-    """What was seen of one installation, all rounds together; delays in seconds, by rate."""
+    """The measurements of one installation over all rounds. `delays` has the latencies in seconds, by rate."""
 
     delays: dict[int, list[Floats]] = field(default_factory=dict)
     small: list[BatchTime] = field(default_factory=list)
-    """Batches while events came at the first rate."""
+    """The batches that ran at the first rate."""
     backlog: list[BatchTime] = field(default_factory=list)
 
 
 def run(request: Request) -> Outcome:
-    """By turns; SettingsError where `request.beside` is not the Python of an installation with benchmarks."""
+    """Runs alternating trials. Raises SettingsError if the Python `request.beside` cannot import the benchmarks."""
     assert request.beside is not None
     pythons = {"other": _checked(request.beside), "this": sys.executable}
     plan, measured = Plan.of(request.size), {name: Measured() for name in pythons}
@@ -98,7 +100,7 @@ def run(request: Request) -> Outcome:
 
 
 def _checked(python: Path) -> str:
-    # Not resolved: a virtual environment's interpreter is a link, and is that of the environment by its place.
+    # Do not resolve the path. A virtual environment's Python is a symlink, and its location selects the environment.
     command = [str(python.absolute()), "-c", "from totalorder.bench.live.load import receive_ordered"]
     try:
         subprocess.run(command, check=True, capture_output=True, timeout=_PROBE_S, env=_environment(), cwd="/")
@@ -106,17 +108,17 @@ def _checked(python: Path) -> str:
         said = getattr(error, "stderr", None) or str(error).encode()
         raise SettingsError(
             f"--beside: {python} cannot load totalorder.bench: {said.decode(errors='replace').strip()[-200:]}",
-            remedy="Give the Python of a virtual environment in which totalorder is installed with its benchmarks",
+            remedy="Pass the Python of a virtual environment that has totalorder and its 'bench' extra installed",
         ) from None
     return command[0]
 
 
 def _environment() -> dict[str, str]:
-    """Without what would lead another installation's Python to this one's modules."""
+    """Returns the environment without the variables that would make another Python import this installation."""
     return {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
 
 
-# --- one turn ---------------------------------------------------------------------------------------------------------
+# --- one trial --------------------------------------------------------------------------------------------------------
 
 
 class _Turn:
@@ -124,9 +126,9 @@ class _Turn:
         self._python, self._servers, self._folder, self._plan, self._say = python, servers, folder, plan, say
 
     def run(self, measured: Measured) -> None:
-        """Delays and backlog, added to what was measured."""
+        """Measures latency and backlog throughput, and adds the results to `measured`."""
         name, plan = self._folder.name, self._plan
-        self._say(f"{name}: starting; {plan.warm_up_s:g} s at {plan.rates[0]} events/s come first")
+        self._say(f"{name}: starting, then warming up for {plan.warm_up_s:g} s at {plan.rates[0]} events/s")
         with self._job("live") as job, _receiver(self._python, self._servers, name) as pipe:
             phases = self._phases(job, measured)
             rows = _all_of(pipe, sum(count for _, count in phases.values()))
@@ -154,7 +156,7 @@ class _Turn:
         )
 
     def _phases(self, job: "Job", measured: Measured) -> dict[int, tuple[float, int]]:
-        """When each rate's phase began, and its events; 0 stands for the warm-up."""
+        """Runs the phases and returns each one's start time and event count by rate. Key 0 is the warm-up."""
         plan = self._plan
         phases = {0: self._publish(job, plan.rates[0], plan.warm_up_s)}
         for rate in plan.rates:
@@ -170,7 +172,7 @@ class _Turn:
             while not publisher.ended(_LOOK_S):
                 job.raise_if_ended()
                 if time.monotonic() > deadline:
-                    raise Error(f"publishing {rate} events/s cannot keep up", remedy="The machine is too busy")
+                    raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
         return began, round(rate * seconds)
 
     def _note(self, phases: Mapping[int, tuple[float, int]], rows: Floats, measured: Measured) -> None:
@@ -179,8 +181,8 @@ class _Turn:
             delays = delays_between(rows, began, end)
             if len(delays) != count:
                 raise Error(
-                    f"{len(delays)} of {count} events came through {self._folder.name} at {rate} events/s",
-                    remedy=f"It had {_ARRIVAL_S:g} s to catch up: this machine is too slow for the rate",
+                    f"Events missing: {len(delays)} of {count} arrived through {self._folder.name} at {rate} events/s",
+                    remedy=f"The job did not catch up in {_ARRIVAL_S:g} s. This machine is too slow for that rate",
                 )
             if rate:
                 measured.delays.setdefault(rate, []).append(delays)
@@ -189,7 +191,7 @@ class _Turn:
 
 
 class Job:
-    """A sequencer process, from when it is ready; ended in good order, or killed where it does not end."""
+    """A sequencer process. Entering waits until it is ready. Exiting stops it gracefully, or kills it on a timeout."""
 
     def __init__(self, command: Sequence[str], log: Path) -> None:
         self._command, self._log = command, log
@@ -220,25 +222,25 @@ class Job:
             self._process.wait()
 
     def batches(self) -> list[BatchTime]:
-        """All that the log tells of, oldest first."""
+        """Returns all batches in the job's log, oldest first."""
         return batches_of(self._lines())
 
     def until_read(self, rows: int) -> list[BatchTime]:
-        """All, as soon as they have read so many rows."""
-        self._until(lambda: sum(batch.rows for batch in self.batches()) >= rows, "working a backlog off", _BACKLOG_S)
+        """Waits until the job has read `rows` rows and returns all batches."""
+        self._until(lambda: sum(batch.rows for batch in self.batches()) >= rows, "reading the backlog", _BACKLOG_S)
         return self.batches()
 
     def raise_if_ended(self) -> None:
-        """Error when it runs no more."""
+        """Raises Error if the process has exited."""
         if self._process.poll() is not None:
-            raise Error(f"the job of {self._command[0]} has ended: {' / '.join(self._lines()[-3:])}")
+            raise Error(f"Job has exited ({self._command[0]}): {' / '.join(self._lines()[-3:])}")
 
     def _until(self, condition: Callable[[], bool], what: str, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
         while not condition():
             self.raise_if_ended()
             if time.monotonic() > deadline:
-                raise Error(f"{what} took the job of {self._command[0]} more than {timeout_s:g} s")
+                raise Error(f"Job timed out ({self._command[0]}): {what} took more than {timeout_s:g} s")
             time.sleep(_LOOK_S)
 
     def _lines(self) -> list[str]:
@@ -246,7 +248,7 @@ class Job:
 
 
 def batches_of(lines: Sequence[str]) -> list[BatchTime]:
-    """The batches that a job's log tells of, one JSON object a line; lines of other kinds are passed over."""
+    """Parses the batches from a job's JSON log and skips all other lines."""
     found = []
     for line in lines:
         with contextlib.suppress(ValueError):
@@ -258,7 +260,7 @@ def batches_of(lines: Sequence[str]) -> list[BatchTime]:
 
 @contextmanager
 def _receiver(python: str, servers: str, domain: str) -> Iterator[Connection]:
-    """A subscriber of an installation, from when it is ready; killed at the end."""
+    """Starts an installation's subscriber, waits until it is ready, and kills it on exit."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         command = [python, "-c", _RECEIVE, str(theirs.fileno()), servers, ",".join(TOPICS), domain]
@@ -285,15 +287,15 @@ def _hear(pipe: Connection, timeout_s: float) -> Any:
         if pipe.poll(timeout_s):
             return pipe.recv()
     except (EOFError, ConnectionError):
-        raise Error("a subscriber has ended", remedy="Its own words are above") from None
-    raise Error(f"a subscriber said nothing for {timeout_s:g} s")
+        raise Error("Subscriber process has exited", remedy="See its output above") from None
+    raise Error(f"Subscriber process did not respond within {timeout_s:g} s")
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
 
 
 def summary(measured: Mapping[str, Measured]) -> dict[str, Any]:
-    """The JSON; ratios are this installation's to the other's: below 1 of delays and above 1 of speeds is better."""
+    """Returns the JSON output. Ratios are this installation's figures divided by the other's."""
     rates = {}
     for rate in measured["this"].delays:
         found = {name: percentiles_ms(each.delays[rate]) for name, each in measured.items()}
@@ -314,7 +316,7 @@ def _compared(found: Mapping[str, float]) -> dict[str, float]:
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
-    """The same for a person."""
+    """Formats the summary as tables."""
     rows = {
         **{
             f"{part.removesuffix('_ms')} at {int(rate):,} events/s, ms": at[part]
@@ -326,7 +328,7 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
     }
     return [
         Table(
-            title="This installation's job, and the other one's",
+            title="This installation's job compared with the other one",
             columns=("", "this", "other", "this : other"),
             rows=[
                 (what, f"{of['this']:,.0f}", f"{of['other']:,.0f}", f"{of['ratio']:.2f}") for what, of in rows.items()

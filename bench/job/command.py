@@ -1,7 +1,7 @@
-"""`totalorder bench job`: the sequencer job against Spark queries that only copy the same topics.
+"""`totalorder bench job`: compares the sequencer job with Spark queries that only copy the same topics.
 
-All run in one Spark session by turns, with its Java and its file system, against one local broker: a copy with Spark's
-and Kafka's own settings, and one with those that were found for the job.
+The baseline uses Spark's and Kafka's default settings, and the tuned baseline uses the job's settings. All three run in
+alternating trials in one Spark session, with the same JVM, file system and local broker.
 """
 
 import math
@@ -40,10 +40,10 @@ from totalorder.config import Settings
 from totalorder.errors import Error
 
 TOPICS = ("a", "b", "c", "d")
-KINDS = {"copy": "copy", "tuned": "tuned copy", "job": "job"}
-"""What runs by turns, and how it is called."""
+KINDS = {"copy": "baseline", "tuned": "tuned baseline", "job": "job"}
+"""The compared queries: their JSON keys and printed names."""
 SLOWEST = 200
-"""Events a second of the phase that the heads of the results are about."""
+"""The event rate per second of the headline latency figures."""
 _BACKLOG_TIMEOUT_S = 400.0
 _ARRIVAL_TIMEOUT_S = 60.0
 _LOOK_S = 0.5
@@ -51,8 +51,10 @@ _LOOK_S = 0.5
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How much is done. A phase publishes for `phase_s` seconds at each of `rates`, after `settle_s` at the first of
-    them; in round 0, after `warm_up_s`.
+    """The size of a run.
+
+    A trial publishes for `settle_s` seconds at the first of `rates`, then for `phase_s` seconds at each rate. Round 0
+    uses `warm_up_s` instead of `settle_s`.
     """
 
     events: int
@@ -82,7 +84,7 @@ class Plan:
 
 @dataclass
 class Measured:
-    """What was seen of one kind of query, all rounds together; delays in seconds, by rate."""
+    """The measurements of one kind of query over all rounds. `delays` has the latencies in seconds, by rate."""
 
     backlog: list[BatchTime] = field(default_factory=list)
     small: list[BatchTime] = field(default_factory=list)
@@ -93,7 +95,7 @@ class Measured:
 
 
 def run(request: Request) -> Outcome:
-    """The delays first, then throughput; round 0 of each counts for nothing: Java warms up, which takes minutes."""
+    """Measures latency, then throughput. Round 0 of each is discarded, because the JVM takes minutes to warm up."""
     plan = Plan.of(request.size)
     measured = {kind: Measured() for kind in KINDS}
     request.say("Starting a broker and Spark")
@@ -133,11 +135,11 @@ def _running(cluster: Cluster, kind: str, settings: Settings) -> Iterator[Stream
         yield query
 
 
-# --- delays -----------------------------------------------------------------------------------------------------------
+# --- latency ----------------------------------------------------------------------------------------------------------
 
 
 class _Delays:
-    """One kind's turn: its query, a receiver, and a publisher for each rate."""
+    """One latency trial, with a query, a receiver and a publisher for each rate."""
 
     def __init__(self, cluster: Cluster, plan: Plan, measured: Measured, say: Say) -> None:
         self._cluster = cluster
@@ -146,12 +148,10 @@ class _Delays:
         self._say = say
 
     def run(self, kind: str, number: int) -> None:
-        """Starts everything, publishes, and notes the delays once all has arrived."""
+        """Starts the query, publishes events and records their latencies once all have arrived."""
         cluster, plan = self._cluster, self._plan
         settle_s = plan.settle_s if number else plan.warm_up_s
-        self._say(
-            f"Delays, round {number}, {KINDS[kind]}: starting; {settle_s:g} s at {plan.rates[0]} events/s come first"
-        )
+        self._say(f"Latency, round {number}, {KINDS[kind]}: warming up for {settle_s:g} s at {plan.rates[0]} events/s")
         settings = cluster.settings(f"delay-{kind}-{number}", starting_offsets="latest")
         with _running(cluster, kind, settings) as query, self._receiver(kind, settings.domain) as receiver:
             times = BatchTimes(query)
@@ -176,13 +176,13 @@ class _Delays:
         return Receiver(receive_plain, self._cluster.servers, [copy_of(topic) for topic in TOPICS])
 
     def _publish(self, times: BatchTimes, rate: int, seconds: float) -> tuple[float, int]:
-        """When it began, and how many events it published."""
+        """Publishes for `seconds` and returns the start time and the number of events."""
         began = time.time()
         with Worker(publish_paced, self._cluster.servers, TOPICS, rate, seconds) as publisher:
             while not publisher.ended(_LOOK_S):
                 times.look()
                 if time.time() - began > 3 * seconds + _ARRIVAL_TIMEOUT_S:
-                    raise Error(f"publishing {rate} events/s cannot keep up", remedy="The machine is too busy")
+                    raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
         return began, round(rate * seconds)
 
     def _note(self, kind: str, number: int, phases: Mapping[int, tuple[float, int]], rows: Floats) -> None:
@@ -191,23 +191,23 @@ class _Delays:
             delays = delays_between(rows, began, end)
             if len(delays) != count:
                 raise Error(
-                    f"{len(delays)} of {count} events came through the {KINDS[kind]} at {rate} events/s",
-                    remedy=f"It had {_ARRIVAL_TIMEOUT_S:g} s to catch up: this machine is too slow for the rate",
+                    f"Events missing: {len(delays)} of {count} arrived through the {KINDS[kind]} at {rate} events/s",
+                    remedy=f"It did not catch up in {_ARRIVAL_TIMEOUT_S:g} s. This machine is too slow for that rate",
                 )
             self._measured.delays.setdefault(rate, []).append(delays)
             p50, p99 = percentiles_ms([delays])
-            self._say(f"Delays, round {number}, {KINDS[kind]} at {rate} events/s: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
+            self._say(f"Latency, round {number}, {KINDS[kind]} at {rate} events/s: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
 
 
 def delays_between(rows: Floats, began: float, end: float) -> Floats:
-    """Delays of the events (sent, received) that were sent in [began, end)."""
+    """Returns the latencies of the (sent, received) rows that were sent in [began, end)."""
     sent = rows[:, 0]
     found: Floats = (rows[:, 1] - sent)[(sent >= began) & (sent < end)]
     return found
 
 
 def percentiles_ms(delays: Sequence[Floats]) -> tuple[float, float]:
-    """Median and 99th percentile of all of them together, in milliseconds."""
+    """Returns the median and 99th percentile of all latencies combined, in milliseconds."""
     p50, p99 = np.percentile(np.concatenate(delays), (50, 99)) * 1_000
     return float(p50), float(p99)
 
@@ -216,7 +216,7 @@ def percentiles_ms(delays: Sequence[Floats]) -> tuple[float, float]:
 
 
 def summary(measured: Mapping[str, Measured]) -> dict[str, Any]:
-    """The JSON of the benchmark; ratios are the job's to the copy's, and under `tuned_…` to the tuned copy's."""
+    """Returns the JSON output. Ratios compare the job with the baseline, or with the tuned baseline in `tuned_*`."""
     speeds = {kind: events_per_s(each.backlog) for kind, each in measured.items()}
     rates = {
         str(rate): _compared({kind: percentiles_ms(each.delays[rate]) for kind, each in measured.items()})
@@ -245,7 +245,7 @@ def _key(kind: str, name: str) -> str:
 
 
 def _compared(found: Mapping[str, tuple[float, float]]) -> dict[str, float]:
-    """Of one rate, from each kind's median and 99th percentile."""
+    """Returns the figures for one rate, given each kind's median and 99th percentile."""
     figures = {}
     for place, part in enumerate(("p50", "p99")):
         figures[f"{part}_ratio"] = found["job"][place] / found["copy"][place]
@@ -255,8 +255,8 @@ def _compared(found: Mapping[str, tuple[float, float]]) -> dict[str, float]:
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
-    """The same for a person."""
-    compared = (*KINDS.values(), "job : copy", "job : tuned")
+    """Formats the summary as tables."""
+    compared = (*KINDS.values(), "job : baseline", "job : tuned")
     speeds = [f"{data[_key(kind, 'events_per_s')]:,.0f}" for kind in KINDS]
     ratios = [f"{data[key]:.2f}" for key in ("throughput_ratio", "tuned_throughput_ratio")]
     plans = [[what, *(str(data["plans"][kind][what]) for kind in KINDS), "", "", ""] for what in ("stages", "tasks")]
@@ -267,14 +267,14 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
         ),
         *(
             Table(
-                title=f"Published to received, ms: {title}",
+                title=f"Latency from publishing to receiving, ms: {title}",
                 columns=("events/s", *compared),
                 rows=[_delay_row(rate, figures, part) for rate, figures in data["rates"].items()],
             )
             for part, title in (("p50", "median"), ("p99", "99th percentile"))
         ),
         Table(
-            title=f"Where a batch's time goes, median ms: small (at {SLOWEST} events/s), and of the backlog",
+            title=f"Median time per batch, ms: at {SLOWEST} events/s (left three) and on the backlog (right three)",
             columns=("", *KINDS.values(), *KINDS.values()),
             rows=[*([part, *_cells(data["phases"], part)] for part in (WHOLE, *PARTS, "rest")), *plans, state],
         ),

@@ -1,4 +1,4 @@
-"""`totalorder bench kernel`: timestamps a second of one core, compiled and in plain Python, on the paper's workload."""
+"""`totalorder bench kernel`: stamps per second on one core, compiled and in plain Python, on the paper's workload."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ PAPER_STAMPS_PER_S = 4_000
 """Fig. 10: "more than 4k", with 5 servers."""
 _TOPICS, _SIZE, _MIN_SUBSCRIPTIONS = 1_000, 10, 2
 _KEYFRAME_EVERY = EngineConfig.keyframe_every
-"""The job's own default."""
+"""The job's default."""
 _BATCH = 10_000
 _REPEATS = 5
 
@@ -32,13 +32,13 @@ class _Figures:
 
 
 def run(request: Request) -> Outcome:
-    """Both shapes, in processor time; the best of some repetitions, since whatever else runs can only slow it."""
+    """Measures CPU time for both shapes. The best repetition counts, because other load can only slow it down."""
     subscribers, events, twin_events = request.size.pick(
         smoke=(200, 2_000, 500), quick=(10_000, 200_000, 5_000), full=(10_000, 1_000_000, 20_000)
     )
     found: dict[str, _Figures] = {}
     for shape in SHAPES:
-        request.say(f"shape {shape}: {subscribers:,} subscribers of {_SIZE} out of {_TOPICS:,} topics")
+        request.say(f"shape {shape}: {subscribers:,} subscribers, each with {_SIZE} of {_TOPICS:,} topics")
         workload = Workload(topics=_TOPICS, shape=shape)
         members = groups_of(workload.subscriptions(subscribers, _SIZE), _TOPICS, _MIN_SUBSCRIPTIONS)
         found[str(shape)] = _measured(members, workload.events(events), twin_events, request)
@@ -46,7 +46,7 @@ def run(request: Request) -> Outcome:
 
 
 def groups_of(subscriptions: Ints, topics: int, min_subscriptions: int) -> list[Ints]:
-    """SG_T \\ {T} of every topic: those that at least `min_subscriptions` rows hold together with it."""
+    """Returns, for each topic, the other topics that share at least `min_subscriptions` subscriptions with it."""
     together = np.zeros((topics, topics), dtype=np.int32)
     for row in subscriptions:
         together[np.ix_(row, row)] += 1
@@ -57,9 +57,9 @@ def groups_of(subscriptions: Ints, topics: int, min_subscriptions: int) -> list[
 def _measured(members: list[Ints], events: Ints, twin_events: int, request: Request) -> _Figures:
     groups = _as_groups(members)
     warm()
-    request.say(f"  the kernel, {len(events):,} events, {_REPEATS} times")
+    request.say(f"  compiled kernel, {len(events):,} events, {_REPEATS} times")
     entries, seconds = best_of(_REPEATS, lambda: _stamped(groups, events))
-    request.say(f"  its twin in Python, {twin_events:,} events, {_REPEATS} times")
+    request.say(f"  plain Python, {twin_events:,} events, {_REPEATS} times")
     plain = events[:twin_events].tolist()
     by_topic = dict(enumerate(peers.tolist() for peers in members))
     _, twin_seconds = best_of(_REPEATS, lambda: _twin(by_topic, plain))
@@ -72,7 +72,7 @@ def _measured(members: list[Ints], events: Ints, twin_events: int, request: Requ
 
 
 def _stamped(groups: Groups, events: Ints) -> int:
-    """Stamps the events batch after batch; returns the number of entries written."""
+    """Stamps the events in batches and returns the number of entries written."""
     clocks, last_g = np.zeros_like(groups.topic), np.zeros_like(groups.topic)
     recency, entries = Recency.of(last_g), 0
     for first in range(0, len(events), _BATCH):
@@ -111,8 +111,8 @@ def _json(figures: _Figures) -> dict[str, float]:
 
 def _table(found: Mapping[str, _Figures]) -> Table:
     return Table(
-        title="Timestamps a second, one core (m = 2)",
-        columns=("shape", "kernel", "twin", "to the twin", "to the paper", "group", "entries"),
+        title="Stamps per second on one core (m = 2)",
+        columns=("shape", "kernel", "Python", "kernel : Python", "kernel : paper", "group size", "entries"),
         rows=[
             (
                 shape,

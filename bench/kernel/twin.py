@@ -1,4 +1,4 @@
-"""The stamping kernel's dumb twin: plain Python that looks at every member of a group for every event."""
+"""A plain Python reference implementation of the stamping kernel. It checks every group member for every event."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 @dataclass(kw_only=True)
 class PlainStamper:
-    """Counters by topic id, moved on by `stamp`; the arguments are those of kernel.py, as plain values."""
+    """Counters by topic id, which `stamp` advances. The fields are the arguments of kernel.py as plain values."""
 
     members: Mapping[int, Sequence[int]]
     every: int
@@ -14,12 +14,12 @@ class PlainStamper:
     last_g: list[int]
     g: int = 0
     own: frozenset[int] | None = None
-    """The topics that are stamped; None: all."""
+    """The topics to stamp, or None for all."""
     forced: dict[int, Sequence[int]] = field(default_factory=dict)
     rekey: set[int] = field(default_factory=set)
 
     def stamp(self, topics: Sequence[int]) -> Iterator[tuple[int, int, int, bool, dict[int, int]]]:
-        """Yields (topic, n, g, keyframe, entries) for each event of an own topic."""
+        """Yields (topic, n, g, keyframe, entries) for each event whose topic is in `own`."""
         for topic in topics:
             self.g += 1
             self.clocks[topic] += 1

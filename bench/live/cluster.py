@@ -1,4 +1,4 @@
-"""One local broker and one Spark session, with the queries that benchmarks compare; all of it is gone at the end."""
+"""Runs a temporary local broker and Spark session, and the queries that the benchmarks compare."""
 
 import logging
 import os
@@ -30,32 +30,33 @@ _COPIES = "copy."
 _CHECKPOINT_FILES = {"spark.sql.streaming.checkpointFileManagerClass"}
 _SEND_S = 30
 _LEAST_FETCH, _MOST_FETCH, _ALL_FETCHES = 2**20, 2**23, 2**26
-"""Bytes: what one fetch of a tuned copy brings of a partition, and what those of all may hold in memory together."""
-# Consumers of queries that are over, each with megabytes that it fetched, would stay for five minutes: with a few
-# queries in one Java they fill the heap, and every batch of the next one has a full collection.
-# One stays open for each Kafka partition that a copy reads; with Spark's default of 64, more of them thrash.
+"""The tuned baseline's fetch sizes in bytes: the minimum and maximum per partition, and the overall total."""
+# Spark caches the consumers of finished queries for five minutes, each with megabytes of fetched data. After
+# a few queries they fill the heap, and every later batch causes a full garbage collection.
+# A baseline needs one cached consumer per Kafka partition, so Spark's default capacity of 64 would thrash.
 _CONSUMERS = {"spark.kafka.consumer.cache.capacity": "4096"} | {
     f"spark.kafka.consumer.{cache}.{setting}": value
     for cache in ("cache", "fetchedData.cache")
     for setting, value in (("timeout", "5s"), ("evictorThreadRunInterval", "1s"))
 }
 _TOPICS_MS = 120_000
-"""A thousand partitions take a broker some ten seconds."""
+"""A broker needs about ten seconds to create a thousand partitions."""
 
 
 def copy_of(topic: str) -> str:
-    """The topic that a copying query writes to."""
+    """Returns the topic to which a baseline copies `topic`."""
     return _COPIES + topic
 
 
 class Cluster:
-    """A context manager. `spark` is started with `settings`, such as the master, and serves every query in turn: so
-    all of them have the same Java, and one that runs later profits from what it compiled as much as another.
+    """A context manager for one broker and one Spark session, which is started with `settings` such as the master.
+
+    All queries run in that session, one at a time, so they benefit equally from the code that the JVM has compiled.
     """
 
     spark: SparkSession
     session_s: float
-    """How long starting it took."""
+    """The time that the Spark session took to start."""
 
     def __init__(self, topics: Sequence[str], *, partitions: int = 1, **settings: object) -> None:
         self.topics = tuple(topics)
@@ -69,7 +70,7 @@ class Cluster:
             structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
             self.folder = Path(tempfile.mkdtemp(prefix="totalorder-bench-"))
             stack.callback(shutil.rmtree, self.folder, ignore_errors=True)
-            # Executors of a local cluster: where they log, and the address that they listen at.
+            # Sets the log directory and listening address of a local cluster's executors.
             os.environ.update(SPARK_WORKER_DIR=str(self.folder / "work"), SPARK_LOCAL_IP="127.0.0.1")
             self.servers = stack.enter_context(LocalBroker()).bootstrap_servers
             self.make_topics([*self.topics, *map(copy_of, self.topics)], self._partitions)
@@ -86,19 +87,19 @@ class Cluster:
         self._left.close()
 
     def make_topics(self, topics: Sequence[str], partitions: int, **configs: str) -> None:
-        """Makes topics of so many partitions; `configs` have _ for the dots of their names."""
+        """Creates topics. The names in `configs` use underscores for dots."""
         given = {name.replace("_", "."): value for name, value in configs.items()}
         with kafka_clients.admin(self.servers) as admin:
             admin.create_topics({name: {"num_partitions": partitions, "configs": given} for name in topics})
             admin.wait_for_topics(topics, timeout_ms=_TOPICS_MS)
 
     def settings(self, domain: str, **more: object) -> Settings:
-        """Settings of a domain of its own over the topics."""
+        """Returns the settings for a new domain over the cluster's topics."""
         own = {"domain": domain, "bootstrap_servers": self.servers, "checkpoint_dir": str(self.folder / domain)}
         return make_settings(**{"topics": self.topics, **self._given, **more, **own})
 
     def subscribe(self, settings: Settings, subscriptions: Sequence[Sequence[str]]) -> None:
-        """Makes the domain's own topics, and asks for subscriptions before its job has ever run."""
+        """Creates the domain's internal topics and writes subscribe requests before the job's first run."""
         topics = TopicAdmin(settings)
         topics.create(own_topics(settings))
         topics.close()
@@ -112,23 +113,21 @@ class Cluster:
 
     @contextmanager
     def sequencing(self, settings: Settings) -> Iterator[StreamingQuery]:
-        """The query of the sequencer job, while it runs."""
+        """Runs the sequencer job and yields its query."""
         with Sequencer(settings, spark=self.spark):
             (query,) = self.spark.streams.active
             yield query
 
     @contextmanager
     def copying(self, settings: Settings, *, tuned: bool, partitions: int = 1) -> Iterator[StreamingQuery]:
-        """A query that copies the events with their keys and values, topic by topic, and does nothing else.
+        """Runs a baseline, which only copies the keys and values of each topic, and yields its query.
 
-        It is as anybody would write it: with Spark's and Kafka's own settings, but for the checkpoint's file system,
-        which is the job's. `tuned`: it also reads, writes and is compiled as the job is. Each of the settings' topics
-        has so many `partitions`.
+        The baseline uses Spark's and Kafka's defaults, except that it shares the job's checkpoint file system. With
+        `tuned`, it also uses the job's read, write and code generation settings. `partitions` is the count per topic.
         """
         conf = session.query_conf(settings)
-        if (
-            settings.starting_offsets == "earliest"
-        ):  # a backlog's rows are many: compiled code reads one three times faster
+        # A backlog has many rows, and generated code reads them three times faster.
+        if settings.starting_offsets == "earliest":
             conf["spark.sql.codegen.factoryMode"] = "FALLBACK"
         for name in conf.keys() - _CHECKPOINT_FILES:
             self.spark.conf.unset(name)
@@ -150,9 +149,11 @@ class Cluster:
             query.stop()
 
     def _reading(self, settings: Settings, partitions: int, *, tuned: bool) -> dict[str, str]:
-        """Options of a copy's source. A long poll at a log's end delays the offset lookups behind it on the same
-        connection, and Spark looks two offsets up after each poll, so that 500 records or one megabyte are few for a
-        backlog; a consumer for each partition holds what it fetched ahead.
+        """Returns the Kafka source options of a baseline.
+
+        The tuned options avoid two delays. A long poll at the end of a log blocks later offset lookups on the same
+        connection. Spark also looks up two offsets after each poll, so the default 500 records or 1 MB per poll are too
+        few for a backlog. The fetch size is capped because each partition's consumer keeps prefetched data in memory.
         """
         options = {
             "kafka.bootstrap.servers": self.servers,

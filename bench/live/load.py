@@ -1,5 +1,4 @@
-"""What publishes to the compared jobs, and what receives from them: each a process, so that none waits for another's
-interpreter."""
+"""Publishers and receivers for the compared queries. Each is a separate process, so they do not contend for the GIL."""
 
 import contextlib
 import gc
@@ -26,18 +25,18 @@ VALUE_BYTES = 200
 READY_TIMEOUT_S = 120.0
 _SENT = struct.Struct("<d")
 BACKLOG_RATE = 5_000
-"""Events a second that a backlog seems to have been published at: topics alternate in π as they do live."""
+"""The event rate implied by a backlog's timestamps. It makes topics alternate in the total order as they do live."""
 _GRAIN_S = 0.001
 _POLL_S = 0.05
 _AT_ONCE = 1_000
-"""So many events are taken at most at a time."""
+"""The maximum number of events per poll."""
 _END_S = 30.0
 _BACKLOG_S = 300.0
 _PROCESSES = multiprocessing.get_context("spawn")
 
 
 class Worker:
-    """A process that does one thing; killed at the end of the block, if it still runs."""
+    """Runs one function in a child process, which is killed at the end of the `with` block."""
 
     def __init__(self, work: Callable[..., None], *arguments: object) -> None:
         self.pipe, theirs = _PROCESSES.Pipe()
@@ -46,19 +45,19 @@ class Worker:
         theirs.close()
 
     def hear(self, what: str, timeout_s: float) -> Any:
-        """What it says next; Error when it ends without a word, or says nothing in time."""
+        """Returns the worker's next message. Raises Error, naming the task `what`, if the worker exits or times out."""
         try:
             if self.pipe.poll(timeout_s):
                 return self.pipe.recv()
         except (EOFError, ConnectionError):
-            raise Error(f"the process that was to {what} has ended", remedy="Its own words are above") from None
-        raise Error(f"the process that was to {what} took more than {timeout_s:g} s")
+            raise Error(f"Worker process has exited (task: {what})", remedy="See its output above") from None
+        raise Error(f"Worker process did not respond within {timeout_s:g} s (task: {what})")
 
     def ended(self, within_s: float) -> bool:
-        """Whether it ends within the time; Error when it failed."""
+        """Returns whether the process exits within `within_s` seconds. Raises Error if it failed."""
         self._process.join(within_s)
         if self._process.exitcode:
-            raise Error(f"a process that publishes failed (code {self._process.exitcode})", remedy="See above")
+            raise Error(f"Publisher process failed: exit code {self._process.exitcode}", remedy="See its output above")
         return self._process.exitcode is not None
 
     def __enter__(self) -> Self:
@@ -71,13 +70,13 @@ class Worker:
         self.pipe.close()
 
     def kill(self) -> None:
-        """By SIGKILL; comes back when it has ended."""
+        """Sends SIGKILL and waits for the process to exit."""
         self._process.kill()
         self._process.join()
 
 
 def _work(pipe: Connection, work: Callable[..., None], arguments: Sequence[object]) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the parent's, which then kills this process
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and then kills this process.
     work(pipe, *arguments)
 
 
@@ -85,7 +84,7 @@ def _work(pipe: Connection, work: Callable[..., None], arguments: Sequence[objec
 
 
 def publish_backlog(_: Connection, servers: str, topics: Sequence[str], keys: Sequence[str | None]) -> None:
-    """An event for each key, in turn to the topics, with times as if they had been published at an even rate."""
+    """Publishes one event per key, round-robin over the topics, with timestamps that imply a steady rate."""
     producer, padding = fast_producer(servers), _padding()
     began_ms = round(time.time() * 1_000) - len(keys) * 1_000 // BACKLOG_RATE
     for number, key in enumerate(keys):
@@ -97,9 +96,10 @@ def publish_backlog(_: Connection, servers: str, topics: Sequence[str], keys: Se
 def publish_paced(
     pipe: Connection, servers: str, topics: Sequence[str], rate: int, seconds: float, partitions: int = 1
 ) -> None:
-    """Events at an even rate but for a millisecond, in turn to the topics, and in each to its partitions; each begins
-    with the time at which it was sent. To wake up for each event alone would take a tenth of a core from what is
-    measured. Says at its end after how many seconds the broker had acknowledged an event, in the median.
+    """Publishes events at a steady rate, round-robin over the topics and their partitions.
+
+    Each value starts with its send time. Pacing is accurate to 1 ms, because waking up for every event would take a
+    tenth of a core from the system under test. At the end, sends the median seconds to acknowledgement over the pipe.
     """
     producer, padding = fast_producer(servers), _padding()
     began = time.time()
@@ -121,19 +121,20 @@ def publish_paced(
 
 
 def _padding() -> list[bytes]:
-    """Bytes that no compression shortens, for so many values that a batch does not repeat them often."""
+    """Returns incompressible padding for enough values that a batch rarely repeats one."""
     source = random.Random(1)
     return [source.randbytes(VALUE_BYTES - _SENT.size) for _ in range(4_096)]
 
 
 def fast_producer(servers: str, **more: object) -> Any:
-    """A confluent-kafka producer; `more` are settings of it. EnvironmentProblem where that is not installed."""
+    """Returns a confluent-kafka producer with the settings `more`. Raises EnvironmentProblem if it is not installed."""
     try:
         from confluent_kafka import Producer
     except ImportError:
         raise EnvironmentProblem(
-            "confluent-kafka is not installed, and no other producer is fast enough here",
-            remedy="pip install 'totalorder[fast]'",
+            "This benchmark needs the package confluent-kafka, which is not installed",
+            remedy="Install the extra 'bench' from the checkout or URL that totalorder came from. "
+            "In a checkout: pip install '.[bench]'",
         ) from None
     return Producer({"bootstrap.servers": servers, "queue.buffering.max.messages": 1_000_000, **more})
 
@@ -158,22 +159,22 @@ def _send(
 
 
 def fill(servers: str, topics: Sequence[str], keys: Sequence[str | None]) -> None:
-    """Runs `publish_backlog` to its end."""
+    """Runs `publish_backlog` in a worker and waits for it to finish."""
     with Worker(publish_backlog, servers, topics, keys) as publisher:
         if not publisher.ended(_BACKLOG_S):
-            raise Error(f"publishing a backlog took more than {_BACKLOG_S:g} s", remedy="Look at the broker's machine")
+            raise Error(f"Publishing the backlog timed out after {_BACKLOG_S:g} s", remedy="Check the broker's machine")
 
 
 def _flush(producer: Any) -> None:
     if left := producer.flush(_END_S):
-        raise Error(f"the broker did not take {left} events within {_END_S:g} s")
+        raise Error(f"Broker did not acknowledge {left} events within {_END_S:g} s")
 
 
 # --- receiving --------------------------------------------------------------------------------------------------------
 
 
 class Receiver(Worker):
-    """A process that notes when each event came; made when it is ready."""
+    """A worker that records each event's arrival time. The constructor waits until it is ready."""
 
     def __init__(self, work: Callable[..., None], *arguments: object) -> None:
         super().__init__(work, *arguments)
@@ -184,11 +185,11 @@ class Receiver(Worker):
             raise
 
     def all_of(self, expected: int, timeout_s: float) -> Floats:
-        """A row (sent, received) of each event until now, in seconds, as soon as there are so many or the time is over.
+        """Waits for `expected` events or the timeout, and returns a (sent, received) row in seconds per event so far.
 
-        It may be asked again: it goes on receiving.
+        The worker keeps receiving, so this can be called again.
         """
-        with contextlib.suppress(ConnectionError):  # one that has ended is heard of next
+        with contextlib.suppress(ConnectionError):  # If the worker has exited, `hear` reports it.
             self.pipe.send((expected, timeout_s))
         rows: Floats = self.hear("receive", timeout_s + _END_S)
         return rows
@@ -216,8 +217,9 @@ def receive_plain(pipe: Connection, servers: str, topics: Sequence[str], partiti
 def receive_ordered(
     pipe: Connection, servers: str, topics: Sequence[str], domain: str, client: Client = "confluent"
 ) -> None:
-    """A subscriber of all topics as an application has it that takes what is there, like that consumer: it acknowledges
-    that, positions are saved each second.
+    """Receives the topics with a Subscriber that polls batches, like the plain consumer.
+
+    It acknowledges each batch and saves its position once per second.
     """
     with Subscriber(
         topics,
@@ -238,10 +240,11 @@ def receive_ordered(
 
 
 def _note(pipe: Connection, values: Callable[[], list[bytes]]) -> None:
-    """Notes when each value comes, and says it as often as the other side asks and there are as many as it expects;
-    until that side is gone.
+    """Records each value's arrival time until the parent closes the pipe.
+
+    Responds to each request with all rows so far, once the expected number has arrived or the request has timed out.
     """
-    gc.freeze()  # what was imported: to walk it takes a tenth of a second where cores are contended
+    gc.freeze()  # Otherwise a collection scans all imported objects, which takes 0.1 s on busy cores.
     pipe.send("ready")
     rows: list[tuple[float, float]] = []
     expected, deadline, look_at = None, float("inf"), 0.0

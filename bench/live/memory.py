@@ -1,4 +1,4 @@
-"""What a Spark session holds in memory: its Java, and the Python processes below that."""
+"""Measures the memory of a Spark session's JVM and of the Python processes that it started."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -13,8 +13,12 @@ _PROC = Path("/proc")
 
 @dataclass(frozen=True, kw_only=True)
 class Memory:
-    """Megabytes. `java_mb` is resident, and does not shrink while one Java serves query after query; `heap_mb` is what
-    is left of its heap after a full collection; `python_mb` is resident, pages that processes share counted once.
+    """Memory use in megabytes.
+
+    Attributes:
+        java_mb: The JVM's resident size, which does not shrink between queries.
+        heap_mb: The heap in use after a full garbage collection.
+        python_mb: The resident size of the Python processes, with shared pages counted once.
     """
 
     java_mb: float
@@ -23,7 +27,7 @@ class Memory:
 
 
 def memory_of(spark: SparkSession) -> Memory:
-    """Of a session whose Java runs on this machine, after a full collection."""
+    """Runs a full garbage collection and measures the session. Its JVM must run on this machine."""
     java: Any = spark.sparkContext._jvm.java.lang  # type: ignore[union-attr]
     java.System.gc()
     runtime = java.Runtime.getRuntime()
@@ -36,7 +40,7 @@ def memory_of(spark: SparkSession) -> Memory:
 
 
 def descendants(pid: int, parents: Mapping[int, int]) -> set[int]:
-    """The processes below `pid`, from the parent of each."""
+    """Returns the descendants of `pid`, given each process's parent."""
     found = {pid}
     while more := {child for child, parent in parents.items() if parent in found} - found:
         found |= more
@@ -44,7 +48,7 @@ def descendants(pid: int, parents: Mapping[int, int]) -> set[int]:
 
 
 def processes_below(pid: int) -> set[int]:
-    """Those that run now."""
+    """Returns the running descendants of `pid`."""
     parents = {}
     for folder in _PROC.iterdir():
         if folder.name.isdecimal():
@@ -53,7 +57,7 @@ def processes_below(pid: int) -> set[int]:
 
 
 def _parent(folder: Path) -> int:
-    """0 for a process that has ended meanwhile."""
+    """Returns the parent's process id, or 0 if the process has exited."""
     try:
         return int((folder / "stat").read_text().rpartition(")")[2].split()[1])
     except OSError:
@@ -61,7 +65,7 @@ def _parent(folder: Path) -> int:
 
 
 def _kb(path: Path, name: str) -> int:
-    """A line of /proc/PID/smaps_rollup; 0 for a process that has ended meanwhile."""
+    """Returns a field of /proc/PID/smaps_rollup in kB, or 0 if the process has exited."""
     try:
         lines = path.read_text().splitlines()
     except OSError:

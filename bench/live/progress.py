@@ -1,4 +1,4 @@
-"""What Spark tells of the batches of a query."""
+"""Collects batch timings from Spark's query progress reports."""
 
 import json
 import time
@@ -18,20 +18,20 @@ from totalorder.streaming.spark.worker_errors import error_from
 
 _LOOK_S = 0.25
 PARTS = ("latestOffset", "queryPlanning", "walCommit", "addBatch", "commitOffsets")
-"""Spark's names for the parts of a trigger, in their order."""
+"""Spark's names for the phases of a trigger, in execution order."""
 WHOLE = "triggerExecution"
 
 
 @dataclass(frozen=True, kw_only=True)
 class BatchTime:
-    """One batch: how many records it read, and the milliseconds of its parts under Spark's names."""
+    """The number of records that a batch read, and its phase durations in milliseconds under Spark's names."""
 
     rows: int
     ms: Mapping[str, int]
 
 
 class BatchTimes:
-    """The batches of one query that had rows, oldest first. Spark keeps few: look often."""
+    """Collects a query's non-empty batches. Spark keeps only a few progress reports, so call `look` often."""
 
     def __init__(self, query: StreamingQuery) -> None:
         self._query = query
@@ -39,7 +39,7 @@ class BatchTimes:
         self._found: dict[int, BatchTime] = {}
 
     def look(self) -> list[BatchTime]:
-        """All until now; Error when the query has failed."""
+        """Returns all batches so far, oldest first. Raises Error if the query has failed."""
         for progress in behind(self._query, self._seen):
             self._seen = progress.batchId, progress.timestamp
             if rows := records_of(progress):
@@ -49,19 +49,19 @@ class BatchTimes:
         return [self._found[batch] for batch in sorted(self._found)]
 
     def until_read(self, rows: int, timeout_s: float) -> list[BatchTime]:
-        """All, as soon as they have read so many rows; Error when the time is over."""
+        """Waits until the query has read `rows` rows and returns all batches. Raises Error on a timeout."""
         deadline = time.monotonic() + timeout_s
         found = self.look()
         while sum(batch.rows for batch in found) < rows:
             if time.monotonic() > deadline:
-                raise Error(f"a backlog of {rows} events took more than {timeout_s:g} s", remedy="Take a smaller size")
+                raise Error(f"Backlog timed out: {rows} events took over {timeout_s:g} s", remedy="Use a smaller run")
             time.sleep(_LOOK_S)
             found = self.look()
         return found
 
 
 def records_of(progress: StreamingQueryProgress) -> int:
-    """Kafka records of one trigger. The job counts them itself, since its rows may be packed: several in each."""
+    """Returns the number of Kafka records in a trigger. The job counts them itself, as it packs several per row."""
     row = progress.observedMetrics.get(OBSERVED)
     figures = row.asDict().get(FIGURES) if row is not None else None
     if not figures:
@@ -71,25 +71,25 @@ def records_of(progress: StreamingQueryProgress) -> int:
 
 
 def whole_batches(batches: Sequence[BatchTime]) -> list[BatchTime]:
-    """Without the first, in which things are loaded and compiled, and without the remnants at the end."""
+    """Drops the first batch, which includes loading and compiling, and the small batches at the end of a backlog."""
     largest = max(batch.rows for batch in batches)
     return [batch for batch in batches[1:] if batch.rows > largest / 2]
 
 
 def events_per_s(batches: Sequence[BatchTime]) -> float:
-    """Rows of these batches over the time that they took, from trigger to trigger."""
+    """Returns the rows of these batches divided by their total trigger time."""
     return 1_000 * sum(batch.rows for batch in batches) / sum(batch.ms[WHOLE] for batch in batches)
 
 
 def parts_ms(batches: Sequence[BatchTime]) -> dict[str, float]:
-    """Median of each part over the batches, and of what none of the parts says."""
+    """Returns the median duration of each phase, and under `rest` that of the time outside all phases."""
     found = {part: median(batch.ms.get(part, 0) for batch in batches) for part in (WHOLE, *PARTS)}
     rest = median(batch.ms[WHOLE] - sum(batch.ms.get(part, 0) for part in PARTS) for batch in batches)
     return found | {"rest": rest}
 
 
 def stages_and_tasks(spark: SparkSession, query: StreamingQuery) -> tuple[int, int]:
-    """Of the query's newest batch that Spark still knows; 0 and 0 for none."""
+    """Returns the stage and task counts of the latest batch that Spark remembers, or (0, 0) if there is none."""
     tracker = spark.sparkContext.statusTracker()
     known = tracker.getJobIdsForGroup(str(query.runId))
     job = tracker.getJobInfo(max(known)) if known else None
@@ -98,7 +98,7 @@ def stages_and_tasks(spark: SparkSession, query: StreamingQuery) -> tuple[int, i
 
 
 def state_bytes(checkpoint: Path) -> int:
-    """What the newest batch wrote of state: the last change log of every shard."""
+    """Returns the bytes of state that the latest batch wrote, which is the sum of each shard's last changelog."""
     shards = (checkpoint / "query" / "state" / "0").iterdir()
     logs = [sorted(shard.glob("*.changelog"), key=lambda path: path.stat().st_mtime_ns) for shard in shards]
     return sum(found[-1].stat().st_size for found in logs if found)

@@ -1,4 +1,4 @@
-"""A domain's stamps as columns, to compare those of two runs."""
+"""Reads a domain's stamps into columns, so that two runs can be compared."""
 
 import time
 from collections.abc import Iterator
@@ -19,9 +19,10 @@ _TIMEOUT_S = 60.0
 
 @dataclass(frozen=True, kw_only=True)
 class Stamps:
-    """One row an event in π: where it lies, its g and n; and one row an entry: its event's g, its topic, its n.
+    """A domain's stamps as columns.
 
-    Topics and sources are indices into sorted names, so that equal content makes equal columns, however it was split.
+    Each event has a row with its location, g and n, in total order. Each entry has a row with its event's g, its topic
+    and its n. Topics and sources are indices into sorted names, so the columns do not depend on batching or sharding.
     """
 
     topics: tuple[str, ...]
@@ -36,7 +37,7 @@ class Stamps:
     entry_n: Ints
 
     def equals(self, other: "Stamps") -> bool:
-        """Whether every event has the same timestamp in both."""
+        """Returns whether every event has the same stamp in both."""
         pairs = ((getattr(self, field.name), getattr(other, field.name)) for field in fields(self))
         return all(
             np.array_equal(mine, yours) if isinstance(mine, np.ndarray) else mine == yours for mine, yours in pairs
@@ -44,12 +45,12 @@ class Stamps:
 
 
 def read_stamps(settings: Settings) -> Stamps:
-    """All that the domain's log holds now."""
+    """Reads all stamps that are currently in the domain's stamps topic."""
     return combined(list(_batches(settings)))
 
 
 def combined(batches: list[StampedBatch]) -> Stamps:
-    """The columns of these batches together."""
+    """Merges the batches into one set of columns."""
     topics = tuple(sorted({name for batch in batches for name in batch.names.values()}))
     sources = tuple(sorted({_place(source) for batch in batches for source in batch.sources}))
     topic_at, source_at = {name: at for at, name in enumerate(topics)}, {each: at for at, each in enumerate(sources)}
@@ -80,12 +81,12 @@ def combined(batches: list[StampedBatch]) -> Stamps:
 
 
 def _place(source: Source) -> tuple[str, int]:
-    """Without the topic's id, which is another on each cluster: a benchmark makes no topic anew."""
+    """Omits the topic id, which differs between clusters. That is safe because benchmarks never recreate a topic."""
     return source.topic, source.partition
 
 
 def _sorted(columns: Ints) -> Ints:
-    """Columns sorted by the first and then the second and so on."""
+    """Sorts the columns of the array lexicographically, starting with the first row."""
     found: Ints = columns[:, np.lexsort(columns[::-1])]
     return found
 
@@ -101,7 +102,7 @@ def _batches(settings: Settings) -> Iterator[StampedBatch]:
         ends = consumer.end_offsets(sources)
         while any(consumer.position(source) < ends[source] for source in sources):
             if time.monotonic() > deadline:
-                raise Error(f"reading {topic} took more than {_TIMEOUT_S:g} s")
+                raise Error(f"Reading stamps timed out: {topic} took more than {_TIMEOUT_S:g} s")
             for source, records in consumer.poll(timeout_ms=200).items():
                 done = (assemblers[source].add(record.value, dict(record.headers)) for record in records)
                 yield from (batch for batch in done if batch is not None)

@@ -1,7 +1,7 @@
-"""`totalorder bench order`: how often an event comes before the one that caused it.
+"""`totalorder bench order`: how often an event is ordered before the event that caused it.
 
-Pairs of a parent and its child are published through the real job, the child some time after the parent was
-acknowledged or delivered, by clocks that are honest and others; the stamps say which came first.
+Pairs of a parent and a child event go through the real job. The child is published some time after the parent was
+acknowledged or delivered, by a producer with a correct or a wrong clock. The stamps show which was ordered first.
 """
 
 import random
@@ -30,17 +30,17 @@ from totalorder.errors import Error
 
 GAPS_MS = (0, 1, 3, 5, 10, 20)
 TOPIC_ORDER = "topic_order"
-"""The setting that says which topic wins where times are equal."""
+"""The setting that orders topics when timestamps are equal."""
 _LOOK_S = 0.2
 _PATIENCE_S = 120.0
 _READING_S = 1.0
 _FIRST = (None, None)
-"""Keys of the first events, one of each topic."""
+"""The keys of the initial events, one per topic."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How much is done: so many pairs of each case, `rate` pairs a second, behind a warm-up that does not count."""
+    """The size of a run: `pairs` pairs per case at `rate` pairs per second, after an unmeasured warm-up."""
 
     partitions: tuple[int, ...]
     pairs: int
@@ -56,7 +56,7 @@ class Plan:
         )
 
     def variants(self) -> list[Variant]:
-        """`topic_order` where this installation has the setting."""
+        """Returns the variants to run. They include `topic_order` only if this installation has that setting."""
         kinds = [
             Variant.of(partitions, kind)
             for partitions in self.partitions
@@ -66,8 +66,10 @@ class Plan:
 
 
 def cases_of(variant: Variant, *, read: bool) -> list[Case]:
-    """With brokers that give the times, one client's clock is as good as another, and the worst is taken. Where
-    `topic_order` is to win against names, the parent's name is always the later one.
+    """Returns the cases to measure for a variant.
+
+    With broker timestamps the producer's clock does not matter, so only the worst clock is used. With `topic_order`,
+    the parent's topic always sorts last by name, which shows that the setting overrides the names.
     """
     gaps: Sequence[int | None] = (None,) if read else GAPS_MS
     clocks = list(CLOCKS_MS)[-1:] if variant.kind == "log-append" else list(CLOCKS_MS)
@@ -78,8 +80,10 @@ def cases_of(variant: Variant, *, read: bool) -> list[Case]:
 
 
 def drawn(cases: Sequence[Case], count: int) -> list[Case]:
-    """As many of each case, by chance in time but for the children's clocks: the time of a partition is the latest of
-    its records', so that a child with an honest clock would lend its time to others.
+    """Returns `count` cases in equal shares, grouped by clock and topic name order and shuffled within each group.
+
+    Clocks must not be mixed. A partition's time is the maximum of its records' timestamps, so a child with a correct
+    clock would hide the wrong clocks of later ones.
     """
     found = [cases[number % len(cases)] for number in range(count)]
     random.Random(1).shuffle(found)
@@ -87,7 +91,7 @@ def drawn(cases: Sequence[Case], count: int) -> list[Case]:
 
 
 def run(request: Request) -> Outcome:
-    """All variants, each with a domain of its own; a page and data below `request.out`."""
+    """Runs each variant in its own domain. The outcome writes a page and data to `request.out`."""
     plan = Plan.of(request.size)
     variants, found = plan.variants(), {}
     request.say("Starting a broker and Spark")
@@ -102,7 +106,7 @@ def run(request: Request) -> Outcome:
 
 
 class _Run:
-    """One variant: its domain and job, and what publishes to it."""
+    """Runs one variant with its own domain, job and publishers."""
 
     def __init__(self, cluster: Cluster, plan: Plan, variant: Variant, say: Say) -> None:
         self._cluster, self._plan, self._variant, self._say = cluster, plan, variant, say
@@ -110,24 +114,24 @@ class _Run:
         self._settings = cluster.settings(f"order-{variant.name}", topics=variant.topics, **more)
 
     def judged(self) -> list[Judged]:
-        """Every pair but those of the warm-up, and whether its child came first."""
+        """Returns every pair after the warm-up, with whether its child was ordered first."""
         plan, name = self._plan, self._variant.name
         self._cluster.subscribe(self._settings, [self._variant.topics])
-        # In one batch, so that the topics' numbers are in the order of their names.
+        # The initial events share a batch, so the topics are numbered in name order.
         fill(self._cluster.servers, self._variant.topics, _FIRST)
         with self._cluster.sequencing(self._settings) as query:
             times = BatchTimes(query)
             live = cases_of(self._variant, read=False)
             self._say(f"{name}: warming up")
             warm = self._published(times, drawn(live, round(plan.rate * plan.warm_up_s)), read=False)
-            self._say(f"{name}: {plan.pairs} pairs of each of {len(live)} cases")
+            self._say(f"{name}: {len(live)} cases, {plan.pairs} pairs each, child sent after the acknowledgement")
             pairs = self._published(times, drawn(live, plan.pairs * len(live)), read=False)
             read = cases_of(self._variant, read=True)
-            self._say(f"{name}: {plan.pairs} pairs of each of {len(read)} cases after reading")
+            self._say(f"{name}: {len(read)} cases, {plan.pairs} pairs each, child sent after the delivery")
             pairs += self._published(times, drawn(read, plan.pairs * len(read)), read=True)
             stamps = self._stamps(times, len(_FIRST) + 2 * (len(warm) + len(pairs)))
         first = are_children_first(pairs, stamps)
-        self._say(f"{name}: {sum(first)} of {len(pairs)} children came first")
+        self._say(f"{name}: {sum(first)} of {len(pairs)} children were ordered before their parents")
         return [
             Judged(pair.case, pair.gap_s, pair.acknowledged_s, is_first)
             for pair, is_first in zip(pairs, first, strict=True)
@@ -142,18 +146,18 @@ class _Run:
             while not publisher.pipe.poll(_LOOK_S):
                 times.look()
                 if time.monotonic() > deadline:
-                    raise Error("publishing pairs of events cannot keep up", remedy="The machine is too busy")
+                    raise Error("Publisher cannot keep up with the rate", remedy="Try again on an idle machine")
             pairs: list[Pair] = publisher.hear("publish pairs", _LOOK_S)
         return pairs
 
     def _stamps(self, times: BatchTimes, count: int) -> Stamps:
-        """As soon as there are so many."""
+        """Waits until `count` events are stamped and returns the stamps."""
         deadline = time.monotonic() + _PATIENCE_S
         while len((stamps := read_stamps(self._settings)).g) < count:
             times.look()
             if time.monotonic() > deadline:
                 raise Error(
-                    f"{len(stamps.g)} of {count} stamps came within {_PATIENCE_S:g} s",
+                    f"Stamps missing: {len(stamps.g)} of {count} arrived within {_PATIENCE_S:g} s",
                     remedy="This machine is too slow for the load",
                 )
             time.sleep(_READING_S)

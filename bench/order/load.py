@@ -1,4 +1,4 @@
-"""Pairs of events, of which one causes the other: what publishes them, each a process, and which came first in π."""
+"""Publishes pairs of events in which the parent causes the child, and finds which of the two was ordered first."""
 
 import heapq
 import math
@@ -16,7 +16,7 @@ from totalorder.errors import Error
 from totalorder.subscriber import Subscriber
 
 CLOCKS_MS = {"honest": 0, "parent's time": 0, "50 ms behind": -50, "2 s behind": -2_000}
-"""What a child's producer says the time is: by how much it differs from the truth, but for the parent's own time."""
+"""The clock error of the child's producer in milliseconds. With "parent's time", it copies the parent's timestamp."""
 COPIED = "parent's time"
 _VALUE = struct.Struct("<q?91x")
 _WAIT_S = 0.02
@@ -26,8 +26,13 @@ _PATIENCE_S = 90.0
 
 @dataclass(frozen=True, kw_only=True)
 class Case:
-    """A kind of pair: how long after the parent's acknowledgement its child is published (None: after the parent was
-    delivered by a subscriber), by what clock, and whether the parent's topic has the name that comes first.
+    """A kind of pair.
+
+    Attributes:
+        gap_ms: The wait between the parent's acknowledgement and publishing the child. None publishes the child when a
+            subscriber has delivered the parent.
+        clock: The clock of the child's producer, as a key of `CLOCKS_MS`.
+        parent_named_first: Whether the parent's topic sorts first by name.
     """
 
     gap_ms: int | None
@@ -36,7 +41,7 @@ class Case:
 
 
 class Place(NamedTuple):
-    """Where an event lies."""
+    """The location of an event in Kafka."""
 
     topic: str
     partition: int
@@ -44,8 +49,10 @@ class Place(NamedTuple):
 
 
 class Pair(NamedTuple):
-    """Two events of a case; `gap_s` is the time from the parent's acknowledgement, or delivery, to the child, and
-    `acknowledged_s` that from the parent's publication, which gives it its time, to the acknowledgement.
+    """A published pair of events.
+
+    `gap_s` is the time from the parent's acknowledgement or delivery to publishing the child. `acknowledged_s` is the
+    time from publishing the parent, which sets its timestamp, to its acknowledgement.
     """
 
     case: Case
@@ -56,9 +63,9 @@ class Pair(NamedTuple):
 
 
 class _Pairs:
-    """Publishes both events of each pair to a partition drawn by chance, and notes where they came to lie.
+    """Publishes both events of each pair to random partitions and records their locations.
 
-    `acknowledged` is called with the number of a pair whose parent is with the broker.
+    `acknowledged` is called with a pair's number when the broker has acknowledged its parent.
     """
 
     def __init__(
@@ -88,7 +95,7 @@ class _Pairs:
         self._publish(pair, self._times_ms[pair], is_child=False)
 
     def cause(self, pair: int) -> None:
-        """Notes that the child may come now."""
+        """Records the time at which the child became due."""
         self._caused_s[pair] = time.monotonic()
 
     def follow(self, pair: int) -> None:
@@ -99,14 +106,15 @@ class _Pairs:
         self._publish(pair, time_ms, is_child=True)
 
     def wait(self, seconds: float) -> None:
-        """For acknowledgements; Error when an event was not taken."""
+        """Waits for acknowledgements. Raises Error if an event could not be written."""
         self._producer.poll(seconds)
         if self._failed:
-            raise Error(f"the broker did not take an event: {self._failed}")
+            raise Error(f"Publishing an event failed: {self._failed}")
 
     def publish_all(self, rate: int, between: Callable[[float, float], None]) -> list[Pair]:
-        """Starts so many pairs a second. `between` publishes the children and waits; it is told the time now, and when
-        the next pair is to start.
+        """Starts `rate` pairs per second until all are published.
+
+        `between` publishes the children and waits. It receives the current time and the next pair's start time.
         """
         began_s, started, count = time.monotonic(), 0, len(self._cases)
         deadline_s = began_s + 2 * count / rate + _PATIENCE_S
@@ -144,7 +152,7 @@ class _Pairs:
 def publish_pairs(
     pipe: Connection, servers: str, topics: tuple[str, str], partitions: int, cases: Sequence[Case], rate: int
 ) -> None:
-    """A pair of each case in turn, `rate` a second; says the `Pair`s."""
+    """Publishes one pair per case at `rate` pairs per second, then sends the `Pair`s over the pipe."""
     due: list[tuple[float, int]] = []
 
     def acknowledged(pair: int) -> None:
@@ -170,7 +178,7 @@ def publish_after_reading(
     rate: int,
     domain: str,
 ) -> None:
-    """The same, each child when a subscriber has delivered its parent; says the `Pair`s."""
+    """Like `publish_pairs`, but publishes each child when a subscriber has delivered its parent."""
     with Subscriber(
         topics, id="reader", domain=domain, bootstrap_servers=servers, start_timeout_s=90, save_interval_s=1
     ) as subscriber:
@@ -190,10 +198,10 @@ def publish_after_reading(
 
 
 def _before(deadline: float) -> float:
-    """The time now; Error when that is behind the deadline."""
+    """Returns the current time. Raises Error if the deadline has passed."""
     now = time.monotonic()
     if now > deadline:
-        raise Error("publishing pairs of events cannot keep up", remedy="The machine is too busy, or the job too slow")
+        raise Error("Publisher cannot keep up with the rate", remedy="The machine is too busy, or the job is too slow")
     return now
 
 
@@ -202,14 +210,14 @@ def _now_ms() -> int:
 
 
 def are_children_first(pairs: Sequence[Pair], stamps: Stamps) -> list[bool]:
-    """Of each pair, whether the child has the lower place in π; Error where one of them has none."""
+    """Returns, for each pair, whether the child precedes the parent. Raises Error if either has no stamp."""
     sources = {source: number for number, source in enumerate(stamps.sources)}
     places = dict(zip(zip(stamps.source.tolist(), stamps.offset.tolist(), strict=True), stamps.g.tolist(), strict=True))
 
     def g(place: Place) -> int:
         found: int | None = places.get((sources.get((place.topic, place.partition), -1), place.offset))
         if found is None:
-            raise Error(f"no stamp came for the event at {place}", remedy="Please report it with the lines above")
+            raise Error(f"No stamp arrived for the event at {place}", remedy="Please report this with the output above")
         return found
 
     return [g(pair.child) < g(pair.parent) for pair in pairs]

@@ -1,7 +1,7 @@
-"""`totalorder bench partitions`: the job, and Spark queries that only copy, as event topics have more partitions.
+"""`totalorder bench partitions`: compares the job with the baselines as the number of event partitions grows.
 
-They run by turns in one Spark session over the same topics. Where one of them falls behind the events, it is given a
-bounded time, named, and not asked for more.
+They run in alternating trials in one Spark session, on the same topics. A query that falls behind gets a limited time
+to catch up. If it does not, the benchmark reports that and skips its higher rates.
 """
 
 import math
@@ -25,8 +25,8 @@ from totalorder.errors import Error
 
 MOST_IN_TOPIC = 64
 _INDEXED_EVENTS = 20
-"""So many events of this size make a broker write the first entry of a partition's index, which takes a disk
-milliseconds, once: a thousand partitions that get there together stand still for half a minute."""
+"""The number of events after which a broker writes a partition's first index entry. That write takes milliseconds and
+happens once, but a thousand partitions that reach it together stall the broker for half a minute."""
 _FILL_RATE = 2_000
 _LOOK_S = 0.2
 _BUSY_S = 60.0
@@ -34,9 +34,9 @@ _BUSY_S = 60.0
 
 @dataclass(frozen=True, kw_only=True)
 class Layout:
-    """So many partitions in all, `each` of them in each of `topics`; events go to `written` of them, in the first one.
+    """A set of event topics with `each` partitions per topic and `partitions` in total.
 
-    All of them are written to where `written` is 0.
+    Events go to `written` partitions of the first topic, or to all partitions if `written` is 0.
     """
 
     partitions: int
@@ -46,7 +46,7 @@ class Layout:
 
     @classmethod
     def of(cls, partitions: int, written: int = 0) -> "Layout":
-        """In as few topics as can be, of equal size and at most 64 partitions."""
+        """Spreads the partitions over the fewest topics of equal size, with at most 64 partitions each."""
         count = next(
             count
             for count in range(1, partitions + 1)
@@ -58,22 +58,24 @@ class Layout:
 
     @property
     def name(self) -> str:
-        """For a person."""
+        """The label used in the output."""
         part = f" ({self.written} written to)" if self.written else ""
         return f"{self.partitions:,}{part}"
 
     @property
     def load(self) -> tuple[tuple[str, ...], int]:
-        """The topics that are written to, and how many partitions of each."""
+        """The topics that receive events, and the number of partitions used in each."""
         return (self.topics[:1], self.written) if self.written else (self.topics, self.each)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How much is done. A turn publishes for `settle_s` at the first of `rates` (events a second), and then for
-    `phase_s` at each of them; behind each, all has to come within `patience_s`. Each kind has a turn of `warm_up_s`
-    that does not count first, on the first of `partitions`. Then as many as the last of `partitions` are there once
-    more, and `written` of them are written to: what those cost that nobody writes to.
+    """The size of a run.
+
+    Each kind of query first runs an unmeasured trial of `warm_up_s` on the first of `partitions`. A trial publishes for
+    `settle_s` at the first of `rates` (events per second), then for `phase_s` at each rate. After each phase, all
+    events must arrive within `patience_s`. Finally, the last of `partitions` is repeated with events on only `written`
+    of them, which shows the cost of idle partitions.
     """
 
     partitions: tuple[int, ...]
@@ -118,12 +120,12 @@ class Plan:
 
     @property
     def layouts(self) -> list[Layout]:
-        """In the order in which they are measured."""
+        """The layouts in the order in which they are measured."""
         return [*map(Layout.of, self.partitions), Layout.of(self.partitions[-1], self.written)]
 
 
 def run(request: Request) -> Outcome:
-    """All layouts, from few partitions to many; a page and data below `request.out`."""
+    """Measures all layouts, smallest first. The outcome writes a page and data to `request.out`."""
     plan = Plan.of(request.size)
     layouts = plan.layouts
     found = {layout.name: {kind: Measured() for kind in KINDS} for layout in layouts}
@@ -144,17 +146,19 @@ def run(request: Request) -> Outcome:
 
 
 def _fill(cluster: Cluster, layout: Layout) -> None:
-    """Publishes events that nobody counts, before any query of the layout begins."""
+    """Publishes unmeasured events, so that the broker writes the first index entries before any query starts."""
     topics, partitions = layout.load
     seconds = _INDEXED_EVENTS * len(topics) * partitions / _FILL_RATE
     for names in (topics, tuple(map(copy_of, topics))):
         with Worker(publish_paced, cluster.servers, names, _FILL_RATE, seconds, partitions) as publisher:
             if not publisher.ended(3 * seconds + _BUSY_S):
-                raise Error(f"publishing to {layout.name} partitions cannot keep up", remedy="The machine is too busy")
+                raise Error(
+                    f"Publisher cannot keep up: {layout.name} partitions", remedy="Try again on an idle machine"
+                )
 
 
 class _Turn:
-    """One kind's query over one layout, a receiver, and a publisher for each rate."""
+    """One trial of one query on one layout, with a receiver and a publisher for each rate."""
 
     def __init__(self, cluster: Cluster, plan: Plan, layout: Layout, kind: str, say: Say) -> None:
         self._cluster = cluster
@@ -165,12 +169,12 @@ class _Turn:
         self._sent = 0
 
     def warm_up(self) -> None:
-        """Runs for a while; what is seen does not count."""
+        """Runs the query for `warm_up_s` and discards the results."""
         with self._started("warm-up") as (query, receiver):
             self._phase(query, receiver, self._plan.rates[0], self._plan.warm_up_s)
 
     def run(self, measured: Measured) -> None:
-        """Publishes at each rate until the kind falls behind; an Error of the query ends the turn and is noted."""
+        """Publishes at each rate until the query falls behind. An Error ends the trial and is recorded."""
         plan, name = self._plan, f"{self._layout.name} partitions, {KINDS[self._kind]}"
         self._say(f"{name}: starting")
         try:
@@ -228,13 +232,13 @@ class _Turn:
         )
 
     def _publish(self, times: BatchTimes, rate: int, seconds: float) -> float:
-        """After how many seconds the broker had an event, in the median."""
+        """Publishes for `seconds` and returns the median time to the broker's acknowledgement, in seconds."""
         (topics, partitions), deadline = self._layout.load, time.monotonic() + 3 * seconds + _BUSY_S
         arguments = (self._cluster.servers, topics, rate, seconds, partitions)
         with Worker(publish_paced, *arguments) as publisher:
             while not publisher.ended(_LOOK_S):
                 times.look()
                 if time.monotonic() > deadline:
-                    raise Error(f"publishing {rate} events/s cannot keep up", remedy="The machine is too busy")
+                    raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
             self._sent += round(rate * seconds)
             return float(publisher.hear("publish", _LOOK_S))

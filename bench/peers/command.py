@@ -1,6 +1,6 @@
-"""`totalorder bench peers`: the same load and the same subscribers through other ways to order events.
+"""`totalorder bench peers`: runs the same load and subscribers through several ways of ordering events.
 
-Method and figures: docs/performance/peers.md.
+The method and results are in docs/performance/peers.md.
 """
 
 from collections.abc import Mapping
@@ -24,9 +24,11 @@ PEERS = (
 
 
 def run(request: Request) -> Outcome:
-    """One peer after the other, on one Kafka broker, and nats-server for the one that needs it.
+    """Runs each peer in turn, on one Kafka broker or on nats-server.
 
-    Raises EnvironmentProblem without nats-server, ModuleNotFoundError without nats-py.
+    Raises:
+        EnvironmentProblem: nats-server is missing.
+        ModuleNotFoundError: nats-py is missing.
     """
     nats_server_program()
     import_module("nats")
@@ -35,9 +37,9 @@ def run(request: Request) -> Outcome:
         quick=Plan(backlog=4_000, rate=500, warm_s=2, live_s=6, subsets=4),
         full=Plan(backlog=20_000, rate=500, warm_s=10, live_s=20, subsets=4),
     )
-    # A second wait of the same merge proves nothing more.
+    # The smoke run skips the second merge, which runs the same code with a longer wait.
     peers = request.size.pick(smoke=PEERS[:3] + PEERS[4:], quick=PEERS, full=PEERS)
-    request.say("starts a Kafka broker")
+    request.say("Starting a Kafka broker")
     with LocalBroker() as broker:
         found = {peer: measure(peer, plan, broker.bootstrap_servers, request.say) for peer in peers}
     return Outcome(data=_data(plan, found), tables=_tables(plan, found))
@@ -71,7 +73,7 @@ def _tables(plan: Plan, found: Mapping[Peer, Measured]) -> list[Table]:
     shared = ("per s", "bytes", "disagree", "lost")
     return [
         Table(
-            title=f"Live tail: {plan.rate:g} events/s for {plan.live_s:g} s, after {plan.warm_s:g} s; delays in ms",
+            title=f"Live tail: {plan.rate:g} events/s for {plan.live_s:g} s, {plan.warm_s:g} s warm-up; latency in ms",
             columns=("", "p50", "p99", *shared, "changed"),
             rows=live,
         ),

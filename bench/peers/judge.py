@@ -1,4 +1,4 @@
-"""Pure: the figures of one scene, from what the subscribers wrote down."""
+"""Pure functions that compute a scenario's results from the subscribers' delivery logs."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,12 +12,12 @@ from totalorder.demo.compare import account, all_agreements
 
 Ints = npt.NDArray[np.int64]
 EVENT, SENT_US, AT_US = range(3)
-"""Columns of what a subscriber writes down, a row for each delivery, in their order."""
+"""The columns of a delivery log, which has one row per delivery, in delivery order."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Heard:
-    """One subscriber's scene: what it delivered, what it had to, and the bytes that came in through its sockets."""
+    """One subscriber's deliveries, expected events and bytes received on its sockets in one scenario."""
 
     rows: Ints
     expected: Ints
@@ -26,7 +26,10 @@ class Heard:
 
 @dataclass(frozen=True, kw_only=True)
 class Figures:
-    """One peer's scene. `violations` are pairs of subscribers that disagree on the order of events they both got."""
+    """One peer's results in one scenario.
+
+    `violations` counts the pairs of subscribers that disagree on the order of their common events.
+    """
 
     deliveries_per_s: float
     p50_ms: float
@@ -35,18 +38,18 @@ class Figures:
     violations: int
     subscriber_pairs: int
     events_in_different_order: int
-    """Pairs of events, summed over the pairs of subscribers."""
+    """The number of event pairs in a different order, summed over all pairs of subscribers."""
     lost: int
     repeated: int
     foreign: int
 
     def as_json(self, *, with_delay: bool) -> dict[str, Any]:
-        """Without the delays where events were published long before."""
+        """Returns the fields as a dict. Latency can be omitted, because it is meaningless for a backlog."""
         return {name: value for name, value in vars(self).items() if with_delay or name not in ("p50_ms", "p99_ms")}
 
 
 def judge(heard: Mapping[str, Heard], *, start_us: int, measured_from_us: int) -> Figures:
-    """Figures of a scene that began at `start_us`; speed and delay are of events sent from `measured_from_us` on."""
+    """Evaluates a scenario that started at `start_us`. Speed and latency cover events sent since `measured_from_us`."""
     rows = np.concatenate([each.rows for each in heard.values()])
     measured = rows[rows[:, SENT_US] >= measured_from_us]
     accounts = [account(each.expected, each.rows[:, EVENT]) for each in heard.values()]
@@ -67,7 +70,7 @@ def judge(heard: Mapping[str, Heard], *, start_us: int, measured_from_us: int) -
 
 
 def delays_ms(rows: Ints) -> tuple[float, float]:
-    """Median and 99th percentile of publish to deliver; 0 without deliveries."""
+    """Returns the median and 99th percentile of the latency, or zeros if there are no deliveries."""
     if not len(rows):
         return 0.0, 0.0
     p50, p99 = np.percentile(rows[:, AT_US] - rows[:, SENT_US], [50, 99]) / 1000
@@ -75,12 +78,12 @@ def delays_ms(rows: Ints) -> tuple[float, float]:
 
 
 def speed(rows: Ints, *, since_us: int) -> float:
-    """Deliveries a second up to the last one."""
+    """Returns the deliveries per second between `since_us` and the last delivery."""
     return len(rows) / max(int(rows[:, AT_US].max()) - since_us, 1) * 1e6 if len(rows) else 0.0
 
 
 def bytes_ratio(heard: Mapping[str, Heard]) -> float:
-    """Bytes received for each byte of an event delivered, by the subscribers of few topics."""
+    """Returns the bytes received per payload byte delivered, for the subscribers of a subset of the topics."""
     subsets = [each for name, each in heard.items() if name.startswith("subset")]
     useful = sum(len(each.rows) for each in subsets) * PAYLOAD_BYTES
     return sum(each.received_bytes for each in subsets) / useful if useful else 0.0

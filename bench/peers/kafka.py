@@ -1,4 +1,4 @@
-"""The peers on Kafka, all with kafka-python and the settings of totalorder's own clients."""
+"""The peers that use Kafka. All use kafka-python with the same settings as totalorder's clients."""
 
 import time
 from collections.abc import Iterator, Mapping
@@ -23,12 +23,12 @@ _STAMPS_POLL_MS = 50
 
 
 def kafka_topics(prefix: str, *, single: bool) -> list[str]:
-    """The topics that a peer's events go to, of one partition each; where `single`, one for everything."""
+    """Returns a peer's Kafka topics, which have one partition each. With `single`, all events share one topic."""
     return [prefix + (SINGLE if single else topic_name(topic)) for topic in range(1 if single else TOPICS)]
 
 
 class KafkaPublisher:
-    """A producer; into one topic for everything where `single`, with the topic's name as the key."""
+    """A Kafka producer. With `single`, it writes all events to one topic, keyed by their pub/sub topic."""
 
     def __init__(self, servers: str, prefix: str, *, single: bool) -> None:
         self._client = kafka_clients.producer(servers, linger_ms=_LINGER_MS)
@@ -41,27 +41,27 @@ class KafkaPublisher:
         self._sent.append(self._client.send(self._prefix + where, value=value, key=key, timestamp_ms=timestamp_ms))
 
     def pause(self, seconds: float) -> None:
-        """Waits for the next event's moment."""
+        """Waits until the next event is due."""
         time.sleep(seconds)
 
     def flush(self) -> None:
-        """Waits until Kafka has acknowledged everything; SystemExit if it has not."""
+        """Waits for all acknowledgements. Raises SystemExit if any event was not acknowledged."""
         self._client.flush(timeout=_FLUSH_TIMEOUT_S)
         failed = [each.exception for each in self._sent if not each.succeeded()]
         if failed:
-            raise SystemExit(f"{len(failed)} of {len(self._sent)} events were not acknowledged: {failed[0]}")
+            raise SystemExit(f"Events not acknowledged: {len(failed)} of {len(self._sent)}; first error: {failed[0]}")
         self._sent.clear()
 
     def close(self) -> None:
-        """Lets go of the connection."""
+        """Closes the connection."""
         self._client.close()
 
 
 class PlainSource:
-    """Consumers without an order of their own; with `only`, of a topic that holds everything, those with such keys."""
+    """A plain consumer that does not reorder events. With `only`, it keeps only the records with those keys."""
 
     dropped = 0
-    """Events that came too late."""
+    """The number of events that were dropped for arriving too late."""
 
     def __init__(self, servers: str, kafka_topics: list[str], *, only: frozenset[str] | None = None) -> None:
         self._servers = servers
@@ -69,23 +69,23 @@ class PlainSource:
         self._only = None if only is None else {name.encode() for name in only}
 
     def prepare(self) -> None:
-        """Nothing has to be known of a plain consumer beforehand."""
+        """Does nothing, because a plain consumer needs no registration."""
 
     def open(self) -> None:
-        """Begins to read, at the first event."""
+        """Starts reading at the first event."""
         self._consumer = kafka_clients.consumer(
             self._servers, auto_offset_reset="earliest", max_poll_records=_MAX_POLL_RECORDS
         )
         self._consumer.assign(self._partitions)
 
     def poll(self, timeout_s: float) -> Iterator[bytes]:
-        """The events that have come."""
+        """Yields the events that have arrived."""
         for record in self._records(timeout_s):
             if self._only is None or record.key in self._only:
                 yield record.value
 
     def close(self) -> None:
-        """Lets go of the connection."""
+        """Closes the connection."""
         self._consumer.close()
 
     def _records(self, timeout_s: float) -> Iterator[Any]:
@@ -100,10 +100,10 @@ class MergeSource(PlainSource):
         super().__init__(servers, kafka_topics)
         self._buffer = MergeBuffer(wait_ms)
         self._seen: dict[TopicPartition, tuple[int, int]] = {}
-        """Partition → next offset and greatest timestamp that came."""
+        """The next offset and the highest timestamp received, by partition."""
 
     def poll(self, timeout_s: float) -> Iterator[bytes]:
-        """The events whose wait is over."""
+        """Yields the events whose wait is over."""
         now_ms = time.monotonic() * 1000
         for record in self._records(self._buffer.wait_s(now_ms, timeout_s)):
             at = TopicPartition(record.topic, record.partition)
@@ -115,7 +115,7 @@ class MergeSource(PlainSource):
         yield from self._buffer.release(time.monotonic() * 1000, lagging_ms=self._lagging_ms())
 
     def _lagging_ms(self) -> float:
-        """See MergeBuffer.release; a partition of which nothing is known yet holds everything back."""
+        """Returns `lagging_ms` for `MergeBuffer.release`. A partition not yet fetched holds back all events."""
         found = float("inf")
         for at in self._partitions:
             offset, greatest_ms = self._seen.get(at, (0, 0))
@@ -126,7 +126,7 @@ class MergeSource(PlainSource):
 
 
 class TotalorderSource:
-    """totalorder's Subscriber as it comes, but for positions: saved each second, as nobody else here saves any."""
+    """A Subscriber with default settings, except that it saves only once per second, as no other peer saves."""
 
     dropped = 0
 
@@ -141,19 +141,19 @@ class TotalorderSource:
         }
 
     def prepare(self) -> None:
-        """Subscribes, since events from before a subscription are not delivered, and goes away again."""
+        """Subscribes and disconnects, because events published before a subscription are not delivered."""
         from totalorder import Subscriber
 
         Subscriber(self._topics, **self._settings).close()
 
     def open(self) -> None:
-        """Begins to read, at the first event after the subscription."""
+        """Starts reading at the first event after the subscription."""
         from totalorder import Subscriber
 
         self._subscriber = Subscriber(self._topics, **self._settings)
 
     def poll(self, timeout_s: float) -> Iterator[bytes]:
-        """The events that have come and are in order."""
+        """Yields the events that are ready, in order."""
         for _ in range(_MAX_POLL_RECORDS):
             event = self._subscriber.poll(timeout_s)
             if event is None:
@@ -163,12 +163,12 @@ class TotalorderSource:
             timeout_s = 0.0
 
     def close(self) -> None:
-        """Ends in good order."""
+        """Closes the subscriber gracefully."""
         self._subscriber.close()
 
 
 class StampCount:
-    """Counts the stamps of the domain, to tell when the sequencer is through with what was published."""
+    """Counts the domain's stamps, to detect when the sequencer has stamped all published events."""
 
     def __init__(self, servers: str) -> None:
         self._topic = DomainTopics(domain=DOMAIN).stamps
@@ -187,7 +187,7 @@ class StampCount:
         self._consumer.close()
 
     def count(self) -> int:
-        """The stamps so far; a batch that was written twice counts once."""
+        """Returns the number of stamps so far. A batch that was written twice counts once."""
         for records in self._consumer.poll(timeout_ms=_STAMPS_POLL_MS).values():
             for record in records:
                 self._add(record)

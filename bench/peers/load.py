@@ -1,7 +1,7 @@
-"""What all peers are given: the same events by the same producers, and the same subscribers.
+"""The load that all peers receive: the same events, producers and subscriptions.
 
-The producers' clocks go wrong and the producers stall, as they do: an event carries the time at which it was made, by
-its producer's clock, and a stalled producer publishes late what it made in time.
+As in production, the producers have clock errors and sometimes stall. An event's timestamp is its creation time by its
+producer's clock, so a stalled producer publishes events with old timestamps.
 """
 
 import struct
@@ -27,7 +27,7 @@ _HEAD = struct.Struct("<qq")
 
 @dataclass(frozen=True, kw_only=True)
 class Made:
-    """One event: when it is published, in seconds after the start, and how long before that it was made."""
+    """One event. It is published `publish_s` seconds after the start and was created `stalled_s` seconds earlier."""
 
     event: int
     topic: int
@@ -37,7 +37,7 @@ class Made:
 
 @dataclass(frozen=True, kw_only=True)
 class Load:
-    """`count` events, numbered from `first` on, `rate` a second; rate 0: as fast as it goes."""
+    """`count` events, numbered from `first`, at `rate` events per second. Rate 0 means as fast as possible."""
 
     first: int
     count: int
@@ -45,11 +45,11 @@ class Load:
 
     @property
     def topics(self) -> Ints:
-        """The topic of each event: the paper's popularity."""
+        """The topic of each event, drawn with the paper's popularity distribution."""
         return Workload(topics=TOPICS, shape=SHAPES[0], seed=_SEED + self.first).events(self.count)
 
     def share(self, producer: int) -> Iterator[Made]:
-        """The events of one producer, in the order in which it publishes them."""
+        """Yields one producer's events in publishing order."""
         producers = np.random.default_rng([_SEED, self.first]).integers(len(CLOCKS_MS), size=self.count)
         topics = self.topics
         for index in np.flatnonzero(producers == producer).tolist():
@@ -63,34 +63,37 @@ class Load:
             )
 
     def expected(self, topics: frozenset[int]) -> Ints:
-        """The events that a subscriber of these topics has to get, ascending."""
+        """Returns the events that a subscriber of these topics must receive, in ascending order."""
         return self.first + np.flatnonzero(np.isin(self.topics, sorted(topics)))
 
 
 def _stalled_s(made_s: float, producer: int) -> float:
-    """How long an event waits in its producer: they stall one after the other, each once every `STALL_EVERY_S`."""
+    """Returns how long a stall delays an event. The producers stall at different times, once per `STALL_EVERY_S`."""
     first_s = STALL_EVERY_S / len(CLOCKS_MS) * (producer + 1) - STALL_S
     since_s = (made_s - first_s) % STALL_EVERY_S
     return STALL_S - since_s if made_s >= first_s and since_s < STALL_S else 0.0
 
 
 def subscriptions(subsets: int) -> Mapping[str, frozenset[int]]:
-    """Subscriber → its topics: up to four of three topics, of which any two share two, and one of all topics."""
+    """Returns the topics of each subscriber.
+
+    One subscriber has all topics. Up to four others have three topics each, and any two of those share two topics.
+    """
     found = {f"subset-{n}": frozenset(each) for n, each in enumerate(list(combinations(SHARED, 3))[:subsets])}
     return {**found, "all": frozenset(range(TOPICS))}
 
 
 def topic_name(topic: int) -> str:
-    """Name of a topic, wherever it is one."""
+    """Returns a topic's name, which all peers use."""
     return f"topic-{topic:02}"
 
 
 def payload(event: int, sent_us: int) -> bytes:
-    """What is published: the event's number, the moment of publishing, and padding."""
+    """Encodes an event's number and send time, with padding."""
     return _HEAD.pack(event, sent_us).ljust(PAYLOAD_BYTES, b".")
 
 
 def parse_payload(value: bytes) -> tuple[int, int]:
-    """(event, sent_us) of a payload."""
+    """Decodes a payload into (event, sent_us)."""
     event, sent_us = _HEAD.unpack_from(value)
     return event, sent_us

@@ -1,4 +1,4 @@
-"""A consumer's merge by record timestamp: what one writes who has no common order, and has to choose a wait."""
+"""A consumer-side merge by record timestamp with a fixed wait, the usual workaround for the lack of a total order."""
 
 import heapq
 from collections import deque
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Key(NamedTuple):
-    """The order that all such consumers agree on, as far as nothing comes late."""
+    """The sort key. All merging consumers agree on this order as long as no event arrives late."""
 
     timestamp_ms: int
     topic: str
@@ -18,10 +18,10 @@ _FIRST = Key(-1, "", 0, 0)
 
 
 class MergeBuffer:
-    """Holds each event for `wait_ms` after it came, then releases it and everything held that is before it.
+    """Holds each event for `wait_ms` after its arrival, then releases it with all held events that sort before it.
 
-    An event that comes after a later one was released is late: delivered, it would break the order; it is dropped and
-    counted. Pure: time is an argument.
+    An event that arrives after a later one was released would break the order, so it is dropped and counted. The class
+    is pure: the caller passes the time.
     """
 
     def __init__(self, wait_ms: int) -> None:
@@ -32,7 +32,7 @@ class MergeBuffer:
         self._due = self._released = _FIRST
 
     def add(self, key: Key, value: bytes, now_ms: float) -> None:
-        """An event has come."""
+        """Buffers an event, or drops it if it is late."""
         if key < self._released:
             self.dropped += 1
             return
@@ -40,10 +40,10 @@ class MergeBuffer:
         self._came.append((now_ms, key))
 
     def release(self, now_ms: float, *, lagging_ms: float = float("inf")) -> list[bytes]:
-        """What may be delivered now.
+        """Returns the events that can be delivered now.
 
-        `lagging_ms`: the greatest timestamp that has come of a partition with more to read, the least such of all
-        partitions. Nothing within the wait before it is released: its events may yet come from there.
+        `lagging_ms` is the lowest timestamp reached by any partition that has unread records. Such a partition can
+        still supply earlier events, so only events more than `wait_ms` older than that are released.
         """
         while self._came and self._came[0][0] + self._wait_ms <= now_ms:
             self._due = max(self._due, self._came.popleft()[1])
@@ -55,7 +55,7 @@ class MergeBuffer:
         return found
 
     def wait_s(self, now_ms: float, at_most_s: float) -> float:
-        """Seconds until something is due."""
+        """Returns the seconds until the next event is due, up to `at_most_s`."""
         if not self._came:
             return at_most_s
         return min(at_most_s, max(0.0, (self._came[0][0] + self._wait_ms - now_ms) / 1000))

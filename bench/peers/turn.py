@@ -1,4 +1,4 @@
-"""One peer from begin to end: its subscribers and producers as processes, a cold backlog, then a live tail."""
+"""Runs one peer's trial: starts its subscriber and producer processes, then measures a cold backlog and a live tail."""
 
 import time
 from collections.abc import Iterable, Mapping
@@ -23,14 +23,14 @@ _PUBLISH_TIMEOUT_S = 120.0
 _STAMPS_TIMEOUT_S = 240.0
 _DELIVERY_TIMEOUT_S = 240.0
 _STANDSTILL_S = 15.0
-"""So long without a delivery: what is missing then does not come any more, and is counted as lost."""
+"""After this long without a delivery, the missing events are counted as lost."""
 _END_TIMEOUT_S = 60.0
 _HEAD_START_S = 0.5
 
 
 @dataclass(frozen=True, kw_only=True)
 class Peer:
-    """One way to order events. `producers_changed` names what is another one for the producers, "" if nothing is."""
+    """One way to order events. `producers_changed` names what producers must change, or is "" if nothing."""
 
     name: str
     label: str
@@ -41,7 +41,7 @@ class Peer:
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How large a run is: events of the backlog, and of the live tail so many a second; subscribers of few topics."""
+    """The size of a run: events in the backlog, rate and duration of the live tail, and subset subscribers."""
 
     backlog: int
     rate: float
@@ -51,14 +51,14 @@ class Plan:
 
     @property
     def loads(self) -> Mapping[str, Load]:
-        """Scene → what is published in it."""
+        """The load of each scenario."""
         live = Load(first=self.backlog, count=round(self.rate * (self.warm_s + self.live_s)), rate=self.rate)
         return {"backlog": Load(first=0, count=self.backlog, rate=0), "live": live}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Measured:
-    """Both scenes of a peer; `stamping_s`: how long after the backlog's last event the sequencer had stamped all."""
+    """A peer's results. `stamping_s` is the time from the backlog's last event until the sequencer had stamped all."""
 
     backlog: Figures
     live: Figures
@@ -66,9 +66,9 @@ class Measured:
 
 
 def measure(peer: Peer, plan: Plan, servers: str, say: Say) -> Measured:
-    """Runs one peer; everything that was started is gone when this returns or raises.
+    """Runs one peer and stops all of its processes, also on failure.
 
-    Raises totalorder.Error when a process dies or something takes too long. What is not delivered is counted.
+    Undelivered events are counted as lost. Raises totalorder.Error if a process dies or a step times out.
     """
     with ExitStack() as stack:
         address = stack.enter_context(NatsServer()).url if peer.kind == "nats" else servers
@@ -81,7 +81,7 @@ def measure(peer: Peer, plan: Plan, servers: str, say: Say) -> Measured:
 
 
 class _Run:
-    """The phases, in the order in which they are called."""
+    """The phases of a trial, in calling order."""
 
     stamping_s = 0.0
 
@@ -91,7 +91,7 @@ class _Run:
         self._topics = subscriptions(plan.subsets)
 
     def prepare(self) -> None:
-        """Topics, the sequencer, and then all processes, until each can begin."""
+        """Creates the topics, starts the sequencer and the workers, and waits until all are ready."""
         if self._peer.kind != "nats":
             with kafka_errors(self._address), admin(self._address) as client:
                 names = kafka_topics(self._prefix, single=self._peer.kind == "single")
@@ -99,7 +99,7 @@ class _Run:
                 client.wait_for_topics(names)
         if self._peer.kind == "totalorder":
             self._start_sequencer(names)
-        self._say("starts its subscribers and producers")
+        self._say("starting subscribers and producers")
         common = {"kind": self._peer.kind, "address": self._address, "prefix": self._prefix}
         self._subscribers = {
             name: self._processes.start(
@@ -114,7 +114,7 @@ class _Run:
         self._await_all([*self._subscribers.values(), *self._producers], "ready", _READY_TIMEOUT_S)
 
     def backlog(self) -> Figures:
-        """All events are there before anybody reads."""
+        """Publishes all events before the subscribers start reading."""
         load = self._plan.loads["backlog"]
         self._say(f"backlog of {load.count:,} events")
         self._publish("backlog", time.time())
@@ -127,7 +127,7 @@ class _Run:
         return self._judge("backlog", start_us=start_us, measured_from_us=0)
 
     def live(self) -> Figures:
-        """Events come while they are read."""
+        """Publishes events while the subscribers are reading."""
         plan = self._plan
         self._say(f"live tail, {plan.rate:g} events/s for {plan.warm_s + plan.live_s:g} s")
         start_s = time.time() + _HEAD_START_S
@@ -138,7 +138,7 @@ class _Run:
         return self._judge("live", start_us=round(start_s * 1e6), measured_from_us=measured_from_us)
 
     def end(self) -> None:
-        """Everybody ends in good order."""
+        """Stops all processes gracefully."""
         ending = [*self._subscribers.values(), *self._producers]
         self._tell(ending, stop=True)
         self._processes.dismiss(ending, timeout_s=_END_TIMEOUT_S)
@@ -152,7 +152,7 @@ class _Run:
         self._say_line(f"{self._peer.name}: {text}")
 
     def _start_sequencer(self, topics: list[str]) -> None:
-        self._say("starts its sequencer on Spark")
+        self._say("starting the sequencer on Spark")
         arguments = {
             "--domain": DOMAIN,
             "--bootstrap-servers": self._address,
@@ -185,7 +185,7 @@ class _Run:
         self.stamping_s = time.monotonic() - start_s
 
     def _await_deliveries(self, scene: str) -> None:
-        """Gives up when nothing moves any more."""
+        """Waits until all events are delivered or the deliveries stall."""
         load = self._plan.loads[scene]
         wanted = {name: len(load.expected(topics)) for name, topics in self._topics.items()}
         patience = _Patience()
@@ -197,7 +197,7 @@ class _Run:
         self._processes.until(done, what="Delivering", timeout_s=_DELIVERY_TIMEOUT_S)
 
     def _judge(self, scene: str, *, start_us: int, measured_from_us: int) -> Figures:
-        """When the subscribers have written down what they delivered."""
+        """Waits for the subscribers' delivery logs and evaluates them."""
         self._await_all(self._subscribers.values(), f"{scene}-received", _END_TIMEOUT_S)
         load = self._plan.loads[scene]
         heard = {
@@ -231,7 +231,7 @@ class _Patience:
         self._number, self._since_s = -1, time.monotonic()
 
     def exhausted(self, number: int) -> bool:
-        """Whether a number has stood still for too long."""
+        """Returns whether the number has not changed for `_STANDSTILL_S` seconds."""
         if number != self._number:
             self._number, self._since_s = number, time.monotonic()
         return time.monotonic() - self._since_s > _STANDSTILL_S

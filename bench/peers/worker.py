@@ -1,6 +1,6 @@
-"""What the benchmark's processes do. `python -m totalorder.bench.peers.worker ROLE`, started by `turn`.
+"""The benchmark's worker processes, which `turn` starts as `python -m totalorder.bench.peers.worker ROLE`.
 
-They talk to the benchmark as the demo's processes do to the demo: JSON lines on standard input and output.
+Like the demo's workers, they exchange JSON lines with their parent on standard input and output.
 """
 
 import socket
@@ -26,60 +26,60 @@ class Source(Protocol):
 
     @property
     def dropped(self) -> int:
-        """How many events have come that it will not deliver."""
+        """The number of events that were received but will not be delivered."""
         ...
 
     def prepare(self) -> None:
-        """What has to be done before the first event is published."""
+        """Performs the setup that must precede the first published event."""
         ...
 
     def open(self) -> None:
-        """Begins to read, at the first event."""
+        """Starts reading at the first event."""
         ...
 
     def poll(self, timeout_s: float) -> Iterator[bytes]:
-        """The payloads of the next events, each delivered when it is taken; waits at most so long for some."""
+        """Waits up to `timeout_s` and yields payloads. An event counts as delivered when it is yielded."""
         ...
 
     def close(self) -> None:
-        """Lets go of the connection."""
+        """Closes the connection."""
         ...
 
 
 class CountingSocket(socket.socket):
-    """Counts what the clients of this process receive: the bytes are real, and each client's count the same way."""
+    """A socket that counts received bytes, so that all clients are measured in the same way."""
 
     received = 0
 
     def recv(self, size: int, flags: int = 0) -> bytes:
-        """As in socket.socket."""
+        """Receives data and adds its length to the count."""
         data = super().recv(size, flags)
         CountingSocket.received += len(data)
         return data
 
 
 class Publisher(Protocol):
-    """A producer's client for one of the peers."""
+    """A producer client for one of the peers."""
 
     def send(self, topic: int, value: bytes, timestamp_ms: int) -> None:
-        """Publishes one event, made at `timestamp_ms` by its producer's clock."""
+        """Publishes one event that was created at `timestamp_ms` by its producer's clock."""
         ...
 
     def pause(self, seconds: float) -> None:
-        """Waits for the next event's moment, while the client works."""
+        """Waits until the next event is due, while the client keeps working."""
         ...
 
     def flush(self) -> None:
-        """Waits until everything is acknowledged; an error if it is not."""
+        """Waits for all acknowledgements, and raises if any event was not acknowledged."""
         ...
 
     def close(self) -> None:
-        """Lets go of the connection."""
+        """Closes the connection."""
         ...
 
 
 def subscribe(link: Link) -> None:
-    """Delivers a scene's events until the next scene or the end is told, and writes down what it delivered."""
+    """Receives each scenario's events until the parent's next command, then saves the delivery log."""
     socket.socket = CountingSocket  # type: ignore[misc]
     source = _source(link.spec)
     source.prepare()
@@ -98,7 +98,7 @@ def _scene(link: Link, source: Source, order: dict[str, Any], received: int) -> 
     rows: list[tuple[int, int, int]] = []
     while not (following := link.order()):
         for value in source.poll(_POLL_S):
-            rows.append((*parse_payload(value), time.time_ns() // 1_000))  # noqa: PERF401  (each at its moment)
+            rows.append((*parse_payload(value), time.time_ns() // 1_000))  # noqa: PERF401  (times each delivery)
         link.say_sometimes(lambda: {scene: len(rows) + source.dropped - dropped})
     np.save(order["path"], np.array(rows, dtype=np.int64).reshape(-1, 3))
     link.say(**{f"{scene}-received": CountingSocket.received - received})
@@ -122,7 +122,7 @@ def _source(spec: dict[str, Any]) -> Source:
 
 
 def publish(link: Link) -> None:
-    """Publishes one producer's share of each load that it is told of."""
+    """Publishes this producer's share of each load that the parent requests."""
     spec = link.spec
     with closing(_publisher(spec)) as client:
         link.say(ready=True)
@@ -140,7 +140,7 @@ def _publisher(spec: dict[str, Any]) -> Publisher:
 
 
 def _send(client: Publisher, made: Made, at_s: float, clock_ms: int) -> None:
-    """Publishes an event at its moment, with the time at which its producer believes that it made it."""
+    """Publishes an event when it is due, with its creation time by the producer's clock as the timestamp."""
     if (left_s := at_s - time.time()) > 0:
         client.pause(left_s)
     now_us = time.time_ns() // 1_000

@@ -1,6 +1,6 @@
-"""What one reader and one shard need of a processor, each alone in this process: on a core of its own it is that.
+"""Measures one reader and one shard in isolation, in this process.
 
-Processor time, since the cores of this machine are shared.
+The cores are shared, so the benchmark uses CPU time to estimate the elapsed time on a dedicated core.
 """
 
 import time
@@ -28,7 +28,7 @@ _DOMAIN, _ID = "engine", "AAAAAAAA-AAAA-AAAA-AAAA-AAAAAAAAAAAA"
 
 
 def subscribed(topics: Sequence[Sequence[str]], *, shards: int, shard: int, stamps_partitions: int) -> State:
-    """One shard's state when so many subscribers hold so many topics each."""
+    """Returns one shard's state after subscribing one subscriber per list of topics."""
     config = EngineConfig(
         domain=_DOMAIN,
         identity="bench",
@@ -47,7 +47,7 @@ def subscribed(topics: Sequence[Sequence[str]], *, shards: int, shard: int, stam
 
 
 def chunks(names: Sequence[str], drawn: Ints, size: int, kafka_topics: Sequence[str]) -> Iterator[list[bytes]]:
-    """The chunks of each batch as a task packs them, of events as `fill` publishes them; a backlog is one slice."""
+    """Yields each batch's chunks as a task would pack the events of `fill`. A backlog has a single slice."""
     for first in range(0, len(drawn), size):
         number = np.arange(first, min(first + size, len(drawn)), dtype=np.int64)
         number = number[np.argsort(number % len(kafka_topics), kind="stable")]  # one partition after another
@@ -74,9 +74,9 @@ def _chunk(names: Sequence[str], drawn: Ints, cut: int, number: Ints, kafka_topi
 
 
 def stamping_s(state: State, batches: Sequence[Sequence[bytes]]) -> float:
-    """Seconds an event for one shard, from unpacking chunks to encoding its own stamps; the first batch is not counted.
+    """Returns one shard's CPU seconds per event, from decoding chunks to encoding stamps, without the first batch.
 
-    Where the shard owns nothing of what comes, it is what taking an event in costs.
+    For a shard that owns none of the events' topics, this is the cost of ingesting an event.
     """
     taken, control = [], DomainTopics(domain=_DOMAIN).control
     for packed in batches:
@@ -91,7 +91,7 @@ def stamping_s(state: State, batches: Sequence[Sequence[bytes]]) -> float:
 
 
 def reading_s(servers: str, kafka_topics: Sequence[str], *, events: int, size: int, silence_s: float = 60.0) -> float:
-    """Seconds an event to read events of several topics from Kafka and to pack them; the first batch is not counted."""
+    """Returns the CPU seconds per event to read from Kafka and pack chunks, without the first batch."""
     taken_s = 0.0
     for first in range(0, events, size):
         begin, end = first // len(kafka_topics), (first + size) // len(kafka_topics)

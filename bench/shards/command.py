@@ -1,8 +1,8 @@
-"""`totalorder bench shards`: the same events through the job with 1, 2 and 4 shards, on executors of their own.
+"""`totalorder bench shards`: runs the same events through the job with 1, 2 and 4 shards, on separate executors.
 
-Each number of shards must give the same stamps. How fast the job is, is measured here, where executors, broker and
-Spark's driver share the cores, number after number by turns. What a reader and a shard need of a processor is measured
-for each alone; from that the model says what more cores would carry.
+Every shard count must produce the same stamps. Throughput is measured in alternating trials, in which the executors,
+the broker and Spark's driver share this machine's cores. The CPU time of a reader and of a shard is also measured in
+isolation, and a model uses it to predict the throughput on more cores.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,7 +29,7 @@ KAFKA_TOPICS = ("a", "b", "c", "d")
 SHARDS = (1, 2, 4)
 CORES = 100
 _NOTHING_OWN = 256
-"""Of so many shards each has next to no topics: what one needs is what taking events in costs."""
+"""With this many shards, each owns almost no topics, so its CPU time is the cost of ingesting events."""
 _MASTER = "local-cluster[2,1,2048]"
 _SUBSCRIBED = 10
 _TIMEOUT_S = 300.0
@@ -38,7 +38,7 @@ _LOCAL = "127.0.0.1"
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How much is done: `turns` times a backlog of `events`."""
+    """The size of a run: `turns` trials, each with a backlog of `events` events."""
 
     events: int
     turns: int
@@ -64,20 +64,25 @@ class Plan:
         return [topic_name(topic) for topic in range(self.topics)]
 
     def subscriptions(self) -> list[list[str]]:
-        """Topics of each subscriber."""
+        """Returns the topics of each subscriber."""
         names, rows = self.names, self.workload.subscriptions(self.subscribers, _SUBSCRIBED).tolist()
         return [[names[topic] for topic in row] for row in rows]
 
     def drawn(self) -> list[Ints]:
-        """The topics of the events of each turn."""
+        """Returns the topics of each trial's events."""
         return list(np.split(self.workload.events(self.events * self.turns), self.turns))
 
 
 @dataclass(frozen=True, kw_only=True)
 class TaskCosts:
-    """Of whole batches: seconds an event of all tasks that read, together (0 with one shard, whose only task does
-    both), and of the slowest stateful one; of both also what Java's threads took of processors. `around_s`: seconds a
-    batch in which none of its tasks ran.
+    """Task times of the full batches.
+
+    Attributes:
+        reading_s: Seconds per event of all reading tasks together. It is 0 with one shard, whose stateful task reads.
+        stateful_s: Seconds per event of the slowest stateful task.
+        java_reading_s: The CPU seconds per event of the reading tasks' JVM threads.
+        java_stateful_s: The highest CPU seconds per event of a stateful task's JVM thread.
+        around_s: Seconds per batch during which none of its tasks ran.
     """
 
     reading_s: float
@@ -89,7 +94,7 @@ class TaskCosts:
 
 @dataclass(frozen=True, kw_only=True)
 class ShardRun:
-    """The job with one number of shards; `stamping_s` is processor time an event of the engine alone, slowest shard."""
+    """The results for one shard count. `stamping_s` is the engine's CPU time per event in the slowest shard."""
 
     events_per_s: float
     tasks: TaskCosts
@@ -99,19 +104,19 @@ class ShardRun:
 
 @dataclass(frozen=True, kw_only=True)
 class Alone:
-    """Seconds of a processor an event: reading in Python, and a shard that owns next to nothing of what it takes in."""
+    """CPU seconds per event in isolation: for reading in Python, and for a shard that owns almost no topics."""
 
     reading_s: float
     intake_s: float
 
 
 def topic_name(topic: int) -> str:
-    """Name of a pub/sub topic: the key of its events."""
+    """Returns the name of a pub/sub topic, which is the key of its events."""
     return f"t{topic:04}"
 
 
 def run(request: Request) -> Outcome:
-    """All numbers of shards over one backlog after another, which come when every domain has its subscriptions."""
+    """Subscribes in one domain per shard count, then runs every domain over each backlog."""
     plan = Plan.of(request.size)
     drawn = plan.drawn()
     request.say(f"Starting a broker and Spark with two executors ({_MASTER})")
@@ -129,7 +134,7 @@ def run(request: Request) -> Outcome:
             for shards, settings in domains.items():
                 turns[shards].append(_turn(cluster, settings, plan))
                 request.say(f"{shards} shards: {events_per_s(turns[shards][-1].whole):,.0f} events/s")
-        request.say("Measuring what reads and what stamps alone")
+        request.say("Measuring reading and stamping in isolation")
         alone = _alone(cluster.servers, plan, drawn[0])
         runs = {shards: _run(turns[shards], settings, plan, drawn[0]) for shards, settings in domains.items()}
     data = summary(runs, alone)
@@ -162,7 +167,7 @@ class Turn:
 
     @property
     def whole_with_stages(self) -> list[tuple[BatchTime, Stages]]:
-        """The same with their tasks."""
+        """The full batches with their tasks."""
         whole = {id(batch) for batch in self.whole}
         return [each for each in zip(self.batches, self.stages, strict=True) if id(each[0]) in whole]
 
@@ -200,7 +205,7 @@ def _state(plan: Plan, shards: int, shard: int, stamps_partitions: int) -> State
 
 
 def task_costs(turns: Sequence[Turn]) -> TaskCosts:
-    """See `TaskCosts`. A batch of one stage reads in its stateful task."""
+    """Computes the task costs. In a batch with a single stage, the stateful task also reads."""
     found = [each for turn in turns for each in turn.whole_with_stages]
     rows = sum(batch.rows for batch, _ in found)
     reading = [task for _, stages in found if len(stages) > 1 for task in stages[0]]
@@ -220,13 +225,13 @@ def task_costs(turns: Sequence[Turn]) -> TaskCosts:
 
 
 def summary(runs: Mapping[int, ShardRun], alone: Alone) -> dict[str, Any]:
-    """The JSON of the benchmark; Error when two numbers of shards gave an event two timestamps."""
+    """Returns the JSON output. Raises Error if two shard counts gave an event different stamps."""
     least, *others = runs
     for shards in others:
         if not runs[shards].stamps.equals(runs[least].stamps):
             raise Error(
-                f"{shards} shards gave other timestamps than {least}",
-                remedy="That is a fault of totalorder: please report it with this machine's versions",
+                f"Stamps differ between shard counts: {shards} and {least}",
+                remedy="This is a bug in totalorder. Please report it with the software versions on this machine",
             )
     stamps = runs[least].stamps
     return {
@@ -239,7 +244,7 @@ def summary(runs: Mapping[int, ShardRun], alone: Alone) -> dict[str, Any]:
 
 
 def _model(runs: Mapping[int, ShardRun], alone: Alone) -> dict[str, Any]:
-    """What more cores would carry, by processor time alone. Java's part of one shard's task is reading too."""
+    """Predicts the throughput on more cores from CPU times. With one shard, the task's JVM time includes reading."""
     several = {shards: run.tasks for shards, run in runs.items() if run.tasks.reading_s}
     shipping = fitted({shards: tasks.java_reading_s for shards, tasks in several.items()})
     reading = Costs(each=alone.reading_s + shipping.each, share=shipping.share)
@@ -282,19 +287,19 @@ _COLUMNS = {
     "stamping_us": "engine",
     "stamping_speedup": "ratio",
     "stateful_us": "state task",
-    "java_stateful_us": "Java's",
+    "java_stateful_us": "JVM CPU",
     "reading_us": "reading",
-    "java_reading_us": "Java's",
-    "around_ms": "around, ms a batch",
+    "java_reading_us": "JVM CPU",
+    "around_ms": "overhead, ms/batch",
 }
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
-    """The same for a person."""
+    """Formats the summary as tables."""
     model = data["model"]
     return [
         Table(
-            title=f"The same timestamps ({data['events']:,}); microseconds an event",
+            title=f"All shard counts gave the same {data['events']:,} stamps; times in microseconds per event",
             columns=("shards", *_COLUMNS.values()),
             rows=[
                 [shards, *(f"{run[name]:,.{0 if name == 'events_per_s' else 2}f}" for name in _COLUMNS)]
@@ -302,8 +307,8 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
             ],
         ),
         Table(
-            title=f"By these figures {CORES} cores would carry; an event taken in costs {model['intake_us']:.2f} µs",
-            columns=("", "shards", "cores that read", "events/s"),
+            title=f"Modelled throughput on {CORES} cores, at {model['intake_us']:.2f} µs to ingest an event",
+            columns=("", "shards", "reading cores", "events/s"),
             rows=[
                 ["the job", str(model["shards"]), str(CORES - model["shards"]), f"{model['events_per_s']:,.0f}"],
                 ["the engine alone", str(CORES), "", f"{model['engine_events_per_s']:,.0f}"],

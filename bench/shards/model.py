@@ -1,4 +1,4 @@
-"""What more cores would carry, from what few were measured to need."""
+"""Predicts the throughput on many cores from the costs measured on a few."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,14 +10,14 @@ _NEARLY = 0.99
 
 @dataclass(frozen=True, kw_only=True)
 class Costs:
-    """Core seconds an event, by a quantity: `each` whatever that is, and `share` for each unit of it."""
+    """CPU seconds per event as a linear function of some quantity: `each` is fixed and `share` is per unit."""
 
     each: float
     share: float
 
 
 def fitted(measured: Mapping[float, float]) -> Costs:
-    """Least squares of seconds over the quantity, neither cost below zero (noise would make it so)."""
+    """Fits the seconds to the quantity by least squares. Noise can make a cost negative, so both are limited to 0."""
     quantity, seconds = np.array(list(measured)), np.array(list(measured.values()))
     share, each = np.polyfit(quantity, seconds, 1)
     if share < 0:
@@ -28,10 +28,10 @@ def fitted(measured: Mapping[float, float]) -> Costs:
 
 
 def carried(cores: int, reading: Costs, stamping: Costs) -> tuple[int, float]:
-    """The fewest shards with which `cores` carry nearly the most, and how many events a second that is.
+    """Returns the fewest shards that reach 99% of the best throughput on `cores` cores, and their events per second.
 
-    Every shard has a core, and needs `stamping` of every event, `share` of it only for its own 1/K of them. The other
-    cores read, and send every event to each of K shards.
+    Each of the K shards has its own core. It pays `stamping.each` for every event and `stamping.share` for the 1/K of
+    events that it owns. The other cores read and send every event to all K shards.
     """
 
     def limit(shards: int) -> float:

@@ -1,4 +1,4 @@
-"""What Spark knows of the tasks of a query's batches: each task's time on its executor."""
+"""Reads the task times of a query's batches from Spark's status store."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -10,7 +10,7 @@ _MOST_TASKS = 1_000
 
 
 class TaskTime(NamedTuple):
-    """Milliseconds of one task: all in all, and of processor time that Java's thread took; Python's is not in that."""
+    """A task's elapsed time and the CPU time of its JVM thread, in milliseconds. `java_ms` excludes Python."""
 
     ms: float
     java_ms: float
@@ -21,7 +21,7 @@ Stages = Sequence[Sequence[TaskTime]]
 
 
 def stage_times(spark: SparkSession, query: StreamingQuery) -> list[Stages]:
-    """The tasks of each stage, by batch, oldest first; a batch's last stage is the stateful one."""
+    """Returns the tasks of each stage by batch, oldest first. A batch's last stage is the stateful one."""
     store: Any = spark.sparkContext._jsc.sc().statusStore()
     tracker = spark.sparkContext.statusTracker()
     jobs = [tracker.getJobInfo(job) for job in sorted(tracker.getJobIdsForGroup(str(query.runId)))]

@@ -1,9 +1,8 @@
-"""`totalorder bench start`: the delay of the first minute, from an empty machine on, and that of a process that is
-begun again after kill -9.
+"""`totalorder bench start`: latency just after a cold start, and the time that a subscriber needs after kill -9.
 
-Spark and its Java, the job and one subscriber are started anew for each client that a subscriber may read by; beside
-them a plain consumer reads the same events, in a process of its own. Then the subscriber's process is killed amid
-events, and another one of the same id begun at once, some times.
+Each trial starts a new JVM, Spark session, job and subscriber, with one of the subscriber's Kafka clients. A plain
+consumer reads the same events in another process. The benchmark then repeatedly kills the subscriber while events
+flow, and immediately starts another with the same id.
 """
 
 import time
@@ -27,8 +26,10 @@ _BOUND_S = 60.0
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How much is done: `turns` of each client, `rate` events a second for the last of `until_s`, which say where each
-    part of the time ends, in seconds from the first event on; behind that `kills` in each turn.
+    """The size of a run, with `turns` trials per client.
+
+    `until_s` has the end of each reporting interval, in seconds since the first event. A trial publishes `rate` events
+    per second until the last interval ends, and then kills the subscriber `kills` times.
     """
 
     clients: tuple[str, ...] = CLIENTS
@@ -48,9 +49,15 @@ class Plan:
 
 @dataclass(frozen=True, kw_only=True)
 class Turn:
-    """One start. Seconds: of Spark's session, from there until the job is ready, and from there until a subscriber
-    has its grant; the rows (sent, received) of the events by the subscriber and by the plain consumer; and of each
-    kill (until the next process has its grant, until it hands out its first event).
+    """The results of one trial. All times are in seconds.
+
+    Attributes:
+        session_s: The time to start the Spark session.
+        job_s: The time from then until the job is ready.
+        grant_s: The time from then until the subscriber has its grant.
+        ordered: The subscriber's (sent, received) row for each event.
+        plain: The plain consumer's rows.
+        again_s: For each kill, the time until the next process has its grant and until it delivers its first event.
     """
 
     session_s: float
@@ -62,12 +69,12 @@ class Turn:
 
 
 def run(request: Request) -> Outcome:
-    """All clients, by turns."""
+    """Runs alternating trials of all clients."""
     plan = Plan.of(request.size)
     turns: dict[str, list[Turn]] = {client: [] for client in plan.clients}
     for number in range(plan.turns):
         for client in plan.clients:
-            request.say(f"Starting a broker, Spark, the job and a subscriber by {client}, turn {number + 1}")
+            request.say(f"Trial {number + 1}, {client}: starting a broker, Spark, the job and a subscriber")
             turns[client].append(_turn(plan, client))
     data = summary(plan.until_s, turns)
     return Outcome(data=data, tables=tables(data))
@@ -85,10 +92,10 @@ def _turn(plan: Plan, client: str) -> Turn:
         plain = stack.enter_context(Receiver(receive_plain, cluster.servers, TOPICS))
         publisher = stack.enter_context(Worker(publish_paced, cluster.servers, TOPICS, plan.rate, seconds))
         if not publisher.ended(3 * seconds + _BOUND_S):
-            raise Error("publishing cannot keep up", remedy="The machine is too busy")
+            raise Error("Publisher cannot keep up with the rate", remedy="Try again on an idle machine")
         rows = [receiver.all_of(plan.rate * seconds, _BOUND_S) for receiver in (ordered, plain)]
         if any(len(each) != plan.rate * seconds for each in rows):
-            raise Error(f"not all events came within {_BOUND_S:g} s", remedy="The machine is too busy")
+            raise Error(f"Events missing: not all arrived within {_BOUND_S:g} s", remedy="Try again on an idle machine")
         return Turn(
             session_s=cluster.session_s,
             job_s=ready - began,
@@ -100,20 +107,20 @@ def _turn(plan: Plan, client: str) -> Turn:
 
 
 def _kills(plan: Plan, running: Receiver, servers: str, domain: str, client: str) -> Floats:
-    """A row of each kill, in seconds from it on: of the next process's grant, and of its first event."""
+    """Returns a row per kill, with the seconds until the next process's grant and until its first event."""
     found: list[tuple[float, float]] = []
     with ExitStack() as stack:
         stack.enter_context(Worker(publish_paced, servers, TOPICS, plan.rate, plan.kills * 2 * _BOUND_S))
         for number in range(plan.kills):
             seen = 0 if number else plan.rate * plan.until_s[-1]
-            running.all_of(seen + plan.rate, _BOUND_S)  # it is amid events
+            running.all_of(seen + plan.rate, _BOUND_S)  # Waits until events are flowing.
             killed = time.time()
             running.kill()
             running = stack.enter_context(Receiver(receive_ordered, servers, TOPICS, domain, client))
             granted = time.time()
             rows = running.all_of(1, _BOUND_S)
             if not len(rows):
-                raise Error(f"no event came within {_BOUND_S:g} s of kill -9", remedy="The machine is too busy")
+                raise Error(f"No event arrived within {_BOUND_S:g} s of kill -9", remedy="Try again on an idle machine")
             found.append((granted - killed, float(rows[0, 1]) - killed))
     return np.array(found)
 
@@ -122,9 +129,7 @@ def _kills(plan: Plan, running: Receiver, servers: str, domain: str, client: str
 
 
 def parts_of(rows: Floats, until_s: tuple[int, ...]) -> list[Floats]:
-    """Delays of the events (sent, received), in ms, by the part of the time in which they were sent, which begins with
-    the first of them.
-    """
+    """Groups the latencies (ms) of the (sent, received) rows into intervals of send time since the first event."""
     since_s = rows[:, 0] - rows[:, 0].min()
     part = np.searchsorted(np.array(until_s[:-1]), since_s, side="right")
     delays_ms = (rows[:, 1] - rows[:, 0]) * 1_000
@@ -132,7 +137,7 @@ def parts_of(rows: Floats, until_s: tuple[int, ...]) -> list[Floats]:
 
 
 def summary(until_s: tuple[int, ...], turns: Mapping[str, list[Turn]]) -> dict[str, Any]:
-    """The data of the JSON: of each part the median and the largest, of all turns together."""
+    """Returns the JSON output, with each interval's median and maximum over all trials."""
     rows = {client: [turn.ordered for turn in found] for client, found in turns.items()}
     rows[PLAIN] = [turn.plain for found in turns.values() for turn in found]
     parts = {kind: [parts_of(each, until_s) for each in found] for kind, found in rows.items()}
@@ -163,11 +168,11 @@ def summary(until_s: tuple[int, ...], turns: Mapping[str, list[Turn]]) -> dict[s
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
-    """How long each start takes, the delays, and what follows kill -9."""
+    """Formats the start-up times, the latencies and the restart times as tables."""
     starts, delays, until_s = data["starts_s"], data["delays_ms"], data["until_s"]
     first = Table(
-        title="Starting, s",
-        columns=["client", "Spark and its Java", "the job, until it is ready", "a subscriber, until its grant"],
+        title="Start-up time, s",
+        columns=["client", "Spark and its JVM", "job until ready", "subscriber until granted"],
         rows=[[client, *(f"{seconds:.1f}" for seconds in found.values())] for client, found in starts.items()],
     )
     columns = [f"{kind}: {name}" for kind in delays for name in ("median", "largest")]
@@ -178,10 +183,10 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
         ]
         for number, (begin, end) in enumerate(zip([0, *until_s], until_s, strict=False))
     ]
-    delay = Table(title="Published to received, ms", columns=["s since the first event", *columns], rows=rows)
+    delay = Table(title="End-to-end latency, ms", columns=["s since the first event", *columns], rows=rows)
     again = Table(
-        title="From kill -9 on, s, where the next process is begun at once",
-        columns=["client", "its grant: median", "largest", "its first event: median", "largest"],
+        title="Time after kill -9 with an immediate restart, s",
+        columns=["client", "until granted: median", "largest", "first event: median", "largest"],
         rows=[
             [client, *(f"{found[name][which]:.1f}" for name in ("grant", "event") for which in ("median", "largest"))]
             for client, found in data["again_s"].items()

@@ -1,1 +1,1 @@
-"""`totalorder bench subscriber`: a Subscriber beside the clients that it reads by."""
+"""`totalorder bench subscriber`: reads the same backlog with a Subscriber and with its plain Kafka clients."""

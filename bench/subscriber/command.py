@@ -1,7 +1,7 @@
-"""`totalorder bench subscriber`: a backlog through a Subscriber, beside the clients that it reads by.
+"""`totalorder bench subscriber`: compares a Subscriber with its underlying Kafka clients on a backlog.
 
-The sequencer has stamped all before anybody reads, and then has nothing to do. Rates are events per second of the
-processor's time, all threads of the reading process together, so that the broker's share does not count.
+The sequencer stamps all events before reading starts and is idle afterwards. Rates are events per CPU second of the
+reading process, summed over its threads, so the broker's work does not count.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,27 +17,27 @@ from totalorder.bench.subscriber.readers import OWN_LOOPS, READERS, SAVING_EACH,
 from totalorder.errors import Error
 
 LAYOUTS = {"even": ("a", "b", "c", "d"), "skewed": ("e", "f", "g", "h"), "faces": ("i", "j", "k", "l")}
-"""Topics of one partition each. Of the skewed ones the first has nearly all events. "faces" is even, and read in
-all ways: it is shorter, since it is read by so many.
+"""The topics of each layout, with one partition each. In "skewed", the first topic has nearly all events. "faces" is an
+even layout that is read through every API, so its backlog is shorter.
 """
 _SHORTER = 10
 _DOMAIN = "subscriber"
 _SKEW = 32
-"""Of so many events in skewed topics each of the other topics has one."""
+"""In the skewed layout, each topic except the first gets one in this many events."""
 _SMALL = 0.01
 _STAMPS_TIMEOUT_S = 300.0
 _READ_TIMEOUT_S = 600.0
 _AIMS = {"poll_batch": {"kafka-python": 0.8, "confluent": 0.5}, "iterator": {"kafka-python": 0.5, "confluent": 0.2}}
-"""Of the rate of the client alone, by face and client."""
+"""The JSON field `aim`: a reference fraction of the plain client's rate, by API and client."""
 _BEST = {"kafka-python": "poll", "confluent": "poll"}
-"""The face of the client alone that a Subscriber's are compared with."""
+"""The plain client's API that the Subscriber is compared with."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """So many events in each layout, so many turns of each reader, and how long each idles behind it.
+    """The size of a run: `events` per layout, `rounds` trials per reader, and `idle_s` of idle time after each trial.
 
-    `faces` are the readers of that layout.
+    `faces` lists the readers of the layout with that name.
     """
 
     layouts: tuple[str, ...]
@@ -48,7 +48,7 @@ class Plan:
 
     @classmethod
     def of(cls, size: Size) -> "Plan":
-        # Each reader takes seconds to begin, and those that save each acknowledgement run the code of their twins.
+        # Each reader takes seconds to start, so the smoke run skips those whose code the SAVING_EACH readers also run.
         fewer = (*(reader for reader in READERS if not reader.is_ordered), *OWN_LOOPS, *SAVING_EACH)
         return size.pick(
             smoke=cls(layouts=("faces",), events=20_000, rounds=1, idle_s=0.1, faces=fewer),
@@ -57,11 +57,11 @@ class Plan:
         )
 
     def events_of(self, layout: str) -> int:
-        """How long its backlog is."""
+        """Returns the number of events in the layout's backlog."""
         return self.events // _SHORTER if layout == "faces" else self.events
 
     def readers_of(self, layout: str) -> tuple[Reader, ...]:
-        """Who reads it."""
+        """Returns the readers of the layout."""
         return self.faces if layout == "faces" else READERS
 
 
@@ -70,7 +70,7 @@ Found = Mapping[str, Mapping[Reader, Sequence[Reading]]]
 
 
 def run(request: Request) -> Outcome:
-    """Every reader by turns over the same backlogs."""
+    """Runs alternating trials of all readers on the same backlogs."""
     plan = Plan.of(request.size)
     request.say("Starting a broker and Spark")
     with Cluster([topic for topics in LAYOUTS.values() for topic in topics]) as cluster:
@@ -102,8 +102,8 @@ def _by_turns(cluster: Cluster, layout: str, plan: Plan, say: Say) -> dict[Reade
             with Worker(read, *arguments) as worker:
                 events, reading = worker.hear("read", _READ_TIMEOUT_S)
             if events != expected:
-                raise Error(f"{events} of {expected} events came to {reader.label}, {layout}")
-            say(f"{layout}, {reader.label}: {_rate(reading):,.0f} events per second of processor time")
+                raise Error(f"Wrong event count: {reader.label} received {events} of {expected} ({layout})")
+            say(f"{layout}, {reader.label}: {_rate(reading):,.0f} events per CPU second")
             found[reader].append(reading)
     return found
 
@@ -113,7 +113,7 @@ def _id(layout: str, reader: Reader, turn: int) -> str:
 
 
 def _skewed(topics: Sequence[str]) -> list[str]:
-    """In turn to these: a publisher takes one topic after the other."""
+    """Returns a topic list that repeats the first topic, so that a round-robin publisher produces the skew."""
     first, *others = topics
     return [first] * (_SKEW - len(others)) + others
 
@@ -126,7 +126,7 @@ def _rate(reading: Reading) -> float:
 
 
 def summary(found: Found) -> dict[str, Any]:
-    """The JSON of the benchmark: medians of all turns, and ratios of rates to the client's alone."""
+    """Returns the JSON output: medians over all trials, and each rate relative to the plain client's."""
     return {
         layout: {
             f"{'ordered' if reader.is_ordered else 'alone'}_{reader.client}_{reader.way}": _summed(readings, reader, of)
@@ -150,26 +150,32 @@ def _summed(readings: Sequence[Reading], reader: Reader, beside: Mapping[Reader,
 
 
 def tables(found: Found) -> list[Table]:
-    """Two for each layout."""
+    """Returns two tables for each layout."""
     data = summary(found)
     return [table for layout, of in found.items() for table in _tables(layout, list(of), data[layout])]
 
 
 def _share(of_client: float) -> str:
-    """Who waits for a save behind each event has thousandths."""
+    """Formats a ratio. Small ones, as when every acknowledgement waits for a save, get four decimals."""
     return f"{of_client:.{2 if of_client >= _SMALL else 4}f}"
 
 
 def _tables(layout: str, readers: Sequence[Reader], data: Mapping[str, Any]) -> tuple[Table, Table]:
     rates, rest = [], []
     for reader, figures in zip(readers, data.values(), strict=True):
-        ratio = f"{_share(figures['of_client'])} ({figures['aim'] or 'none'})" if reader.is_ordered else "-"
+        ratio = _share(figures["of_client"]) if reader.is_ordered else "-"
         rates.append((reader.label, f"{figures['per_cpu_s']:,.0f}", ratio, f"{figures['per_s']:,.0f}"))
         rest.append((reader.label, f"{figures['first_s']:.2f}", f"{figures['most_mb']:.0f}", f"{figures['idle']:.1%}"))
-    head = f"A cold backlog, {layout}"
+    head = f"Cold backlog, {'all APIs' if layout == 'faces' else layout}"
     return (
         Table(
-            title=f"{head}: events", columns=("reader", "per CPU second", "of alone (aim)", "per second"), rows=rates
+            title=f"{head}: events",
+            columns=("reader", "per CPU second", "relative to client", "per second"),
+            rows=rates,
         ),
-        Table(title=f"{head}: the rest", columns=("reader", "first after s", "most MB", "idle, of a core"), rows=rest),
+        Table(
+            title=f"{head}: start-up and resources",
+            columns=("reader", "first event, s", "peak MB", "idle CPU"),
+            rows=rest,
+        ),
     )

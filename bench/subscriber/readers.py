@@ -1,4 +1,4 @@
-"""What reads the backlog: each a process of its own, by a plain client or by a Subscriber."""
+"""The readers of the backlog. Each runs in its own process and uses a plain client or a Subscriber."""
 
 import asyncio
 import gc
@@ -14,26 +14,26 @@ from typing import Any
 from totalorder.kafka.factory import CLIENTS, Client
 
 AT_ONCE = 1_000
-"""So many events are taken at most at a time, by whatever hands out several."""
+"""The maximum number of events per call for the batch APIs."""
 _FEW = 100
-"""Where each event waits for a save, which takes milliseconds, one of so many is taken in that way."""
+"""If every event waits for a save, which takes milliseconds, only the backlog's size divided by this is timed."""
 _POLL_S = 0.5
 _LOOK_S = 0.05
 _SETTLE_S = 2.0
-"""Behind its last event a Subscriber has receipts to send and a position to save, and expects more for a second."""
+"""After its last event, a Subscriber sends receipts, saves its position and polls for more events for a second."""
 _SILENCE_S = 60.0
-"""So long without an event: no more will come."""
+"""After this long without an event, the reader gives up."""
 _GRANT_TIMEOUT_S = 90.0
 _PLAIN = {"enable.auto.commit": "false", "group.id": "bench", "auto.offset.reset": "earliest"}
 Take = Callable[[], int]
-"""Takes what has come, waiting half a second for something; how many events it was."""
+"""Polls for up to half a second and returns the number of events received."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Reader:
-    """A way to read: a Subscriber with this `client` below it, or the client alone.
+    """A way to read: the API `face` of a Subscriber that uses `client`, or of the plain client.
 
-    `saves_each`: each acknowledgement is saved and waited for, as by default (`save_interval_s=0`).
+    With `saves_each`, every acknowledgement waits until the position is saved, as by default (`save_interval_s=0`).
     """
 
     client: Client
@@ -43,16 +43,16 @@ class Reader:
 
     @property
     def way(self) -> str:
-        """What tells it from others of its client."""
+        """The name that distinguishes this reader from others with the same client."""
         return f"{self.face} saving each ack" if self.saves_each else self.face
 
     @property
     def label(self) -> str:
-        """How tables call it."""
+        """The reader's name in tables."""
         return f"{'Subscriber' if self.is_ordered else 'alone'}, {self.client} {self.way}"
 
     def timed_of(self, events: int) -> int:
-        """How many events of such a backlog count for its rate. The rest is taken in batches, to idle behind it."""
+        """Returns how many of the backlog's events are timed. The rest is read in batches before the idle phase."""
         return events // _FEW if self.saves_each and self.face == "iterator" else events
 
 
@@ -67,17 +67,17 @@ OWN_LOOPS = tuple(
     for client in CLIENTS
     for face in ("run", "async for", "async poll_batch")
 )
-"""The faces that call the application, and those of asyncio."""
+"""The handler API and the asyncio APIs, which run their own loops."""
 SAVING_EACH = tuple(replace(reader, saves_each=True) for reader in READERS if reader.is_ordered)
-"""Subscribers as they come."""
+"""Subscribers with the default save interval."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Reading:
-    """A backlog that was read, but for its first events: with them clients connect.
+    """The results of reading a backlog. The first events are not timed, because the client is still connecting.
 
-    `first_s`: from the start of the reader until the first event was handed out. `most_mb`: resident, what the
-    benchmark imports included. `idle`: the share of a core that it takes when nothing comes any more.
+    `first_s` is the time from the reader's start to its first delivery. `most_mb` is the peak resident size, including
+    the benchmark's imports. `idle` is the fraction of a core that the reader uses when no events arrive.
     """
 
     events: int
@@ -89,7 +89,7 @@ class Reading:
 
 
 def subscribe(pipe: Connection, servers: str, topics: Sequence[str], domain: str, ids: Sequence[str]) -> None:
-    """Has the ids granted, since events from before a subscription are not delivered."""
+    """Subscribes each id in advance, because events published before a subscription are not delivered."""
     from totalorder.subscriber import Subscriber
 
     for id_ in ids:
@@ -106,13 +106,13 @@ def read(
     id_: str,
     load: tuple[int, float],
 ) -> None:
-    """Reads so many events, then idles for so many seconds, and says a Reading."""
+    """Reads events and then idles, as given by `load` (count, seconds). Sends the count and a Reading over the pipe."""
     expected, idle_s = load
     timed, began = reader.timed_of(expected), time.monotonic()
     with _opened(reader, servers, topics, domain, id_) as (take, take_rest):
         first = _events(take, 1)
         first_s = time.monotonic() - began
-        gc.freeze()  # what was imported, as the receivers of other benchmarks do
+        gc.freeze()  # Excludes imported objects from collections, as the other benchmarks' receivers do.
         cpu_s, wall_s = time.process_time(), time.monotonic()
         events = first + _events(take, timed - first)
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - wall_s
@@ -125,7 +125,7 @@ def read(
 
 
 def _events(take: Take, expected: int) -> int:
-    """Takes so many, or those that come."""
+    """Reads `expected` events, or fewer if they stop arriving, and returns the count."""
     events, last = 0, time.monotonic()
     while events < expected and time.monotonic() - last < _SILENCE_S:
         if found := take():
@@ -141,7 +141,7 @@ def _idle(take: Take, seconds: float) -> float:
 
 
 def _most_mb() -> float:
-    """Of this program: what getrusage says counts what the process was before."""
+    """Returns this program's peak resident size. `getrusage` would include the process's memory before `exec`."""
     lines = Path("/proc/self/status").read_text(encoding="utf-8").splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:")) / 1_024
 
@@ -151,7 +151,7 @@ def _most_mb() -> float:
 
 @contextmanager
 def _opened(reader: Reader, servers: str, topics: Sequence[str], domain: str, id_: str) -> Iterator[tuple[Take, Take]]:
-    """The reader's way to take events, and that for those which are not timed."""
+    """Opens the reader and yields two poll functions: one for the timed events and one for the rest."""
     settings = _settings(servers, domain, id_, reader.client, saves_each=reader.saves_each)
     if not reader.is_ordered:
         with (_kafka_python if reader.client == "kafka-python" else _confluent)(reader, servers, topics) as take:
@@ -165,7 +165,7 @@ def _opened(reader: Reader, servers: str, topics: Sequence[str], domain: str, id
 
 
 def _settings(servers: str, domain: str, id_: str, client: Client, *, saves_each: bool) -> Mapping[str, Any]:
-    """A Subscriber as it comes. Unless it `saves_each`, positions are saved each second: a client alone saves none."""
+    """Returns Subscriber settings. Unless `saves_each`, it saves only once per second, as plain clients never save."""
     return {
         "id": id_,
         "domain": domain,
@@ -235,7 +235,7 @@ class _Loop:
 
 @contextmanager
 def _looping(reader: Reader, settings: Mapping[str, Any], topics: Sequence[str]) -> Iterator[Take]:
-    """The loop has a thread, and what it has counted is looked at now and then."""
+    """Runs the loop in a thread and yields a function that returns the number of events since its last call."""
     loop, told = _Loop(reader.face, settings, topics), 0
 
     def take() -> int:

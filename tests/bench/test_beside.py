@@ -1,4 +1,4 @@
-"""`totalorder bench job --beside`: what it makes of logs and delays, and how it takes another installation."""
+"""How `totalorder bench job --beside` parses logs, compares latencies and validates the other installation."""
 
 import json
 import signal
@@ -54,8 +54,8 @@ def _job(tmp_path: Path, code: str) -> Job:
 
 
 def test_a_job_that_ends_before_it_is_ready_is_an_error_with_its_last_words(tmp_path: Path) -> None:
-    with pytest.raises(Error, match=r"has ended: .*no broker"), _job(tmp_path, "raise SystemExit('no broker')"):
-        pytest.fail("it was ready")
+    with pytest.raises(Error, match=r"Job has exited .*no broker"), _job(tmp_path, "raise SystemExit('no broker')"):
+        pytest.fail("a job that exits must not become ready")
 
 
 def test_a_job_is_ended_in_good_order(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The benchmark of bytes: the paper's workload, the byte counter against the broker's own files, scalar stamps."""
+"""`totalorder bench bytes`: the paper's workload, scalar stamps, and the byte counts against the broker's files."""
 
 import json
 import subprocess
@@ -97,7 +97,7 @@ def test_what_is_measured_is_told_apart(broker: LocalBroker) -> None:
     few, many = measured.by_batch[100], measured.by_batch[2_500]
     assert few.full_vector > few.vector > few.scalar > few.envelope > 0
     assert few.vector > many.vector > many.scalar > many.envelope > 0
-    assert few.envelope == pytest.approx(25 * many.envelope, rel=0.1)  # four records a batch in both
+    assert few.envelope == pytest.approx(25 * many.envelope, rel=0.1)  # Both have four records per batch.
     assert measured.mean_group > 1
     assert few.scalar > few.cuts > many.cuts > 0
 

@@ -1,4 +1,4 @@
-"""What `totalorder bench figures` computes: sequencing groups, deltas, the path of the paper's timestamps, delays."""
+"""The computations of `totalorder bench figures`: sequencing groups, deltas, forwarded timestamps and latencies."""
 
 import itertools
 import json
@@ -117,7 +117,7 @@ def test_an_event_is_found_at_the_offset_that_its_place_among_those_sent_gives_i
     stamps = {("b", 1): 10.0, ("b", 2): 11.0, ("a", 2): 12.0}
     assert times_of(second, stamps).tolist() == [12.0, 10.0, 11.0]
     del stamps["b", 2]
-    with pytest.raises(Error, match=r"no stamp came for the event at .*'b', 2"):
+    with pytest.raises(Error, match=r"No stamp arrived for the event at .*'b', 2"):
         times_of(second, stamps)
 
 

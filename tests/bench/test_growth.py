@@ -1,4 +1,4 @@
-"""The benchmark of growth: exponents, the figures of one point, and what is written."""
+"""`totalorder bench growth`: the exponents, the measurements of one domain and the output files."""
 
 import csv
 import json
@@ -55,7 +55,7 @@ def test_a_claim_that_is_exceeded_is_named_with_its_line() -> None:
     kept = dict.fromkeys(CLAIMS, 0.5) | {"recovery_ms": 7.0}
     assert exceeded(dict.fromkeys(AXES, kept)) == []
     (line,) = exceeded({"topics": kept, "topic_subscriptions": kept | {"cold_bytes": 1.01}})
-    assert line == "the exponent of cold bytes as topic-subscriptions grow is 1.01, and must not exceed 1"
+    assert line == "Growth limit exceeded: cold bytes has exponent 1.01 in topic-subscriptions; the limit is 1"
 
 
 @pytest.mark.parametrize(("size", "fails"), [(Size.SMOKE, False), (Size.QUICK, True), (Size.FULL, True)])

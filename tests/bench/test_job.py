@@ -1,4 +1,4 @@
-"""What `totalorder bench job` makes of what it saw."""
+"""How `totalorder bench job` summarises its measurements."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What `totalorder bench order` publishes, how it judges which event came first, and what it shows."""
+"""How `totalorder bench order` publishes pairs, finds which event was ordered first and reports the results."""
 
 import itertools
 import json
@@ -28,7 +28,7 @@ def case(gap_ms: int | None = 1, clock: str = "honest", *, parent_named_first: b
     return Case(gap_ms=gap_ms, clock=clock, parent_named_first=parent_named_first)
 
 
-# --- what is published ------------------------------------------------------------------------------------------------
+# --- publishing -------------------------------------------------------------------------------------------------------
 
 
 def test_cases_are_all_gaps_by_all_clocks_by_both_orders_of_names() -> None:
@@ -57,7 +57,7 @@ def test_pairs_are_in_mixed_order_but_a_clock_is_alone() -> None:
 
 
 def _records(broker: LocalBroker, topics: Sequence[str]) -> dict[Place, tuple[int, int, bool]]:
-    """(timestamp, pair, whether it is a child) of each record of two topics of two partitions."""
+    """Returns (timestamp, pair, is_child) for each record in two topics of two partitions."""
     consumer = kafka_clients.consumer(broker.bootstrap_servers)
     sources = [TopicPartition(topic, partition) for topic in topics for partition in range(2)]
     consumer.assign(sources)
@@ -99,11 +99,11 @@ def test_pairs_are_published_as_their_cases_say(broker: LocalBroker, new_topic: 
     assert {pair.parent.partition for pair in pairs} == {0, 1}
 
 
-# --- what is judged ---------------------------------------------------------------------------------------------------
+# --- evaluation -------------------------------------------------------------------------------------------------------
 
 
 def _stamps(order: Sequence[Place]) -> Stamps:
-    """Of events in this order in π."""
+    """Returns stamps that put the events in this order."""
     sources = tuple(sorted({(place.topic, place.partition) for place in order}))
     none = np.zeros(0, dtype=np.int64)
     return Stamps(
@@ -133,11 +133,11 @@ def test_a_child_is_first_where_its_place_in_the_order_is_the_lower() -> None:
 def test_an_event_without_a_stamp_is_an_error() -> None:
     parent, child = Place("a", 0, 7), Place("b", 1, 7)
     for order in ([parent], [parent, Place("b", 1, 8)], [parent, Place("b", 0, 7)]):
-        with pytest.raises(Error, match="no stamp came for the event at"):
+        with pytest.raises(Error, match="No stamp arrived for the event at"):
             are_children_first([Pair(case(), parent, child, 0.0, 0.0)], _stamps(order))
 
 
-# --- what is shown ----------------------------------------------------------------------------------------------------
+# --- output -----------------------------------------------------------------------------------------------------------
 
 
 def judged(each: Case, children_first: int, pairs: int, gap_s: float = 0.001) -> list[Judged]:

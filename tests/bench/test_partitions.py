@@ -1,4 +1,4 @@
-"""What `totalorder bench partitions` makes of what it saw, and how its load is laid out."""
+"""How `totalorder bench partitions` lays out its load and summarises its measurements."""
 
 import json
 import multiprocessing
@@ -107,7 +107,7 @@ def test_the_tables_and_the_page_say_who_is_behind_and_what_was_not_tried() -> N
         ["64", "3,000", "100", "behind: 25%", "200", "2.00", "-"],
         ["64", "10,000", "-", "-", "-", "-", "-"],
     ]
-    assert list(shown[2].rows[0]) == ["64", "200", "50", "12", "100"], "what of it is the publisher's and the broker's"
+    assert list(shown[2].rows[0]) == ["64", "200", "50", "12", "100"], "the time spent in the publisher and the broker"
     text = page(data)
     assert "| 64 | 3,000 | 100 | behind: 25% |" in text
     assert "- 64 partitions, job: it ended\n" in text
@@ -130,7 +130,7 @@ def test_a_receiver_may_be_asked_again_and_ends_when_nobody_listens() -> None:
     ours.send((6, _BOUND_S))
     assert ours.recv()[:, 0].tolist() == [0, 1, 2, 0, 1, 2]
     ours.send((7, 0.1))
-    assert len(ours.recv()) == 6, "the time is over"
+    assert len(ours.recv()) == 6, "the request timed out"
     ours.close()
     wait_until(lambda: not thread.is_alive(), "the receiver ends")
 

@@ -1,4 +1,4 @@
-"""What `totalorder bench shards` makes of what it saw."""
+"""How `totalorder bench shards` measures and summarises its costs."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -32,7 +32,7 @@ from totalorder.streaming.source.reading.chunk import decode
 
 
 def stamps_of(shards: int, topics: str = "abcdefab") -> Stamps:
-    """Stamps of the engine over two batches, of a subscriber to all topics and one event of each of `topics`."""
+    """Returns the engine's stamps for two batches: a subscription to all topics, then one event per `topics` item."""
     names = tuple(sorted(set(topics)))
     request = Subscribe(id="s", generation=1, nonce="n", topics=names, lease_s=0, stamps_ends={})
     control = Row(DomainTopics(domain="d").control, 0, 0, control=encode_request(request))
@@ -150,7 +150,7 @@ def test_reading_alone_reads_all(broker: LocalBroker, new_topic: Callable[..., s
     topics = [new_topic(name) for name in KAFKA_TOPICS]
     fill(broker.bootstrap_servers, topics, [f"t{number % 7}" for number in range(4_000)])
     assert reading_s(broker.bootstrap_servers, topics, events=4_000, size=1_000) > 0
-    with pytest.raises(BrokerUnavailable, match="sent nothing"):
+    with pytest.raises(BrokerUnavailable, match="sent no records"):
         reading_s(broker.bootstrap_servers, topics, events=4_400, size=400, silence_s=1.0)
 
 
@@ -198,5 +198,5 @@ def test_speedups_are_over_one_shard_and_the_model_is_in_the_summary() -> None:
 
 def test_other_timestamps_are_an_error() -> None:
     one, other = stamps_of(1), stamps_of(1, "abcdefaa")
-    with pytest.raises(Error, match="2 shards gave other timestamps than 1"):
+    with pytest.raises(Error, match="Stamps differ between shard counts: 2 and 1"):
         summary({1: shard_run(1.0, one, shards=1), 2: shard_run(1.0, other, shards=2)}, ALONE)

@@ -1,4 +1,4 @@
-"""What `totalorder bench start` makes of what it saw."""
+"""How `totalorder bench start` summarises its measurements."""
 
 import json
 
@@ -11,7 +11,7 @@ UNTIL_S = (1, 2, 5)
 
 
 def rows(delay_s: float) -> np.ndarray:
-    """An event each half second, sent from 100 s on, in whichever order they came; the first one took a second more."""
+    """Returns unsorted rows with an event every 0.5 s from time 100. The first event takes one second longer."""
     sent = 100 + np.arange(10) / 2
     delays = np.full(10, delay_s)
     delays[0] += 1

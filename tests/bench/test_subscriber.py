@@ -1,4 +1,4 @@
-"""What `totalorder bench subscriber` makes of what it saw."""
+"""How `totalorder bench subscriber` summarises its measurements."""
 
 from collections.abc import Sequence
 
@@ -23,7 +23,7 @@ def found() -> dict[str, dict[Reader, Sequence[Reading]]]:
 
 def test_a_subscriber_is_compared_with_the_client_that_it_reads_by() -> None:
     figures = summary(found())["even"]
-    assert figures["alone_kafka-python_poll"]["per_cpu_s"] == pytest.approx(5_000), "the median of three turns"
+    assert figures["alone_kafka-python_poll"]["per_cpu_s"] == pytest.approx(5_000), "the median of three trials"
     assert "of_client" not in figures["alone_kafka-python_poll"]
     assert figures["ordered_kafka-python_poll_batch"]["of_client"] == pytest.approx(0.2)
     assert figures["ordered_kafka-python_poll_batch"]["aim"] == 0.8
@@ -37,7 +37,7 @@ def test_every_reader_has_its_row_in_each_table() -> None:
     assert row == {
         "reader": "Subscriber, kafka-python poll_batch",
         "per CPU second": "1,000",
-        "of alone (aim)": "0.20 (0.8)",
+        "relative to client": "0.20",
         "per second": "500",
     }
     assert rest.rows[0][1:] == ("0.50", "100", "0.4%")
@@ -48,7 +48,7 @@ def test_the_default_acknowledgement_has_rows_of_its_own_among_all_faces_alone()
     readers = plan.readers_of("faces")
     rates, _ = tables({"faces": {reader: [reading(cpu_s=1.0)] for reader in readers}})
     assert [(row[0], row[2]) for row in rates.rows[-4:]] == [
-        (f"Subscriber, {client} {face} saving each ack", "1.00 (none)")
+        (f"Subscriber, {client} {face} saving each ack", "1.00")
         for client in ("kafka-python", "confluent")
         for face in ("iterator", "poll_batch")
     ]
@@ -56,7 +56,7 @@ def test_the_default_acknowledgement_has_rows_of_its_own_among_all_faces_alone()
     assert len({_id("faces", reader, 0) for reader in ordered}) == len(ordered)
     assert [reader.timed_of(plan.events_of("faces")) for reader in SAVING_EACH] == [1_000, 100_000] * 2
     assert plan.readers_of("even") == plan.readers_of("skewed") == READERS
-    assert len(Plan.of(Size.SMOKE).readers_of("faces")) == len(READERS) + len(OWN_LOOPS), "no longer for them"
+    assert len(Plan.of(Size.SMOKE).readers_of("faces")) == len(READERS) + len(OWN_LOOPS), "they add no smoke trials"
 
 
 def test_of_skewed_topics_the_first_has_nearly_all() -> None:

@@ -26,8 +26,8 @@ def audit_deps() -> ModuleType:
 @pytest.mark.parametrize(
     ("packages", "code", "says"),
     [
-        ([GOOD], 0, "asked about 1 packages"),
-        ([GOOD, BAD], 1, "kafka 1.0: CVE-1, mended in 1.1"),
+        ([GOOD], 0, "checked 1 packages"),
+        ([GOOD, BAD], 1, "kafka 1.0: CVE-1, fixed in 1.1"),
         ([GOOD, SKIPPED], 1, "rich: not known to the database, not audited"),
         ([SKIPPED, SKIPPED], 2, "nothing was audited"),
     ],

@@ -23,21 +23,21 @@ def test_each_fault_fits_its_source() -> None:
     """If this fails, the source has changed, so update the mutant in tests/mutants."""
     checked = check(SCRIPT)
     assert checked.returncode == 0, checked.stderr
-    assert checked.stdout.endswith(" faults fit\n")
+    assert checked.stdout.endswith(" mutants match their sources\n")
 
 
 @pytest.mark.parametrize(
     ("fault", "source", "why"),
     [
-        ('old = "a = 1"\nnew = "a = 2"', "b = 1\n", "has its text 0 times"),
-        ('old = "a = 1"\nnew = "a = 2"', "a = 1\na = 1\n", "has its text 2 times"),
-        ('old = "a = 1"\nnew = "a = ("', "a = 1\n", "is no Python with it"),
+        ('old = "a = 1"\nnew = "a = 2"', "b = 1\n", "the text to replace occurs 0 times"),
+        ('old = "a = 1"\nnew = "a = 2"', "a = 1\na = 1\n", "the text to replace occurs 2 times"),
+        ('old = "a = 1"\nnew = "a = ("', "a = 1\n", "is not valid Python"),
         ('old = "a = 1"\nnew = "a = (1)"', "a = 1\n", "changes nothing"),
         ('old = "a = 1"\nnew = "a = 2"\nwhy = "x"', "a = 1\n", "unknown fields: why"),
         (
             'old = "a = 1"\nnew = "a = 2"\n[[mutants]]\nname = "n"\nold = "a"\nnew = "b"',
             "a = 1\n",
-            "there twice: list/n",
+            "duplicate mutant names: list/n",
         ),
     ],
 )
@@ -84,10 +84,10 @@ def test_a_fault_that_tests_miss_is_told(tmp_path: Path) -> None:
     assert "engine/found: killed by tests/test_it.py::test_it" in ran.stdout
     assert "engine/missed: SURVIVED" in ran.stdout
     assert "engine/none: equivalent: zero" in ran.stdout
-    assert "3 faults: 1 found, 1 equivalent, 1 not as they should be\n  engine/missed: SURVIVED\n" in ran.stdout
+    assert "3 mutants: 1 killed, 1 equivalent, 1 unexpected\n  engine/missed: SURVIVED\n" in ran.stdout
 
     (tmp_path / "tests" / "test_it.py").write_text("def test_it():\n    assert False\n")
     ran = tried(script)
     assert ran.returncode == 2, ran.stdout + ran.stderr
-    assert "without a fault tests/test_it.py::test_it fails" in ran.stderr
+    assert "a test fails without a mutant: tests/test_it.py::test_it" in ran.stderr
     assert "killed by" not in ran.stdout
