@@ -1,6 +1,7 @@
-"""How much is in memory at once: what Spark is given, and what it gives back, is cut by its bytes. Pure.
+"""Splits the data exchanged with Spark into chunks of bounded size in bytes.
 
-Rows may be of any size, and Java, which has some of them several times over at once, ends when its memory does.
+Rows can have any size, and the JVM holds several copies of them at once, so a row limit would not prevent it from
+running out of memory.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -10,13 +11,13 @@ import numpy as np
 import numpy.typing as npt
 
 AT_ONCE_BYTES = 64_000_000
-"""Most bytes that one collect or one append takes; what is larger than that by itself goes alone."""
+"""The maximum size of one collect or append. A single item that is larger is handled on its own."""
 
 T = TypeVar("T")
 
 
 def runs(sizes: npt.NDArray[np.int64], most_bytes: int) -> Iterator[tuple[int, int]]:
-    """Cuts rows of these sizes, in their order, into runs (first, end) of at most so many bytes."""
+    """Splits rows with these sizes into consecutive ranges (first, end) of at most `most_bytes`."""
     ends = np.cumsum(sizes)
     first = 0
     while first < len(sizes):
@@ -27,7 +28,7 @@ def runs(sizes: npt.NDArray[np.int64], most_bytes: int) -> Iterator[tuple[int, i
 
 
 def chunks(items: Iterable[T], size: Callable[[T], int], most_bytes: int) -> Iterator[list[T]]:
-    """Puts items together; a chunk ends with the item that brings it to `most_bytes`."""
+    """Groups items into chunks. A chunk ends with the item that brings its size to `most_bytes`."""
     chunk: list[T] = []
     held = 0
     for item in items:

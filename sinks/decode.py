@@ -1,4 +1,4 @@
-"""Records of cuts, stamps, grants and receipts as rows of the lineage tables. Pure: no Kafka, no Spark, no clock."""
+"""Converts cuts, stamps, grants and receipts records to lineage table rows, without using Kafka, Spark or a clock."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -70,9 +70,9 @@ _TYPES = {
 SCHEMAS: Mapping[str, pa.Schema] = {
     name: pa.schema([(column.name, _TYPES[column.type]) for column in table.columns]) for name, table in TABLES.items()
 }
-"""Each table's columns in Arrow."""
+"""The Arrow schema of each table."""
 PLACE = ("kafka_topic", "topic_id", "partition", "offset")
-"""The columns that say where an event is in Kafka."""
+"""The columns that locate an event in Kafka."""
 _KINDS = {
     Grant: "granted",
     Ended: "ended",
@@ -84,16 +84,16 @@ _KINDS = {
 }
 _TAGS = [None, "redelivered", "lost", "lost again"]
 _ROW_BYTES = 160
-"""About what a row of `events` or `deliveries` has in memory beside the names in it."""
+"""The approximate memory of a row of `events` or `deliveries`, excluding names."""
 _ENTRY_BYTES = 16
 _TAKEN_BYTES = 32
-BEGIN_OTHER_TABLES = "Nothing was skipped. Keep the tables as they are, and begin new ones under another root"
-_TWO_WRITERS = "Two sequencers write to this domain, or a checkpoint was replaced: stop one, begin a new domain"
+BEGIN_OTHER_TABLES = "Nothing was skipped. Keep these tables, and start new ones under another root"
+_TWO_WRITERS = "Two sequencers write to this domain, or a checkpoint was replaced. Stop one and start a new domain"
 
 
 @dataclass(frozen=True, kw_only=True)
 class LogRecord:
-    """A Kafka record of one of the domain's own topics; `time_ms` is the broker's."""
+    """A record from one of the domain's internal topics. `time_ms` is the broker's timestamp."""
 
     partition: int
     offset: int
@@ -107,7 +107,7 @@ class LogRecord:
 
 @dataclass(frozen=True, kw_only=True)
 class ChainEnd:
-    """The last batch of a stamps partition that is known; `next_offset` is where the log goes on after it."""
+    """The last known batch of a stamps partition. `next_offset` is the offset after it."""
 
     batch: int
     digest: str
@@ -118,28 +118,28 @@ class ChainEnd:
 
 @dataclass(frozen=True, kw_only=True)
 class LoggedBatch:
-    """A batch and where it stands in its stamps partition: offsets of its first part and behind its last."""
+    """A batch and its location in its stamps partition: the offset of its first part and the one after its last."""
 
     stamped: StampedBatch
     time_ms: int
     offset: int
     next_offset: int
     repeated: bool
-    """Whether a batch of this number was there before: its content has still to be compared."""
+    """Whether a batch with this number was seen before. The caller must still compare their content."""
 
     @property
     def bytes(self) -> int:
-        """About what its rows of `events` and `batches` have in memory."""
+        """The approximate memory of its rows in `events` and `batches`."""
         ends = sum(_ENTRY_BYTES + _name_bytes(source) for source in self.stamped.sources)
         return _ROW_BYTES + ends + int(_event_bytes(self.stamped).sum())
 
     def part(self, start: int, end: int) -> "LoggedBatch":
-        """The same with no events but those from row `start` to before `end`."""
+        """Returns the batch with only the events from row `start` to `end` (exclusive)."""
         return replace(self, stamped=replace(self.stamped, rows=self.stamped.rows.part(start, end)))
 
 
 class StampsReader:
-    """Reads one stamps partition in log order, from the end of a known chain or from wherever its log begins."""
+    """Reads one stamps partition in log order, from the end of a known chain or from the start of the log."""
 
     def __init__(self, *, domain: str, partition: int, end: ChainEnd | None = None) -> None:
         self._name = f"{domain}.stamps[{partition}]"
@@ -147,10 +147,10 @@ class StampsReader:
         self._end = end
 
     def add(self, record: LogRecord) -> LoggedBatch | None:
-        """Takes the next record; returns the batch that it completes, unless a job wrote it that another replaced.
+        """Adds the next record and returns the batch that it completes, unless a replaced job wrote that batch.
 
-        WireError for what is no record of stamps; EventsLost when batches are missing before it; Contradiction when it
-        does not continue the chain.
+        Raises WireError for a malformed record, EventsLost if earlier batches are missing, and Contradiction if the
+        batch does not continue the chain.
         """
         stamped = self._assembler.add(record.value, record.headers, offset=record.offset)
         if stamped is None or (self._end is not None and stamped.incarnation < self._end.incarnation):
@@ -171,12 +171,14 @@ class StampsReader:
         stamped, end = logged.stamped, self._end
         if end is not None and stamped.batch > end.batch + 1:
             raise EventsLost(
-                f"{self._name} goes from batch {end.batch} to {stamped.batch}: Kafka no longer has what lies between",
+                f"Stamps are missing: {self._name} goes from batch {end.batch} to {stamped.batch}, and Kafka has "
+                "deleted the batches in between",
                 remedy=BEGIN_OTHER_TABLES,
             )
         if end is not None and (stamped.previous_digest != end.digest or stamped.g < end.g):
             raise Contradiction(
-                f"batch {stamped.batch} of {self._name} does not continue batch {end.batch} ({end.digest[:12]})",
+                f"Broken digest chain: batch {stamped.batch} of {self._name} does not continue batch {end.batch} "
+                f"({end.digest[:12]})",
                 remedy=_TWO_WRITERS,
             )
         self._end = ChainEnd(
@@ -189,7 +191,7 @@ class StampsReader:
 
 
 def in_parts(batches: Iterable[LoggedBatch]) -> Iterator[list[LoggedBatch]]:
-    """Batches, or parts of them, whose events are so many as may be in memory at once."""
+    """Groups and splits batches into chunks whose event rows fit in memory."""
     parts = (logged.part(start, end) for logged in batches for start, end in _runs(logged.stamped))
     return chunking.chunks(parts, lambda part: part.bytes, chunking.AT_ONCE_BYTES)
 
@@ -199,7 +201,7 @@ def _runs(stamped: StampedBatch) -> Iterator[tuple[int, int]]:
 
 
 def _event_bytes(stamped: StampedBatch) -> Ints:
-    """About what the row of each event has in memory."""
+    """Returns the approximate memory of each event's row."""
     sources = np.array([_name_bytes(source) for source in stamped.sources], dtype=np.int64)
     entries = np.cumsum(np.concatenate([[0], _of_topics(stamped, "entry_topic", _text_bytes) + _ENTRY_BYTES]))
     own = _of_topics(stamped, "topic", _text_bytes) + sources[stamped.rows.source]
@@ -216,7 +218,7 @@ def _name_bytes(source: Source) -> int:
 
 
 def event_rows(batches: Sequence[LoggedBatch]) -> pa.Table:
-    """Rows of `events`, without what only the events themselves tell (`with_reads` fills that in)."""
+    """Returns rows for `events`. `with_reads` fills in the columns that come from the event records."""
     names, of_kafka = _Codes(), _Codes()
     parts = [_batch_columns(logged, names, of_kafka) for logged in batches]
     columns = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
@@ -233,7 +235,7 @@ def event_rows(batches: Sequence[LoggedBatch]) -> pa.Table:
 
 
 def _of_batch(batches: Sequence[LoggedBatch]) -> dict[str, pa.Array]:
-    """What all events of a batch have in common, once for each event."""
+    """Returns the batch-level columns, repeated for each event."""
     per_batch = _arrays(
         "events",
         {
@@ -273,7 +275,7 @@ def _batch_columns(logged: LoggedBatch, names: "_Codes", of_kafka: "_Codes") -> 
 
 
 def _of_sources(sources: Sequence[Source], of_kafka: "_Codes") -> dict[str, Ints]:
-    """Of each event partition what PLACE has of it, names and ids as codes."""
+    """Returns the PLACE columns of each event partition, with names and ids as dictionary codes."""
     return {
         "kafka_topic": np.array([of_kafka.code(source.topic) for source in sources], np.int64),
         "topic_id": np.array([of_kafka.code(source.topic_id) for source in sources], np.int64),
@@ -282,7 +284,7 @@ def _of_sources(sources: Sequence[Source], of_kafka: "_Codes") -> dict[str, Ints
 
 
 def _of_topics(stamped: StampedBatch, column: str, number: Callable[[str], int]) -> Ints:
-    """A number of each topic in a column of topic ids, asked for once a topic."""
+    """Maps a column of topic ids to numbers, calling `number` once per topic name."""
     ids = np.array(sorted(stamped.names), dtype=np.int64)
     numbers: Ints = np.array([number(stamped.names[topic]) for topic in ids.tolist()], dtype=np.int64)
     used: Ints = getattr(stamped.rows, column)
@@ -290,7 +292,7 @@ def _of_topics(stamped: StampedBatch, column: str, number: Callable[[str], int])
 
 
 class _Codes:
-    """Texts by number, so that columns of texts are put together without a step for each row."""
+    """A dictionary encoder that builds string columns without a Python step for each row."""
 
     def __init__(self) -> None:
         self._codes: dict[str, int] = {}
@@ -304,17 +306,17 @@ class _Codes:
 
 
 def event_ranges(events: pa.Table) -> dict[Source, tuple[int, int]]:
-    """For each event partition the offsets from the first that stands in `events` to behind the last."""
+    """Returns the offset range, with an exclusive end, that `events` covers in each event partition."""
     keys = list(PLACE[:-1])
     found = events.group_by(keys).aggregate([("offset", "min"), ("offset", "max")]).to_pylist()
     return {Source(*(row[key] for key in keys)): (row["offset_min"], row["offset_max"] + 1) for row in found}
 
 
 def with_reads(events: pa.Table, reads: pa.Table) -> pa.Table:
-    """Fills in what was read of the events themselves.
+    """Fills in the columns that were read from the event records.
 
-    `reads` has `PLACE` and any of event_time, read_crc32 and payload; without a record for an event these stay as
-    they are.
+    `reads` has the `PLACE` columns and any of event_time, read_crc32 and payload. Events without a matching row are
+    unchanged.
     """
     found = matched(events, reads)
     for name in set(reads.column_names) - set(PLACE):
@@ -325,13 +327,13 @@ def with_reads(events: pa.Table, reads: pa.Table) -> pa.Table:
 
 
 def matched(events: pa.Table, reads: pa.Table) -> pa.Table:
-    """For each event, in order, the row of `reads` that has its `PLACE`, or nulls."""
+    """Returns, for each event in order, the row of `reads` with the same `PLACE`, or nulls."""
     rows = events.select(list(PLACE)).append_column("row", pa.array(np.arange(len(events))))
     return rows.join(reads, list(PLACE), join_type="left outer").sort_by("row")
 
 
 def batch_rows(batches: Sequence[LoggedBatch]) -> pa.Table:
-    """Rows of `batches`."""
+    """Returns rows for `batches`."""
     stamped = [logged.stamped for logged in batches]
     given: dict[str, list[Any]] = {
         "stamps_partition": [one.partition for one in stamped],
@@ -368,7 +370,7 @@ def batch_rows(batches: Sequence[LoggedBatch]) -> pa.Table:
 
 @dataclass(frozen=True, kw_only=True)
 class LoggedCut:
-    """A cut that counts from the record at `offset` on."""
+    """A cut that became valid with the record at `offset`."""
 
     cut: Cut
     is_key: bool
@@ -377,27 +379,27 @@ class LoggedCut:
 
     @property
     def bytes(self) -> int:
-        """About what its row of `cuts` has in memory."""
+        """The approximate memory of its row in `cuts`."""
         names = np.array([_name_bytes(source) for source in self.cut.sources], dtype=np.int64)
         taken = int(names[self.cut.place].sum()) + _TAKEN_BYTES * len(self.cut.place)
         return _ROW_BYTES + taken + sum(map(len, self.cut.topic_order))
 
 
 class CutsReader:
-    """Reads cuts in log order, from a key cut on."""
+    """Reads cuts in log order, starting at a key cut."""
 
     def __init__(self, *, domain: str) -> None:
         self._assembler = CutsAssembler(domain=domain)
 
     def add(self, record: LogRecord) -> Iterator[LoggedCut]:
-        """Takes the next record; gives the cuts that count from there on. Errors as those of `CutsAssembler`."""
+        """Adds the next record and yields the cuts that become valid. Raises the errors of `CutsAssembler.add`."""
         for cut in self._assembler.add(record.value, record.headers):
             is_key = is_key_cut(record.headers) and str(cut.cut).encode() == record.headers["cut"]
             yield LoggedCut(cut=cut, is_key=is_key, time_ms=record.time_ms, offset=record.offset)
 
 
 def cut_rows(cuts: Sequence[LoggedCut]) -> pa.Table:
-    """Rows of `cuts`."""
+    """Returns rows for `cuts`."""
     given: dict[str, list[Any]] = {
         "cut": [logged.cut.cut for logged in cuts],
         "incarnation": [logged.cut.incarnation for logged in cuts],
@@ -437,13 +439,13 @@ def _taken(cuts: Sequence[Cut]) -> pa.Array:
 
 
 def decode_answers(records: Iterable[LogRecord]) -> Iterator[tuple[LogRecord, Answer]]:
-    """The answers on grants; WireError for anything that the sequencer cannot have written."""
+    """Decodes the responses on the grants topic. Raises WireError if the sequencer cannot have written a record."""
     for record in records:
         yield record, decode_answer(record.value if record.value is not None else b"")
 
 
 def subscription_rows(domain: str, answers: Sequence[tuple[LogRecord, Answer]]) -> pa.Table:
-    """Rows of `subscriptions`."""
+    """Returns rows for `subscriptions`."""
     columns: dict[str, list[Any]] = {name: [] for name in TABLES["subscriptions"].names if name != "domain"}
     for record, answer in answers:
         clock, lost = getattr(answer, "clock", None), getattr(answer, "lost", None)
@@ -473,7 +475,7 @@ def _lost(lost: Mapping[int, tuple[int, int]]) -> list[dict[str, int]]:
 
 
 def decode_receipt(domain: str, record: LogRecord) -> Receipts:
-    """A record of receipts; WireError when it is not one of this domain."""
+    """Decodes a receipts record. Raises WireError if it is malformed or belongs to another domain."""
     receipts = decode_receipts(record.value, record.headers)
     if receipts.domain != domain:
         raise WireError(f"it belongs to domain {receipts.domain}")
@@ -481,7 +483,7 @@ def decode_receipt(domain: str, record: LogRecord) -> Receipts:
 
 
 def receipts_bytes(receipts: Receipts) -> int:
-    """About what its rows of `deliveries` have in memory."""
+    """Returns the approximate memory of the receipts' rows in `deliveries`."""
     row = _ROW_BYTES + len(receipts.domain) + len(receipts.id) + len(receipts.nonce)
     topics = np.array([_text_bytes(name) for name in receipts.topics])
     sources = np.array([_name_bytes(source) for source in receipts.sources])
@@ -489,7 +491,7 @@ def receipts_bytes(receipts: Receipts) -> int:
 
 
 def delivery_rows(receipts: Sequence[tuple[LogRecord, Receipts]]) -> pa.Table:
-    """Rows of `deliveries`."""
+    """Returns rows for `deliveries`."""
     texts, given = _Codes(), [one for _, one in receipts]
     of_kafka = [_of_sources(one.sources, texts) for one in given]
     sizes = [len(one) for one in given]
@@ -531,7 +533,7 @@ def _arrays(table: str, columns: Mapping[str, Sequence[Any]]) -> dict[str, pa.Ar
 
 
 def _table(table: str, domain: str, size: int, columns: Mapping[str, pa.Array]) -> pa.Table:
-    """The table's columns in order; those that are not given are null."""
+    """Builds a table with its columns in schema order. Missing columns are null."""
     schema = SCHEMAS[table]
     given = {"domain": pa.repeat(pa.scalar(domain), size), **columns}
     return pa.table([given[f.name] if f.name in given else pa.nulls(size, f.type) for f in schema], schema=schema)

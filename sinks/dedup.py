@@ -1,4 +1,4 @@
-"""Rows that come once more: the same row is dropped, another row under the same key is a contradiction. Pure."""
+"""Removes duplicate rows. Two different rows with the same key are a contradiction."""
 
 from typing import Any
 
@@ -12,10 +12,10 @@ from totalorder.sinks.schema import TABLES
 
 
 def unseen(table: str, known: pa.Table, incoming: pa.Table) -> pa.Table:
-    """Those rows of `incoming` whose key is not in `known`, of each key the first.
+    """Returns the first row of `incoming` for each key that is not in `known`.
 
-    Contradiction when two rows of one key differ in more than how they arrived (`Table.arrival`): `known` need not have
-    the columns of that.
+    Raises Contradiction if two rows with the same key differ outside the `Table.arrival` columns, which `known` may
+    omit.
     """
     rows, places, repeated = _by_key(table, known, incoming)
     for name in rows.column_names:
@@ -25,9 +25,7 @@ def unseen(table: str, known: pa.Table, incoming: pa.Table) -> pa.Table:
 
 
 def unseen_and_contrary(table: str, known: pa.Table, incoming: pa.Table) -> tuple[pa.Table, pa.Table]:
-    """As `unseen`, of what anybody may write: nothing is raised, and the rows that differ from the first of their key
-    are given too.
-    """
+    """Like `unseen`, but for untrusted rows: it also returns the conflicting rows instead of raising an error."""
     rows, places, repeated = _by_key(table, known, incoming)
     firsts = rows.take(pa.array(np.flatnonzero(~repeated)[np.cumsum(~repeated) - 1]))
     same = np.logical_and.reduce([_same(_flat(rows[name]), _flat(firsts[name])) for name in rows.column_names])
@@ -37,8 +35,10 @@ def unseen_and_contrary(table: str, known: pa.Table, incoming: pa.Table) -> tupl
 def _by_key(
     table: str, known: pa.Table, incoming: pa.Table
 ) -> tuple[pa.Table, npt.NDArray[np.int64], npt.NDArray[np.bool_]]:
-    """The compared columns of both, sorted by key; each row's place in `incoming`, negative for a known one; and
-    whether its key is that of the row before.
+    """Merges the compared columns of both tables and sorts them by key.
+
+    Returns the rows, each row's index in `incoming` (negative for a known row), and whether its key equals the previous
+    row's.
     """
     described = TABLES[table]
     compared = incoming.select(described.compared)
@@ -54,7 +54,7 @@ def _taken(incoming: pa.Table, places: npt.NDArray[np.int64]) -> pa.Table:
 
 
 def _same_as_before(column: pa.ChunkedArray) -> npt.NDArray[np.bool_]:
-    """Whether each value equals the one in the row before; false for the first."""
+    """Returns whether each value equals the previous one. The result is False for the first."""
     values = _flat(column)
     return np.concatenate([np.zeros(min(1, len(values)), dtype=np.bool_), _same(values[1:], values[:-1])])
 
@@ -66,7 +66,7 @@ def _same(these: pa.Array, those: pa.Array) -> npt.NDArray[np.bool_]:
 
 
 def _flat(column: pa.ChunkedArray) -> pa.Array:
-    """Lists and maps as texts, which Arrow can compare; repetitions are few."""
+    """Converts lists and maps to strings, which Arrow can compare. This is slow, but duplicates are rare."""
     if pa.types.is_nested(column.type):
         return pa.array([None if value is None else repr(value) for value in column.to_pylist()], pa.string())
     return column.combine_chunks()
@@ -77,8 +77,8 @@ def _contradiction(table: str, rows: pa.Table, name: str, at: int) -> Contradict
     first, second = (_short(rows.column(name)[row].as_py()) for row in (at - 1, at))
     place = ", ".join(f"{part} {value}" for part, value in key.items())
     return Contradiction(
-        f"{table}: what Kafka has for {place} differs in {name}: {first} before, {second} now",
-        remedy="Two wrote to the domain's topics, or one wrote what it must not; the tables keep what came first",
+        f"Conflicting records in Kafka: the {table} row for {place} differs in {name}: {first} before, {second} now",
+        remedy="Check for a second or faulty writer to the domain's topics. The tables keep the first version",
     )
 
 

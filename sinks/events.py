@@ -1,4 +1,4 @@
-"""What the lineage job reads of the stamped events themselves: times, checksums, and values where they are kept."""
+"""Reads the stamped events from Kafka to get their timestamps, checksums and, if configured, their values."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
@@ -21,15 +21,15 @@ from totalorder.sinks.source import read_range, read_range_by_hand
 from totalorder.streaming.driver.preflight import TopicFacts
 
 _HEAD_BYTES = 200
-"""About what place, time and checksum of an event have in memory."""
+"""The approximate memory of an event's location, timestamp and checksum."""
 _NAMED_PLACE = ("kafka_topic", "partition", "offset")
-"""The columns of PLACE that Spark's source has."""
+"""The PLACE columns that Spark's Kafka source provides."""
 _TIME_TOO_LARGE = "java.lang.ArithmeticException"
 Ranges = dict[Source, tuple[int, int]]
 
 
 class EventLog:
-    """The event topics, read by ranges of offsets."""
+    """Reads the event topics by offset range."""
 
     def __init__(
         self,
@@ -37,13 +37,13 @@ class EventLog:
         settings: LineageSettings,
         facts: Callable[[Iterable[str]], Mapping[str, TopicFacts]],
     ) -> None:
-        """`facts` asks the broker for those of the topics that exist."""
+        """`facts` fetches the broker's metadata for those of the given topics that exist."""
         self._spark, self._settings, self._facts = spark, settings, facts
 
     def filled(self, events: pa.Table) -> Iterator[pa.Table]:
-        """The rows in order, with time, checksum and value filled in, in parts that may be in memory at once.
+        """Yields the rows in order and in memory-sized chunks, with timestamp, checksum and value filled in.
 
-        What Kafka no longer has stays null; so does what was in a topic that was deleted, whatever one of its name has.
+        The columns stay null for records that Kafka has deleted, even if their topic was recreated with the same name.
         """
         large, parts = [], list(self._in_parts(event_ranges(events)))
         offsets = sum(end - first for ranges in parts for first, end in ranges.values())
@@ -58,7 +58,7 @@ class EventLog:
             yield with_reads(part, self._values(places)) if len(places) else part
 
     def _heads(self, ranges: Ranges, most_bytes: int) -> pa.Table:
-        """All but the values of more than `most_bytes`; of those `bytes` says what they have."""
+        """Reads the ranges, except for values larger than `most_bytes`. The `bytes` column gives the size of those."""
         size = F.coalesce(F.octet_length("value"), F.lit(0)).cast("bigint")
         is_large = (size > most_bytes) & F.lit(self._settings.payload)
         value = F.when(F.lit(self._settings.payload) & ~is_large, F.col("value"))
@@ -82,8 +82,9 @@ class EventLog:
         return pa.concat_tables([none, *(part.select(none.column_names) for part in parts)])
 
     def _read(self, ranges: Ranges, shaped: Callable[[DataFrame], DataFrame]) -> pa.Table:
-        """What is read of the ranges, of which no two have topics of one name, in `_NAMED_PLACE` and what `shaped` asks
-        for beside it; with topic_id.
+        """Reads the ranges and returns `_NAMED_PLACE`, the columns that `shaped` selects, and topic_id.
+
+        No two ranges may belong to different topics with the same name.
         """
         by_name = {(topic, partition): ends for (topic, _, partition), ends in ranges.items()}
 
@@ -99,20 +100,20 @@ class EventLog:
         return _of_topics(rows, self._still_same(ranges))
 
     def _still_same(self, ranges: Ranges) -> dict[str, str]:
-        """The ids of the topics that are still there: Spark reads by name, and another may have had it by then."""
+        """Returns the ids of the topics that still exist. Spark reads by name, so it may have read a recreated one."""
         asked = {source.topic: source.topic_id for source in ranges}
         facts = self._facts(asked)
         return {name: topic_id for name, topic_id in asked.items() if _is_there(name, topic_id, facts)}
 
     def _in_parts(self, ranges: Mapping[Source, tuple[int, int]]) -> Iterator[Ranges]:
-        """What Kafka still has of the ranges, cut into parts of which the heads may be in memory at once."""
+        """Returns the parts of the ranges that Kafka still has, in chunks whose metadata fits in memory."""
         facts = self._facts({source.topic for source in ranges})
         present = {source: kept for source, asked in ranges.items() for kept in _still_there(source, asked, facts)}
         return _cut(present, chunking.AT_ONCE_BYTES // _HEAD_BYTES)
 
 
 def _sizes(events: pa.Table, large: list[pa.Table]) -> npt.NDArray[np.int64]:
-    """Of each row the bytes of its value, 0 where that is there already or wanted by nobody."""
+    """Returns the size of each row's value, or 0 if the value is already loaded or not wanted."""
     if not any(map(len, large)):
         return np.zeros(len(events), np.int64)
     sizes = matched(events, pa.concat_tables(large)).column("bytes")
@@ -121,7 +122,7 @@ def _sizes(events: pa.Table, large: list[pa.Table]) -> npt.NDArray[np.int64]:
 
 
 def _cut(ranges: Ranges, most: int) -> Iterator[Ranges]:
-    """Ranges that have `most` offsets together, or fewer."""
+    """Splits the ranges into groups with at most `most` offsets each."""
     part: Ranges = {}
     room = most
     for source, (first, end) in ranges.items():
@@ -138,7 +139,7 @@ def _cut(ranges: Ranges, most: int) -> Iterator[Ranges]:
 
 
 def _of_topics(found: pa.Table, ids: Mapping[str, str]) -> pa.Table:
-    """The rows of these topics, with their ids."""
+    """Keeps the rows of these topics and adds their topic ids."""
     names = pa.array(list(ids), pa.string())
     found = found.filter(pc.is_in(found.column("kafka_topic"), value_set=names))
     place = pc.index_in(found.column("kafka_topic"), value_set=names)
@@ -154,5 +155,5 @@ def _still_there(source: Source, asked: tuple[int, int], facts: Mapping[str, Top
 
 
 def _is_there(topic: str, topic_id: str, facts: Mapping[str, TopicFacts]) -> bool:
-    """Whether Kafka has the topic itself, and not one that was created anew under its name."""
+    """Returns whether Kafka still has this topic, as opposed to a recreated topic with the same name."""
     return topic in facts and facts[topic].topic_id == topic_id

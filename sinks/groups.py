@@ -1,4 +1,4 @@
-"""Members of sequencing groups as intervals of the order, folded from changes of subscriptions. Pure."""
+"""Derives sequencing group memberships, as intervals of the total order, from subscription changes."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -7,15 +7,15 @@ from totalorder.errors import Contradiction
 from totalorder.sequencer.groups import change
 
 Interval = tuple[str, str, int]
-"""Key of an interval: topic, member, position of the change that brought the member in."""
+"""The key of an interval: the topic, the member, and the position at which the member joined."""
 
 
 @dataclass(eq=False)
 class SequencingGroups:
-    """The groups of a domain at a position of the order; the same rule as the sequencer's (sequencer/groups.py)."""
+    """A domain's sequencing groups at one position, computed with the sequencer's rule (sequencer/groups.py)."""
 
     min_subscriptions: int = 1
-    """m of the domain, as the last grant said."""
+    """The domain's setting, taken from the latest grant."""
     _g: int = 0
     _ids: dict[str, int] = field(default_factory=dict)
     _names: list[str] = field(default_factory=list)
@@ -24,14 +24,15 @@ class SequencingGroups:
     _open: dict[tuple[int, int], int] = field(default_factory=dict)
 
     def change(self, g: int, subscriber: str, topics: Iterable[str]) -> dict[Interval, int | None]:
-        """At `g` the subscriber holds exactly `topics` (none: its subscription ended).
+        """Sets the subscriber's topics at position `g`. An empty `topics` means that the subscription ended.
 
-        Returns the intervals that this began (None) and ended (`g`). Contradiction when `g` is not past the last one.
+        Returns the intervals that start, mapped to None, and those that end, mapped to `g`. Raises Contradiction unless
+        `g` is after the previous change.
         """
         if g <= self._g:
             raise Contradiction(
-                f"the answer at position {g} on grants comes after that of {self._g}",
-                remedy="Two sequencers write to this domain, or a checkpoint was replaced: begin a new domain",
+                f"Grants are out of order: the response at position {g} comes after the one at {self._g}",
+                remedy="Two sequencers write to this domain, or a checkpoint was replaced. Start a new domain",
             )
         self._g = g
         former, now = self._held.pop(subscriber, frozenset()), frozenset(self._id(topic) for topic in topics)

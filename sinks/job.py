@@ -1,7 +1,7 @@
-"""The lineage job for spark-submit: `spark-submit sinks/job.py --config conf/lineage.toml`.
+"""The lineage job's entry point for spark-submit: `spark-submit sinks/job.py --config conf/lineage.toml`.
 
-It takes the flags of `totalorder lineage`. spark-submit hands signals to Java, not to Python: any stop is safe, since
-the tables say where to go on, but the clean one is that of `totalorder lineage`.
+It takes the same flags as `totalorder lineage`. spark-submit passes signals to the JVM instead of Python, so only
+`totalorder lineage` shuts down gracefully. Any kind of stop is safe, because the job resumes from the tables.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Small tables of this machine, read without Spark: opening one with it costs several seconds of processor time."""
+"""Reads small local tables without Spark, which needs several seconds of CPU time to open one."""
 
 from typing import Any
 
@@ -12,15 +12,15 @@ from totalorder.sinks import chunking
 from totalorder.sinks.decode import SCHEMAS
 
 SMALL_BYTES = 4_000_000
-"""Most bytes that the files of a small table have: a few hundred thousand rows, which Spark takes in one piece."""
+"""The maximum file size of a small table: a few hundred thousand rows, which Spark can accept in one piece."""
 _BATCH_ROWS = 256
-# Files that an older version wrote have times of 96 bits, which are nanoseconds unless one asks.
+# Files from older releases have INT96 timestamps, which Arrow reads as nanoseconds by default.
 _PARQUET = ParquetReadOptions(coerce_int96_timestamp_unit="us")
 
 
 def read_small(root: str, name: str) -> pa.Table | None:
-    """All rows of a table; None where it is large, behind a URI, or what only Spark can read or refuse."""
-    if "://" in root or "%" in root:  # of "a%20b" the rows would be taken from "a b"
+    """Returns all rows of a table, or None if it is large, remote or unreadable here. Spark then handles it."""
+    if "://" in root or "%" in root:  # deltalake would read "a%20b" from "a b"
         return None
     try:
         table = DeltaTable(f"{root.rstrip('/')}/{name}")
@@ -34,7 +34,7 @@ def read_small(root: str, name: str) -> pa.Table | None:
 
 
 def _rows(dataset: Any) -> pa.Table | None:
-    """All rows; None where they have more bytes than may be in memory at once, since values may pack very well."""
+    """Returns all rows, or None if they exceed the memory limit. Small files can hold highly compressed values."""
     batches, held = [], 0
     for batch in dataset.to_batches(batch_size=_BATCH_ROWS, batch_readahead=1, fragment_readahead=1):
         held += batch.nbytes

@@ -1,7 +1,7 @@
-"""Runs the lineage job: lock, topics, session, and one query over cuts, stamps, grants and receipts.
+"""Runs the lineage job: takes the lock, checks the topics, starts Spark and runs one streaming query.
 
-The tables are the job's checkpoint: each start reads from them how far they are and begins there. Spark's own
-checkpoint lives no longer than the query (docs/adr/0007-lineage-tables.md).
+The query reads the cuts, stamps, grants and receipts topics. The tables are the job's checkpoint: each start reads its
+offsets from them. Spark's own checkpoint lasts only as long as the query (docs/adr/0007-lineage-tables.md).
 """
 
 import contextlib
@@ -41,33 +41,35 @@ from totalorder.wait_notice import while_long
 T = TypeVar("T")
 
 READY = "lineage ready"
-"""Event of the log line that says that the query runs."""
+"""The log event that reports that the query is running."""
 _POLL_S = 0.05
 _FORMER_DRIVER_S = 60.0
-"""How long the Java of a job that was killed may take to be gone."""
+"""How long to wait for the JVM of a killed job to exit."""
 SPARK = {
     "spark.driver.memory": "2g",
-    # Rows by the hundred thousand: full compilation, which the sequencer's small batches do without (ADR 6), pays here.
+    # Full JIT compilation pays off for batches this large, unlike the sequencer's small ones (ADR 6).
     "spark.driver.extraJavaOptions": "-XX:+UseParallelGC",
     "spark.sql.shuffle.partitions": "2",
-    # Larger tables go to the tasks as Arrow; the default of 48 MB makes rows of them on the driver, which costs more
-    # than writing them.
+    # Send larger tables to the tasks as Arrow. Below the default of 48 MB the driver converts them to rows, which costs
+    # more than writing them.
     "spark.sql.execution.arrow.localRelationThreshold": "64k",
-    # The query's checkpoint is of no use after it: the tables say where to go on.
+    # The job resumes from the tables, so the query's checkpoint is not needed afterwards.
     "spark.sql.streaming.forceDeleteTempCheckpointLocation": "true",
     "spark.sql.ui.explainMode": "simple",
-    # VACUUM lists a table's files with as many tasks, by default 10,000.
+    # VACUUM uses this many tasks to list a table's files. The default is 10,000.
     "spark.sql.sources.parallelPartitionDiscovery.parallelism": "4",
 }
-"""What a session of the job begins with, beside what Delta needs; the settings win."""
+"""The job's Spark defaults, in addition to Delta's. The `spark` setting overrides them."""
 
 
 class Lineage:
-    """One run of the job: `start`, then `wait`, then `stop`; also a context manager.
+    """One run of the lineage job. Call `start`, `wait` and `stop`, or use it as a context manager.
 
-    With `until_caught_up` it takes what is in Kafka at the start and ends by itself. A session that is given is used
-    and left running; it must know Delta (`sinks.session`). `on_abandoned` is called when the job has stood still for
-    too long, and a thread of this process will not return from a call to Spark.
+    Args:
+        settings: The job's settings.
+        until_caught_up: Whether to stop after processing the records that Kafka has at the start.
+        spark: An existing session, which must support Delta (`sinks.session`). It is left running.
+        on_abandoned: Called if the job stalls for too long and a thread is stuck in a call to Spark.
     """
 
     def __init__(
@@ -80,7 +82,7 @@ class Lineage:
     ) -> None:
         self.settings = settings
         self.written = RowCounts()
-        """What this run has written so far."""
+        """The rows that this run has written so far."""
         self._until_caught_up = until_caught_up
         self._given_spark = spark
         self._log = structlog.get_logger().bind(domain=settings.domain)
@@ -109,12 +111,19 @@ class Lineage:
         self.stop()
 
     def start(self) -> None:
-        """Starts the query. Raises PreflightFailed, BrokerUnavailable, StateError, EventsLost."""
+        """Starts the query.
+
+        Raises:
+            PreflightFailed: One of the domain's topics is missing.
+            BrokerUnavailable: No broker responded in time.
+            StateError: The tables are in use, or do not match the domain or this release.
+            EventsLost: Kafka has deleted records that the tables still need.
+        """
         self._watchdog.start()
         try:
             self._start()
         except BaseException as error:
-            # Told before it lets go: Java may be gone by then, and its absence would be told in the cause's place.
+            # Explain the error before stopping. Afterwards the JVM has exited, which would hide the real cause.
             cause = self._told(error) if isinstance(error, Exception) else error
             self.stop()
             if cause is error:
@@ -146,7 +155,7 @@ class Lineage:
 
     def _begin_query(self, spark: SparkSession, topics: TopicAdmin, facts: Mapping[str, TopicFacts]) -> None:
         settings = self.settings
-        facts = self._borne(lambda: topics.facts(facts))  # Spark's start and the tables took their time
+        facts = self._borne(lambda: topics.facts(facts))  # refresh after the slow start-up
         begin = source.starts(settings.domain, self._writer.marks, facts)
         self._backlog = CatchUpProgress(begin, facts)
         trigger: dict[str, Any] = {"processingTime": f"{settings.interval_s} seconds"}
@@ -169,7 +178,7 @@ class Lineage:
         return spark
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Waits until the job has ended; False when it has not within `timeout_s`. Raises what made it fail."""
+        """Waits until the job ends, and returns False on timeout. Raises the job's error if it failed."""
         deadline = time.monotonic() + timeout_s if timeout_s is not None else None
         while self._is_active():
             self._watchdog.require_movement()
@@ -178,53 +187,53 @@ class Lineage:
             if self._stopping.wait(_POLL_S):
                 return True
         self._raise_failure()
-        # Once a stop is asked for, a query ends without writing.
+        # After a stop request, the query ends without writing, so the job may not have caught up.
         self._ended = self._query is not None and not self._stopping.is_set()
         return True
 
     def _is_active(self) -> bool:
         try:
             return self._failure is None and self._query is not None and self._query.isActive
-        except (Py4JError, OSError) as error:  # Java is gone, and with it what the query could say
+        except (Py4JError, OSError) as error:  # the JVM has exited, so the query's own error is unavailable
             raise self._failure or self._told(error) from error
 
     def _told(self, error: Exception) -> Error:
-        """In totalorder's terms; a standstill that ended the job is the cause of what fails with it."""
+        """Converts an error to a totalorder error. If a stall ended the job, the stall is reported as the cause."""
         return self._watchdog.verdict or _explained(error, self.settings)
 
     def request_stop(self) -> None:
-        """Asks for a stop without waiting for it; for signal handlers."""
+        """Requests a stop without waiting for it. This is safe to call from a signal handler."""
         self._stopping.set()
 
     def stop(self) -> None:
-        """Stops after what is being written now, and gives up lock and session."""
+        """Stops after the current write, and releases the lock and the session."""
         self._stopping.set()
-        self._step = "its end"
-        with self._writing:  # Spark stops without waiting for what this process still writes
+        self._step = "its shutdown"
+        with self._writing:  # Spark's stop does not wait for a write in this process
             pass
         with quietly("stop the query"):
             if self._query is not None:
                 self._query.stop()
-        with quietly("let go"):
+        with quietly("release resources"):
             self._ends.close()
         self._watchdog.stop()
         if self._query is not None:
             self._log.info("lineage stopped", **vars(self.written))
 
     def check_end(self) -> None:
-        """Once it was stopped: the standstill that had to be broken off for that, if there was one."""
+        """Call this after `stop`. Raises the stall error if the watchdog had to interrupt the shutdown."""
         self._watchdog.require_movement()
 
     def check_caught_up(self) -> None:
-        """Says what was written; Error when it was stopped before all of that which was in Kafka at the start."""
+        """Logs the row counts. Raises Error if the job stopped before reading all that Kafka had at the start."""
         backlog = self._backlog
         if backlog is not None and (self._ended or not backlog.left):
             self._log.info("caught up", **vars(self.written))
             return
         done = f"{backlog.left:,} of {backlog.total:,} records are still to be read" if backlog else "nothing was read"
         raise Error(
-            f"the lineage in {self.settings.root} was stopped before it had caught up: {done}",
-            remedy="The tables are whole as they are: run it again, and it goes on from there",
+            f"Lineage job stopped before it had caught up: {done} (tables in {self.settings.root})",
+            remedy="The tables are consistent. Run the job again to continue from where it stopped",
         )
 
     def _raise_failure(self) -> None:
@@ -239,20 +248,20 @@ class Lineage:
             say_trace(self._log, text)
             raise self._watchdog.verdict or error_from(text, _disks(self.settings))
 
-    # --- for its watch ------------------------------------------------------------------------------------------------
+    # --- watchdog hooks -----------------------------------------------------------------------------------------------
 
     def ask(self) -> Status:
         """See `watchdog.Watched`."""
         return ask(self._query)
 
     def step(self, status: Status) -> str | None:
-        """See `watchdog.Watched`. A batch is read and written by calls from Spark to this process, and back."""
+        """See `watchdog.Watched`. Spark and this process call each other to read and write a batch."""
         if self._step is not None or status.where is None:
             return self._step
-        return "a batch, which is read and written" if status.is_processing else f"a batch, {status.where}"
+        return "reading and writing a batch" if status.is_processing else f"a batch, {status.where}"
 
     def may_end(self, status: Status) -> bool:
-        """See `watchdog.Watched`: tasks of a cluster run elsewhere."""
+        """See `watchdog.Watched`. On a cluster, the tasks run on other machines."""
         return not status.stages or is_local(self.settings.master)
 
     def abandon(self, error: Error) -> None:
@@ -260,7 +269,7 @@ class Lineage:
         self._failure = error
         self._on_abandoned(error)
 
-    # --- a micro-batch, in a thread of Spark's callbacks --------------------------------------------------------------
+    # --- writing a micro-batch, in a Spark callback thread ------------------------------------------------------------
 
     def _write(self, batch: DataFrame, number: int) -> None:
         with self._writing:
@@ -269,7 +278,7 @@ class Lineage:
             try:
                 self._write_records(batch, number)
             except Exception as error:
-                # Raised here it would be told by Spark, in a trace of pages. Nothing more is written, and `wait` ends.
+                # Spark would report a raised error with pages of trace. Storing it stops all writes and ends `wait`.
                 self._failure = self._told(error)
 
     def _write_records(self, batch: DataFrame, number: int) -> None:
@@ -297,7 +306,7 @@ class Lineage:
 
 
 def _disks(settings: LineageSettings) -> tuple[str, ...]:
-    """Where this machine's part of the job writes."""
+    """Returns the local directories that the job writes to."""
     return (settings.root, tempfile.gettempdir()) if settings.is_local else (tempfile.gettempdir(),)
 
 
@@ -327,21 +336,22 @@ def _lock(directory: Path) -> CheckpointLock:
         return CheckpointLock(directory, _FORMER_DRIVER_S)
     except StateError as error:
         raise StateError(
-            f"another lineage job writes to {directory}", remedy="Stop that one first; one domain needs one lineage job"
+            f"Tables are in use: another lineage job writes to {directory}",
+            remedy="Stop that job first. Run only one lineage job per domain",
         ) from error
     except OSError as error:
         if is_no_room(error):
             raise
         raise SettingsError(
-            f"tables cannot lie in {directory}: {error.strerror}",
-            remedy="Give a directory that can be made and written (--tables)",
+            f"Cannot use the tables directory: {directory}: {error.strerror}",
+            remedy="Set --tables to a directory that the job can create and write to",
         ) from error
 
 
 def run_until_signal(settings: LineageSettings, *, until_caught_up: bool) -> None:
-    """Runs the job until SIGTERM or SIGINT, or until it has caught up; raises what made it fail.
+    """Runs the job until SIGTERM or SIGINT, or until it has caught up. Raises the job's error if it failed.
 
-    With `until_caught_up`, Error when a signal came before.
+    With `until_caught_up`, a signal that arrives before the job has caught up raises Error.
     """
     configure_logging(settings.log_format)
     lineage = Lineage(settings, until_caught_up=until_caught_up, on_abandoned=end_process)
@@ -354,7 +364,7 @@ def run_until_signal(settings: LineageSettings, *, until_caught_up: bool) -> Non
 
 
 def run_compaction(settings: LineageSettings) -> None:
-    """Compacts the tables of the settings' root, with a log line for each."""
+    """Compacts the tables under the configured root, and logs a line for each."""
     configure_logging(settings.log_format)
     if settings.is_local and not Path(settings.root).is_dir():
         raise tables.absent(settings.root)

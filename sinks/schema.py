@@ -1,6 +1,7 @@
-"""The lineage tables: names, columns, types, comments and layout. Pure data; `tables.py` makes the tables of it.
+"""Defines the lineage tables: names, columns, types, comments and layout. `tables.py` creates them.
 
-`python -m totalorder.sinks.schema` prints docs/reference/lineage-schema.md.
+`python -m totalorder.sinks.schema` prints docs/reference/lineage-schema.md. Comments are stored only when a table is
+created. An existing table is checked by its column names and types, so changing a comment does not affect it.
 """
 
 from collections.abc import Mapping
@@ -10,7 +11,7 @@ from types import MappingProxyType
 
 @dataclass(frozen=True, kw_only=True)
 class Column:
-    """A column: `type` is Spark SQL."""
+    """A table column. `type` is a Spark SQL type."""
 
     name: str
     type: str
@@ -20,10 +21,11 @@ class Column:
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """A table: its rows lie clustered by `layout`; one row, and no more, has each value of `key`.
+    """A table definition. Rows are clustered by `layout`, and `key` is unique.
 
-    `arrival` are the columns in which two copies of one row may differ: where and when Kafka had its record, and what
-    could still be read then. All others must agree. Files are skipped by layout, key and `marks`.
+    `arrival` lists the columns in which duplicates of a row may differ: the offset and time of its Kafka record, and
+    the data that was still readable at that time. All other columns must be equal. Delta keeps file-skipping statistics
+    for `layout`, `key` and `marks`.
     """
 
     columns: tuple[Column, ...]
@@ -40,13 +42,13 @@ class Table:
 
     @property
     def compared(self) -> tuple[str, ...]:
-        """Names of the columns in which two copies of one row agree."""
+        """The names of the columns that must be equal in duplicates of a row."""
         return tuple(name for name in self.names if name not in self.arrival)
 
 
 def _columns(*rows: tuple[str, str, str]) -> tuple[Column, ...]:
-    """`domain` and then what is given; a "?" behind a type: may be null."""
-    named = (("domain", "STRING", "The universe of order that the row belongs to; one for all rows of a root."), *rows)
+    """Returns the `domain` column followed by the given ones. A "?" after a type makes the column nullable."""
+    named = (("domain", "STRING", "The ordering domain. It is the same for all rows under one root."), *rows)
     return tuple(
         Column(name=name, type=kind.rstrip("?"), comment=comment, nullable=kind.endswith("?"))
         for name, kind, comment in named
@@ -56,195 +58,233 @@ def _columns(*rows: tuple[str, str, str]) -> tuple[Column, ...]:
 TAKEN = (
     "ARRAY<STRUCT<slice:INT,kafka_topic:STRING,topic_id:STRING,partition:INT,begin_offset:BIGINT,end_offset:BIGINT>>"
 )
-"""Type of the parts of a cut."""
+"""The type of a cut's offset ranges."""
 NEXT_OFFSETS = "ARRAY<STRUCT<kafka_topic:STRING,topic_id:STRING,partition:INT,next_offset:BIGINT>>"
-"""Type of the ends of a batch."""
+"""The type of a batch's end offsets."""
 LOST = "ARRAY<STRUCT<partition:INT,begin_offset:BIGINT,end_offset:BIGINT>>"
-"""Type of what is lost of a Kafka topic."""
-_INCARNATION = "Which sequencer wrote it: rises when one takes over without the checkpoint of the one before."
-_BATCH = "Number of the sequencer's batch: 1, 2, 3 … since the domain began."
-_TOPIC_ID = "Kafka's id of that topic: one that is deleted and created again under its name has another."
-_BATCH_TIME = "The batch's own time, by the clock of the sequencer."
+"""The type of a Kafka topic's lost offset ranges."""
+_INCARNATION = (
+    "Incarnation of the sequencer that wrote it. It increases when a sequencer takes over without its "
+    "predecessor's checkpoint."
+)
+_BATCH = "Number of the sequencer's batch, counted from 1 at the start of the domain."
+_TOPIC_ID = "Kafka's id for that topic. A recreated topic has a new id."
+_BATCH_TIME = "The batch time, from the sequencer's clock."
 
 TABLES: Mapping[str, Table] = MappingProxyType(
     {
         "events": Table(
-            comment="Every event that was stamped, once: its place in the log and its timestamp.",
+            comment="One row for each stamped event, with its location in Kafka and its stamp.",
             key=("g",),
             layout=("topic", "g"),
             arrival=("event_time", "stamped_time", "read_crc32", "payload", "stamps_offset"),
             marks=("batch", "kafka_topic", "topic_id", "partition", "offset"),
             columns=_columns(
-                ("topic", "STRING", "The pub/sub topic, within which n counts."),
+                ("topic", "STRING", "The event's pub/sub topic."),
                 ("kafka_topic", "STRING", "The Kafka topic that holds the event."),
                 ("topic_id", "STRING", _TOPIC_ID),
-                ("partition", "INT", "Its partition there."),
-                ("offset", "BIGINT", "Its offset there."),
-                ("n", "BIGINT", "Its number within its topic: 1, 2, 3 …"),
-                ("g", "BIGINT", "Its position in the one order of the domain; control records take positions too."),
+                ("partition", "INT", "The event's Kafka partition."),
+                ("offset", "BIGINT", "The event's Kafka offset."),
+                ("n", "BIGINT", "Topic sequence number, counted from 1 within the pub/sub topic."),
+                (
+                    "g",
+                    "BIGINT",
+                    "Global sequence number: the position in the total order. Control records use positions too.",
+                ),
                 ("batch", "BIGINT", _BATCH),
                 ("incarnation", "INT", _INCARNATION),
-                ("event_time", "TIMESTAMP?", "Time of the Kafka record; null when it could no longer be read."),
+                (
+                    "event_time",
+                    "TIMESTAMP?",
+                    "Timestamp of the Kafka record. Null if the record could no longer be read.",
+                ),
                 ("batch_time", "TIMESTAMP", _BATCH_TIME),
-                ("stamped_time", "TIMESTAMP", "The broker's time for the stamps record, its last part."),
-                ("crc32", "BIGINT", "CRC-32 of the value as the sequencer saw it; 0 for no value."),
+                ("stamped_time", "TIMESTAMP", "Broker timestamp of the last part of the stamps record."),
+                ("crc32", "BIGINT", "CRC-32 of the value, computed by the sequencer. 0 for a null value."),
                 (
                     "read_crc32",
                     "BIGINT?",
-                    "CRC-32 of the value as the lineage job read it itself; null when it was gone.",
+                    "CRC-32 of the value, computed by the lineage job. Null if Kafka had deleted the record.",
                 ),
-                ("keyframe", "BOOLEAN", "Whether entries hold the whole sequencing group and not only what advanced."),
+                (
+                    "keyframe",
+                    "BOOLEAN",
+                    "Whether `entries` covers the whole sequencing group, or only the topics that advanced.",
+                ),
                 (
                     "entries",
                     "MAP<STRING,BIGINT>",
-                    "Entries: topic to its count of events before g; what has not advanced since n - 1 is left out.",
+                    ("Maps a topic to its number of events before g. Omits topics unchanged since event n - 1."),
                 ),
-                ("payload", "BINARY?", "The event's value, where the job was asked for it (payload)."),
-                ("stamps_partition", "INT", "Partition of the stamps topic that the timestamp came from."),
-                ("stamps_offset", "BIGINT", "Offset of the stamps record there, its first part."),
+                ("payload", "BINARY?", "The event's value, if the `payload` setting is on."),
+                ("stamps_partition", "INT", "Partition of the stamps topic that holds the stamp."),
+                ("stamps_offset", "BIGINT", "Offset of the first part of the stamps record."),
             ),
         ),
         "batches": Table(
-            comment="Every batch of every stamps partition: what is complete, and the chain of digests. A batch stands "
-            "here only when all of its events stand in `events`.",
+            comment="One row for each batch in each stamps partition, with the frontier and the digest chain. A "
+            "batch is added only after all its events are in `events`.",
             key=("stamps_partition", "batch"),
             layout=("stamps_partition", "batch"),
             arrival=("stamped_time", "stamps_offset", "next_stamps_offset"),
             columns=_columns(
                 ("stamps_partition", "INT", "The partition of the stamps topic."),
-                ("partitions", "INT", "How many stamps partitions there are."),
+                ("partitions", "INT", "Number of stamps partitions."),
                 ("incarnation", "INT", _INCARNATION),
                 ("batch", "BIGINT", _BATCH),
                 ("batch_time", "TIMESTAMP", _BATCH_TIME),
-                ("cut", "BIGINT", "Number of the cut that the batch comes from, see `cuts`."),
-                ("stamped_time", "TIMESTAMP", "The broker's time for the record, its last part."),
-                ("min_subscriptions", "INT", "Subscriptions that make two topics one sequencing group: 1 or 2."),
-                ("g", "BIGINT", "Last position of the order in this batch."),
-                ("control_g", "BIGINT", "Position of the last answer on grants up to g; 0 when there was none."),
-                ("events", "BIGINT", "Events of this batch in this partition."),
+                ("cut", "BIGINT", "Number of the batch's cut. See `cuts`."),
+                ("stamped_time", "TIMESTAMP", "Broker timestamp of the last part of the record."),
+                (
+                    "min_subscriptions",
+                    "INT",
+                    "Shared subscriptions needed to put two topics in one sequencing group: 1 or 2.",
+                ),
+                ("g", "BIGINT", "The batch's last position in the total order."),
+                ("control_g", "BIGINT", "Position of the last response on the grants topic up to g, or 0 if none."),
+                ("events", "BIGINT", "Number of the batch's events in this partition."),
                 (
                     "next_offsets",
                     NEXT_OFFSETS,
-                    "Where the batch ends in each event partition that it advances: last offset seen + 1.",
+                    "The offset after the last record read, for each event partition that the batch advances.",
                 ),
-                ("previous_digest", "STRING", "Digest of the batch before in this partition."),
-                ("digest", "STRING", "BLAKE2b (16 bytes, hex) over previous_digest and the batch's whole content."),
-                ("stamps_offset", "BIGINT", "Offset of the record, its first part."),
-                ("next_stamps_offset", "BIGINT", "Offset behind its last part: the job reads on from the greatest."),
+                ("previous_digest", "STRING", "Digest of the previous batch in this partition."),
+                ("digest", "STRING", "BLAKE2b hash (16 bytes, hex) of previous_digest and the batch's content."),
+                ("stamps_offset", "BIGINT", "Offset of the first part of the record."),
+                ("next_stamps_offset", "BIGINT", "Offset after the last part. The job resumes from the highest one."),
             ),
         ),
         "cuts": Table(
-            comment="Where each batch was cut out of the event partitions, in slices: in the order, what a slice has "
-            "comes before what a later one has. A cut that was planned and never ran is followed by another of its "
-            "number: the one with the greatest cuts_offset counts.",
+            comment="The offset ranges of each batch, divided into slices. Events of an earlier slice come first in "
+            "the total order. A cut that was planned but never ran is followed by another with the same "
+            "number, and the row with the highest cuts_offset is the valid one.",
             key=("cut", "cuts_offset"),
             layout=("cut",),
             arrival=("cut_time",),
             columns=_columns(
-                ("cut", "BIGINT", "Its number: 1, 2, 3 … since the domain began."),
+                ("cut", "BIGINT", "Number of the cut, counted from 1 at the start of the domain."),
                 ("incarnation", "INT", _INCARNATION),
-                ("slices", "INT", "How many slices it has: looks at the ends of all partitions, and what came behind."),
+                (
+                    "slices",
+                    "INT",
+                    "Number of slices: one per offset sample, and one for the records after the last sample.",
+                ),
                 (
                     "taken",
                     TAKEN,
-                    "The offsets that each slice has of each partition that has new ones; topic_id is Kafka's.",
+                    "The offset range of each slice in each partition with new records. topic_id is Kafka's id.",
                 ),
                 (
                     "topic_order",
                     "ARRAY<STRING>",
-                    "Kafka topics of which, in a slice, at equal times the earlier comes first.",
+                    "Tie-break order of Kafka topics for equal timestamps within a slice.",
                 ),
-                ("is_key", "BOOLEAN", "Whether reading can start at its record."),
-                ("cut_time", "TIMESTAMP", "The broker's time for the record."),
-                ("cuts_offset", "BIGINT", "Offset of the record on cuts that made it count."),
+                ("is_key", "BOOLEAN", "Whether this is a key cut, at which a reader can start."),
+                ("cut_time", "TIMESTAMP", "Broker timestamp of the record."),
+                ("cuts_offset", "BIGINT", "Offset of the record on the cuts topic that made this cut valid."),
             ),
         ),
         "subscriptions": Table(
-            comment="Every answer of the sequencer to a control record, and every expiry: who held what from when on, "
-            "which Kafka topics were retired, and what was lost. grants is compacted by Kafka, so a lineage that "
-            "begins late lacks earlier answers.",
+            comment="One row for each response to a control record and for each expiry: subscription changes, "
+            "retired Kafka topics and losses. Kafka compacts the grants topic, so a lineage job that starts "
+            "late misses earlier responses.",
             key=("g",),
             layout=("subscriber", "g"),
             arrival=("answered_time", "grants_offset"),
             columns=_columns(
-                ("subscriber", "STRING", "The id of who asked; empty for a rejected record that told none."),
-                ("generation", "BIGINT?", "Rises with each change of the subscription; null: of a Kafka topic."),
-                ("nonce", "STRING", "The process that asked; empty for a rejected record that told none."),
+                ("subscriber", "STRING", "The requester's id. Empty for a rejected record without a readable id."),
+                ("generation", "BIGINT?", "Increases with each subscription change. Null if retired or skipped."),
+                ("nonce", "STRING", "The requesting process. Empty for a rejected record without a readable nonce."),
                 ("kind", "STRING", '"granted", "ended", "rejected", "renewed", "repeated", "retired" or "skipped".'),
-                ("reason", "STRING?", 'Of an end "unsubscribed" or "expired", of a rejection its words, else null.'),
-                ("g", "BIGINT", "Its position in the order; the change holds for all events after it."),
-                ("control_offset", "BIGINT", "Offset of the control record that it answers; -1: an expiry."),
-                ("topics", "ARRAY<STRING>?", "Of a grant: the topics held from g on."),
-                ("former", "ARRAY<STRING>?", "Of a grant: the topics held until g by the generation before."),
-                ("continuous", "BOOLEAN?", "Of a grant: whether the generation before was live until g."),
-                ("clock", "MAP<STRING,BIGINT>?", "Of a grant or end: events of each topic up to g."),
-                ("lease_s", "BIGINT?", "Of a grant: after how many seconds without renewal it expires; 0: never."),
-                ("min_subscriptions", "INT?", "Of a grant: subscriptions that make two topics one group."),
+                (
+                    "reason",
+                    "STRING?",
+                    'If ended, "unsubscribed" or "expired". If rejected, the reason. Otherwise null.',
+                ),
+                ("g", "BIGINT", "Position in the total order. The change applies to all later events."),
+                ("control_offset", "BIGINT", "Offset of the request on the control topic, or -1 for an expiry."),
+                ("topics", "ARRAY<STRING>?", "For a grant: the subscribed topics from g on."),
+                ("former", "ARRAY<STRING>?", "For a grant: the topics of the previous generation, up to g."),
+                ("continuous", "BOOLEAN?", "For a grant: whether the previous generation was live until g."),
+                ("clock", "MAP<STRING,BIGINT>?", "For a grant or an end: each topic's number of events up to g."),
+                ("lease_s", "BIGINT?", "For a grant: seconds without renewal until it expires. 0 means never."),
+                (
+                    "min_subscriptions",
+                    "INT?",
+                    "For a grant: shared subscriptions needed to put two topics in one group.",
+                ),
                 (
                     "kafka_topic",
                     "STRING?",
-                    "The Kafka topic that was retired (nothing of it is stamped after g), or has lost what is skipped.",
+                    (
+                        "The Kafka topic that was retired (nothing in it is stamped after g) or whose offsets were "
+                        "skipped."
+                    ),
                 ),
-                ("topic_id", "STRING?", "Kafka's id of that topic."),
+                ("topic_id", "STRING?", "Kafka's id for that topic."),
                 (
                     "lost",
                     f"{LOST}?",
-                    "Its offsets that were never stamped; if skipped, Kafka removed them before they could be.",
+                    "That topic's offsets that were never stamped. Skipped offsets were deleted by Kafka first.",
                 ),
                 ("batch", "BIGINT", _BATCH),
                 ("incarnation", "INT", _INCARNATION),
-                ("answered_time", "TIMESTAMP", "The broker's time for the record on grants."),
-                ("grants_offset", "BIGINT", "Offset of the record on grants."),
+                ("answered_time", "TIMESTAMP", "Broker timestamp of the record on the grants topic."),
+                ("grants_offset", "BIGINT", "Offset of the record on the grants topic."),
             ),
         ),
         "sequencing_groups": Table(
-            comment="Members of each topic's sequencing group over the order, derived from `subscriptions`.",
+            comment="The members of each topic's sequencing group at each position, derived from `subscriptions`.",
             key=("topic", "member", "valid_from_g"),
             layout=("topic", "member"),
             columns=_columns(
-                ("topic", "STRING", "The topic whose group it is."),
-                ("member", "STRING", "Another topic that enough live subscriptions hold together with it."),
-                ("valid_from_g", "BIGINT", "Position of the change that brought it in: a member for g > valid_from_g."),
-                ("valid_to_g", "BIGINT?", "Position of the change that ended it, a member until then; null: still."),
+                ("topic", "STRING", "The topic that the group belongs to."),
+                ("member", "STRING", "Another topic that shares enough live subscriptions with it."),
+                ("valid_from_g", "BIGINT", "Position at which the member joined. It is a member for g > valid_from_g."),
+                ("valid_to_g", "BIGINT?", "Position at which the member left. Null if it is still a member."),
             ),
         ),
         "deliveries": Table(
-            comment="What each subscriber reported to have handed to its application, in its own order.",
+            comment="The deliveries that each subscriber reported in its receipts, in its own delivery order.",
             key=("subscriber", "nonce", "delivery_index"),
             layout=("subscriber", "g"),
             arrival=("receipt_time", "receipts_partition", "receipts_offset"),
             columns=_columns(
                 ("subscriber", "STRING", "The subscriber's id."),
-                ("generation", "BIGINT", "Its generation at the delivery; a subscriber's order is (this, the index)."),
-                ("nonce", "STRING", "The process that delivered."),
-                ("delivery_index", "BIGINT", "Number of the delivery within the process: 1, 2, 3 …"),
-                ("topic", "STRING", "The event's pub/sub topic; of what was never stamped the Kafka topic."),
+                (
+                    "generation",
+                    "BIGINT",
+                    "Generation at delivery. Sort by (generation, delivery_index) for delivery order.",
+                ),
+                ("nonce", "STRING", "The process that delivered the event."),
+                ("delivery_index", "BIGINT", "Number of the delivery within the process, counted from 1."),
+                ("topic", "STRING", "The event's pub/sub topic. For a loss before stamping, the Kafka topic."),
                 ("kafka_topic", "STRING", "The Kafka topic that holds the event."),
                 ("topic_id", "STRING", _TOPIC_ID),
-                ("partition", "INT", "Its partition there."),
-                ("offset", "BIGINT", "Its offset there; of what was never stamped the first one that is lost."),
+                ("partition", "INT", "The event's Kafka partition."),
+                ("offset", "BIGINT", "The event's Kafka offset. For a loss before stamping, the first lost offset."),
                 (
                     "n",
                     "BIGINT",
                     (
-                        "Its number within its topic, as the subscriber had it; 0: what was lost before it was stamped "
-                        '(in `subscriptions`, at the same g: "skipped").'
+                        "Topic sequence number, as reported by the subscriber. 0 for a loss before stamping, which "
+                        '`subscriptions` lists as "skipped" at the same g.'
                     ),
                 ),
-                ("g", "BIGINT", "Its position in the order, as the subscriber had it."),
+                ("g", "BIGINT", "Global sequence number, as reported by the subscriber."),
                 (
                     "tag",
                     "STRING?",
                     (
-                        '"redelivered" when it may have been delivered before a crash, else null. "lost" when the '
-                        "application was told in its place that Kafka has it no longer, "
-                        '"lost again" when that may have been told before.'
+                        '"redelivered" if the event may have been delivered before a crash. "lost" if the '
+                        'application got a loss notice because Kafka had deleted the event, and "lost again" if '
+                        "that notice may be a repeat. Otherwise null."
                     ),
                 ),
-                ("delivered_time", "TIMESTAMP", "By the subscriber's clock."),
-                ("receipt_time", "TIMESTAMP", "The broker's time for the receipt."),
-                ("receipts_partition", "INT", "Partition of the receipts topic that it came from."),
-                ("receipts_offset", "BIGINT", "Offset of the receipt there."),
+                ("delivered_time", "TIMESTAMP", "Delivery time, from the subscriber's clock."),
+                ("receipt_time", "TIMESTAMP", "Broker timestamp of the receipt."),
+                ("receipts_partition", "INT", "Partition of the receipts topic that holds the receipt."),
+                ("receipts_offset", "BIGINT", "Offset of the receipt in that partition."),
             ),
         ),
     }
@@ -252,7 +292,7 @@ TABLES: Mapping[str, Table] = MappingProxyType(
 
 
 def markdown() -> str:
-    """Return the page docs/reference/lineage-schema.md."""
+    """Returns the page docs/reference/lineage-schema.md."""
     return "\n".join([_HEAD, *(_section(name, table) for name, table in TABLES.items())])
 
 

@@ -1,4 +1,4 @@
-"""What the lineage job reads from Kafka: its four topics as a stream, and any topic by ranges of offsets."""
+"""Reads Kafka for the lineage job: its four internal topics as a stream, and any topic by offset range."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ from totalorder.sinks.writer import Marks
 from totalorder.streaming.driver.preflight import TopicFacts
 
 Offsets = dict[str, dict[int, int]]
-"""Topic to partition to offset."""
+"""Maps topic to partition to offset."""
 _BY_HAND = pa.schema(
     {
         "topic": pa.string(),
@@ -34,7 +34,7 @@ _BY_HAND = pa.schema(
     }
 )
 _ROW_BYTES, _HAND_BYTES = 500, 16_000_000
-"""What a record takes in Python beside its value, and how much of them is given to Spark at once."""
+"""The memory of a record in Python excluding its value, and the number of bytes passed to Spark at once."""
 _IN_TOPIC = ("partition", "offset")
 _BYTES_SQL = (
     "bigint(coalesce(octet_length(value), 0) + coalesce("
@@ -43,21 +43,22 @@ _BYTES_SQL = (
 
 
 def check_present(domain: str, facts: Mapping[str, TopicFacts]) -> None:
-    """PreflightFailed when the domain lacks one of the four topics."""
+    """Raises PreflightFailed if one of the domain's four topics is missing."""
     own = DomainTopics(domain=domain)
     missing = sorted({own.cuts, own.stamps, own.grants, own.receipts} - facts.keys())
     if missing:
         raise PreflightFailed(
-            f"domain {domain} has no topic {', '.join(missing)}",
+            f"Internal topics are missing: domain {domain} has no topic {', '.join(missing)}",
             remedy="Start its sequencer first, or correct --domain",
         )
 
 
 def starts(domain: str, marks: Marks, facts: Mapping[str, TopicFacts]) -> Offsets:
-    """Where to begin in each partition of the four topics.
+    """Returns the start offset for each partition of the four topics.
 
-    StateError when a topic was created anew, EventsLost when receipts were removed before they were read. (Whether
-    stamps or cuts were, their numbers tell, but for the first ones of a partition that a split has made.)
+    Raises StateError if a topic was recreated, and EventsLost if receipts were deleted before they were read. Missing
+    stamps and cuts are detected later from their numbers, except at the start of a partition created by a split, which
+    is checked here.
     """
     own = DomainTopics(domain=domain)
     held: Offsets = {
@@ -68,7 +69,7 @@ def starts(domain: str, marks: Marks, facts: Mapping[str, TopicFacts]) -> Offset
     }
     begin = {topic: _starts(topic, offsets, facts[topic], own) for topic, offsets in held.items()}
     _check_split(own.stamps, marks, facts[own.stamps])
-    # Some cuts are read once more: the next ones can be read only behind a key cut.
+    # Reread from the last key cut, because the following cuts cannot be decoded without it.
     return begin | {own.cuts: {0: max(marks.cuts_offset, facts[own.cuts].earliest[0])}}
 
 
@@ -78,13 +79,13 @@ def _starts(topic: str, held: Mapping[int, int], facts: TopicFacts, own: DomainT
         mark = held.get(partition, 0)
         if mark > facts.latest[partition]:
             raise StateError(
-                f"the tables hold {topic}[{partition}] up to offset {mark}, and it ends at {facts.latest[partition]}: "
-                "it was created anew",
-                remedy="It is another domain now: give it a root of its own (--tables)",
+                f"Topic was recreated: the tables cover {topic}[{partition}] up to offset {mark}, but it ends at "
+                f"{facts.latest[partition]}",
+                remedy="This is now a different domain. Give it its own root (--tables)",
             )
         if topic == own.receipts and 0 < mark < earliest:
             raise EventsLost(
-                f"Kafka no longer has the receipts of {topic}[{partition}] from offset {mark} to {earliest}",
+                f"Receipts are missing: Kafka has deleted {topic}[{partition}] from offset {mark} to {earliest}",
                 remedy=BEGIN_OTHER_TABLES,
             )
         found[partition] = max(mark, earliest)
@@ -92,18 +93,18 @@ def _starts(topic: str, held: Mapping[int, int], facts: TopicFacts, own: DomainT
 
 
 def _check_split(topic: str, marks: Marks, facts: TopicFacts) -> None:
-    """A partition that is younger than the tables is needed from its beginning."""
+    """Checks that each partition created after the tables is still available from offset 0."""
     for partition, earliest in sorted(facts.earliest.items()):
         if earliest and 0 < marks.first_partitions <= partition and partition not in marks.chains:
             raise EventsLost(
-                f"Kafka no longer has the stamps of {topic}[{partition}], which a split has made, from offset 0 to "
-                f"{earliest}",
+                f"Stamps are missing: Kafka has deleted {topic}[{partition}], which a split created, from offset 0 "
+                f"to {earliest}",
                 remedy=BEGIN_OTHER_TABLES,
             )
 
 
 class CatchUpProgress:
-    """How far a run is through what was in Kafka when it began, in offsets of the four topics."""
+    """Tracks a run's progress through the offsets that the four topics had when it started."""
 
     def __init__(self, begin: Offsets, facts: Mapping[str, TopicFacts]) -> None:
         self._at = {(topic, part): offset for topic, parts in begin.items() for part, offset in parts.items()}
@@ -111,19 +112,19 @@ class CatchUpProgress:
         self.total = self.left
 
     def advance(self, read: Mapping[str, Sequence[LogRecord]]) -> None:
-        """Takes note of records that the tables have now."""
+        """Records that these records are now in the tables."""
         for topic, found in read.items():
             for record in found:
                 self._at[topic, record.partition] = record.offset + 1
 
     @property
     def left(self) -> int:
-        """Offsets still to be read; those without a record of their own (compaction, transactions) count too."""
+        """The number of offsets left to read, including those without a record (compaction, transaction markers)."""
         return sum(max(0, end - self._at[place]) for place, end in self._ends.items())
 
 
 def stream(spark: SparkSession, settings: LineageSettings, begin: Offsets) -> DataFrame:
-    """The records of the four topics from the given offsets on, and of each what `records` asks for."""
+    """Returns a stream of the four topics from the given offsets, with the columns that `records` needs."""
     reader = spark.readStream.format("kafka").options(**_client(settings))
     return (
         reader.option("subscribe", ",".join(sorted(begin)))
@@ -144,10 +145,10 @@ def _client(settings: LineageSettings) -> dict[str, str]:
 
 
 def records(spark: SparkSession, settings: LineageSettings, batch: DataFrame) -> Iterator[tuple[str, list[LogRecord]]]:
-    """The records of a micro-batch, topic by topic in log order, in lists that may be in memory at once.
+    """Yields a micro-batch's records by topic, in log order, in lists that fit in memory.
 
-    Small ones come with the first look at them. For the others Kafka is asked once more, list by list: EventsLost where
-    one is gone by then.
+    Small records are collected in the first pass. Large ones are fetched from Kafka again, one list at a time, which
+    raises EventsLost if one has been deleted in the meantime.
     """
     found = _looked_at(batch, chunking.AT_ONCE_BYTES // settings.batch_records)
     own = settings.of_sequencer().own_topics
@@ -158,7 +159,7 @@ def records(spark: SparkSession, settings: LineageSettings, batch: DataFrame) ->
 
 
 def _looked_at(batch: DataFrame, most_bytes: int) -> pa.Table:
-    """Where each record is, its size, and its content unless that is larger than `most_bytes`."""
+    """Returns each record's location and size, and its content unless that is larger than `most_bytes`."""
     with_size = batch.withColumn("bytes", F.expr(_BYTES_SQL))
     content = F.when(F.col("bytes") <= most_bytes, F.struct("value", "headers")).alias("content")
     return with_size.select("topic", *_IN_TOPIC, "time_ms", "bytes", content).toArrow()
@@ -175,8 +176,8 @@ def _log_records(
         content = row["content"] or again.get(place)
         if content is None:
             raise EventsLost(
-                f"Kafka removed {topic}[{place[0]}]@{place[1]} while the lineage job was reading it",
-                remedy="Nothing was skipped: start again, and it goes on from what the tables have",
+                f"Record was deleted while the lineage job was reading it: {topic}[{place[0]}]@{place[1]}",
+                remedy="Nothing was skipped. Restart the job, which resumes from the tables",
             )
         headers = {header["key"]: header["value"] for header in content["headers"] or ()}
         place_and_time = {name: row[name] for name in (*_IN_TOPIC, "time_ms")}
@@ -188,7 +189,7 @@ def _asked_again(
     spark: SparkSession, settings: LineageSettings, topic: str, places: Sequence[tuple[int, int]]
 ) -> dict[tuple[int, int], Any]:
     ranges: dict[tuple[str, int], tuple[int, int]] = {}
-    for partition, offset in places:  # which ascend
+    for partition, offset in places:  # in ascending order
         first, _ = ranges.get((topic, partition), (offset, 0))
         ranges[topic, partition] = first, offset + 1
     rows = read_range(spark, settings, ranges).select(*_IN_TOPIC, F.struct("value", "headers").alias("content"))
@@ -198,9 +199,9 @@ def _asked_again(
 def read_range(
     spark: SparkSession, settings: LineageSettings, ranges: Mapping[tuple[str, int], tuple[int, int]]
 ) -> DataFrame:
-    """What Kafka has of these offsets of (topic, partition), each range to before its second number.
+    """Reads the records that Kafka still has in these offset ranges, whose ends are exclusive.
 
-    Read by name: the topic is the one that has it then.
+    Spark reads by name, so the records come from whichever topic has that name at the time.
     """
     first: Offsets = {}
     end: Offsets = {}
@@ -223,8 +224,9 @@ def read_range(
 def read_range_by_hand(
     spark: SparkSession, settings: LineageSettings, ranges: Mapping[tuple[str, int], tuple[int, int]]
 ) -> Iterator[DataFrame]:
-    """As `read_range`, without keys and headers, in one or more pieces that the driver reads: Spark's source fails at a
-    record whose time has more than 64 bits in microseconds. Here such a time is null.
+    """Like `read_range`, but reads on the driver, in one or more pieces and without keys or headers.
+
+    Spark's Kafka source fails on a timestamp that overflows 64 bits in microseconds. Here such a timestamp is null.
     """
     of_job = settings.of_sequencer()
     wanted = {TopicPartition(*at): ends for at, ends in ranges.items()}
@@ -232,7 +234,7 @@ def read_range_by_hand(
         rows = map(_row_of, reading.records(consumer, wanted, of_job.broker_timeout_s, trimmed=True))
         for piece in chunking.chunks(rows, lambda row: _ROW_BYTES + len(row["value"] or b""), _HAND_BYTES):
             yield spark.createDataFrame(pa.Table.from_pylist(piece, _BY_HAND))
-    # Where all is gone, the caller still needs the columns.
+    # The caller needs the columns even if all records were deleted.
     yield spark.createDataFrame(pa.Table.from_pylist([], _BY_HAND))
 
 

@@ -1,7 +1,8 @@
-"""The Delta tables below one root: making them, reading how far they are, appending to them, compacting them.
+"""Creates, reads, appends to and compacts the Delta tables under one root.
 
-An append is fenced: it carries the next number of the lineage job (Delta's txnAppId and txnVersion) and a name of its
-own. Of two jobs that write at once, Delta lets one have the number; the other finds that the commit is not its own.
+Appends are fenced. Each one carries the job's next transaction number (Delta's txnAppId and txnVersion) and a unique
+marker. If two jobs write at once, Delta accepts that number from only one. The other sees that the commit lacks its
+marker and stops.
 """
 
 import uuid
@@ -33,26 +34,26 @@ _DOMAIN = "totalorder.domain"
 _ROWS_PER_FILE = 100_000
 _PROPERTIES = {
     "delta.enableChangeDataFeed": "true",
-    # Each append is a commit, and a checkpoint of the log costs more than some appends.
+    # Each append is a commit, and a checkpoint of the Delta log costs more than several appends.
     "delta.checkpointInterval": "100",
 }
 _CONFLICT = "DELTA_CONCURRENT"
 _MADE_MEANWHILE = "DELTA_PROTOCOL_CHANGED"
-"""What Delta says to the second of two that both write a table's first commit."""
+"""The error that Delta gives the loser when two jobs write a table's first commit."""
 _MERGE_ATTEMPTS = 3
 
 
 class Stopped(Exception):
-    """A stop was asked for while the tables were being opened: nothing has been written yet."""
+    """A stop was requested while the tables were being opened, before any rows were written."""
 
 
 class LineageTables:
-    """The tables of one domain below `root`, a directory or a URI."""
+    """The tables of one domain under `root`, which is a directory or a URI."""
 
     def __init__(
         self, spark: SparkSession, root: str, domain: str, *, is_stopping: Callable[[], bool] = lambda: False
     ) -> None:
-        """`is_stopping` is asked before each question that a start has to put to the tables; Stopped when it is so."""
+        """`is_stopping` is checked before each start-up query, which raises Stopped if it returns True."""
         self._spark = spark
         self._is_stopping = is_stopping
         self._root = root.rstrip("/")
@@ -60,15 +61,16 @@ class LineageTables:
         self._driver = uuid.uuid4().hex
         self._files = HadoopStore(spark, self._root)
         self._numbers: dict[str, int] = {}
-        """The last number of the lineage job in each table (0: none)."""
+        """The job's last transaction number in each table, or 0."""
         self._empty: set[str] = set()
-        """Tables that this object made and has not written to yet: who else did would fence it off."""
+        """Tables that this object created and has not written to. They count as empty: another writer would fence it.
+        """
 
     def open(self) -> None:
-        """Makes the tables that are missing; StateError when one that exists is another domain's or has other columns.
+        """Creates missing tables. Raises StateError if an existing one belongs to another domain or has other columns.
 
-        From here on only this job may append: another one that does is found at the next append, or here where both
-        make a table at once.
+        From now on only this job may append. Another writer is detected at the next append, or here if both create a
+        table at the same time.
         """
         for name, table in TABLES.items():
             self._go_on()
@@ -94,27 +96,27 @@ class LineageTables:
         domain = str(properties.apply(_DOMAIN)) if properties.contains(_DOMAIN) else "(none)"
         if domain != self._domain:
             raise StateError(
-                f"the table {self.path(name)} is that of domain {domain}",
-                remedy=f"Give each domain a root of its own (--tables); this is domain {self._domain}",
+                f"Table belongs to another domain: {self.path(name)} is for domain {domain}",
+                remedy=f"Give each domain its own root (--tables). This is domain {self._domain}",
             )
         found = {str(field.name()): str(field.dataType().catalogString()) for field in fields}
         wanted = {column.name: column.type.lower() for column in table.columns}
         if list(found.items()) != list(wanted.items()):
             differing = sorted(dict(found.items() ^ wanted.items()))
             raise StateError(
-                f"the table {self.path(name)} was written by another version of totalorder: it differs in "
+                f"Incompatible table: {self.path(name)} was written by another version of totalorder and differs in "
                 f"{', '.join(differing) or 'the order of its columns'}",
-                remedy="Keep it as it is, for that version, and give this one a root of its own (--tables)",
+                remedy="Keep that table for the other version, and give this version its own root (--tables)",
             )
 
     def _create(self, name: str, table: Table) -> None:
         path = self.path(name)
-        # The location alone would be put between backticks as it is, whatever it contains.
+        # Given only a location, Delta would put it between backticks without escaping it.
         builder = DeltaTable.createIfNotExists(self._spark).tableName(_in_sql(path)).location(path)
         builder = builder.comment(table.comment)
         for column in table.columns:
             builder = builder.addColumn(column.name, column.type, nullable=column.nullable, comment=column.comment)
-        # To skip files by; statistics of every column would cost more than the writing itself.
+        # Collect statistics only for file skipping. For all columns, they would cost more than the write itself.
         statistics = {
             "delta.dataSkippingStatsColumns": ",".join(dict.fromkeys((*table.layout, *table.key, *table.marks)))
         }
@@ -126,18 +128,18 @@ class LineageTables:
             if _MADE_MEANWHILE not in str(error) and _CONFLICT not in str(error):
                 raise
             raise self._fenced(name) from None
-        self._require_own(name, table, self._snapshot(name).metadata())  # Delta is content with one made meanwhile
+        self._require_own(name, table, self._snapshot(name).metadata())  # another job may have created it first
 
     def path(self, name: str) -> str:
-        """Where a table lies."""
+        """Returns the location of a table."""
         return f"{self._root}/{name}"
 
     def frame(self, name: str) -> DataFrame:
-        """A table as it is now."""
+        """Returns the current contents of a table."""
         return self._spark.read.format("delta").load(self.path(name))
 
     def marks(self) -> Marks:
-        """How far the tables are."""
+        """Returns the point that the tables have reached in each topic."""
         chain = "max(struct(batch, digest, g, incarnation, next_stamps_offset as next_offset)) as last"
         chains = self._by("batches", ("stamps_partition",), chain, "min(partitions) as fewest")
         deliveries = self._by("deliveries", ("subscriber", "nonce"), "max(delivery_index) as last")
@@ -159,8 +161,9 @@ class LineageTables:
         )
 
     def _last_key_cut(self, newest: int) -> int:
-        """Where the last key cut stands from which others of the table went on; 0: none. The newest cut's number is
-        left out, since which of several counts is not known of it yet.
+        """Returns the offset of the last key cut that later cuts in the table continue, or 0.
+
+        The newest cut is excluded, because it is not yet known which of its versions is valid.
         """
         counting = self.frame("cuts").where(F.col("cut") < newest).groupBy("cut")
         last = counting.agg(F.expr("max(struct(cuts_offset, is_key)) as last")).where("last.is_key")
@@ -173,45 +176,45 @@ class LineageTables:
         return self.frame(name).groupBy(*keys).agg(*map(F.expr, aggregates)).collect()
 
     def orphans(self) -> pa.ChunkedArray:
-        """The g of the events whose batch is not in `batches`: what a crash left between the two tables."""
+        """Returns the g of events whose batch is not in `batches`. A crash between the two appends leaves these."""
         self._go_on()
         if "events" in self._empty:
             return pa.chunked_array([], pa.int64())
         batches = self.frame("batches")
         last = batches.groupBy("stamps_partition").agg(F.max("batch").alias("last"), F.max("partitions").alias("all"))
         known = _only(last.selectExpr("count(*) = max(all) as every", "min(last) as least"))
-        # A partition with no batch yet may have events of any.
+        # A partition without a batch row may have events from any batch.
         through = known["least"] if known["every"] else 0
         events = self.frame("events").where(F.col("batch") > through)
         return events.join(batches, ["stamps_partition", "batch"], "left_anti").select("g").toArrow().column("g")
 
     def known(self, name: str, rows: pa.Table) -> pa.Table:
-        """The rows of a table that have the key of one of these, in the columns that are compared."""
+        """Returns the compared columns of the stored rows that share a key with one of `rows`."""
         key, columns = list(TABLES[name].key), TABLES[name].compared
         schema = pa.schema([SCHEMAS[name].field(column) for column in columns])
         if name in self._empty:
             return schema.empty_table()
         found = self.frame(name)
-        for column in key:  # whole files are skipped by these
+        for column in key:  # these filters let Delta skip whole files
             ends = pc.min_max(rows.column(column)).as_py()
             found = found.where(F.col(column).between(ends["min"], ends["max"]))
         keys = self._spark.createDataFrame(rows.select(key))
         return found.join(F.broadcast(keys), key, "left_semi").select(*columns).toArrow().cast(schema)
 
     def changes(self) -> Iterator[pa.Table]:
-        """The grants and ends of `subscriptions`, in parts that ascend in g."""
+        """Yields the grant and end rows of `subscriptions`, in chunks of ascending g."""
         changes = self.frame("subscriptions").where("kind in ('granted', 'ended')").select(*CHANGE)
         return self._in_parts("subscriptions", changes, "g", "100 + coalesce(octet_length(array_join(topics, '')), 0)")
 
     def groups(self) -> Iterator[pa.Table]:
-        """The rows of `sequencing_groups`, in parts."""
+        """Yields the rows of `sequencing_groups` in chunks."""
         groups = self.frame("sequencing_groups").select("topic", "member", "valid_from_g", "valid_to_g")
         return self._in_parts(
             "sequencing_groups", groups, "valid_from_g", "100 + octet_length(topic) + octet_length(member)"
         )
 
     def _in_parts(self, name: str, frame: DataFrame, by: str, row_bytes: str) -> Iterator[pa.Table]:
-        """Rows by ranges of a column, each of about so many as may be in memory at once; none where there are none."""
+        """Yields rows in ranges of column `by` that roughly fit in memory. An empty table yields nothing."""
         self._go_on()
         if name in self._empty:
             return
@@ -226,7 +229,7 @@ class LineageTables:
             yield (part if through is None else part.where(F.col(by) <= through)).toArrow()
 
     def append(self, name: str, rows: pa.Table) -> None:
-        """Appends rows in one commit; StateError when another lineage job wrote to the table since it was opened."""
+        """Appends rows in one commit. Raises StateError if another job has written to the table since it was opened."""
         if not len(rows):
             return
         before = self._version(name)
@@ -250,27 +253,28 @@ class LineageTables:
 
     def _fenced(self, name: str) -> StateError:
         return StateError(
-            f"another lineage job writes to {self.path(name)}; this one has stopped, and left the tables as they were",
-            remedy="Run one lineage job for a domain; stop the other one before starting this one again",
+            f"Tables are in use: another lineage job writes to {self.path(name)}, so this job stopped without "
+            "changing them",
+            remedy="Run only one lineage job per domain. Stop the other job before restarting this one",
         )
 
     def _version(self, name: str) -> int:
         return int(self._snapshot(name).version())
 
     def _snapshot(self, name: str) -> Any:
-        """The table as its log has it now; what it says of rows or numbers costs Spark a job, its version nothing."""
+        """Returns the table's current snapshot. Its version is free to read, but rows and transactions cost a job."""
         jvm: Any = self._spark._jvm
         log = jvm.org.apache.spark.sql.delta.DeltaLog.forTable(self._spark._jsparkSession, self.path(name))
         none = jvm.scala.Option.empty()
         return log.update(False, none, none)
 
     def _commits(self, name: str, after: int, through: int) -> Iterator[str]:
-        """The log's entries after one version through another, newest first (Delta's protocol names the files)."""
+        """Yields the log entries after version `after` up to `through`, newest first, named as in Delta's protocol."""
         for version in range(through, after, -1):
             yield self._files.read(f"{name}/_delta_log/{version:020d}.json") or ""
 
     def merge_groups(self, intervals: Mapping[Interval, int | None]) -> None:
-        """Brings intervals into `sequencing_groups`: new ones, and the end of those that are there."""
+        """Inserts new intervals into `sequencing_groups`, and sets the end of existing ones."""
         if not intervals:
             return
         topics, members, begins = zip(*intervals, strict=True)
@@ -281,7 +285,7 @@ class LineageTables:
                 self._merge_groups(changed)
                 self._empty.discard("sequencing_groups")
                 return
-            except PySparkException as error:  # a compaction came in between
+            except PySparkException as error:  # a compaction may have run concurrently
                 if _CONFLICT not in str(error) or attempt == _MERGE_ATTEMPTS - 1:
                     raise
 
@@ -297,8 +301,9 @@ class LineageTables:
 
 
 def compact(spark: SparkSession, root: str, retention_days: float) -> Iterator[tuple[str, int, int]]:
-    """Puts small files together in the order of each table's layout, and deletes files that no version of the last
-    `retention_days` needs; yields (table, files before, files after). Safe while the lineage job runs.
+    """Merges small files in each table's layout order, and deletes files unused for `retention_days`.
+
+    Yields (table, files before, files after). It is safe to run while the lineage job is running.
     """
     hours = retention_days * 24
     interval = f"interval {round(hours)} hours"
@@ -317,14 +322,16 @@ def compact(spark: SparkSession, root: str, retention_days: float) -> Iterator[t
 
 
 def _in_sql(path: str) -> str:
-    """The table at a path as SQL names it."""
+    """Returns the SQL identifier for the table at a path."""
     escaped = path.replace("`", "``")
     return f"delta.`{escaped}`"
 
 
 def absent(path: str) -> SettingsError:
-    """What to say where there should be a table, or tables."""
-    return SettingsError(f"there is no lineage table at {path}", remedy="Give the root that the lineage job writes to")
+    """Returns the error for a missing table or root."""
+    return SettingsError(
+        f"Lineage table not found: {path}", remedy="Set --tables to the root that the lineage job writes to"
+    )
 
 
 def _files(table: DeltaTable) -> int:

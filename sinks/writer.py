@@ -1,7 +1,7 @@
-"""Brings Kafka records into the lineage tables, each row once, whatever the records repeat and wherever the job died.
+"""Writes Kafka records to the lineage tables exactly once, despite duplicate records and crashes.
 
-How far the tables are is read from the tables. Batches of stamps go into `batches` after their events are in `events`,
-so a batch that stands there is complete; what a crash left in `events` beyond that is compared, not written again.
+The writer resumes from the contents of the tables. A batch is added to `batches` only after its events are in `events`,
+so every listed batch is complete. Events left by a crash between the two are compared instead of written again.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -21,68 +21,68 @@ from totalorder.sinks.dedup import unseen, unseen_and_contrary
 from totalorder.sinks.groups import Interval, SequencingGroups
 
 _INTERVAL_BYTES = 100
-"""About what an interval of `sequencing_groups` has in memory beside the names in it."""
+"""The approximate memory of an interval of `sequencing_groups`, excluding names."""
 CHANGE = ("g", "subscriber", "kind", "topics", "min_subscriptions")
-"""The columns of `subscriptions` from which the groups follow."""
+"""The columns of `subscriptions` that determine the sequencing groups."""
 Turn = tuple[Interval, int | None]
-"""An interval that begins (None) or ends (at this position)."""
+"""An interval with its end position, or with None when it starts."""
 
 ReadEvents = Callable[[pa.Table], Iterable[pa.Table]]
-"""Fills in what the log has of some events, and gives them back in parts that may be in memory at once."""
+"""Fills in the columns that come from the event records, and returns the rows in chunks that fit in memory."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Marks:
-    """How far the tables are."""
+    """The point that the tables have reached in each topic."""
 
     chains: Mapping[int, ChainEnd]
-    """Of each stamps partition in `batches`."""
+    """The last batch of each stamps partition in `batches`."""
     first_partitions: int
-    """How many stamps partitions there were when the tables began; 0: they have no batch."""
+    """The number of stamps partitions when the tables were started, or 0 if they have no batch."""
     deliveries: Mapping[tuple[str, str], int]
-    """(subscriber, nonce) to the greatest delivery index."""
+    """The highest delivery index of each (subscriber, nonce)."""
     answered_g: int
-    """Position of the last answer; 0: none."""
+    """The position of the last response, or 0."""
     grants_offset: int
-    """Where grants go on; 0: at their beginning."""
+    """The offset at which to resume the grants topic, or 0."""
     receipts_offsets: Mapping[int, int]
-    """Partition to where receipts go on."""
+    """The offset at which to resume each receipts partition."""
     newest_cut: int
-    """Greatest number in `cuts`; 0: none."""
+    """The highest cut number in `cuts`, or 0."""
     cuts_offset: int
-    """Where cuts go on, at a key cut, so that some come again; 0: at their beginning."""
+    """The offset at which to resume the cuts topic, or 0. It is a key cut, so some cuts are read again."""
     cuts_end: int
-    """Behind the last record of which a row is in `cuts`; 0: none."""
+    """The offset after the last record that has a row in `cuts`, or 0."""
 
 
 class Tables(Protocol):
-    """What the writer asks of the tables."""
+    """The table operations that the writer needs."""
 
     def marks(self) -> Marks:
-        """How far the tables are."""
+        """Returns the point that the tables have reached in each topic."""
 
     def orphans(self) -> pa.ChunkedArray:
-        """The g of the events whose batch is not in `batches`."""
+        """Returns the g of events whose batch is not in `batches`."""
 
     def known(self, name: str, rows: pa.Table) -> pa.Table:
-        """The rows that have the key of one of these, at least the columns that are compared."""
+        """Returns at least the compared columns of the stored rows that share a key with one of `rows`."""
 
     def changes(self) -> Iterator[pa.Table]:
-        """The grants and ends of `subscriptions`, in parts that ascend in g."""
+        """Yields the grant and end rows of `subscriptions`, in chunks of ascending g."""
 
     def groups(self) -> Iterator[pa.Table]:
-        """The rows of `sequencing_groups`, in parts."""
+        """Yields the rows of `sequencing_groups` in chunks."""
 
     def append(self, name: str, rows: pa.Table) -> None:
-        """Appends rows at once."""
+        """Appends rows atomically."""
 
     def merge_groups(self, intervals: Mapping[Interval, int | None]) -> None:
-        """New intervals, and ends of known ones."""
+        """Inserts new intervals, and sets the end of existing ones."""
 
 
 @dataclass(eq=False)
 class RowCounts:
-    """What was written, in rows."""
+    """Counts of the rows that were written or dropped."""
 
     cuts: int = 0
     batches: int = 0
@@ -90,27 +90,27 @@ class RowCounts:
     answers: int = 0
     deliveries: int = 0
     repeated: int = 0
-    """Rows that the tables had already."""
+    """Rows that were already in the tables."""
     unread: int = 0
-    """Events that Kafka no longer had."""
+    """Events that Kafka had already deleted."""
     unusable: int = 0
-    """Receipts (records) that could not be read, or contradict former ones."""
+    """Receipts records that were unreadable or contradicted earlier ones."""
 
     def add(self, more: "RowCounts") -> None:
-        """Counts `more` too."""
+        """Adds the counts in `more`."""
         for name, value in vars(more).items():
             setattr(self, name, getattr(self, name) + value)
 
 
 class LineageWriter:
-    """Writes one domain's records into its tables, in log order of each partition."""
+    """Writes one domain's records to its tables. Each partition's records must arrive in log order."""
 
     def __init__(self, domain: str, tables: Tables, read_events: ReadEvents) -> None:
         self._domain = domain
         self._tables = tables
         self._read_events = read_events
         self.marks = tables.marks()
-        """How far the tables were at the start: where to read on."""
+        """The point that the tables had reached at the start, from which reading resumes."""
         self._readers: dict[int, StampsReader] = {}
         self._orphans = tables.orphans()
         self._deliveries = dict(self.marks.deliveries)
@@ -124,12 +124,12 @@ class LineageWriter:
     # --- cuts ---------------------------------------------------------------------------------------------------------
 
     def write_cuts(self, records: Iterable[LogRecord], written: RowCounts) -> None:
-        """Takes records of the cuts topic. EventsLost where the tables lack a cut that Kafka no longer has."""
+        """Writes records from the cuts topic. Raises EventsLost if Kafka has deleted a cut that the tables lack."""
         found = (logged for record in records for logged in self._cuts.add(record))
         for cuts in chunking.chunks(found, lambda logged: logged.bytes, chunking.AT_ONCE_BYTES):
             self._check_follow(cuts)
             rows = decode.cut_rows(cuts)
-            if cuts[0].offset < self.marks.cuts_end:  # read again from the key cut before them
+            if cuts[0].offset < self.marks.cuts_end:  # reread from the preceding key cut
                 rows = unseen("cuts", self._tables.known("cuts", rows), rows)
             self._tables.append("cuts", rows)
             written.cuts += len(rows)
@@ -138,8 +138,8 @@ class LineageWriter:
         for logged in cuts:
             if self._newest_cut and logged.cut.cut > self._newest_cut + 1:
                 raise EventsLost(
-                    f"{self._domain}.cuts goes from cut {self._newest_cut} to {logged.cut.cut}: Kafka no longer has "
-                    "what lies between",
+                    f"Cuts are missing: {self._domain}.cuts goes from cut {self._newest_cut} to {logged.cut.cut}, "
+                    "and Kafka has deleted the cuts in between",
                     remedy=decode.BEGIN_OTHER_TABLES,
                 )
             self._newest_cut = max(self._newest_cut, logged.cut.cut)
@@ -147,7 +147,7 @@ class LineageWriter:
     # --- stamps -------------------------------------------------------------------------------------------------------
 
     def write_stamps(self, records: Iterable[LogRecord], written: RowCounts) -> None:
-        """Takes records of the stamps topic; parts of a batch whose rest is still to come are kept."""
+        """Writes records from the stamps topic. The parts of an incomplete batch are buffered."""
         logged = (self._reader(record.partition).add(record) for record in records)
         whole = (batch for batch in logged if batch is not None)
         for batches in chunking.chunks(whole, lambda batch: batch.bytes, chunking.AT_ONCE_BYTES):
@@ -177,7 +177,7 @@ class LineageWriter:
             written.unread += part.column("read_crc32").null_count
 
     def _without_orphans(self, events: pa.Table) -> pa.Table:
-        """Those that no run before has left in the table; what one has left must be the same."""
+        """Drops the events that an earlier run already wrote, after checking that they are identical."""
         left = events.filter(pc.is_in(events.column("g"), value_set=self._orphans))
         if not len(left):
             return events
@@ -187,7 +187,7 @@ class LineageWriter:
     # --- grants -------------------------------------------------------------------------------------------------------
 
     def write_answers(self, records: Iterable[LogRecord], written: RowCounts) -> None:
-        """Takes records of the grants topic."""
+        """Writes records from the grants topic."""
         answers = list(decode.decode_answers(records))
         if not answers:
             return
@@ -201,7 +201,7 @@ class LineageWriter:
         written.repeated += len(answers) - len(rows)
 
     def _any_repeated(self, answers: Iterable[Answer]) -> bool:
-        """Whether an answer is not past all before it."""
+        """Returns whether any response is at or before the position of an earlier one."""
         repeated = False
         for answer in answers:
             repeated |= answer.g <= self._answered_g
@@ -209,7 +209,7 @@ class LineageWriter:
         return repeated
 
     def _folded(self, subscriptions: pa.Table) -> Iterator[dict[Interval, int | None]]:
-        """The intervals that changes of subscriptions begin and end."""
+        """Yields the intervals that these subscription changes start and end."""
         return _merged(self._turns(subscriptions.select(CHANGE).sort_by("g").to_pylist()))
 
     def _turns(self, rows: Iterable[Mapping[str, Any]]) -> Iterator[Turn]:
@@ -220,7 +220,7 @@ class LineageWriter:
                 yield from self._groups.change(row["g"], row["subscriber"], row["topics"] or ()).items()
 
     def _heal_groups(self) -> None:
-        """Folds what the tables have, and writes what a crash left out of `sequencing_groups`."""
+        """Replays the stored subscription changes, and writes any intervals that a crash left out."""
         missing: dict[Interval, int | None] = {}
         for part in self._tables.changes():
             for intervals in self._folded(part):
@@ -236,8 +236,10 @@ class LineageWriter:
     # --- receipts -----------------------------------------------------------------------------------------------------
 
     def write_receipts(self, records: Iterable[LogRecord], written: RowCounts) -> None:
-        """Takes records of the receipts topic. Any subscriber may write there: one that cannot be read is left out and
-        counted, and the first one is told. Of two that differ about one delivery the first counts.
+        """Writes records from the receipts topic, which any subscriber can write to.
+
+        Unreadable records are skipped and counted, and the first one is logged. If two receipts disagree about a
+        delivery, the first is kept.
         """
         usable = self._usable(records, written)
         for chunk in chunking.chunks(usable, lambda one: decode.receipts_bytes(one[1]), chunking.AT_ONCE_BYTES):
@@ -255,7 +257,9 @@ class LineageWriter:
         if not self._unusable_told:
             self._unusable_told = True
             place = f"{self._domain}.receipts[{record.partition}]@{record.offset}"
-            structlog.get_logger().error("receipt left out", at=place, reason=reason, others="counted as unusable")
+            structlog.get_logger().error(
+                "skipping an invalid receipt", at=place, reason=reason, others="counted as unusable"
+            )
 
     def _write_deliveries(self, receipts: list[tuple[LogRecord, Receipts]], written: RowCounts) -> None:
         rows = decode.delivery_rows(receipts)
@@ -270,12 +274,12 @@ class LineageWriter:
         written.repeated += sum(len(one) for _, one in receipts) - len(rows)
 
     def _tell_contrary(self, rows: pa.Table, written: RowCounts) -> None:
-        """To stop here would let any subscriber end the lineage for good: each start would meet the record again."""
+        """Logs conflicting receipts. Failing instead would let any subscriber stop the job on every restart."""
         records = len(rows.group_by(["receipts_partition", "receipts_offset"]).aggregate([]))
         written.unusable += records
         (first,) = rows.slice(0, 1).to_pylist()
         structlog.get_logger().error(
-            "receipt contradicts a former one, which the tables keep",
+            "receipt contradicts an earlier one, which the tables keep",
             at=f"{self._domain}.receipts[{first['receipts_partition']}]@{first['receipts_offset']}",
             **{name: first[name] for name in ("subscriber", "nonce", "delivery_index")},
             records=records,
@@ -289,7 +293,7 @@ class LineageWriter:
 
 
 def _merged(turns: Iterable[Turn]) -> Iterator[dict[Interval, int | None]]:
-    """Intervals with their last ends, so many at a time as one merge may hold."""
+    """Yields the intervals with their latest ends, in chunks small enough for one merge."""
     for chunk in chunking.chunks(turns, _turn_bytes, chunking.AT_ONCE_BYTES):
         yield dict(chunk)
 

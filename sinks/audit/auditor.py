@@ -1,9 +1,9 @@
-"""Audits: questions in SQL to the lineage tables, each proven or refuted by rows (docs/operations/audits.md).
+"""Loads and runs audits: SQL queries that return violations in the lineage tables (docs/operations/audits.md).
 
-An audit is a file of `audits/`: a head of comment lines `-- title:`, `-- proves:`, `-- how:`, `-- limits:`, then Spark
-SQL over views named as the tables, which returns what is wrong. `-- judges:` says when rows are a violation: "always"
-(the default), "never" (they inform), or "min_subscriptions = 1". `-- subject:` names the table whose rows are judged
-where others are read beside it. A file with `-- view: NAME` is a view that others use.
+An audit is a file in `audits/`. It starts with the header comments `-- title:`, `-- proves:`, `-- how:` and `--
+limits:`, followed by Spark SQL over views named after the tables. `-- judges:` sets when returned rows are a violation:
+"always" (the default), "never" (for a report) or "min_subscriptions = 1". `-- subject:` names the table being checked
+if the query also reads others. A file with `-- view: NAME` defines a view for other audits.
 """
 
 import os
@@ -50,16 +50,16 @@ from totalorder.sinks.session import INTERPRETED
 from totalorder.streaming.spark.worker_errors import explained
 
 Verdict = Literal["holds", "violated", "empty", "information"]
-"""What an audit comes to; "empty": there was nothing to judge."""
+"""The outcome of an audit. "empty" means that there was nothing to check."""
 
-# The tables are read whole: looking for files to skip would only cost.
+# Audits read whole tables, so file skipping would only add cost.
 SQL_CONF = {"spark.sql.shuffle.partitions": "4", "spark.databricks.delta.stats.skipping": "false"}
 FEW_ROWS = INTERPRETED | {"spark.sql.shuffle.partitions": "1", "spark.sql.adaptive.enabled": "false"}
-"""For small tables of few rows: each part of a query that is planned anew, and each task, costs more than its rows."""
+"""Spark settings for tiny tables, where adaptive replanning and extra tasks cost more than the rows do."""
 _FEW = 20_000
-"""Most rows that all of them have together."""
+"""The maximum total number of rows for which FEW_ROWS applies."""
 
-_ADVICE = "--tables is the root that `totalorder lineage` writes to, with a folder for each table"
+_ADVICE = "Set --tables to the root that `totalorder lineage` writes to, which has a folder for each table"
 _HEAD = re.compile(r"-- (\w+): (.*)")
 _WORDS = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|--[^\n]*|(?<![:\w]):([A-Za-z_]\w*)|(\w+)""", re.DOTALL)
 _COMMENT = re.compile(r"/\*.*?\*/", re.DOTALL)
@@ -77,7 +77,7 @@ _TOLD_BY_SPARK = (
 KNOWN = "SELECT through_g, newest_g FROM complete"
 NOT_JUDGED = """
 WITH granted AS (SELECT subscriber, nonce, g FROM subscriptions WHERE kind = 'granted'),
--- Processes that told nothing while something was owed to them that nobody received: others of their id may tell.
+-- Processes without receipts that had pending events which no other process of their id reported.
 mute AS (
   SELECT DISTINCT granted.subscriber, granted.nonce
   FROM owed JOIN granted ON granted.subscriber = owed.subscriber AND granted.g = owed.granted_g
@@ -89,19 +89,20 @@ UNION ALL
 SELECT concat(subscriber, ' (process ', nonce, ')') FROM mute LEFT SEMI JOIN deliveries USING (subscriber)
 ORDER BY subscriber
 """
-# A batch stands in its table when its events do: events come behind it, so that none of them is missing. Of cuts with
-# one number the last counts, and it was there before anything of it was stamped: cuts come last.
+# The order in which to read the tables while the job writes. A batch is added after its events, so reading events later
+# misses none. The valid version of a cut is written before its stamps, so cuts are read last.
 _IN_ORDER = ("deliveries", "batches", "subscriptions", "sequencing_groups", "events", "cuts")
 Said = Callable[[str], AbstractContextManager[None]]
-"""Tells of what goes on while a block lasts."""
+"""A context manager that shows a progress message while its block runs."""
 _JUDGES = ("always", "never", "min_subscriptions = 1")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Audit:
-    """One question. `name` is the file's; `judges` says when rows are a violation; `view` is set where it is a view.
+    """One audit or view, parsed from the file `name`.sql.
 
-    `subject` is the table whose rows are judged; empty: all that are read.
+    `judges` sets when returned rows are a violation, and `view` is the view's name if the file defines one. `subject`
+    is the table being checked, or empty for all tables that the query reads.
     """
 
     name: str
@@ -116,11 +117,11 @@ class Audit:
 
     @property
     def parameters(self) -> tuple[str, ...]:
-        """Names of the values, written `:name`, that must be given."""
+        """The names of the required parameters, which the SQL writes as `:name`."""
         return parameters_of(self.sql)
 
     def titled(self, values: Mapping[str, str]) -> str:
-        """The title with the parameters' values."""
+        """Returns the title with the parameter values filled in."""
         title = self.title
         for name in self.parameters:
             title = title.replace(f":{name}", values[name])
@@ -129,7 +130,7 @@ class Audit:
 
 @dataclass(frozen=True, kw_only=True)
 class Result:
-    """What an audit found: the first rows, and whether there are more; `rows_examined` are those of the tables read."""
+    """An audit's verdict and first rows. `more` marks truncation, and `rows_examined` counts the tables read."""
 
     audit: Audit
     title: str
@@ -143,7 +144,7 @@ class Result:
 
 @cache
 def audits() -> tuple[Audit, ...]:
-    """All audits and views by name, those that only inform last; no view uses one behind it."""
+    """Returns all built-in audits and views, sorted by name with reports last. A view uses only earlier views."""
     folder = files("totalorder.sinks") / "audits"
     found = [
         parse_audit(path.name.removesuffix(".sql"), path.read_text(encoding="utf-8"))
@@ -154,19 +155,19 @@ def audits() -> tuple[Audit, ...]:
 
 
 def read_audit(path: Path) -> Audit:
-    """An audit of one's own, with or without a head. Raises SettingsError."""
+    """Reads a user's audit file, in which the header is optional. Raises SettingsError."""
     try:
         audit = parse_audit(path.stem, path.read_text(encoding="utf-8"))
     except OSError as error:
-        raise SettingsError(f"the audit {path} cannot be read: {error.strerror}") from None
+        raise SettingsError(f"Cannot read the audit {path}: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise SettingsError(f"the audit {path} is not text in UTF-8") from None
+        raise SettingsError(f"Cannot read the audit {path}: it is not UTF-8 text") from None
     check_is_query(audit.sql, f"the audit {path}")
     return audit
 
 
 def parse_audit(name: str, text: str) -> Audit:
-    """Takes the head off the SQL; a line of it that names nothing goes on with the line before."""
+    """Splits the header from the SQL. A header line without a key continues the previous line."""
     head: dict[str, str] = {}
     key = ""
     lines = text.splitlines()
@@ -179,10 +180,16 @@ def parse_audit(name: str, text: str) -> Audit:
             head[key] += " " + line.removeprefix("--").strip()
     judges = head.get("judges", "always")
     if judges not in _JUDGES:
-        raise SettingsError(f"{name}: -- judges: {judges} is unknown", remedy=f"Write one of: {', '.join(_JUDGES)}")
+        raise SettingsError(
+            f"Invalid audit header in {name}: -- judges: {judges} is unknown",
+            remedy=f"Use one of: {', '.join(_JUDGES)}",
+        )
     subject = head.get("subject", "")
     if subject and subject not in TABLES:
-        raise SettingsError(f"{name}: -- subject: {subject} is no table", remedy=f"Write one of: {', '.join(TABLES)}")
+        raise SettingsError(
+            f"Invalid audit header in {name}: -- subject: {subject} is not a table",
+            remedy=f"Use one of: {', '.join(TABLES)}",
+        )
     return Audit(
         name=name,
         title=head.get("title", name),
@@ -197,65 +204,66 @@ def parse_audit(name: str, text: str) -> Audit:
 
 
 def choose(names: Sequence[str]) -> list[Audit]:
-    """The audits of these names; of none, all that need no parameter. Raises SettingsError."""
+    """Returns the named audits or, without names, all that have no parameters. Raises SettingsError."""
     known = {audit.name: audit for audit in audits() if not audit.view}
     for name in names:
         if name not in known:
             (nearest,) = get_close_matches(name, known, 1, 0.0)
             raise SettingsError(
-                f"there is no audit {name!r}", remedy=f"The nearest one is {nearest!r}, of: {', '.join(known)}"
+                f"Unknown audit: {name!r}", remedy=f"Did you mean {nearest!r}? The audits are: {', '.join(known)}"
             )
     return [known[name] for name in names] or [audit for audit in known.values() if not audit.parameters]
 
 
 def check_values(asked: Mapping[str, Sequence[str]], values: Mapping[str, str]) -> None:
-    """Raises SettingsError where a parameter has no value, or a value belongs to none.
+    """Raises SettingsError if a parameter has no value or a value has no parameter.
 
-    `asked` are what is asked, in words, and its parameters.
+    `asked` maps a description of each query to its parameters.
     """
     for question, parameters in asked.items():
         if missing := [name for name in parameters if name not in values]:
             raise SettingsError(
-                f"{question} needs a value for {', '.join(missing)}", remedy=f"Give it by --param {missing[0]}=VALUE"
+                f"Missing parameter: {question} needs a value for {', '.join(missing)}",
+                remedy=f"Set it with --param {missing[0]}=VALUE",
             )
     known = {name for parameters in asked.values() for name in parameters}
     for name in values:
         if name not in known:
             needing = [audit.name for audit in audits() if name in audit.parameters]
             raise SettingsError(
-                f"--param {name}: nothing that is asked has a :{name}",
-                remedy=f"Ask by --only {needing[0]}, or leave it out" if needing else "Leave it out",
+                f"Unused parameter: --param {name} is given, but no selected query has :{name}",
+                remedy=f"Add --only {needing[0]}, or remove the parameter" if needing else "Remove the parameter",
             )
 
 
 def check_root(root: str) -> None:
-    """Raises SettingsError where a local directory lacks the tables; a URI is left to Spark."""
+    """Raises SettingsError if a local directory lacks the tables. Spark checks a URI later."""
     if "://" in root:
         return
-    # os.path, which takes what may not be read for absent; Path would raise.
+    # os.path treats an unreadable path as missing, whereas Path would raise.
     if os.path.isfile(root):
         raise SettingsError(f"--tables: {root} is a file", remedy=_ADVICE)
     if not os.path.isdir(root):
         raise SettingsError(f"--tables: there is no directory {root}", remedy=_ADVICE)
     if os.path.isdir(f"{root}/_delta_log"):
-        raise SettingsError(f"--tables: {root} is one table, not the root of them all", remedy=_ADVICE)
+        raise SettingsError(f"--tables: {root} is a single table, not the root directory", remedy=_ADVICE)
     for name in TABLES:
         if not os.path.isdir(f"{root}/{name}/_delta_log"):
             raise _no_table(root, name)
 
 
 def parameters_of(sql: str) -> tuple[str, ...]:
-    """Names of the values, written `:name`, that the SQL needs."""
+    """Returns the names of the SQL's parameters, which are written as `:name`."""
     return tuple(sorted({match[1] for match in _WORDS.finditer(sql) if match[1]}))
 
 
 def words_of(sql: str) -> set[str]:
-    """Every word of the SQL in small letters, so every table and view among them."""
+    """Returns every word of the SQL in lower case, which includes all table and view names."""
     return {match[2].lower() for match in _WORDS.finditer(sql) if match[2]}
 
 
 def _with_views(words: Set[str]) -> set[str]:
-    """The words, and those of the views among them."""
+    """Adds the words of every view that the words refer to, recursively."""
     found, views = set(words), {view.view: words_of(view.sql) for view in audits() if view.view}
     while new := {word for name in found & views.keys() for word in views[name]} - found:
         found |= new
@@ -263,38 +271,38 @@ def _with_views(words: Set[str]) -> set[str]:
 
 
 def _words(sql: Iterable[str] | None) -> set[str]:
-    """All that some questions name, directly or in views; of None: whatever can be named."""
+    """Returns the words that the queries use directly or through views. For None, returns all that any could use."""
     if sql is not None:
         return _with_views(set().union(*map(words_of, sql)))
     return set(TABLES).union(*(words_of(audit.sql) | {audit.view} for audit in audits()))
 
 
 def check_is_query(sql: str, where: str) -> None:
-    """SettingsError for SQL that does more than ask: the tables are evidence."""
+    """Raises SettingsError unless the SQL is a read-only query. The tables are evidence and must not be changed."""
     words = [match[2].upper() for match in _WORDS.finditer(_COMMENT.sub(" ", sql)) if match[2]]
     changing = sorted(set(words) & _CHANGING) if words[:1] in (["WITH"], ["FROM"]) else []
     if words[:1] and words[0] in _ASKING and not changing:
         return
     found = f"it contains {changing[0]}" if changing else f"it begins with {words[0]}" if words else "it is empty"
     raise SettingsError(
-        f"{where} is not a question: {found}",
-        remedy=f"Begin with one of {', '.join(_ASKING)}; what changes the tables is refused, since they are evidence",
+        f"Only read-only queries are allowed: {where} is not one, because {found}",
+        remedy=f"Start with one of {', '.join(_ASKING)}. The tables are audit evidence and must not be changed",
     )
 
 
 class Auditor:
-    """The tables below one root, open for questions. `root` is a directory or a URI that Spark knows.
+    """Runs queries on the tables under `root`, which is a directory or a URI that Spark supports.
 
-    Raises SettingsError where a table is missing, or a question cannot be asked of them.
+    Raises SettingsError if a table is missing or a query is invalid.
     """
 
     _known: tuple[Any, ...] | None = None
 
     def __init__(self, spark: SparkSession, root: str, *, sql: Iterable[str] | None = None) -> None:
-        """Opens the tables and views that `sql` names, by default all; large tables are not read yet."""
+        """Opens the tables and views that `sql` uses, or all by default. Large tables are not read yet."""
         self._spark = spark
         self._counts: dict[str, int] = {}
-        root = root if "://" in root else os.path.abspath(root)  # "a:b/events" would be no path to Hadoop
+        root = root if "://" in root else os.path.abspath(root)  # Hadoop cannot parse the relative path "a:b/events"
         words = _words(sql)
         names = [name for name in _IN_ORDER if name in words]
         self._kept: Sequence[str] = ()
@@ -304,14 +312,14 @@ class Auditor:
                 frame = _open(spark, root, name)
                 _check_columns(root, name, frame.columns)
                 frame.createOrReplaceTempView(name)
-            if len(names) > 1:  # then all that is asked sees the same rows
+            if len(names) > 1:  # cache them so that all queries see the same rows
                 self._kept = names
                 for name in names:
                     spark.table(name).cache()
         self._prepare(words)
 
     def _read(self, root: str, names: Sequence[str]) -> bool:
-        """Takes the tables as they are, if all are small: of several, none may be older than one before it."""
+        """Loads the tables if all are small, in the given order so that none is older than an earlier one."""
         for name in names:
             rows = read_small(root, name)
             if rows is None:
@@ -324,20 +332,20 @@ class Auditor:
         return True
 
     def check(self, questions: Mapping[str, str], values: Mapping[str, str] = {}) -> None:
-        """Raises SettingsError where a question (SQL by what it is called) cannot be asked; reads no rows."""
+        """Raises SettingsError if a query is invalid, without reading rows. `questions` maps descriptions to SQL."""
         for where, sql in questions.items():
             with _told(where):
                 self._spark.sql(_bound(sql, values))
 
     def count(self, said: Said) -> None:
-        """Reads the tables that have not been read yet; `said` is told of each while it lasts."""
+        """Reads and counts the tables that are not loaded yet, and reports progress through `said`."""
         for at, name in enumerate(self._kept, 1):
-            with said(f"Table {name} is being read, {at} of {len(self._kept)} …"), _told(f"the table {name}"):
+            with said(f"Reading table {name}, {at} of {len(self._kept)} …"), _told(f"the table {name}"):
                 self._counts[name] = self._spark.table(name).count()
 
     @classmethod
     def of_views(cls, spark: SparkSession, *, sql: Iterable[str] | None = None) -> "Auditor":
-        """The same for a session in which the tables are views already."""
+        """Creates an auditor for a session in which the tables already exist as views."""
         auditor = cls.__new__(cls)
         auditor._spark = spark
         auditor._counts = {}
@@ -353,7 +361,7 @@ class Auditor:
                     self._spark.sql(audit.sql).cache().createOrReplaceTempView(audit.view)
 
     def ask(self, audit: Audit, values: Mapping[str, str] = {}, *, most_rows: int = 10) -> Result:
-        """Runs one audit; `values` are for its parameters."""
+        """Runs one audit with `values` as its parameters."""
         values = {name: value for name, value in values.items() if name in audit.parameters}
         check_values({f"the audit {audit.name}": audit.parameters}, values)
         began = time.monotonic()
@@ -373,22 +381,24 @@ class Auditor:
     def query(
         self, sql: str, values: Mapping[str, str] = {}, *, most_rows: int | None = None, where: str = "the query"
     ) -> tuple[tuple[str, ...], list[tuple[Any, ...]]]:
-        """Names of the columns and the first rows of any SELECT over the tables; times are texts, in UTC."""
+        """Returns the column names and first rows of a query. Times are returned as strings in UTC."""
         with _told(where):
             frame = self._spark.sql(_bound(sql, values))
             limited = frame if most_rows is None else frame.limit(most_rows)
             return tuple(frame.columns), [tuple(row) for row in _readable(limited).collect()]
 
     def known(self) -> tuple[int, int]:
-        """The position through which the order is known in full, and the newest known one; 0: none."""
+        """Returns the position up to which the tables are complete, and the newest known position. 0 means none."""
         if self._known is None:
             (self._known,) = self.query(KNOWN)[1]
         through_g, newest_g = self._known
         return through_g, newest_g
 
     def not_judged(self) -> tuple[str, ...]:
-        """The subscribers that were granted a subscription and have no receipts, and of others the processes that have
-        none though something was owed: what they received is not known.
+        """Returns the subscribers and processes whose deliveries are unknown.
+
+        These are subscribers with a grant but no receipts, and single processes that sent no receipts although events
+        were pending for them.
         """
         return tuple(name for (name,) in self.query(NOT_JUDGED)[1])
 
@@ -415,12 +425,12 @@ class Auditor:
 
 
 def violated(results: Sequence[Result]) -> bool:
-    """Whether any of the results refutes what it was to prove."""
+    """Returns whether any audit found a violation."""
     return any(result.verdict == "violated" for result in results)
 
 
 def _bound(sql: str, values: Mapping[str, str]) -> str:
-    """The SQL with its parameters as literals: Spark's own way to give them is lost on Delta's parser."""
+    """Substitutes the parameters as literals, because Delta's parser drops Spark's own parameter bindings."""
 
     def literal(match: re.Match[str]) -> str:
         if match[1] not in values:
@@ -432,7 +442,7 @@ def _bound(sql: str, values: Mapping[str, str]) -> str:
 
 
 def _readable(frame: DataFrame) -> DataFrame:
-    """The same with that as text which Python has no value for, such as the year 58881; names may be there twice."""
+    """Casts types that Python may not represent, such as the year 58881, to strings. Column names may repeat."""
     plain = frame.toDF(*(f"column{at}" for at in range(len(frame.columns))))
     kinds = [(field.name, field.dataType, _as_text(field.dataType)) for field in plain.schema]
     return plain.select(*(F.col(name) if kind == now else F.col(name).cast(now) for name, kind, now in kinds))
@@ -454,7 +464,7 @@ def _path(root: str, name: str) -> str:
 
 
 def _no_table(root: str, name: str) -> SettingsError:
-    return SettingsError(f"there is no Delta table {_path(root, name)}", remedy=_ADVICE)
+    return SettingsError(f"Delta table not found: {_path(root, name)}", remedy=_ADVICE)
 
 
 def _open(spark: SparkSession, root: str, name: str) -> DataFrame:
@@ -468,15 +478,15 @@ def _open(spark: SparkSession, root: str, name: str) -> DataFrame:
 def _check_columns(root: str, name: str, found: Sequence[str]) -> None:
     if missing := [column for column in TABLES[name].names if column not in found]:
         raise SettingsError(
-            f"the table {_path(root, name)} was written by an earlier version of totalorder: it has no column "
-            f"{', '.join(missing)}",
-            remedy="Ask it with that version, or write the lineage anew, under a root of its own",
+            f"Incompatible table: {_path(root, name)} was written by an earlier version of totalorder and has no "
+            f"column {', '.join(missing)}",
+            remedy="Query it with that version, or rebuild the lineage under a new root",
         )
 
 
 @contextmanager
 def _told(where: str) -> Iterator[None]:
-    """What Spark has against it, in its first line and without a trace."""
+    """Converts a Spark error to a totalorder error that has its first line and no stack trace."""
     try:
         yield
     except (Py4JError, OSError) as error:

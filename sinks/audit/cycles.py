@@ -1,4 +1,4 @@
-"""Circles in what several subscribers received: the part of common-order.sql that SQL cannot say."""
+"""Finds cycles in subscribers' delivery orders. This is the part of common-order.sql that SQL cannot express."""
 
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,7 +9,7 @@ from pyspark.sql import Row
 
 
 class CycleLink(NamedTuple):
-    """One link of a circle: `subscriber` received `earlier` before `later`."""
+    """One link of a cycle: `subscriber` received `earlier` before `later`."""
 
     subscriber: str
     earlier: str
@@ -17,16 +17,16 @@ class CycleLink(NamedTuple):
 
 
 def find_circle(received: Mapping[str, Sequence[str]]) -> list[CycleLink]:
-    """A circle in the orders in which subscribers received events; empty where one order fits them all.
+    """Returns a cycle in the subscribers' delivery orders, or an empty list if one order fits them all.
 
-    `received` holds each subscriber's events, none twice. Takes time in proportion to their number.
+    `received` holds each subscriber's events without duplicates. The running time is linear in their number.
     """
     start = _on_a_circle(received)
     return [] if start is None else _shortest(received, start)
 
 
 def _on_a_circle(received: Mapping[str, Sequence[str]]) -> str | None:
-    """An event of some circle: takes away all before which nothing is left, then walks back along what stays."""
+    """Returns an event on a cycle. It removes events without predecessors, then walks backwards through the rest."""
     followers: dict[str, list[str]] = {}
     waits_for: Counter[str] = Counter()
     for events in received.values():
@@ -50,7 +50,7 @@ def _on_a_circle(received: Mapping[str, Sequence[str]]) -> str | None:
 
 
 def _shortest(received: Mapping[str, Sequence[str]], start: str) -> list[CycleLink]:
-    """The circle through `start` with the fewest links, one link being any two events of one subscriber's order."""
+    """Returns the cycle through `start` with the fewest links. A link joins any two events of one subscriber."""
     places: dict[str, list[tuple[str, int]]] = {}
     for subscriber, events in received.items():
         for place, event in enumerate(events):
@@ -69,14 +69,14 @@ def _shortest(received: Mapping[str, Sequence[str]], start: str) -> list[CycleLi
     circle = [links[start]]
     while circle[0].earlier != start:
         circle.insert(0, links[circle[0].earlier])
-    if circle[0].subscriber == circle[-1].subscriber:  # `start` lies between the ends of one link
+    if circle[0].subscriber == circle[-1].subscriber:  # `start` lies inside a single link, so join its two halves
         last = circle.pop()
         circle[0] = CycleLink(last.subscriber, last.earlier, circle[0].later)
     return circle
 
 
 class CycleFinder:
-    """`find_circle` as a table function of Spark: rows (subscriber, …, event) in each subscriber's order."""
+    """`find_circle` as a Spark table function. It takes rows (subscriber, …, event) in delivery order."""
 
     RETURNS = "subscriber STRING, received STRING, before STRING"
 
@@ -84,9 +84,9 @@ class CycleFinder:
         self._received: dict[str, list[str]] = {}
 
     def eval(self, row: Row) -> None:
-        """Takes one delivery in."""
+        """Adds one delivery."""
         self._received.setdefault(row["subscriber"], []).append(row["event"])
 
     def terminate(self) -> Iterator[CycleLink]:
-        """The circle's links, once all deliveries are there."""
+        """Yields the cycle's links after all deliveries have been added."""
         yield from find_circle(self._received)

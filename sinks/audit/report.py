@@ -1,6 +1,6 @@
-"""The audits' report as one HTML file: verdicts, latencies, and pictures of who received what when.
+"""Renders audit results as one HTML file with verdicts, latencies and charts of the deliveries.
 
-It needs no network and no script, and follows the reader's light or dark setting.
+The page needs no network access or JavaScript, and follows the reader's light or dark theme.
 """
 
 from collections import Counter
@@ -19,12 +19,12 @@ from totalorder.sinks.audit.auditor import Auditor, Result, Verdict, choose
 MOST_LANES = 12
 MOST_EVENTS = 48
 MOST_GROUPS = 24
-"""Topics, and subscribers, whose latencies are drawn."""
+"""The maximum number of topics, and of subscribers, in the latency charts."""
 MOST_LOST = 12
-"""Losses that are told one by one."""
+"""The maximum number of losses that are listed individually."""
 
-# A window of the order, around the first step back of any subscriber or else the middle, and the lanes with the most
-# deliveries in it.
+# Selects a window of the total order around the first out-of-order delivery, or else around the middle, and the
+# subscribers with the most deliveries in it.
 _WINDOW = """
 WITH received AS (
   SELECT *, lag(g) OVER (PARTITION BY subscriber ORDER BY generation, delivery_index) AS previous_g
@@ -48,7 +48,7 @@ WHERE g IN (SELECT g FROM shown) AND subscriber IN (SELECT subscriber FROM busie
 ORDER BY subscriber, generation, delivery_index
 """
 
-# Four bins to each doubling of milliseconds.
+# The histogram has four bins for each doubling of the latency in milliseconds.
 LATENCIES = """
 SELECT int(floor(4 * log2(greatest(unix_millis(delivered_time) - unix_millis(event_time), 1)))) AS bin, count(*)
 FROM deliveries JOIN events ON events.kafka_topic = deliveries.kafka_topic
@@ -62,7 +62,7 @@ _BINS_A_DOUBLING = 4
 
 @dataclass(frozen=True, kw_only=True)
 class Received:
-    """One delivery in the pictures."""
+    """One delivery in the charts."""
 
     subscriber: str
     topic: str
@@ -73,7 +73,7 @@ class Received:
 
 @dataclass(frozen=True, kw_only=True)
 class Figures:
-    """What the report shows besides verdicts: deliveries in each subscriber's order, counts by bin, percentiles."""
+    """The report's data other than verdicts: ordered deliveries, histogram counts and percentiles."""
 
     received: Sequence[Received]
     bins: Mapping[int, int]
@@ -85,7 +85,7 @@ class Figures:
 
 
 def write_report(path: Path, auditor: Auditor, results: Sequence[Result], *, tables: str) -> None:
-    """Asks for what the pictures show, and writes the file. Raises SettingsError where it cannot be written."""
+    """Queries the chart data and writes the report. Raises SettingsError if the file cannot be written."""
     columns, window = auditor.query(_WINDOW.format(events=MOST_EVENTS, lanes=MOST_LANES))
     latency, losses = choose(["latency", "losses"])
     measured = auditor.ask(latency, most_rows=30_000)
@@ -100,7 +100,7 @@ def write_report(path: Path, auditor: Auditor, results: Sequence[Result], *, tab
     try:
         path.write_text(page(results, figures, tables=tables, now=datetime.now(UTC)), encoding="utf-8")
     except OSError as error:
-        raise SettingsError(f"the report {path} cannot be written: {error.strerror}") from None
+        raise SettingsError(f"Cannot write the report {path}: {error.strerror}") from None
 
 
 def _as_dicts(result: Result) -> list[dict[str, Any]]:
@@ -108,7 +108,7 @@ def _as_dicts(result: Result) -> list[dict[str, Any]]:
 
 
 def by_group(rows: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """The rows of the audit `latency` with all parts of one group in one: `to_stamp_p50` and so on."""
+    """Merges the `latency` audit's rows into one per group, with keys such as `to_stamp_p50`."""
     groups: dict[tuple[str | None, str | None], dict[str, Any]] = {}
     for row in rows:
         group = groups.setdefault(
@@ -119,19 +119,19 @@ def by_group(rows: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
 
 
 def page(results: Sequence[Result], figures: Figures, *, tables: str, now: datetime) -> str:
-    """The whole file."""
+    """Returns the complete HTML page."""
     through_g, newest_g = figures.known
     count = Counter(result.verdict for result in results)
     judged = count["holds"] + count["violated"]
-    empty = f"; {count['empty']} had nothing to judge" if count["empty"] else ""
+    empty = f"; {count['empty']} had nothing to check" if count["empty"] else ""
     names = ", ".join(figures.not_judged)
     not_judged = f"<p>Not judged: {escape(names)}: granted, no receipts.</p>" if names else ""
-    behind = f" (positions up to {newest_g:,} are not known in full yet)" if newest_g > through_g else ""
+    behind = f" (positions up to {newest_g:,} are not complete yet)" if newest_g > through_g else ""
     lost = f'<p class="bad">{escape(_lost(figures.lost))}</p>' if figures.lost else ""
     body = [
         f'<header><p class="kind">totalorder audit</p>{_headline(count, whole=not names)}',
         f"<p>{count['holds']} of {judged} audits hold{empty}.</p>",
-        f"<p>Judged through position {through_g:,} of the order{behind}.</p>{not_judged}{lost}",
+        f"<p>Checked through position {through_g:,} of the total order{behind}.</p>{not_judged}{lost}",
         f"<p>Tables: <code>{escape(tables)}</code>, {now:%Y-%m-%d %H:%M} UTC.</p></header>",
         _section("Verdicts", "", _verdicts(results)),
         *_pictures(figures.received),
@@ -141,7 +141,7 @@ def page(results: Sequence[Result], figures: Figures, *, tables: str, now: datet
 
 
 def _lost(rows: Sequence[Mapping[str, Any]]) -> str:
-    """What Kafka had and nobody can receive any more, or one subscriber not."""
+    """Describes the events that were lost, for all subscribers or for one."""
     places = [
         f"{row['kafka_topic']}[{row['partition']}]@{row['first_lost']} to {row['last_lost']} "
         f"(Kafka's id {row['topic_id']}), {row['how']}{f' by {name}' if (name := row['subscriber']) else ''}, "
@@ -154,11 +154,11 @@ def _lost(rows: Sequence[Mapping[str, Any]]) -> str:
 
 def _headline(count: Mapping[Verdict, int], *, whole: bool) -> str:
     if count["violated"]:
-        return '<h1 class="bad">A promise was broken</h1>'
+        return '<h1 class="bad">A guarantee was violated</h1>'
     if not count["holds"]:
-        return "<h1>There was nothing to judge</h1>"
-    asked = "asked for" if whole and not count["empty"] else "that could be judged"
-    return f'<h1 class="good">Every promise {asked} held</h1>'
+        return "<h1>There was nothing to check</h1>"
+    asked = "that was checked" if whole and not count["empty"] else "that could be checked"
+    return f'<h1 class="good">Every guarantee {asked} held</h1>'
 
 
 def _section(title: str, text: str, content: str) -> str:
@@ -206,7 +206,7 @@ def _rows(result: Result) -> str:
 
 _WIDTH, _LEFT, _RIGHT, _LANE, _TOP = 1080, 150, 20, 34, 26
 _LARGE, _SMALL = 13, 11
-"""Sizes of letters in pictures: names, and ticks."""
+"""The font sizes of names and of axis labels in the charts."""
 _COLOURS = 8
 
 
@@ -226,19 +226,19 @@ def _pictures(received: Sequence[Received]) -> Iterator[str]:
     ) + ('<span><i class="c8"></i>others</span>' if len(topics) > _COLOURS else "")
     places = {g: at for at, g in enumerate(sorted({one.g for one in received}))}
     yield _section(
-        "One order",
-        f"{len(places)} events of the order, one column each, around the first step back if there is one, else from "
-        "the middle. A dot: the subscriber received the event. The line follows the order in which it received them: "
-        "where it only goes to the right, the subscriber kept to the order; a step back is red.",
+        "Delivery order",
+        f"Each column is one of {len(places)} events in total order, taken around the first out-of-order delivery if "
+        "there is one, or else from the middle. A dot means that the subscriber received the event. The line "
+        "follows its delivery order, so it only moves right while the subscriber follows the total order. A step "
+        "back is red.",
         f'<div class="legend">{legend}</div>'
         f"{_lanes(received, _by_order(received, places), topics, _order_axis(places))}",
     )
     first, last = min(one.at_ms for one in received), max(one.at_ms for one in received)
     yield _section(
-        "The same, in time",
-        "Each event's deliveries are joined from lane to lane, where neighbouring lanes both received it. Slower "
-        "subscribers receive later, so the lines slant; two lines between two lanes cross only where the two "
-        "subscribers disagree.",
+        "The same deliveries over time",
+        "A line joins the deliveries of one event to neighbouring subscribers. Slower subscribers receive events "
+        "later, so the lines slant. Two lines cross only where two subscribers disagree about the order.",
         f'<div class="legend">{legend}</div>'
         f"{_lanes(received, _by_time(received, first, last), topics, _time_axis(first, last), joined=True)}",
     )
@@ -290,7 +290,7 @@ def _circle(dot: _Dot, colour: int) -> str:
 
 
 def _paths(dots: Sequence[_Dot]) -> str:
-    """Each subscriber's own order; a step back is an arc below the lane."""
+    """Draws each subscriber's delivery order. A step back is an arc below the lane."""
     found = []
     for one, other in pairwise(dots):
         if one.lane != other.lane:
@@ -323,7 +323,7 @@ def _order_axis(places: Mapping[int, int]) -> str:
 
 
 def _time_axis(first: int, last: int) -> str:
-    parts = 4 if last - first >= 4 else min(last - first, 1)  # fewer milliseconds would be told twice
+    parts = 4 if last - first >= 4 else min(last - first, 1)  # a shorter span would repeat labels
     return "".join(
         _tick(
             _LEFT + (_WIDTH - _LEFT - _RIGHT) * part / max(parts, 1),
@@ -339,7 +339,7 @@ def _tick(x: float, text: str) -> str:
 
 
 def _short(name: str) -> str:
-    """As much of a name as there is room for on the left."""
+    """Truncates a name to fit the left margin."""
     room = _LEFT - 18
     if _text_width(name, _LARGE) <= room:
         return name
@@ -347,7 +347,7 @@ def _short(name: str) -> str:
 
 
 def _text_width(text: str, size: float) -> float:
-    """About how wide a text is in letters of this size, rather more than less: whose letters they are is not known."""
+    """Estimates the width of text at this font size. It errs on the wide side, because the font is unknown."""
     return size * sum(1.05 if _is_wide(letter) else 0.62 for letter in text)
 
 
@@ -363,9 +363,9 @@ def _svg(height: float, content: str, label: str) -> str:
 # --- latencies --------------------------------------------------------------------------------------------------------
 
 _FLOOR, _TALL = 160, 136
-"""Of the histogram: where its bars stand, and how tall the tallest may be."""
+"""The histogram's baseline and its maximum bar height."""
 _MOST_STEPS = 4
-_HISTOGRAM = "publish → deliver, milliseconds; upwards: deliveries"
+_HISTOGRAM = "publish → deliver in milliseconds; bar height: number of deliveries"
 _STAGES = (
     ("to_stamp", "publish → stamp"),
     ("stamp_to_delivery", "stamp → deliver"),
@@ -378,8 +378,8 @@ def _latencies(figures: Figures) -> Iterator[str]:
     if whole is None or not figures.bins:
         return
     yield _section(
-        "How long events took",
-        f"{whole['deliveries']:,} first deliveries, from the Kafka record's time to the application.",
+        "Delivery latency",
+        f"{whole['deliveries']:,} first deliveries, from the Kafka record's timestamp to the application.",
         _stages(whole) + _histogram(figures.bins),
     )
     for kind in ("topic", "subscriber"):
@@ -388,7 +388,8 @@ def _latencies(figures: Figures) -> Iterator[str]:
         note = f"The {len(busiest)} busiest of {len(rows)}. " if len(busiest) < len(rows) else ""
         yield _section(
             f"Publish → deliver, by {kind}",
-            f"{note}Milliseconds: the bar goes from the median to the 95th percentile, the line on to the 99th.",
+            f"{note}Times are in milliseconds. The bar spans the median to the 95th percentile, and the line extends "
+            "to the 99th.",
             _bars(kind, busiest),
         )
 
@@ -422,7 +423,7 @@ def _histogram(bins: Mapping[int, int]) -> str:
 
 
 def _round_steps(most: int) -> list[int]:
-    """0 and a few round numbers, the last of which is not below `most`."""
+    """Returns 0 and a few round numbers, the last of which is at least `most`."""
     step = next(
         factor * 10**power for power in range(20) for factor in (1, 2, 5) if factor * 10**power * _MOST_STEPS >= most
     )
@@ -438,7 +439,7 @@ def _count_line(count: int, most: int, left: float, right: float) -> str:
 
 
 def _bin(number: int, count: int, most: int, x: float, width: float, *, shown: bool) -> str:
-    tall = max(_TALL * count / most, 1)  # a few among very many are seen too
+    tall = max(_TALL * count / most, 1)  # keeps very small bins visible
     told = f"<title>{_edge(number)} to {_edge(number + 1)} ms: {count:,} deliveries</title>"
     size = f'x="{x + 1:.1f}" y="{_FLOOR - tall:.1f}" width="{width - 2:.1f}" height="{tall:.1f}"'
     place = f'x="{x + width / 2:.1f}" y="{_FLOOR - tall - 4:.1f}"'
@@ -447,7 +448,7 @@ def _bin(number: int, count: int, most: int, x: float, width: float, *, shown: b
 
 
 def _bin_ticks(low: int, high: int, left: float, width: float) -> str:
-    """The edges of bins, as many as there is room for; whole doublings where not every bin has one."""
+    """Labels the bin edges. If not all labels fit, it labels whole doublings only."""
     room = 12 + max(_text_width(_edge(number), _SMALL) for number in (low, high + 1))
     step = (
         1
@@ -465,7 +466,7 @@ def _bin_ticks(low: int, high: int, left: float, width: float) -> str:
 
 
 def _edge(number: int) -> str:
-    """Where a bin begins, in milliseconds, told from its neighbours."""
+    """Formats a bin's start in milliseconds, precisely enough to differ from its neighbours."""
     start = 2 ** (number / _BINS_A_DOUBLING)
     return f"{start:,.0f}" if start >= 10 else f"{start:.1f}"
 
@@ -485,7 +486,7 @@ def _bar(kind: str, row: Mapping[str, Any], told: str, scale: float, y: float) -
     return (
         f'<text x="{_LEFT - 14}" y="{y + 12}" text-anchor="end">{escape(_short(row[kind]))}'
         f"<title>{escape(row[kind])}</title></text>"
-        # The upright end is there also where both percentiles are the same.
+        # The vertical end cap is drawn even if both percentiles are equal.
         f'<path class="whisker" d="M{p95:.1f} {y + 8}H{p99:.1f}M{p99:.1f} {y + 2}V{y + 14}"/>'
         f'<rect class="bar" x="{p50:.1f}" y="{y + 2}" width="{max(p95 - p50, 2):.1f}" height="12" rx="2"/>'
         f'<circle class="median" cx="{p50:.1f}" cy="{y + 8}" r="4"/>'

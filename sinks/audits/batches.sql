@@ -1,11 +1,12 @@
--- title: Batches are whole, and follow each other
--- proves: In every stamps partition batches count up by one; all partitions say the same of a batch; its events are all
---   there; the places in the log only move on, and g never falls (a batch of events that name no topic takes no
---   position); a sequencer that was replaced writes nothing after its successor.
--- how: Each batch is compared with the one before in its partition, with the others of its number, and with its events;
---   where it ends in an event partition with the last batch before that advanced the same one, which may be any of those
---   before. What all stamps partitions say alike is looked at once, so the work grows with the partitions that advance.
--- limits: Where lineage began late, the first known end of an event partition has none before it to compare with.
+-- title: Batches are complete and consecutive
+-- proves: Batch numbers increase by one in every stamps partition, and all partitions agree about each batch. All of a
+--   batch's events are present. Offsets only advance and g never decreases (a batch whose events name no topic uses no
+--   position). A replaced sequencer writes nothing after its successor.
+-- how: Each batch is compared with the previous one in its partition, with its copies in other partitions, and with its
+--   events. Its end offset in each event partition is compared with the last earlier batch that advanced that
+--   partition. Data shared by all stamps partitions is checked once, so the work grows with the number of partitions
+--   that advance.
+-- limits: If lineage started late, the first known end offset of an event partition has nothing to be compared with.
 -- subject: batches
 WITH counted AS (
   SELECT stamps_partition, batch, incarnation, count(*) AS events, min(g) AS first_g, max(g) AS last_g

@@ -1,14 +1,13 @@
 -- title: One order is common to all subscribers
--- proves: Some single order of all events agrees with what every subscriber received: there is no circle, such as r
---   receiving d before e, s e before f, and t f before d, where no two of them disagree.
--- how: From delivery indexes alone. Where all deliveries ascend in one number of the event, that number is a common order
---   (pairwise-order.sql tells why no trust in g is needed). Otherwise every circle has a step down: a delivery whose
---   number is below that of the same subscriber's delivery before it; and no circle goes past a number that no such step
---   goes past. So only what lies between the lowest and the highest of these steps is searched, by find_circle(): again
---   and again it takes away an event before which nobody has yet to receive another. What it cannot take away lies on
---   circles or behind them, and the shortest one through some event of a circle is shown. The work grows with the
---   deliveries searched.
--- limits: Not promised with min_subscriptions = 2; circles there are shown, and break no promise.
+-- proves: A single order of all events is consistent with every subscriber's deliveries. This excludes cycles in which
+--   no two subscribers disagree, such as r receiving d before e, s receiving e before f, and t receiving f before d.
+-- how: Only the delivery indexes are trusted. If each event has a unique number that increases along all deliveries,
+--   that number is a common order (pairwise-order.sql explains why g need not be trusted). Otherwise every cycle
+--   contains a decrease: a delivery with a lower number than the subscriber's previous one. A cycle can pass only
+--   numbers that some decrease spans, so find_circle() searches only between the lowest and the highest decrease. It
+--   repeatedly removes events that have no predecessor. The remaining events are on or after a cycle, and the audit
+--   shows the shortest cycle through one of them. The work is linear in the deliveries searched.
+-- limits: A common order is not guaranteed with min_subscriptions = 2. Cycles are then shown, but are not violations.
 -- judges: min_subscriptions = 1
 -- subject: deliveries
 WITH steps AS (

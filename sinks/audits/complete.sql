@@ -1,9 +1,9 @@
 -- view: complete
--- title: How far the order is known in full
--- how: began_late says that lineage has not seen the domain's first batch. The lineage job reads stamps, answers and
---   receipts side by side, so one may be ahead of another. Through through_g every stamps partition's batches are here,
---   and every answer: batches say where the last one stands. Whatever was stamped before known_time is here; null where
---   that is not known.
+-- title: The position up to which the tables are complete
+-- how: The lineage job reads stamps, grants and receipts independently, so one may be ahead of another. Up to
+--   through_g, the tables have the batches of every stamps partition and every response, since each batch records the
+--   position of the last response. Everything stamped before known_time is present, and known_time is null if that is
+--   unknown. began_late means that the tables lack the domain's first batch.
 WITH known AS (
   SELECT max(g) AS g, max(control_g) AS control_g, max(partitions) AS partitions, min(batch) AS first_batch,
     max(stamped_time) AS stamped_time

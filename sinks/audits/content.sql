@@ -1,7 +1,7 @@
--- title: The events are those that were stamped
--- proves: The value of every event that the lineage job could still read has the checksum that its timestamp carries.
--- how: crc32 is the sequencer's, read_crc32 that of the value in the log, read once more by the lineage job.
--- limits: Events that were gone when the lineage job came have no checksum of their own and are not judged.
+-- title: Event values match their stamps
+-- proves: The value of every event that the lineage job could still read has the checksum recorded in its stamp.
+-- how: crc32, computed by the sequencer, is compared with read_crc32, which the lineage job computed from Kafka.
+-- limits: Events that Kafka deleted before the lineage job read them have no second checksum and are not checked.
 SELECT topic, n, g, kafka_topic, topic_id, partition, offset, crc32, read_crc32
 FROM events
 WHERE read_crc32 <> crc32

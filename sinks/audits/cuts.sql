@@ -1,8 +1,9 @@
--- title: Cuts follow each other without a hole
--- proves: Cuts count up by one; what a cut takes of a partition begins where the cut before ended there, and so do its
---   slices; a sequencer that was replaced writes none after its successor; batches come from cuts in the same order.
--- how: Each part is compared with the one before of its partition, and each cut and batch with the one before.
--- limits: A partition's first part has none before it to compare with: where it begins is taken as it is.
+-- title: Cuts are consecutive and have no gaps
+-- proves: Cut numbers increase by one. In each partition, every cut and slice starts where the previous one ended. A
+--   replaced sequencer writes no cut after its successor, and batches follow the order of their cuts.
+-- how: Each offset range is compared with the previous one in its partition, and each cut and batch with its
+--   predecessor.
+-- limits: A partition's first range has no predecessor, so its start offset is not checked.
 -- subject: cuts
 WITH parts AS (
   SELECT *, lag(end_offset) OVER (

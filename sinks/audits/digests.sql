@@ -1,9 +1,9 @@
 -- title: The digests form one chain in each stamps partition
--- proves: Each batch was made on top of the batch before it as it stands here: none was exchanged later, and no two
---   sequencers wrote by turns.
--- how: previous_digest is compared with the digest of the batch before.
--- limits: A digest covers the whole content as it travels, in a hash that SQL does not have. The lineage job computes it
---   anew for every batch that it reads; here the chain is checked. The newest batch's own digest has no successor yet.
+-- proves: Each batch was built on the previous batch in the table. No batch was replaced later, and no two sequencers
+--   wrote alternately.
+-- how: previous_digest is compared with the digest of the previous batch.
+-- limits: Only the chain is checked, because SQL lacks the hash function that covers a batch's content. The lineage job
+--   recomputes the digest of every batch that it reads. The newest batch has no successor to confirm its digest yet.
 WITH chained AS (
   SELECT stamps_partition, batch, previous_digest, digest,
     lag(batch) OVER chain AS batch_before,

@@ -1,8 +1,8 @@
--- title: Nothing came twice without saying so
--- proves: Where a subscriber received an event again, or was told again that it is lost, each later delivery said so by
---   its tag, "redelivered" or "lost again".
--- how: The deliveries of each event to each subscriber are numbered in the subscriber's order; all but the first must
---   have the tag.
+-- title: Every redelivery is tagged
+-- proves: Whenever a subscriber received an event or a loss notice again, the repeat had the tag "redelivered" or "lost
+--   again".
+-- how: The deliveries of each event to each subscriber are numbered in delivery order. All but the first must have a
+--   tag.
 -- subject: deliveries
 WITH numbered AS (
   SELECT *, row_number() OVER (

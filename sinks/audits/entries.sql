@@ -1,9 +1,9 @@
--- title: Every entry of every timestamp is the true count
--- proves: Where the timestamp of an event says X: k, exactly k events of X stand before it in the order.
--- how: Recomputed from events alone. Events and entries of a topic are put in one line by g; the events passed so far
---   are counted, n is not used. The work grows with the number of entries.
--- limits: Where lineage began after batch 1, a topic's count starts at its first known number, and entries of a topic
---   without a known event are not judged.
+-- title: Every stamp entry has the correct count
+-- proves: If an event's stamp has the entry X: k, exactly k events of topic X precede it in the total order.
+-- how: The counts are recomputed from the events table, without using n. Each topic's events and entries are sorted
+--   together by g, with a running count of the events. The work grows with the number of entries.
+-- limits: If lineage started after batch 1, a topic's count starts at its first known sequence number, and entries for
+--   a topic without any known event are not checked.
 -- subject: events
 WITH line AS (
   SELECT topic AS counted, g, 1 AS is_event, n, CAST(NULL AS STRING) AS topic, CAST(NULL AS BIGINT) AS entry FROM events

@@ -1,8 +1,8 @@
 -- view: first_deliveries
--- title: First delivery of each event to each subscriber, with a number of the event
--- how: `at` places a delivery in its subscriber's own order. `event` is a number of the event alone, the same wherever it
---   was received and never that of another: the least g that any receipt gives it, then its place in the log. A notice
---   that stamps are gone is none: each subscriber has it where it goes on itself.
+-- title: The first delivery of each event to each subscriber, with a unique event number
+-- how: `at` is the delivery's position in its subscriber's own order. `event` identifies the event and is the same for
+--   all subscribers: the lowest g that any receipt reports for it, then its location in Kafka. Notices of expired
+--   stamps are excluded, because each subscriber gets one at the position where it resumes.
 WITH firsts AS (
   SELECT subscriber, kafka_topic, topic_id, partition, offset, min(struct(generation, delivery_index)) AS at,
     min(g) AS g

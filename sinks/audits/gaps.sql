@@ -1,12 +1,12 @@
--- title: No subscribed event was left out
--- proves: Of the topics that a subscriber held, it received every event of the positions at which it held them, up to
---   the last that it received, or was told in its place that it is lost (losses.sql shows these).
--- how: What was owed (owed.sql) and not received, though a later event of the same stretch was.
--- limits: Where a new process takes over, and where a subscription is ended by its holder, a tail may be given up on
---   purpose (start="now", dropped at once): given-up.sql shows it. A subscription is judged from its grant on: what its
---   `start` gave it of the time before has no receipts. Where some processes of an id send receipts and others none, what
---   only the latter received may be shown: nothing tells it from what was left out. A notice that stamps are gone stands for
---   all since the delivery before it.
+-- title: No subscribed event was missed
+-- proves: Up to its last delivery, each subscriber received every event of the topics that it was subscribed to at that
+--   position, or a loss notice for it (losses.sql lists those).
+-- how: Finds events that were due (owed.sql) but not received, although a later event in the same stretch was received.
+-- limits: When a new process takes over or a subscriber unsubscribes, the last events may be discarded on purpose
+--   (start="now", or unsubscribing without draining). given-up.sql shows those. A subscription is checked from its
+--   grant, because earlier events replayed with `start` have no receipts. If only some processes of an id send
+--   receipts, events that the others received may be reported as missed. A notice of expired stamps covers all events
+--   since the previous delivery.
 -- subject: deliveries
 SELECT subscriber, topic, n, g, kafka_topic, topic_id, partition, offset, granted_g, last_received_g
 FROM owed

@@ -1,8 +1,8 @@
--- title: What subscribers gave up
--- proves: Nothing; it shows, by topic, the events that a subscriber was owed and did not receive, at the end of a stretch
---   after which a new process took over or the holder ended its subscription.
--- how: What was owed (owed.sql), not received, and later than all that was received of the stretch. A subscriber's last
---   stretch is left out: what is owed there may still come.
+-- title: Events that subscribers discarded
+-- proves: Nothing. This report shows, by topic, the pending events that a subscriber had not received when a new
+--   process took over or it unsubscribed.
+-- how: Finds events that were due (owed.sql) but not received, and that come after the last delivery in their stretch.
+--   A subscriber's last stretch is excluded, because those events may still be delivered.
 -- judges: never
 SELECT subscriber, topic, count(*) AS events, min(g) AS first_g, max(g) AS last_g
 FROM owed

@@ -1,7 +1,8 @@
 -- title: History of subscriber :subscriber
--- proves: Nothing; it shows each answer that the subscriber got, and what it received between two of them.
--- how: Answers and runs of deliveries (one for each generation and process), by position. Before the first grant the id
---   held nothing: a subscription that began in the past (start) has no receipts of that, and is not judged there.
+-- proves: Nothing. This report shows each response to the subscriber and the deliveries between them.
+-- how: Lists the responses and one summary of deliveries per generation and process, ordered by position. If the
+--   subscription started in the past (start), its deliveries before the first grant have no receipts and are not
+--   checked.
 -- judges: never
 SELECT g, kind, generation, nonce, answered_time AS time,
   CASE WHEN kind = 'granted' AND g = min(CASE WHEN kind = 'granted' THEN g END) OVER ()

@@ -1,7 +1,7 @@
--- title: How long events took, in milliseconds
--- proves: Nothing; it shows percentiles of the way from the producer (the Kafka record's time) to the stamp (the broker's
---   time), and on to the application (the subscriber's clock): over all, by subscriber and by topic.
--- how: First deliveries without a tag, joined to their events. The clocks are those of several machines.
+-- title: Latency in milliseconds
+-- proves: Nothing. This report shows latency percentiles from the producer (the record's timestamp) to the stamp (the
+--   broker's timestamp) and on to the application (the subscriber's clock): overall, by subscriber and by topic.
+-- how: First deliveries without a tag are joined to their events. The times come from the clocks of different machines.
 -- judges: never
 WITH ways AS (
   SELECT deliveries.topic, deliveries.subscriber,

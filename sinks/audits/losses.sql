@@ -1,11 +1,12 @@
--- title: What was lost
--- proves: Nothing; it shows the offsets that Kafka had and that were never stamped, with Kafka topics that were retired and
---   where retention was quicker than the job ("before it was stamped"), and those that a subscriber was told of in the
---   place of an event that was stamped, or went without since their stamps were gone.
--- how: What the answers say; of a topic that was retired again, the first position and all that is lost. And the deliveries
---   with the tag "lost", once each, by subscriber; and what was owed and passed over (owed.sql).
--- limits: Offsets that hold no record, those of transactions, count too. A subscriber that stops at what is lost tells of
---   nothing, nor one that gives up all that it is owed.
+-- title: Lost events
+-- proves: Nothing. This report shows offsets that were never stamped because their Kafka topic was retired or retention
+--   deleted them first ("before it was stamped"). It also shows stamped events for which a subscriber got a loss
+--   notice, or which it skipped because their stamps had expired.
+-- how: Combines the losses in the sequencer's responses, the deliveries tagged "lost" (once per subscriber) and the
+--   skipped events from owed.sql. For a topic that was retired more than once, it shows the first position and all
+--   losses.
+-- limits: Offsets without a record, such as transaction markers, are counted too. A subscriber reports nothing if it
+--   stops at a loss or discards all its pending events.
 -- judges: never
 WITH never AS (
   SELECT kind, kafka_topic, topic_id, g, explode(lost) AS part FROM subscriptions WHERE kind IN ('retired', 'skipped')

@@ -1,11 +1,11 @@
--- title: No entry is missing from a timestamp
--- proves: Timestamps carry what subscribers need to wait for: a keyframe has an entry for every member of the topic's
---   sequencing group; any event has one for each member that advanced since the topic's previous event, and for each
---   topic that joined or left the group since.
--- how: Members come from sequencing_groups, at the event's position; whether one advanced, from counting events between
---   the two positions. Entries of other topics may stand there too; entries.sql says whether they are true. The
---   work grows with events times the size of their groups.
--- limits: The first known event of a topic is not judged where lineage began after batch 1.
+-- title: No entry is missing from a stamp
+-- proves: Stamps carry every entry that subscribers must wait for. A keyframe has an entry for each member of the
+--   topic's sequencing group. Every event has an entry for each member that advanced, and each topic that joined or
+--   left the group, since the topic's previous event.
+-- how: The members at the event's position come from sequencing_groups. A member advanced if it has events between the
+--   two positions. Entries for other topics are allowed, and entries.sql checks their values. The work grows with the
+--   number of events times the size of their groups.
+-- limits: If lineage started after batch 1, the first known event of each topic is not checked.
 -- subject: events
 WITH stamped AS (
   SELECT topic, n, g, keyframe, entries, coalesce(lag(g) OVER (PARTITION BY topic ORDER BY g), 0) AS previous_g

@@ -1,8 +1,8 @@
--- title: Deliveries of which no stamp is known yet
--- proves: Nothing; it shows, by subscriber, the deliveries whose position lies beyond all that is known. Lineage reads
---   receipts and stamps side by side, so some may be there while it runs. Those that are still there after it has
---   caught up were never stamped: somebody else wrote them, and an hour later published.sql says so.
--- how: The g of the receipt, above the newest that a batch has.
+-- title: Deliveries without a known stamp yet
+-- proves: Nothing. This report shows, by subscriber, the deliveries beyond the last known position. The lineage job
+--   reads receipts and stamps independently, so some are normal while it runs. Any that remain after it has caught up
+--   were never stamped and came from another writer. published.sql reports those an hour later.
+-- how: Finds receipts whose g is higher than that of the newest batch.
 -- judges: never
 SELECT subscriber, count(*) AS deliveries, min(g) AS first_g, max(g) AS last_g
 FROM deliveries

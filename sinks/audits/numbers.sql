@@ -1,7 +1,7 @@
 -- title: The events of each topic are numbered without a gap
--- proves: Within each topic n counts 1, 2, 3 … along g, and no place in the log is stamped twice.
--- how: Each topic's events, sorted by g, are compared with the one before. Where lineage began after batch 1, a topic's
---   first known number may be any.
+-- proves: Within each topic, n counts 1, 2, 3 … in g order, and no Kafka record is stamped twice.
+-- how: Each topic's events are sorted by g and compared with their predecessors. If lineage started after batch 1, a
+--   topic's first known number can have any value.
 -- subject: events
 WITH numbered AS (
   SELECT topic, g, n, batch, kafka_topic, topic_id, partition, offset,

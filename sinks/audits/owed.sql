@@ -1,10 +1,11 @@
 -- view: owed
--- title: What subscribers were owed
--- how: Events, and what was lost before it was stamped (n = 0, owed to who held a topic of the Kafka topic's name), are joined to the grants of their topic under which they were owed (after the grant's position, up to that
---   of the subscriber's next change, inclusive), and those to what was received. A stretch ends where a process may
---   have given up a tail: a new process took over, or the holder ended its subscription. last_received_g is the last
---   position received in the stretch; with min_subscriptions = 2 of the event's topic, since only there is the order
---   common to all. was_passed_over: the next that the subscriber has behind it is a notice that its stamps are gone.
+-- title: The events that each subscriber should have received
+-- how: Events are joined to the grants that cover them, from after the grant's position up to and including that of the
+--   subscriber's next change, and then to the deliveries. Losses before stamping are included with n = 0, for
+--   subscribers to a topic with the Kafka topic's name. A stretch is a period that ends where pending events may be
+--   discarded: at a takeover by a new process or an unsubscribe. last_received_g is the last position received in the
+--   stretch. With min_subscriptions = 2 it is per topic, because only the order within a topic is then common to all.
+--   was_passed_over means that the subscriber's next delivery after the event is a notice of expired stamps.
 WITH changes AS (
   SELECT *,
     lead(g, 1, 9223372036854775807) OVER changed AS until_g,

@@ -1,13 +1,12 @@
 -- title: No two subscribers disagree on the order of two events
--- proves: Any two events that two subscribers both received were received by both in the same order.
--- how: From delivery indexes alone. Give every event any number of its own. Where all deliveries of every subscriber
---   ascend in that number, no two can disagree: both follow the number. That takes one pass over the sorted deliveries.
---   The number is a guess, the g that receipts claim, made the event's own (first-deliveries.sql). A wrong g makes
---   deliveries descend in places; it cannot hide anything: if one subscriber received d before e and another e before d,
---   then d and e descend for one of the two, whatever their numbers are. So every disagreement lies among the events that
---   some subscriber received out of the number's order, and only those are compared, with each other subscriber that
---   received them too.
--- limits: Judges the first delivery of each event to each subscriber; duplicates.sql judges the others.
+-- proves: Any two subscribers that both received two events received them in the same order.
+-- how: Only the delivery indexes are trusted. Each event gets a unique number. If that number increases along every
+--   subscriber's deliveries, no two subscribers can disagree, and checking this takes one pass over the sorted
+--   deliveries. The number is the g reported in receipts, made unique (first-deliveries.sql). A wrong g can cause extra
+--   decreases but cannot hide a disagreement: if two subscribers received d and e in opposite orders, the number
+--   decreases for one of them, whatever its values. So only the events that a subscriber received out of numeric order
+--   are compared with the other subscribers that received them.
+-- limits: Only the first delivery of each event to each subscriber is checked. duplicates.sql checks the others.
 -- subject: deliveries
 WITH marked AS (
   SELECT *,

@@ -1,10 +1,10 @@
--- title: Every position of the order is taken once
--- proves: g counts 1, 2, 3 … over events and answers to control records together: nothing was taken out of the order, and
---   nothing put into it.
--- how: Each position but the first must have its predecessor, and one holder. The last one of each batch must be there;
---   a batch that takes no position has that of the one before, which may be 0 or from before lineage began.
---   No window over the whole domain is needed, so the work is spread like the tables.
--- limits: grants is compacted: answers may be missing where lineage began late.
+-- title: Every position in the total order is used once
+-- proves: g counts 1, 2, 3 … across events and responses to control records, so nothing was removed from the order or
+--   inserted into it.
+-- how: Each position must be used exactly once and, except for the first, have a predecessor. The last position of each
+--   batch must exist. A batch that uses no position repeats the previous batch's, which may be 0 or predate the tables.
+--   The query needs no window over the whole domain, so it runs in parallel.
+-- limits: The grants topic is compacted, so responses may be missing if lineage started late.
 WITH holders AS (
   SELECT g, 'event' AS kind FROM events WHERE g <= (SELECT through_g FROM complete)
   UNION ALL

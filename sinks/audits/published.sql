@@ -1,12 +1,12 @@
--- title: Everything received was published, and stamped as received
--- proves: Every delivery is of an event of the domain, with the topic, n and g that the sequencer gave it: no subscriber
---   was told something else about an event than another, or than the log says.
---   What was told as lost had a stamp too, or was passed over at that position.
--- how: Deliveries are joined to events by their place in the log, and to what was passed over. A receipt that names a position beyond all that is known
---   may be ahead of stamps for a while; one that is older by an hour than stamps that are here never had a stamp. Both
---   times are the brokers', whose clocks an hour is enough for.
--- limits: What was received from before lineage began, or from where it has yet to come, is not judged; nor is a notice
---   that stamps are gone.
+-- title: Every delivered event was published and matches its stamp
+-- proves: Every delivery is an event of the domain, with the topic, n and g that the sequencer assigned, so all
+--   subscribers agree with each other and with the log. Every loss notice matches a stamp or a loss recorded at that
+--   position.
+-- how: Deliveries are joined to events and skipped offsets by their location in Kafka. A receipt beyond the last known
+--   position may be temporarily ahead of the stamps. It is a violation once the tables have stamps that are an hour
+--   newer. Both times come from brokers, and an hour allows for their clock skew.
+-- limits: Deliveries before the start of the tables or beyond their current end are not checked, and neither are
+--   notices of expired stamps.
 -- subject: deliveries
 WITH published AS (
   SELECT kafka_topic, topic_id, partition, offset, topic, n, g FROM events

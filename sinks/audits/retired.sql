@@ -1,9 +1,9 @@
--- title: Nothing of a retired Kafka topic is stamped behind its end
--- proves: Behind the position at which a Kafka topic was retired none of its events has a place in the order; nothing that
---   the answer calls lost has one at all; and what is lost begins no later than the stamps of its partition end.
--- how: Events are joined to the first retirement of their Kafka topic, by name and id, and to what it calls lost; the
---   first lost offset of each partition is compared with where the batches end there.
--- limits: A partition in which no known batch ends is not compared: it may have begun at any offset.
+-- title: Nothing is stamped after a Kafka topic is retired
+-- proves: No event of a Kafka topic has a position after its retirement. No offset that the response reports as lost
+--   has a stamp, and the lost range starts no later than the end of the partition's stamped events.
+-- how: Events are joined by topic name and id to their topic's first retirement and its lost ranges. Each partition's
+--   first lost offset is compared with the batches' end offset in that partition.
+-- limits: A partition without a known batch is not compared, because it may have started at any offset.
 -- subject: subscriptions
 WITH retired AS (
   SELECT kafka_topic, topic_id, min(g) AS retired_g

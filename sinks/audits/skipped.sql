@@ -1,8 +1,8 @@
--- title: What was lost before it was stamped stands where it is missing
--- proves: Nothing that is called lost of a Kafka topic that goes on was stamped; of its partition, what lies before it in
---   the log stands before it in the order, and what lies behind it behind it.
--- how: Events are joined to what was passed over in their partition, and the two orders are compared.
--- limits: Whether Kafka had it no longer, only Kafka knew.
+-- title: Losses before stamping have the correct position
+-- proves: No skipped offset of an active Kafka topic has a stamp. Earlier offsets of its partition come before the loss
+--   in the total order, and later offsets come after it.
+-- how: Events are joined to the skipped ranges of their partition, and offset order is compared with g order.
+-- limits: The audit cannot verify that Kafka had really deleted the skipped records.
 -- subject: subscriptions
 WITH skipped AS (
   SELECT kafka_topic, topic_id, part.partition, part.begin_offset, part.end_offset, g AS skipped_g

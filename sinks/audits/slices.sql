@@ -1,10 +1,10 @@
--- title: What came earlier stands earlier: the order goes slice by slice
--- proves: Within a batch no event of a later slice has a smaller g than one of an earlier slice. A slice is what was new
---   between two looks at the ends of all partitions: what was published after another event was acknowledged, and later
---   by more than a look's period and duration, is in a later slice, and stands behind it.
--- how: Events are joined to the parts of their batch's cut by their places in the log; each slice's least g must be greater
---   than all before it in the batch. That batches follow each other, batches.sql shows.
--- limits: Batches whose cut is not in the tables (yet, or any more) are not judged.
+-- title: The total order follows the slices of each batch
+-- proves: Within a batch, no event of a later slice has a lower g than an event of an earlier slice. A slice holds the
+--   records that arrived between two offset samples. An event published after another was acknowledged, by more than a
+--   sample's interval and duration, is in a later slice and therefore comes after it.
+-- how: Events are joined by offset to the ranges of their batch's cut. Each slice's lowest g must be higher than every
+--   g in the batch's earlier slices. batches.sql checks the order between batches.
+-- limits: Batches whose cut is not in the tables are not checked.
 -- subject: cuts
 WITH numbered AS (
   SELECT batch, max(cut) AS cut FROM batches GROUP BY batch

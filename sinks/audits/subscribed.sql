@@ -1,11 +1,11 @@
--- title: Nobody received what it did not hold
--- proves: Every delivery is of a topic that the subscriber held at the event's position, and none was made by a process
---   after another had taken its id over.
--- how: A grant reaches from its position to the next grant's; that of a subscription ended for good, to its end. (Of a
---   lease that ran out and was granted anew, the events in between may come: the subscriber goes on where it was.) A
---   process must not receive events past the first grant to another process that follows its own last one.
--- limits: Judges a subscriber from its first known answer on, where lineage began after that subscriber did. What was lost
---   before it was stamped may be of any topic where keys or headers name them, and is told to everybody.
+-- title: Subscribers received only their subscribed topics
+-- proves: Every delivery belongs to a topic that the subscriber was subscribed to at the event's position, and no
+--   process delivered events from after another process took over its id.
+-- how: A grant applies from its position to the next grant, or to the final end of the subscription. If a lease expired
+--   and was granted again, the events in between are allowed, because the subscriber resumes where it was. A process
+--   must not receive events after the first grant to another process that follows its own last grant.
+-- limits: If lineage started after a subscriber, that subscriber is checked from its first known response. If keys or
+--   headers name the topics, a loss before stamping could belong to any topic, so every subscriber is notified of it.
 -- subject: deliveries
 WITH changes AS (
   SELECT *,

@@ -1,8 +1,8 @@
--- title: Every event was stamped in the batch whose cut took it
--- proves: The order of batches is that of the cuts, which were public before anything of them was stamped: no event was
---   stamped in an earlier or a later batch than that of its cut, and none that no cut took.
--- how: Each event must lie in a part of its batch's cut.
--- limits: Batches whose cut is not in the tables (yet, or any more) are not judged.
+-- title: Every event was stamped in the batch whose cut contains it
+-- proves: Batches follow their cuts, which were published before stamping. No event was stamped in an earlier or later
+--   batch than that of its cut, and no event outside all cuts was stamped.
+-- how: Each event must lie in an offset range of its batch's cut.
+-- limits: Batches whose cut is not in the tables are not checked.
 -- subject: cuts
 WITH numbered AS (
   SELECT batch, max(cut) AS cut FROM batches WHERE cut IN (SELECT cut FROM cuts) GROUP BY batch

@@ -1,7 +1,7 @@
 -- view: taken
--- title: What each batch took of the event partitions, slice by slice
--- how: The parts of every cut that counts, one a row. Of several cuts of one number the last counts: those before it were
---   planned and never ran.
+-- title: The offset ranges of each cut, by slice
+-- how: There is one row for each range of each valid cut. If several cuts have the same number, the last is valid, and
+--   the earlier ones were planned but never ran.
 WITH last AS (
   SELECT cut, max(cuts_offset) AS cuts_offset FROM cuts GROUP BY cut
 )

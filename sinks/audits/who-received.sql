@@ -1,6 +1,6 @@
 -- title: Who received event :n of topic :topic
--- proves: Nothing; it shows each delivery of one event, and what the subscriber received before and after it.
--- how: The neighbours are those in the subscriber's own order.
+-- proves: Nothing. This report shows each delivery of one event, and what the subscriber received before and after it.
+-- how: The neighbours are taken from the subscriber's own delivery order.
 -- judges: never
 WITH told AS (
   SELECT *, concat(topic, '#', n) AS name FROM deliveries
