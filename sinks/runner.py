@@ -258,7 +258,7 @@ class Lineage:
         """See `watchdog.Watched`. Spark and this process call each other to read and write a batch."""
         if self._step is not None or status.where is None:
             return self._step
-        return "reading and writing a batch" if status.is_processing else f"a batch, {status.where}"
+        return "a batch, while reading and writing its records" if status.is_processing else f"a batch, {status.where}"
 
     def may_end(self, status: Status) -> bool:
         """See `watchdog.Watched`. On a cluster, the tasks run on other machines."""

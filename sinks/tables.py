@@ -63,8 +63,7 @@ class LineageTables:
         self._numbers: dict[str, int] = {}
         """The job's last transaction number in each table, or 0."""
         self._empty: set[str] = set()
-        """Tables that this object created and has not written to. They count as empty: another writer would fence it.
-        """
+        """Tables that this object created and has not written to. Any other writer would fence this job."""
 
     def open(self) -> None:
         """Creates missing tables. Raises StateError if an existing one belongs to another domain or has other columns.

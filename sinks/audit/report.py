@@ -125,7 +125,7 @@ def page(results: Sequence[Result], figures: Figures, *, tables: str, now: datet
     judged = count["holds"] + count["violated"]
     empty = f"; {count['empty']} had nothing to check" if count["empty"] else ""
     names = ", ".join(figures.not_judged)
-    not_judged = f"<p>Not judged: {escape(names)}: granted, no receipts.</p>" if names else ""
+    not_judged = f"<p>Not checked (no receipts): {escape(names)}.</p>" if names else ""
     behind = f" (positions up to {newest_g:,} are not complete yet)" if newest_g > through_g else ""
     lost = f'<p class="bad">{escape(_lost(figures.lost))}</p>' if figures.lost else ""
     body = [

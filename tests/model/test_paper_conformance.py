@@ -1,4 +1,4 @@
-"""Where the paper is right, we agree with it: with static subscriptions and instantaneous messages, to the number."""
+"""With static subscriptions and instant messages, where the paper is correct, our stamps equal the paper's."""
 
 from hypothesis import given, strategies as st
 from models.paper import PaperModel

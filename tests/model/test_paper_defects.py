@@ -1,12 +1,12 @@
-"""The defects of the papers, shown on the executable model of the paper, and absent from our rules.
+"""Demonstrates the papers' defects on an executable model, and shows that our rules avoid them.
 
-Each pair of tests is a story: first the paper's protocol goes wrong in a run that its own assumptions allow (reliable
-messages, FIFO links, correct processes unless the story says so), with the timestamps written out; then the same
-subscriptions and events under our rules, in every order of publication and every order of arrival that fits.
+Each pair of tests covers one scenario. The first shows the paper's protocol failing in a run that its own assumptions
+allow (reliable messages, FIFO links and, unless stated otherwise, correct processes), with the stamps written out. The
+second runs the same subscriptions and events under our rules, in every valid order of publication and arrival.
 
-Ours in one paragraph: all events and changes get positions in one order pi; a timestamp is one cut of pi; a subscriber
-delivers e of T when sub_LC[T] == n - 1 and sub_LC[X] >= entry[X]; no clock is raised and no dummy event is sent for a
-subscription; an entry that leaves a timestamp is written once more.
+Our rules in brief: all events and changes get positions in one total order, and a stamp is a consistent cut of that
+order. A subscriber delivers event e of T when sub_LC[T] == n - 1 and sub_LC[X] >= entry[X]. A subscription increments
+no clock and sends no dummy event. An entry that leaves a stamp is written one last time.
 """
 
 import itertools
@@ -32,14 +32,14 @@ from models.reference import (
 
 
 def arrivals(stamps: Sequence[ReferenceStamp]) -> Iterator[tuple[ReferenceStamp, ...]]:
-    """Every order in which stamps can arrive when each topic's own stay in order."""
+    """Yields every arrival order that keeps each topic's own stamps in order."""
     for order in itertools.permutations(stamps):
         if all(a.topic != b.topic or a.n < b.n for a, b in itertools.combinations(order, 2)):
             yield order
 
 
 def runs(items: Sequence[Item], subscription: str, min_subscriptions: int, *, closing: bool = True) -> list[list[int]]:
-    """What the subscriber delivers under our rules, once for each order of arrival."""
+    """Returns what the subscriber delivers under our rules, for each arrival order."""
     intervals = reference_intervals(items, subscription)
     delivered = []
     for order in arrivals(reference_stamps(items, min_subscriptions, closing=closing)):
@@ -51,7 +51,7 @@ def runs(items: Sequence[Item], subscription: str, min_subscriptions: int, *, cl
 
 
 def assert_our_rules_hold(items: Sequence[Item], min_subscriptions: int) -> None:
-    """No subscriber misses or awaits anything, and no two disagree, in any orders of arrival."""
+    """Asserts that no subscriber misses an event or blocks, and that no two disagree, in any arrival order."""
     subscriptions = sorted({item.id for item in items if isinstance(item, Change)})
     seen: list[list[int]] = []
     for subscription in subscriptions:
@@ -59,18 +59,18 @@ def assert_our_rules_hold(items: Sequence[Item], min_subscriptions: int) -> None
         outcomes = {tuple(run) for run in runs(items, subscription, min_subscriptions)}
         assert all(sorted(outcome) == expected for outcome in outcomes), f"{subscription} hangs or skips in {items}"
         if min_subscriptions == 1:
-            assert outcomes == {tuple(expected)}, f"{subscription} leaves pi in {items}"
+            assert outcomes == {tuple(expected)}, f"{subscription} deviates from the total order in {items}"
         for outcome in outcomes:
             assert all(first_disagreement(outcome, other) is None for other in seen), f"disagreement in {items}"
         seen.extend(list(outcome) for outcome in outcomes)
 
 
 def held(**subscriptions: Iterable[str]) -> list[Item]:
-    """Subscriptions made before everything else."""
+    """Returns subscriptions that precede all events."""
     return [change(name, topics) for name, topics in subscriptions.items()]
 
 
-# --- A. Fill-ins of one event overtake those of another: a deadlock with nothing changing at all ---------------------
+# --- A. One event's fill-ins overtake another's: a deadlock with static subscriptions ---------------------------------
 
 
 def deadlock_of_fill_ins(rule: Rule = operator.eq) -> PaperModel:
@@ -98,7 +98,7 @@ def test_a_paper_deadlocks_with_static_subscriptions() -> None:
         "e_a": {"a": 1, "b": 1, "c": 1},
         "e_b": {"a": 1, "x": 0, "b": 1, "c": 0},
     }
-    # `>=` instead of equality is no cure here: the timestamps themselves contradict each other.
+    # Using `>=` instead of equality does not help, because the stamps contradict each other.
     for rule, order in itertools.product([operator.eq, operator.ge], itertools.permutations(["e_a", "e_b", "e_c"])):
         model = deadlock_of_fill_ins(rule)
         model.notify("s1", *order)
@@ -114,11 +114,11 @@ def test_a_ours_fills_every_entry_at_one_cut(min_subscriptions: int) -> None:
         assert_our_rules_hold(items, min_subscriptions)
 
 
-# --- B. Four pairwise orders, each fine by itself, close a circle for the one who sees all four ----------------------
+# --- B. Four consistent pairwise orders form a cycle for the subscriber that sees all four ----------------------------
 
 
 def chordless_cycle(rule: Rule = operator.eq) -> PaperModel:
-    """The chords {1,3} and {2,4} are held by s5 alone, so no timestamp relates their ends."""
+    """Only s5 subscribes to the chords {1,3} and {2,4}, so no stamp orders their topics."""
     model = PaperModel("1234", rule=rule)
     model.preload(s1="12", s2="23", s3="34", s4="14", s5="1234")
     model.publish("e3", "3", publisher="p3")
@@ -163,11 +163,11 @@ def test_b_ours_has_one_order_so_no_circle(min_subscriptions: int) -> None:
         assert_our_rules_hold(items, min_subscriptions)
 
 
-# --- C. An unsubscription takes an entry away that another subscriber still needs -------------------------------------
+# --- C. An unsubscription removes an entry that another subscriber still needs ----------------------------------------
 
 
 def unsubscription(rule: Rule) -> PaperModel:
-    """r and s hold {T, X}; r delivers e of T and drops T; then e2 of X is published."""
+    """r and s subscribe to {T, X}. r delivers e of T and drops T. Then e2 of X is published."""
     model = PaperModel("TX", rule=rule)
     model.preload(r="TX", s="TX")
     model.publish("e", "T")
@@ -187,7 +187,7 @@ def test_c_paper_blocks_for_ever_after_an_unsubscription() -> None:
     model = unsubscription(operator.eq)
     model.notify("s", "e2", "e")
     assert model.subscribers["s"].notified == ["e2"]
-    assert model.subscribers["s"].blocked() == ["e"]  # it wants X0, and X stands at 1
+    assert model.subscribers["s"].blocked() == ["e"]  # it needs X0, but X is at 1
 
 
 def test_c_paper_with_greater_or_equal_breaks_the_order_instead() -> None:
@@ -203,7 +203,7 @@ def test_c_ours_writes_the_entry_once_more() -> None:
         ("T", 1, {"X": 0}),
         ("X", 1, {"T": 1}),  # the closing entry of T
         ("X", 2, {}),
-        ("T", 2, {"X": 2}),  # and the one of X
+        ("T", 2, {"X": 2}),  # the closing entry of X
     ]
     assert_our_rules_hold(items, 2)
     assert_our_rules_hold(items, 1)
@@ -215,11 +215,11 @@ def test_c_ours_needs_the_closing_entries() -> None:
     assert [5, 3] in runs(items, "s", 2, closing=False)
 
 
-# --- D. Dummy events: clocks that a subscription raises and that others have to be told about -------------------------
+# --- D. Dummy events: a subscription increments clocks, and other subscribers must be notified ------------------------
 
 
 def test_d_paper_hangs_a_bystander_when_someone_subscribes() -> None:
-    """x holds {X} and subscribes T. The dummy {T1, X1} has no entry Z, so z with {T, Z} may never consume it."""
+    """x has {X} and adds T. The dummy {T1, X1} has no entry for Z, so z with {T, Z} can never consume it."""
     model = PaperModel("TXZ")
     model.preload(z="TZ", x="X")
     model.subscribe("x", "T")
@@ -234,7 +234,7 @@ def test_d_paper_hangs_a_bystander_when_someone_subscribes() -> None:
 
 
 def test_d_paper_hangs_everyone_when_the_new_subscriber_dies() -> None:
-    """x dies after TM_T raised its clock and before x published the dummies: nobody ever fills the gap."""
+    """x crashes after TM_T increments its clock and before it publishes the dummies, so the gap is never filled."""
     model = PaperModel("TX")
     model.preload(y="T")
     model.subscribe("x", "T")
@@ -247,7 +247,7 @@ def test_d_paper_hangs_everyone_when_the_new_subscriber_dies() -> None:
 
 
 def test_d_paper_loses_an_event_that_a_dummy_overtakes() -> None:
-    """Figure 3 does not look at the dummy's own topic, and the ENS may bring the dummy before the event it follows."""
+    """Figure 3 ignores the dummy's own topic, and the ENS may deliver the dummy before the event that it follows."""
     model = PaperModel("TX")
     model.preload(y="T", x="X")
     model.publish("e", "T")
@@ -256,11 +256,11 @@ def test_d_paper_loses_an_event_that_a_dummy_overtakes() -> None:
     model.settle()
     model.notify("y", "dummy of x on T", "e")
     assert model.subscribers["y"].notified == []
-    assert model.subscribers["y"].sub_lc == {"T": 2}  # e is T1: skipped in silence
+    assert model.subscribers["y"].sub_lc == {"T": 2}  # e is T1 and was silently skipped
 
 
 def test_d_paper_loses_events_of_a_kept_topic_on_subscribing_another() -> None:
-    """COMPLETED_SUB_VC replaces sub_LC as a whole, also for topics with events still on their way to the subscriber."""
+    """COMPLETED_SUB_VC replaces all of sub_LC, even for topics whose events are still in flight."""
     model = PaperModel("TX")
     model.preload(s="T")
     model.publish("e", "T")
@@ -285,7 +285,7 @@ def test_d_ours_raises_no_clock_and_sends_no_dummy(min_subscriptions: int) -> No
 
 
 def test_paper_hangs_everyone_when_a_publisher_dies() -> None:
-    """The timestamp comes before the event: p1 dies with T1 in its hands. Ours: the record is in the log first."""
+    """The paper stamps before publishing, so p1 crashes holding T1. We write the record to the log first."""
     model = PaperModel("T")
     model.preload(s="T")
     model.publish("e1", "T", publisher="p1")
@@ -305,7 +305,7 @@ OF_Q = EptoEvent(ts=1, source="q", sequence=1)
 
 
 def epto_q_and_r(key: Key) -> tuple[list[EptoEvent], list[EptoEvent]]:
-    """What q delivers (its own event is stable before p's arrives), and r, who gets both in one ball."""
+    """Returns the deliveries of q, whose own event is stable before p's arrives, and of r, which gets both at once."""
     q, r = (EptoProcess(ttl_rounds=2, key=key) for _ in range(2))
     for ball in [{OF_Q: 0}, {}, {}, {}, {OF_P: 1}, {}, {}]:
         q.order_events(ball)
@@ -322,12 +322,12 @@ def test_e_epto_delivers_a_smaller_event_after_a_larger_one() -> None:
 
 def test_e_the_whole_key_keeps_the_order() -> None:
     of_q, of_r = epto_q_and_r(by_total_key)
-    assert of_q == [OF_Q]  # a hole that q knows of, never an inversion
+    assert of_q == [OF_Q]  # a gap that q can detect, never an inversion
     assert of_r == [OF_P, OF_Q]
 
 
 def test_e_the_whole_key_holds_an_event_back_while_a_smaller_one_is_not_stable() -> None:
-    """p itself in figure 4: q's event is stable first, and has to wait for p's own."""
+    """Process p in figure 4: q's event becomes stable first, and must wait for p's own."""
     outcomes = []
     for key in (by_ts_alone, by_total_key):
         p = EptoProcess(ttl_rounds=2, key=key)

@@ -1,7 +1,7 @@
-"""The dumb twin against itself: the delivery rule, run greedily over random schedules, against pi read off the list.
+"""Checks the reference implementation's delivery rule against its total order, over random schedules.
 
-The second half gives these tests their teeth: with one rule of the protocol taken away a seeded search must find the
-defect that the rule is there for, and the smallest story of each is spelled out.
+The second half shows that these tests can fail. With one protocol rule removed, a seeded search must find the defect
+that the rule prevents. The smallest example of each defect is written out.
 """
 
 import operator
@@ -33,7 +33,7 @@ IDS = "rst"
 
 event_items = st.sampled_from(TOPICS).map(Event)
 change_items = st.builds(change, st.sampled_from(IDS), st.sets(st.sampled_from(TOPICS)))
-# Two thirds events, so that there is something to disagree about between two changes.
+# Two thirds are events, so that subscribers have something to disagree about between changes.
 histories: st.SearchStrategy[list[Item]] = st.lists(st.one_of(event_items, event_items, change_items), max_size=24)
 seeds = st.integers(0, 2**32 - 1)
 
@@ -47,7 +47,7 @@ def deliveries(
     closing: bool = True,
     opening: bool = False,
 ) -> dict[str, list[int]]:
-    """What each subscriber delivers, each with a random interleaving of its own."""
+    """Returns what each subscriber delivers, each with its own random interleaving."""
     stamps = reference_stamps(items, min_subscriptions, closing=closing, opening=opening)
     return {
         name: feed(GreedySubscriber(items, reference_intervals(items, name), rule=rule), stamps, rng) for name in IDS
@@ -59,7 +59,7 @@ def expected(items: Sequence[Item]) -> dict[str, list[int]]:
 
 
 def hangs(items: Sequence[Item], delivered: dict[str, list[int]]) -> bool:
-    """Has anyone not delivered what pi owes them, although everything has arrived?"""
+    """Returns whether a subscriber has undelivered events although everything has arrived."""
     return any(sorted(delivered[name]) != owed for name, owed in expected(items).items())
 
 
@@ -81,7 +81,7 @@ def test_two_subscriptions_per_pair_keep_pairwise_order(items: list[Item], seed:
 
 @given(items=histories, min_subscriptions=st.sampled_from([1, 2]))
 def test_counts_are_consistent(items: list[Item], min_subscriptions: int) -> None:
-    """n counts up by one per topic, entries never exceed what was published, SGs are symmetric."""
+    """n increases by one per topic, entries never exceed what was published, and groups are symmetric."""
     seen: dict[str, int] = {}
     for stamp in reference_stamps(items, min_subscriptions, opening=True):
         assert stamp.n == seen.get(stamp.topic, 0) + 1
@@ -116,7 +116,7 @@ def test_a_stamp_written_out() -> None:
     assert reference_deliveries(items, reference_intervals(items, "r")) == [2, 3, 6]
 
 
-# --- Teeth -----------------------------------------------------------------------------------------------------------
+# --- each rule is necessary -------------------------------------------------------------------------------------------
 
 
 def random_history(rng: random.Random) -> list[Item]:
@@ -128,7 +128,8 @@ def random_history(rng: random.Random) -> list[Item]:
     return [random_item() for _ in range(24)]
 
 
-# All with m = 2. With m = 1 everyone follows pi, so sub_LC[X] is LC_X at each delivery: no rule can be taken away.
+# These all use min_subscriptions = 2. With 1, every subscriber follows the total order and sub_LC[X] equals LC_X at
+# each delivery, so removing a rule has no effect.
 WITHOUT_A_RULE = [
     pytest.param({"rule": operator.eq, "opening": True}, "hangs", id="equality"),
     pytest.param({"closing": False, "opening": True}, "disagrees", id="no closing entries"),
@@ -150,7 +151,7 @@ def test_each_rule_is_needed(options: dict[str, Any], defect: str) -> None:
 
 
 def test_equality_hangs_after_a_group_has_shrunk() -> None:
-    """Closing entries are in place; but r dropped T, so for s X may run ahead of the X that T's next event names."""
+    """Even with closing entries, after r drops T, s can get further in X than the entry in T's next event."""
     items: list[Item] = [change("r", "TX"), change("s", "TX"), change("r", "X"), *events("XTXX")]
     stamps = {stamp.g: stamp for stamp in reference_stamps(items, 2)}
     outcomes = []
@@ -163,7 +164,7 @@ def test_equality_hangs_after_a_group_has_shrunk() -> None:
 
 
 def delivered_when_arriving(items: Sequence[Item], name: str, order: Sequence[int], **options: bool) -> list[int]:
-    """What the subscriber delivers with m = 2 when the stamps arrive in this order of g."""
+    """Returns the deliveries with min_subscriptions = 2 when the stamps arrive in this order of g."""
     stamps = {stamp.g: stamp for stamp in reference_stamps(items, 2, **options)}
     subscriber = GreedySubscriber(items, reference_intervals(items, name))
     for g in order:
@@ -176,10 +177,10 @@ SWAPS: list[list[Change]] = [[change("r", "X")], [change("r"), change("r", "X")]
 
 @pytest.mark.parametrize("swap", SWAPS)
 def test_swapping_topics_needs_opening_entries(swap: list[Change]) -> None:
-    """s alone holds T and X together. r holds T, sees an event of it, then swaps T for X and sees an event of X.
+    """Only s subscribes to both T and X. r receives an event of T, replaces T with X, and receives an event of X.
 
-    No two subscriptions ever hold T and X together, so with m = 2 SG_X never has T and there is nothing to close:
-    s may take the two events in the opposite order.
+    No two subscriptions ever share T and X, so with min_subscriptions = 2, X's group never contains T and there is no
+    closing entry. s could deliver the two events in the opposite order.
     """
     items: list[Item] = [change("s", "TX"), change("r", "T"), Event("T"), *swap, Event("X")]
     of_t, of_x = 3, len(items)
@@ -190,7 +191,7 @@ def test_swapping_topics_needs_opening_entries(swap: list[Change]) -> None:
 
 
 def test_the_base_mode_promises_pairs_only() -> None:
-    """m = 2: g may go down within one subscriber, and three subscribers may make a circle; m = 1 has neither."""
+    """With min_subscriptions = 2, g may decrease and three subscribers may form a cycle. With 1, neither happens."""
     items: list[Item] = [change("r", "TX"), change("s", "XY"), change("t", "TY"), *events("TXY")]
     of_t, of_x, of_y = 4, 5, 6
     assert delivered_when_arriving(items, "r", [of_t, of_x, of_y]) == [of_t, of_x]

@@ -1,6 +1,6 @@
-"""The promise of the cut: what is later by more than a look is never before, whatever the clocks say.
+"""An event that is later by more than one offset sample never comes first, whatever the producers' clocks show.
 
-Real time is known here alone, in µs. π is made of slices and of the records' own times, which are decades off.
+Only the test knows the real time, in µs. The total order uses slices and record timestamps, which are decades off.
 """
 
 import random
@@ -22,7 +22,7 @@ BATCH_MS = 1_700_000_000_000
 
 @dataclass(frozen=True)
 class Append:
-    """A record as it came into the log, at a moment of real time."""
+    """A record and the real time at which it was appended."""
 
     at_us: int
     source: Source
@@ -32,7 +32,7 @@ class Append:
 
 @dataclass(frozen=True)
 class Look:
-    """When the end of each source was asked for; the look begins and ends with the first and the last of them."""
+    """One offset sample: the time at which each source's end offset was requested."""
 
     asked_us: dict[Source, int]
 
@@ -49,7 +49,7 @@ CLOCKS_MS = [0, 0, 2, -2, -2_000, DECADES_MS, -DECADES_MS]
 
 
 def appends(rng: random.Random, count: int) -> list[Append]:
-    """In the order of real time; each source's producer has a clock of its own, and at times another one."""
+    """Returns appends in real-time order. Each source's producer has its own clock, which sometimes jumps."""
     clock = {source: rng.choice(CLOCKS_MS) for source in SOURCES}
     ends = dict.fromkeys(SOURCES, 0)
     found = []
@@ -62,7 +62,7 @@ def appends(rng: random.Random, count: int) -> list[Append]:
 
 
 def looks_at(rng: random.Random) -> list[Look]:
-    """One after another, from before the first append to behind the last, each as long as it likes."""
+    """Returns consecutive samples of random duration, from before the first append until after the last."""
     found: list[Look] = []
     longest, pause = rng.choice([0, 3, 20]), rng.choice([1, 12])
     now = -longest - rng.randint(0, 10)
@@ -73,12 +73,12 @@ def looks_at(rng: random.Random) -> list[Look]:
 
 
 def slice_of(record: Append, looks: list[Look]) -> int:
-    """The first look that has it."""
+    """Returns the number of the first sample that includes the record."""
     return next(number for number, look in enumerate(looks) if record.at_us < look.asked_us[record.source])
 
 
 def in_pi(slices: list[list[Append]], divided: dict[int, dict[Source, int]]) -> list[Append]:
-    """Batch after batch; a batch ends within each slice that is divided, and has so many of each source of it."""
+    """Orders the records batch by batch. A batch ends inside each divided slice, after a given count per source."""
     order: list[Append] = []
     batch: list[list[Append]] = []
     for number, records in enumerate(slices):
@@ -91,7 +91,7 @@ def in_pi(slices: list[list[Append]], divided: dict[int, dict[Source, int]]) -> 
 
 
 def place(records: list[Append], at: int) -> int:
-    """How many records of the same source are before it."""
+    """Returns the number of earlier records from the same source."""
     return sum(record.source == records[at].source for record in records[:at])
 
 
@@ -129,13 +129,13 @@ def test_what_is_later_by_more_than_a_look_is_never_before(seed: int, count: int
 
 
 def test_closer_than_that_the_clocks_or_a_look_under_way_may_put_the_later_one_first() -> None:
-    """A parent that a look just missed, and a child that the next one, which has both, got at its very end."""
+    """One sample just misses the parent. The next one includes it and, at its very end, also the child."""
     first, second = SOURCES[1], SOURCES[3]
     looks = [Look(dict.fromkeys(SOURCES, 5)), Look(dict.fromkeys(SOURCES, 15) | {second: 19})]
     parent, child = Append(5, first, BATCH_MS, 0), Append(18, second, BATCH_MS - 1, 0)
     assert [slice_of(record, looks) for record in (parent, child)] == [1, 1]
     assert in_pi([[], [parent, child]], {}) == [child, parent]
-    # The look began before the parent was there, and came to the child's partition after the child.
+    # The sample started before the parent was appended, and reached the child's partition after the child.
     looks = [Look(dict.fromkeys(SOURCES, 5) | {second: 9}), Look(dict.fromkeys(SOURCES, 10))]
     parent, child = Append(5, first, BATCH_MS, 0), Append(8, second, BATCH_MS, 0)
     assert [slice_of(record, looks) for record in (parent, child)] == [1, 0]

@@ -1,4 +1,4 @@
-"""The engine against the dumb twin, which counts everything from scratch, and against itself in other shapes."""
+"""Compares the engine with the reference implementation, and with itself under different batching and sharding."""
 
 import random
 from dataclasses import replace
@@ -36,7 +36,7 @@ ms = st.sampled_from([1, 2])
 
 
 def cut(rows: list[Row], rng: random.Random) -> list[list[Row]]:
-    """Random batch boundaries; the rows of each batch in random order."""
+    """Splits the input at random batch boundaries, and shuffles the rows of each batch."""
     batches: list[list[Row]] = [[]]
     for row in rows:
         if rng.random() < 0.3:
@@ -246,19 +246,19 @@ def test_events_without_a_topic_take_no_position_and_are_listed() -> None:
     _, (done,) = run([rows], configs(partitions=1))
     assert done.unroutable == (("all", 0, 0), ("all", 0, 2))
     _, (turned,) = run([rows[::-1]], configs(partitions=1))
-    assert turned.unroutable == done.unroutable, "in one order, however the rows come"
+    assert turned.unroutable == done.unroutable, "the result must not depend on the row order"
     assert done.events == 1
     assert done.stamps[0].rows.g.tolist() == [1]
     assert done.stamps[0].next_offsets == {bare("all"): 3}
 
 
 def test_an_offset_that_comes_back_stops_the_job() -> None:
-    with pytest.raises(StateError, match=r"offset 1 of all\[0\] comes a second time; 2 was to be next"):
+    with pytest.raises(StateError, match=r"already processed: offset 1 of all\[0\], but the next expected offset is 2"):
         run([[Row("all", 0, 1, 1, "T")], [Row("all", 0, 1, 1, "T")]], configs())
 
 
 def test_a_new_partition_begins_where_the_domain_recorded_it() -> None:
-    """A grant says so before the first event of the partition, in the batch that has that too."""
+    """A grant that precedes the partition's first event, in the same batch, reports the recorded start offset."""
     state = initial_state(configs()[0])
     starts = {bare("all", 0): 5, bare("all", 1): 9}
     rows = [control(0, subscribe(1), at=0), Row("all", 0, 5, 1, "T"), control(1, subscribe(2), at=2)]

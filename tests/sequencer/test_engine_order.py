@@ -1,4 +1,4 @@
-"""The engine gives positions in the order of the definition: slices, times, the order of topics, ranks."""
+"""The engine assigns positions in the defined order: by slice, timestamp, topic order and rank."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
@@ -19,7 +19,7 @@ sources = st.sampled_from([(CONTROL, 0), *((name, partition) for name in "abc" f
 
 @st.composite
 def logs(draw: st.DrawFn) -> list[Logged]:
-    """The records of a batch; along a partition slices rise."""
+    """Generates the records of a batch. Slices never decrease within a partition."""
     places = draw(st.lists(st.tuples(sources, st.integers(0, 9)), unique=True, max_size=20))
     slices = sorted(draw(st.lists(st.integers(0, 2), min_size=len(places), max_size=len(places))))
     found: list[Logged] = []
@@ -41,7 +41,7 @@ def logs(draw: st.DrawFn) -> list[Logged]:
 def test_a_batch_is_stamped_in_the_order_of_its_definition(
     records: list[Logged], time_ms: int, topic_order: list[str], known: list[str]
 ) -> None:
-    """The ranks were given before, in batches of one event each."""
+    """Earlier batches of one event each assign the ranks."""
     state = initial_state(configs(partitions=1)[0])
     for name in known:
         state, _ = step(state, Batch.of(time_ms, [Row(name, 7, 0, 0, "T")]), {})
@@ -57,7 +57,7 @@ def row_of(record: Logged) -> Row:
 
 
 def places_of(effects: Effects) -> Iterator[tuple[str, int, int]]:
-    """What took positions, in their order: Kafka topic, partition, offset."""
+    """Returns the Kafka topic, partition and offset of each record that got a position, in order."""
     found = {answer.g: (CONTROL, 0, getattr(answer, "offset", -1)) for answer in effects.answers}
     for stamped in effects.stamps:
         rows = stamped.rows
@@ -87,7 +87,7 @@ def stamped_topics(rows: Iterable[Row], topic_order: tuple[str, ...] = ()) -> st
 def test_a_slice_that_falls_along_a_partition_stops_the_job() -> None:
     rows = [Row("all", 0, 3, 1, "T", slice=2), Row("all", 0, 4, 1, "T", slice=1), Row("all", 1, 0, 1, "T")]
     with pytest.raises(
-        StateError, match=r"offset 4 of all\[0\] is in slice 1 of cut 7, and an earlier offset in a later"
+        StateError, match=r"offset 4 of all\[0\] is in slice 1 of cut 7, but an earlier offset is in a later"
     ):
         step(initial_state(configs()[0]), Batch.of(10, rows, cut=7), {})
     rows = [Row(CONTROL, 0, 0, control=b"", slice=1), Row(CONTROL, 0, 1, control=b"")]

@@ -1,8 +1,7 @@
-"""docs/reference/formats.md says all that a reader needs: one that was written from it alone reads whatever the
-program writes.
+"""Checks that docs/reference/formats.md is complete, using a reader that was written from that page alone.
 
-tests/vectors has examples of each format. The program writes exactly those, and reads them back; `make vectors` makes
-them anew when a format changes.
+tests/vectors has examples of each format. The program must write exactly those and read them back. `make vectors`
+regenerates them when a format changes.
 """
 
 import json
@@ -90,12 +89,12 @@ def headers(vector: Mapping[str, Any]) -> dict[str, bytes]:
 
 
 def plain(content: Any) -> Any:
-    """As JSON has it."""
+    """Returns the value after a round trip through JSON."""
     return json.loads(json.dumps(content))
 
 
 def beside_frames(vectors: list[Vector]) -> list[Vector]:
-    """The examples without what depends on the release of zstd: what is in the frame is there too."""
+    """Returns the examples without the zstd frames, which vary by zstd release. Their content is stored too."""
     return [
         {name: vector[name] for name in vector if name != "value" or "unpacked" not in vector} for vector in vectors
     ]
@@ -106,7 +105,7 @@ def beside_frames(vectors: list[Vector]) -> list[Vector]:
 
 @pytest.mark.parametrize("name", sorted(made()))
 def test_the_examples_are_what_the_program_writes(name: str) -> None:
-    assert FILES[name]["version"] == VERSIONS.get(name), "the version is another one: make vectors"
+    assert FILES[name]["version"] == VERSIONS.get(name), "the version has changed: run make vectors"
     assert beside_frames(vectors(name)) == beside_frames(plain(made()[name])), "the format has changed: make vectors"
 
 
@@ -134,7 +133,7 @@ def test_the_page_has_the_versions() -> None:
     }
 
 
-# --- read by the page -------------------------------------------------------------------------------------------------
+# --- the reader written from the documentation ------------------------------------------------------------------------
 
 
 def test_stamps_are_read_by_the_page() -> None:
@@ -225,7 +224,7 @@ def test_state_is_read_by_the_page() -> None:
     assert expires_ms == last["time_ms"] + lease_ms
     counts = cold["arrays"]["counts"]
     together = {(a, b): n for a, b, n in zip(counts[::3], counts[1::3], counts[2::3], strict=True)}
-    assert together[0, 2] == 2  # orders and trucks: both hold them
+    assert together[0, 2] == 2  # both subscriptions have orders and trucks
 
 
 def test_snapshots_are_read_by_the_page() -> None:
@@ -323,7 +322,7 @@ def test_what_is_read_is_written_alike(name: str) -> None:
         assert AGAIN[name](vector) == value(vector), vector["name"]
 
 
-# --- whatever the program writes --------------------------------------------------------------------------------------
+# --- arbitrary output of the program ----------------------------------------------------------------------------------
 
 topics = st.sampled_from(["T", "X", '"\\\n\x7f', "été", "😀", "a" * 200])
 histories: st.SearchStrategy[list[Item]] = st.lists(
@@ -351,7 +350,7 @@ def test_whatever_stamps_the_engine_makes_are_read_by_the_page(items: list[Item]
 
 @st.composite
 def wild_stamps(draw: st.DrawFn) -> StampedBatch:
-    """Numbers of any size, which no engine would give. Rows are in order of topic and g, entries in order of topics."""
+    """Generates stamps with numbers larger than any engine produces. Rows and entries are correctly sorted."""
     count = st.integers(0, 2**62 - 1)
     ids = sorted(draw(st.sets(st.integers(0, 999_999), min_size=1, max_size=4)))
     sources = draw(st.lists(st.tuples(names, names, st.integers(0, 2**31 - 1)), min_size=1, max_size=3, unique=True))
@@ -453,7 +452,7 @@ def test_columns_are_those_of_the_page(columns: list[list[int]]) -> None:
 
 @given(value=st.recursive(st.one_of(st.text(), st.integers(), st.booleans(), st.none()), st.lists, max_leaves=9))
 def test_json_is_spelt_as_the_page_says(value: Any) -> None:
-    """By the library that the program writes with."""
+    """Uses the JSON library that the program writes with."""
     assert written(value) == json.dumps(value, separators=(",", ":"))
     assert written(value, is_spaced=True) == json.dumps(value)
     assert written(value, is_utf8=True) == json.dumps(value, separators=(",", ":"), ensure_ascii=False)

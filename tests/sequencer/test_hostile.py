@@ -1,5 +1,6 @@
-"""Hostile input: whatever is changed in what comes from outside, it is decoded or refused by an error of ours, soon and
-in little memory. `make fuzz` does the same for as long as it is given.
+"""Mutated input must be decoded or rejected with a totalorder error, quickly and with little memory.
+
+`make fuzz` runs the same checks for a given time.
 """
 
 import json
@@ -13,7 +14,7 @@ from hypothesis import given, settings, strategies as st
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
 def test_what_is_right_is_decoded(target: Target) -> None:
     decoded = [attack(target, sample) for sample in target.samples]
-    if target.name == "requests":  # a claim is none, and of the others two are signed
+    if target.name == "requests":  # one example is a claim, and two of the others are signed
         assert decoded == [*[False] * 6, True, True, False]
     else:
         assert all(decoded)

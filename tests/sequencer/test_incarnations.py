@@ -1,4 +1,4 @@
-"""Kafka topics that are deleted and made again under their names, and topics that are retired, against a dumb twin."""
+"""Compares the handling of recreated and retired Kafka topics with a reference implementation."""
 
 import random
 from collections.abc import Iterator, Sequence
@@ -23,27 +23,27 @@ TOPICS = [KafkaTopic(name, topic_id) for name in "ab" for topic_id in "123"]
 
 
 def retire(topic: KafkaTopic, **seen: int) -> Retire:
-    """`p0=5`: the job has seen partition 0 go to before 5."""
+    """Builds a retire request. `p0=5` means that the job has sampled end offset 5 in partition 0."""
     ends = {int(partition[1:]): end for partition, end in seen.items()}
     return Retire(id="job", nonce="n", topic=topic.name, topic_id=topic.topic_id, seen=ends)
 
 
 @dataclass
 class Twin:
-    """What each batch comes to, told record by record."""
+    """A reference implementation that processes each batch record by record."""
 
     g: int = 0
     ranks: dict[KafkaTopic, int] = field(default_factory=dict)
     retired: set[KafkaTopic] = field(default_factory=set)
     lost: dict[KafkaTopic, dict[int, tuple[int, int]]] = field(default_factory=dict)
-    """As it was told first."""
+    """The losses as they were first reported."""
     ends: dict[Source, int] = field(default_factory=dict)
     clocks: dict[str, int] = field(default_factory=dict)
 
     def batch(
         self, rows: Sequence[Row], requests: dict[int, Retire], order: Sequence[str]
     ) -> tuple[list[tuple[int, str, int, Source, int]], list[Answer], int]:
-        """Stamps as (g, topic, n, source, offset), answers, and how many events were late."""
+        """Returns the stamps as (g, topic, n, source, offset), the responses, and the number of late events."""
         stamps, answers, late = [], list[Answer](), 0
         of = {(row.kafka_topic, row.topic_id, row.partition, row.offset): row for row in rows}
         fresh = {KafkaTopic(row.kafka_topic, row.topic_id) for row in rows} - self.ranks.keys() - {CONTROL}
@@ -89,7 +89,7 @@ class Twin:
 
 
 class Log:
-    """Random batches: incarnations come and go, offsets of each begin at 0, retirements stand anywhere."""
+    """Generates random batches in which topics are recreated, with offsets from 0, and retired at any point."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng, self.next, self.controls = rng, dict[Source, int](), 0
@@ -141,12 +141,12 @@ def test_the_engine_does_what_the_twin_says(rng: random.Random, shards: int) -> 
         assert sorted(stamped(effects)) == stamps
         assert [replace(answer, batch=0) for done in effects for answer in done.answers] == answers
         frontiers = {(batch.sources, batch.ends, batch.g) for done in effects for batch in done.stamps}
-        if len(rows) == late:  # what is late makes no batch
+        if len(rows) == late:  # late events alone do not make a batch
             assert not frontiers
             continue
         assert len(frontiers) == 1
         told = effects[0].stamps[0].next_offsets
-        assert all(end > known.get(source, 0) for source, end in told.items()), "a partition that did not move"
+        assert all(end > known.get(source, 0) for source, end in told.items()), "a listed partition did not advance"
         known |= told
         assert known == twin.ends
         for done in effects:
@@ -158,7 +158,7 @@ def test_the_engine_does_what_the_twin_says(rng: random.Random, shards: int) -> 
 
 
 def reloaded(state: State) -> State:
-    """As a process that begins later has it."""
+    """Returns the state as a restarted process would load it."""
     return State(hot=decode_hot(encode_hot(state.hot)), cold=decode_cold(encode_cold(state.cold)))
 
 
@@ -193,7 +193,7 @@ def test_the_clock_of_a_topic_goes_on_through_its_incarnations() -> None:
 
 def test_an_offset_comes_a_second_time_only_within_one_incarnation() -> None:
     run([row(OLD, 3)], [row(NEW, 3)])
-    with pytest.raises(StateError, match=r"offset 3 of a\[0\] comes a second time"):
+    with pytest.raises(StateError, match=r"already processed: offset 3 of a\[0\]"):
         run([row(OLD, 3)], [row(NEW, 3)], [row(NEW, 3)])
 
 
@@ -255,7 +255,7 @@ def test_events_without_a_topic_are_late_too() -> None:
 
 
 def test_control_itself_is_not_retired() -> None:
-    """Else no request would be answered ever after."""
+    """Otherwise no later request would get a response."""
     own = CONTROL._replace(topic_id="1")
     request = Subscribe(id="s", generation=1, nonce="n", topics=("a",), lease_s=0, stamps_ends={})
     values = enumerate([encode_request(retire(own)), encode_request(request)])

@@ -1,4 +1,4 @@
-"""Dear invariants of a step, and when they are looked at."""
+"""Tests the expensive invariant checks of a step, and when they run."""
 
 from dataclasses import replace
 from typing import Any
@@ -34,11 +34,11 @@ def states() -> tuple[State, State]:
 
 
 BREAKS: dict[str, dict[str, Any]] = {
-    "a topic's clock fell": {"clocks": np.array([1, 3])},
-    "have not counted each event once": {"clocks": np.array([3, 2])},
-    "two topics have their last events at one position": {"last_g": np.array([5, 5])},
-    "it is of batch 7": {"batch": 7},
-    "what is no topic owes something": {"rekey": frozenset({8})},
+    "a topic's clock decreased": {"clocks": np.array([1, 3])},
+    "did not count each event exactly once": {"clocks": np.array([3, 2])},
+    "the last events of two topics have the same position": {"last_g": np.array([5, 5])},
+    "it belongs to batch 7": {"batch": 7},
+    "an unknown topic has pending entries": {"rekey": frozenset({8})},
 }
 
 
@@ -55,5 +55,5 @@ def test_what_is_broken_is_named(named: str) -> None:
 def test_groups_that_count_wrongly_are_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(groups, "_lower", lambda *_: [])
     changes = [*ITEMS, Change("s", frozenset("a"))]
-    with looking(1), pytest.raises(AssertionError, match="counted otherwise than subscriptions say"):
+    with looking(1), pytest.raises(AssertionError, match="group counts do not match the subscriptions"):
         run([rows_of(changes)], configs(partitions=1))

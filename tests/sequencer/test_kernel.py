@@ -1,4 +1,4 @@
-"""The compiled kernel against its dumb twin, run after run on the same counters."""
+"""Compares the compiled kernel with a reference implementation, over successive runs on the same counters."""
 
 import os
 import subprocess
@@ -20,7 +20,7 @@ MOST_TOPICS = 200
 
 
 class Run(TypedDict):
-    """One run's events, and what is true of their topics."""
+    """One run's events and the state of their topics."""
 
     events: list[int]
     own: set[int]
@@ -34,7 +34,7 @@ def column(values: object) -> Ints:
 
 @st.composite
 def runs(draw: st.DrawFn) -> tuple[list[list[int]], int, list[Run]]:
-    """Sequencing groups over many topics, and some runs of events with what they owe."""
+    """Generates sequencing groups over many topics, and runs of events with their required entries."""
     topics = draw(st.integers(1, MOST_TOPICS))
     number = st.integers(0, topics - 1)
     popular = st.integers(0, min(5, topics - 1))
@@ -107,14 +107,14 @@ def listed_topics(recency: Recency) -> list[int]:
 
 
 def test_a_walk_that_is_given_up_finds_the_same() -> None:
-    """More topics than the longest walk advance between two events of one topic."""
+    """Between two events of one topic, more topics advance than the recency walk can cover."""
     topics = 4 * kernel._LONGEST_WALK
     members = [list(range(1, topics))] + [[] for _ in range(topics - 1)]
     stamps_as_its_twin(members, [0, *range(1, topics), 0, 5, 7, 0], every=64)
 
 
 def test_entries_find_room_however_many_there_are() -> None:
-    """Keyframes of large groups, many times as many entries as there was room for at first."""
+    """Keyframes of large groups produce many times more entries than the arrays initially hold."""
     topics = 150
     members = [[peer for peer in range(topics) if peer != topic] for topic in range(topics)]
     stamps_as_its_twin(members, [*range(topics)] * 2, every=1)
@@ -139,7 +139,7 @@ def stamps_as_its_twin(members: list[list[int]], events: list[int], every: int) 
 
 
 def test_a_signal_in_the_middle_ends_as_elsewhere() -> None:
-    """A handler that raises while the kernel runs: Ctrl-C is one."""
+    """A signal handler, such as the one for Ctrl-C, raises while the kernel runs."""
     code = """
 import signal
 import numpy as np
@@ -164,7 +164,7 @@ except KeyboardInterrupt:
 
 
 def test_nothing_is_left_to_compile_after_warming() -> None:
-    """A live batch of the engine needs no types that `warm` did not compile, and a second process loads those."""
+    """A real batch needs only the signatures that `warm` compiled, and a second process loads them from the cache."""
     code = """
 from dataclasses import replace
 from builders.engine_input import configs, rows_of

@@ -1,4 +1,4 @@
-"""Leases against the dumb twin, over restarts: renewed ones stay hot, and end in the same batch as if they did not."""
+"""Compares leases with a reference across restarts. Keeping renewals in the hot state must not change expiry."""
 
 from collections.abc import Sequence
 
@@ -26,7 +26,7 @@ from totalorder.sequencer.wire.control import (
 )
 
 Action = tuple[str, str, int]
-"""What, who, and for "subscribe" the lease in seconds."""
+"""The action, the subscriber and, for "subscribe", the lease in seconds."""
 IDS = "rstu"
 actions: st.SearchStrategy[Action] = st.one_of(
     st.tuples(st.just("renew"), st.sampled_from(IDS), st.just(0)),
@@ -41,7 +41,7 @@ batches = st.lists(
 
 
 class Job:
-    """One shard that restarts after every batch, and writes its cold state only when it is told to."""
+    """One shard that restarts after every batch, and writes its cold state only when the effects require it."""
 
     def __init__(self, config: EngineConfig) -> None:
         state = initial_state(config)
@@ -52,7 +52,7 @@ class Job:
         return State(hot=decode_hot(self.hot), cold=decode_cold(self.cold))
 
     def run(self, time_ms: int, values: Sequence[bytes | str]) -> Effects:
-        """One batch of control records and events ("Kafka topic/topic"), in this order, and an event at the end."""
+        """Runs one batch of control records and events ("Kafka topic/topic") in order, followed by one more event."""
         rows = [self._row(value, at) for at, value in enumerate([*values, "all/T"])]
         after, effects = step(self.state(), Batch.of(time_ms, rows), {})
         self.hot, cold = encode_hot(after.hot), encode_cold(after.cold)
@@ -70,7 +70,7 @@ class Job:
 
 
 def expected(twin: ReferenceLeases, time_ms: int, action: Action) -> tuple[bytes | str, list[tuple[str, str, int]]]:
-    """A record as a well-behaved subscriber sends it, and what the twin answers, if anything."""
+    """Returns the record that a correct subscriber sends, and the reference's response, if any."""
     what, who, lease_s = action
     if what == "event":
         return who, []
@@ -93,7 +93,7 @@ def expected(twin: ReferenceLeases, time_ms: int, action: Action) -> tuple[bytes
 
 
 def told(answer: Answer) -> tuple[str, str, int]:
-    """An answer in the twin's terms."""
+    """Converts a response to the reference's form."""
     if isinstance(answer, Grant):
         return "granted", answer.id, answer.lease_s
     if isinstance(answer, Renewed):

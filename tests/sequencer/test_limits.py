@@ -1,6 +1,4 @@
-"""The engine enforces docs/guarantees.md: what is within is served, what is beyond is refused by name, and
-what was there before goes on.
-"""
+"""The engine enforces the limits in docs/guarantees.md, names any that is exceeded, and keeps serving the rest."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -49,7 +47,7 @@ def event(offset: int, topic: str) -> Row:
 
 
 def run(*batches: Sequence[Row], state: State | None = None) -> tuple[State, Effects]:
-    """The state behind the batches, and what the last one gave."""
+    """Returns the state after the batches, and the effects of the last one."""
     state = state or initial_state(CONFIG)
     for rows in batches:
         state, effects = step(state, Batch.of(10, rows), {})
@@ -76,14 +74,14 @@ def test_a_domain_full_of_topics_refuses_requests_for_more_and_stops_at_an_event
     assert answers(effects) == [Rejection, Grant]
     assert "more than 3 pub/sub topics, its limit" in effects.answers[0].reason  # type: ignore[union-attr]
     assert state.cold.topics == ("a", "b", "c")
-    with pytest.raises(LimitExceeded, match="Name topics by something with fewer values"):
+    with pytest.raises(LimitExceeded, match="a key or header with fewer distinct values"):
         run([event(2, "d")], state=state)
     after, _ = run([event(2, "b")], state=state)
     assert after.hot.clocks.tolist() == [1, 1, 1]
 
 
 def test_invented_names_leave_room_for_every_kafka_topic(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else who may subscribe could stop the job for good, at the first event of a new topic."""
+    """Otherwise any subscriber could make the first event of a new topic stop the job permanently."""
     monkeypatch.setattr(working_copy, "MAX_TOPICS_PER_DOMAIN", 4)
     monkeypatch.setattr(registry, "MAX_KAFKA_TOPICS", 2)
     empty = initial_state(replace(CONFIG, topic_by="topic"))
@@ -132,12 +130,12 @@ def test_a_control_record_of_a_million_bytes_is_read_and_of_one_more_answered_wi
 
 def test_another_number_of_stamps_partitions_is_another_domain() -> None:
     state, _ = run([event(0, "a")])
-    with pytest.raises(StateError, match="the checkpoint was made with stamps_partitions = 4, and this run has 5"):
+    with pytest.raises(StateError, match="the checkpoint was created with stamps_partitions = 4, but this run has 5"):
         state.require(replace(CONFIG, stamps_partitions=5))
 
 
 def test_a_renewal_comes_too_late_in_the_batch_at_whose_time_its_lease_is_over() -> None:
-    """A batch's time is that of its beginning: a job that stood still for longer than a lease ends it."""
+    """The batch time is taken at its start, so a job that stalls for longer than a lease expires it."""
     request = Subscribe(id="s", generation=1, nonce="n", topics=("a",), lease_s=10, stamps_ends={})
     state, _ = step(initial_state(CONFIG), Batch.of(1_000, [control(0, encode_request(request))]), {})
     renewal = control(1, encode_request(Renew(id="s", generation=1, nonce="n")))

@@ -1,4 +1,4 @@
-"""π against its definition, read off row by row."""
+"""Compares the total order with a row-by-row implementation of its definition."""
 
 import random
 
@@ -11,13 +11,13 @@ from totalorder.sequencer.order import SliceFalls, pi_order
 Row = tuple[int, int, int, int, int]
 """Rank, partition, offset, timestamp, slice."""
 Precedence = tuple[int, int, int]
-"""By rank, from 0; control, of rank -1, has -1."""
+"""Indexed by rank from 0. Control has rank -1 and precedence -1."""
 PRECEDENCES = st.sampled_from([(0, 0, 0), (2, 1, 0), (1, 0, 1)])
 
 
 @st.composite
 def tables(draw: st.DrawFn) -> list[Row]:
-    """Rows in any order; along a partition slices rise with offsets."""
+    """Generates rows in any order. Within a partition, slices never decrease as offsets increase."""
     places = st.tuples(st.integers(-1, 2), st.integers(0, 2), st.integers(0, 30))
     found = draw(st.lists(st.tuples(places, st.integers(-5, 50)), unique_by=lambda row: row[0], max_size=30))
     most = draw(st.sampled_from([0, 1, 4]))
@@ -71,7 +71,7 @@ def test_pi_never_inverts_offsets_of_a_partition(table: list[Row], time_ms: int,
 
 @given(table=tables(), data=st.data())
 def test_slices_that_fall_along_a_partition_are_refused(table: list[Row], data: st.DataObject) -> None:
-    """The row that is named has an earlier one of its partition in a later slice."""
+    """The reported row must follow a row of the same partition that is in a later slice."""
     table = [*table, (1, 7, 3, 0, 0), (1, 7, 9, 0, 1)]
     first = data.draw(st.sampled_from(table))
     later = [row for row in table if row[:2] == first[:2] and row[2] > first[2]]

@@ -1,4 +1,4 @@
-"""π from cuts, records and stamps alone is the engine's, and stamps that say otherwise are found."""
+"""The order recomputed from cuts, records and stamps equals the engine's, and conflicting stamps are detected."""
 
 import random
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,7 +24,7 @@ LATER = (src("Z"), src("c"), src("a", 0, "again"), src("Z", 1, "again"))
 
 @dataclass
 class Published:
-    """A batch: its cut, what the cut took of event partitions, and what the engine made of it."""
+    """A batch: its cut, its event records and the engine's output."""
 
     cut: Cut
     logged: list[Logged]
@@ -43,7 +43,7 @@ class Published:
 
 
 class Story:
-    """A random domain: topics join, clocks lie, some offsets hold no record, and some events tell no topic."""
+    """A random domain in which topics are added, clocks are wrong, offsets have gaps and some events name no topic."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -125,7 +125,7 @@ def test_two_events_that_changed_places_are_found() -> None:
 
 
 def with_two_exchanged(stamps: Sequence[StampedBatch]) -> list[StampedBatch] | None:
-    """The first two events of one stamps partition have each other's g."""
+    """Swaps the g of the first two events in one stamps partition."""
     for at, one in enumerate(stamps):
         if len(one.rows) >= 2:
             g = one.rows.g.copy()
@@ -138,15 +138,15 @@ def test_what_does_not_belong_together_is_a_contradiction() -> None:
     batch = next(one for one in story(1) if any(len(stamped.rows) for stamped in one.stamps))
     ranks = ranked({}, batch.stamps[0])
     records = batch.records
-    with pytest.raises(Contradiction, match="not those of cut"):
+    with pytest.raises(Contradiction, match="Stamps do not belong to cut"):
         misplaced(replace(batch.cut, cut=9), records, batch.stamps, ranks)
-    with pytest.raises(Contradiction, match="stamps know nothing of"):
+    with pytest.raises(Contradiction, match="Topic is missing from the stamps"):
         order_of(batch.cut, records, time_ms=15, ranks={})
     moved = BatchRecords(source=records.source, offset=records.offset + 100, timestamp_ms=records.timestamp_ms)
-    with pytest.raises(Contradiction, match=rf"is no record of cut {batch.cut.cut}"):
+    with pytest.raises(Contradiction, match=rf"is not in cut {batch.cut.cut}"):
         order_of(batch.cut, moved, time_ms=15, ranks=ranks)
     none = BatchRecords(source=records.source[:0], offset=records.offset[:0], timestamp_ms=records.timestamp_ms[:0])
-    with pytest.raises(Contradiction, match=rf"is no record of cut {batch.cut.cut}"):
+    with pytest.raises(Contradiction, match=rf"is not in cut {batch.cut.cut}"):
         misplaced(batch.cut, none, batch.stamps, ranks)
 
 

@@ -1,4 +1,4 @@
-"""What is recovered from Kafka is what was lost, wherever the job was killed."""
+"""The state recovered from Kafka equals the lost state, wherever the job was killed."""
 
 import random
 from contextlib import suppress
@@ -33,7 +33,7 @@ def history(seed: int, batches: int = 20) -> History:
 
 
 def replace_bounds(answer: Answer) -> Answer:
-    """Lower bounds of offsets may be lower: stamps do not tell when a record without a topic came."""
+    """Normalizes the offset bounds, which may be lower because stamps do not locate records without a topic."""
     return replace(answer, next_offsets={}) if isinstance(answer, Grant) else answer
 
 
@@ -63,14 +63,17 @@ def test_what_was_signed_is_recovered_with_the_keys_that_it_was_signed_with() ->
         assert canonical(made.states) == canonical(lost.states)
         lost.signatures = Signatures(keys=("another" * 5,), domain="d")
         refused += is_refused(lost)
-    assert refused >= 4, "in some histories no subscription came to anything"
+    assert refused >= 4, "some histories must have no successful subscription"
 
 
 OLD, NEW = "old" * 11, "new" * 11
 
 
 def with_a_new_key(seed: int) -> History:
-    """It signs before the job has it; then the job has both, then the new one alone. The last batch has no request."""
+    """The new key signs before the job has it. The job then has both keys, then only the new one.
+
+    The last batch has no request.
+    """
     rng, new = random.Random(seed), Signatures(keys=(NEW,), domain="d")
     lost = History(rng, config_of(rng), to_come=new)
     for keys in ((OLD,), (OLD, NEW), (NEW,)):
@@ -97,7 +100,7 @@ def test_without_a_key_of_the_past_nothing_wrong_is_recovered(seed: int, keys: t
         assert canonical(lost.recovery()[0].states) == canonical(lost.states)
 
 
-@pytest.mark.parametrize(("keys", "why"), [((NEW,), "offset 1 .* counted as signed"), ((), "offset 2 .* not signed")])
+@pytest.mark.parametrize(("keys", "why"), [((NEW,), "offset 1 .* accepted as signed"), ((), "offset 2 .* as unsigned")])
 def test_a_missing_key_is_told_also_where_no_digest_shows_it(keys: tuple[str, ...], why: str) -> None:
     """A renewal changes no stamp."""
     rng, both = random.Random(0), Signatures(keys=(OLD, NEW), domain="d")
@@ -113,8 +116,9 @@ def test_a_missing_key_is_told_also_where_no_digest_shows_it(keys: tuple[str, ..
 
 
 def signed_by_the_old_key(keys: tuple[str, ...], *, shown: bool, answered: bool) -> History:
-    """The last batch ran under these keys, and the job has the new one alone by now. `shown`: its stamps tell whether
-    the requests took effect; `answered`: grants do.
+    """The last batch ran with these keys, and the job now has only the new one.
+
+    `shown` means that the stamps reveal whether the requests took effect, and `answered` means that the grants do.
     """
     rng, old = random.Random(0), Signatures(keys=(OLD,), domain="d")
     lost = History(rng, config_of(rng), signatures=old, former_keys=(OLD,))
@@ -148,23 +152,23 @@ def test_a_key_that_was_taken_out_counts_where_grants_say_that_it_did(shown: boo
 
 
 def test_where_stamps_alone_say_so_it_takes_the_keys_under_which_the_job_died() -> None:
-    """To try all former ones would let a key sign that was taken out long before."""
+    """Trying every removed key would accept signatures from a key that was revoked long before."""
     lost = signed_by_the_old_key((NEW, OLD), shown=True, answered=False)
-    with pytest.raises(StateError, match="is not what follows from control"):
+    with pytest.raises(StateError, match="does not follow from the control topic"):
         lost.recovery()
     lost.signatures = Signatures(keys=(NEW, OLD), domain="d")
     assert canonical(lost.recovery()[0].states) == canonical(lost.states)
 
 
 @pytest.mark.parametrize(
-    ("ran", "now", "said"), [((NEW,), (NEW, OLD), "was refused as not"), ((NEW, OLD), (NEW,), "counted as signed")]
+    ("ran", "now", "said"), [((NEW,), (NEW, OLD), "rejected as unsigned"), ((NEW, OLD), (NEW,), "accepted as signed")]
 )
 def test_a_batch_is_not_answered_once_more_by_other_keys(ran: tuple[str, ...], now: tuple[str, ...], said: str) -> None:
     lost = signed_by_the_old_key(ran, shown=False, answered=True)
     requests, other = [(1, lost.control[1])], Signatures(keys=now, domain="d")
     Verdicts.of(lost.answers).require_same(requests, Signatures(keys=ran, domain="d"))
     Verdicts.of(lost.answers[:-1]).require_same(requests, other)
-    with pytest.raises(StateError, match=f"offset 1 of control {said}"):
+    with pytest.raises(StateError, match=f"control offset 1 was {said}"):
         Verdicts.of(lost.answers).require_same(requests, other)
 
 
@@ -189,7 +193,7 @@ def test_a_batch_that_was_cut_anywhere_is_seen_and_comes_out_as_it_was(seed: int
     answered = len(lost.answers)
     lost.write(batch, crash_after)
     made, log = lost.recovery()
-    if made.batch == whole.states[0].hot.batch:  # all stamps were there
+    if made.batch == whole.states[0].hot.batch:  # all stamps had been written
         assert canonical(made.states) == canonical(whole.states)
         assert not log.begun()
         if size:
@@ -224,7 +228,7 @@ def test_goes_on_with_other_shards_as_the_lost_job_would_have(seed: int) -> None
 
 
 def begun_parts(lost: History, at: int) -> list[Record]:
-    """The first parts of batches that came in parts."""
+    """Returns the first part of each multi-part batch."""
     return [record for record in lost.stamps[at] if record[1]["part"] == b"0" and record[1]["parts"] != b"1"]
 
 
@@ -258,7 +262,7 @@ def test_a_later_incarnation_goes_on_from_an_earlier_one() -> None:
     assert again.states[0].cold.config.incarnation == 2
 
 
-# --- refusals ---------------------------------------------------------------------------------------------------------
+# --- errors -----------------------------------------------------------------------------------------------------------
 
 
 def test_stamps_that_were_removed_are_missed() -> None:
@@ -283,7 +287,7 @@ def test_other_settings_are_refused() -> None:
 
 
 def test_a_changed_request_is_refused() -> None:
-    """A subscription that stamps contradict cannot be recovered in silence."""
+    """Recovery must fail if the stamps contradict a subscription."""
     refused = 0
     for seed in range(12):
         lost = history(seed)
@@ -298,7 +302,7 @@ def test_a_changed_request_is_refused() -> None:
 def test_control_that_was_cut_short_is_refused() -> None:
     lost = next(found for seed in range(99) if (found := history(seed)).states[0].hot.control_g)
     lost.control.clear()
-    with pytest.raises(StateError, match="more requests than control has"):
+    with pytest.raises(StateError, match="more requests than the control topic has"):
         lost.recovery()
 
 
@@ -307,7 +311,7 @@ def test_partitions_that_are_two_batches_apart_are_refused() -> None:
     last = {headers["batch"] for _, headers in lost.stamps[1][-2:]} | {lost.stamps[1][-1][1]["batch"]}
     lost.stamps[1] = [record for record in lost.stamps[1] if int(record[1]["batch"]) < int(max(last, key=int)) - 1]
     _, log = lost.recovery()
-    with pytest.raises(StateError, match="not in all partitions"):
+    with pytest.raises(StateError, match="some partitions lack batch"):
         log.begun()
 
 
@@ -316,7 +320,7 @@ def test_two_contents_of_one_batch_are_a_contradiction() -> None:
     done = len(other.stamps[0])
     other.time_ms += 1
     other.run(1)
-    assert len(other.stamps[0]) > done, "another seed, please"
+    assert len(other.stamps[0]) > done, "this seed does not exercise the case"
     lost.stamps[0] += other.stamps[0][done:]
     with pytest.raises(Contradiction, match="twice"):
         lost.recovery()
@@ -330,9 +334,9 @@ def test_a_job_whose_domain_was_taken_over_stops() -> None:
         claim = encode_claim(Claim(incarnation=incarnation, owner="recovered"))
         return Batch.of(lost.time_ms, [Row("d.control", 0, offset, control=claim)], cut=lost.cut + 1)
 
-    with pytest.raises(StateError, match="taken over by the checkpoint with the identity recovered, in incarnation 2"):
+    with pytest.raises(StateError, match=r"taken over: .* belongs to checkpoint recovered \(incarnation 2\)"):
         step(state, claimed(2, 900), {}, claimed_at=899)
-    for incarnation, offset in ((1, 900), (3, 900), (2, 899), (2, 3)):  # of nobody, or from before its own
+    for incarnation, offset in ((1, 900), (3, 900), (2, 899), (2, 3)):  # not the next incarnation, or too early
         assert step(state, claimed(incarnation, offset), {}, claimed_at=899)[0] is state
 
 

@@ -1,4 +1,4 @@
-"""What was lost before it was stamped, as the engine puts it into the order."""
+"""Tests how the engine places losses before stamping in the total order."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -67,7 +67,7 @@ def test_a_grant_behind_it_begins_behind_it() -> None:
 
 
 def test_it_is_told_once() -> None:
-    """The job may say it again, when it was killed in between; and say more."""
+    """A job that was killed may report the loss again, possibly with a larger range."""
     said = answers([[event(0, 1)], [asked(0, skip(1, 5), 2), asked(1, skip(1, 5), 3)], [asked(2, skip(1, 8), 4)]])
     assert [answer.lost for answer in said if isinstance(answer, Skipped)] == [{0: (1, 5)}, {}, {0: (5, 8)}]
 
@@ -87,7 +87,7 @@ def test_a_partition_begins_where_the_domain_recorded_it() -> None:
 
 
 def test_what_comes_of_it_all_the_same_stops_the_job() -> None:
-    with pytest.raises(StateError, match=r"offset 3 of k\[0\] comes a second time; 9 was to be next"):
+    with pytest.raises(StateError, match=r"already processed: offset 3 of k\[0\], but the next expected offset is 9"):
         run([[asked(0, skip(0, 9), 1)], [event(3, 2)]], configs())
 
 
@@ -126,7 +126,7 @@ def test_who_has_not_the_domains_key_passes_over_nothing() -> None:
 
 
 def test_who_has_not_the_domains_key_retires_no_topic_that_comes_in_the_same_batch() -> None:
-    """Events of a topic that was not seen before lie behind the refused request: they are stamped all the same."""
+    """Events of a new topic that follow the rejected request are still stamped."""
     signatures = Signatures(keys=(KEY,), domain=DOMAIN)
     forged = encode_request(Retire(id="job", nonce="n", topic="k", topic_id="id-k", seen={0: 0}))
     batch = Batch.of(BATCH_MS, [asked(0, forged, 1), event(0, 2)])
@@ -138,7 +138,7 @@ def test_who_has_not_the_domains_key_retires_no_topic_that_comes_in_the_same_bat
 
 @pytest.mark.parametrize("word", [b"retire", rb"\u0072etire"])
 def test_what_comes_behind_the_end_of_its_topic_is_given_no_number(word: bytes) -> None:
-    """However the request is written: what no stamp shows a recovery cannot tell."""
+    """This holds for any spelling of the request, because recovery cannot reproduce an id that no stamp shows."""
     value = encode_request(Retire(id="job", nonce="n", topic="k", topic_id="id-k", seen={0: 0}))
     batch = Batch.of(BATCH_MS, [asked(0, value.replace(b"retire", word), 1), event(0, 2)])
     state, done = step(initial_state(configs(partitions=1)[0]), batch, {})
@@ -149,7 +149,7 @@ def test_what_comes_behind_the_end_of_its_topic_is_given_no_number(word: bytes) 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.booleans(), st.integers(1, 3)), max_size=20), st.data())
 def test_cuts_and_shards_change_nothing(items: list[tuple[str, bool, int]], data: st.DataObject) -> None:
-    """Where batches end, and how many shards there are: the same losses at the same positions, and the same ends."""
+    """Losses, their positions and the end offsets do not depend on batch boundaries or the number of shards."""
     reached: dict[str, int] = {}
     rows: list[Row] = []
     for at, (topic, is_loss, count) in enumerate(items):
@@ -172,7 +172,7 @@ def test_cuts_and_shards_change_nothing(items: list[tuple[str, bool, int]], data
 
 
 def test_one_whose_kind_is_written_with_escapes_is_one_too() -> None:
-    """JSON may be written so, and recovery reads what the job read: both find it, or neither."""
+    """JSON allows such escapes, and the job and recovery must both recognize the request."""
     escaped = skip(0, 7).replace(b'"skip"', b'"\\u0073\\u006bip"')
     assert escaped != skip(0, 7)
     assert [each.end for each in skips_in([b"junk", escaped, b"\\u", skip(0, 8)])] == [7, 8]

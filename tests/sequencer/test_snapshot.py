@@ -1,4 +1,4 @@
-"""From a snapshot what was lost is recovered as from the whole past, or it is refused with the reason."""
+"""Recovery from a snapshot gives the same state as from the full history, or fails with the reason."""
 
 import json
 import random
@@ -30,8 +30,9 @@ from totalorder.sequencer.wire.signing import Signatures
 
 
 def history(seed: int, *, tells: int = 4) -> History:
-    """Some batches, a snapshot, some batches, and so on; the last batches have none behind them, or one. Now and then
-    somebody writes late what is there already.
+    """Builds alternating batches and snapshots, which may end with either.
+
+    Occasionally a stale duplicate of an existing record is written.
     """
     rng = random.Random(seed)
     made = History(rng, config_of(rng))
@@ -46,7 +47,7 @@ def history(seed: int, *, tells: int = 4) -> History:
 
 
 def trimmed(seed: int) -> History:
-    """One of which retention has removed some; mostly it comes near a place at which much is decided."""
+    """Returns a history that retention has trimmed, usually close to a critical offset."""
     lost = history(seed)
     lost.trim()
     mark, ends = lost.rng.choice(lost.marks), lost.stamps_ends
@@ -58,7 +59,7 @@ def trimmed(seed: int) -> History:
 
 
 def is_known_to_have_all(lost: History, mark: SnapshotMark) -> bool:
-    """Whether all is there of where, as the mark tells, what came behind it must lie."""
+    """Returns whether the stamps still cover the offsets at which the mark says that later batches can start."""
     return all(begin <= most for begin, most in zip(lost.trimmed, mark.stamps_ends or mark.stamps_begins, strict=True))
 
 
@@ -83,7 +84,7 @@ def checked(lost: History, mark: SnapshotMark) -> Recovery:
 
 
 def test_trimmed_histories_are_of_each_kind() -> None:
-    """Else the test above would say nothing."""
+    """Otherwise the previous test would prove nothing."""
     found: Counter[tuple[bool, bool, bool]] = Counter()
     for seed in range(100):
         lost = trimmed(seed)
@@ -91,11 +92,11 @@ def test_trimmed_histories_are_of_each_kind() -> None:
             found[is_known_to_have_all(lost, mark), lost.gone(mark.batch), has_only_what_is_late(lost, mark)] += 1
     assert min(found[True, False, late] for late in (True, False)) > 8
     assert min(found[False, True, late] for late in (True, False)) > 4
-    assert found[False, False, False] > 8, "what has all, and nothing shows it"
+    assert found[False, False, False] > 8, "too few are complete but not provably so"
 
 
 def has_only_what_is_late(lost: History, mark: SnapshotMark) -> bool:
-    """Whether some partition has records behind a snapshot, and none of a later batch."""
+    """Returns whether some partition has records after a snapshot, but none from a later batch."""
     for records, begin, first in zip(lost.stamps, lost.trimmed, mark.stamps_begins, strict=True):
         batches = {int(headers["batch"]) for _, headers in records[max(begin, first) :]}
         if batches and max(batches) <= mark.batch:
@@ -153,7 +154,7 @@ def test_counts_of_a_hand_made_domain() -> None:
     assert found == {0: {1: 1, 2: 1}, 1: {0: 1, 2: 2}, 2: {0: 1, 1: 2}}
 
 
-# --- asking for one ---------------------------------------------------------------------------------------------------
+# --- requesting a snapshot --------------------------------------------------------------------------------------------
 
 
 def claimed(offset: int, owner: str = "lost", incarnation: int = 1, *more: Row) -> Batch:
@@ -181,7 +182,7 @@ def test_a_claim_changes_nothing_beside_the_snapshot() -> None:
     assert (effects.asked_at, effects.events) == (900, 1)
 
 
-# --- refusals ---------------------------------------------------------------------------------------------------------
+# --- errors -----------------------------------------------------------------------------------------------------------
 
 
 def assembled(mark: SnapshotMark, states: list[State]) -> Snapshot:
@@ -194,7 +195,7 @@ def assembled(mark: SnapshotMark, states: list[State]) -> Snapshot:
 
 @pytest.fixture
 def lost() -> History:
-    """With two shards, a subscription and a topic that was retired."""
+    """A domain with two shards, a subscription and a retired topic."""
     for seed in range(999):
         found = history(seed)
         told = found.marks[-1].batch
@@ -222,7 +223,7 @@ def test_what_is_missing_or_says_two_things_is_refused(lost: History) -> None:
     with pytest.raises(StateError, match="lacks the state of shard 1"):
         assembled(mark, [one])
     later = replace(other, hot=replace(other.hot, g=other.hot.g + 1))
-    with pytest.raises(StateError, match="says two things of shard 1"):
+    with pytest.raises(StateError, match="two different states for shard 1"):
         assembled(mark, [one, other, later])
     with pytest.raises(StateError, match="shards disagree"):
         assembled(mark, [one, later])
@@ -239,7 +240,7 @@ def test_a_part_that_is_missing_is_missed_and_a_digest_must_be_that_of_the_state
             other_digest.add(record.value, dict(record.headers) | {"digest": b"f" * 32})
     with pytest.raises(StateError, match="lacks the state of shard 0"):
         whole.snapshot()
-    with pytest.raises(WireError, match="the state of shard 0 is not what its digest says"):
+    with pytest.raises(WireError, match="the state of shard 0 does not match its digest"):
         other_digest.snapshot()
 
 
@@ -256,7 +257,7 @@ def test_damaged_parts_are_refused(lost: History) -> None:
             found = assembler.snapshot()
         except Error:
             continue
-        # Some bits of a frame say nothing.
+        # Some bits of a zstd frame do not affect its content.
         assert canonical(list(map(with_counts, found.states))) == canonical(lost.states)
 
 
@@ -289,7 +290,7 @@ def test_states_that_no_sequencer_has_are_refused(lost: History, name: str) -> N
             return replace(state, hot=replace(state.hot, **{name: HOT[name](state)}))
         return replace(state, cold=replace(state.cold, **{name: COLD[name](state)}))
 
-    with pytest.raises(StateError, match="is not what a sequencer tells"):
+    with pytest.raises(StateError, match="Invalid sequencer state in"):
         assembled(lost.marks[-1], [changed(state) for state in lost.states])
 
 
@@ -299,7 +300,7 @@ def test_the_state_of_another_batch_is_refused(lost: History) -> None:
     for state in lost.snapshot(lost.marks[-2]).states:
         for record in encode_parts(state):
             assembler.add(record.value, dict(record.headers) | {"batch": b"%d" % mark.batch})
-    with pytest.raises(StateError, match=f"it is of batch {lost.marks[-2].batch}, and not of {mark.batch}"):
+    with pytest.raises(StateError, match=f"belongs to batch {lost.marks[-2].batch} instead of batch {mark.batch}"):
         assembler.snapshot()
 
 
@@ -318,7 +319,7 @@ def test_a_snapshot_whose_digests_are_not_those_on_stamps_is_a_contradiction() -
 
 
 def of_one_partition(*, stamps_ends: bool) -> History:
-    """Two batches, a snapshot, two more; each batch is one record."""
+    """Two batches, a snapshot and two more batches. Each batch is one record."""
     config = replace(config_of(random.Random(0)), stamps_partitions=1, shards=1)
     for seed in range(999):
         made = History(random.Random(seed), config)
@@ -334,7 +335,7 @@ def of_one_partition(*, stamps_ends: bool) -> History:
 @pytest.mark.parametrize("stamps_ends", [True, False])
 @pytest.mark.parametrize("late", [[1], [1, 2], [2], [3], [2, 3], [3, 4]])
 def test_what_comes_late_says_nothing_of_what_is_there(late: list[int], stamps_ends: bool) -> None:
-    """Where all that came behind the snapshot is there, it takes nothing away; where not, it stands for none."""
+    """A stale duplicate neither invalidates a complete log nor makes up for missing batches."""
     lost = of_one_partition(stamps_ends=stamps_ends)
     (mark,), records = lost.marks, list(lost.stamps[0])
     again = [records[batch - 1] for batch in late]
@@ -342,7 +343,7 @@ def test_what_comes_late_says_nothing_of_what_is_there(late: list[int], stamps_e
     lost.trimmed = [2]
     assert checked(lost, mark).batch == 4
     lost.trimmed = [4]
-    with pytest.raises(StateError, match=r"d\.stamps\[0\] begins at offset 4 by now, and is needed from offset 2 on"):
+    with pytest.raises(StateError, match=r"d\.stamps\[0\] starts at offset 4, but recovery needs it from offset 2\."):
         checked(lost, mark)
     lost.stamps[0], lost.trimmed = records[:2] + again, [2]
     assert checked(lost, mark).batch == max(2, *late)
@@ -356,16 +357,16 @@ def test_without_a_snapshot_all_is_needed_from_the_first_record_on(late: list[in
     assert canonical(lost.recovery()[0].states) == canonical(lost.states)
     for gone in (1, 4, len(lost.stamps[0])):
         lost.trimmed = [gone]
-        with pytest.raises(StateError, match=rf"begins at offset {gone} by now, and is needed from offset 0 on"):
+        with pytest.raises(StateError, match=rf"starts at offset {gone}, but recovery needs it from offset 0\."):
             require_all("d", lost.stamps_bounds)
 
 
 @pytest.mark.parametrize("stamps_ends", [True, False])
 def test_stamps_that_end_before_what_a_snapshot_knows_of_them_are_refused(stamps_ends: bool) -> None:
-    """As of a topic that was created anew, or whose brokers have lost its end."""
+    """This happens if the topic was recreated or the brokers lost its tail."""
     lost = of_one_partition(stamps_ends=stamps_ends)
     del lost.stamps[0][1:]
-    with pytest.raises(StateError, match=r"d\.stamps\[0\] ends at offset 1, and had reached offset 2"):
+    with pytest.raises(StateError, match=r"d\.stamps\[0\] ends at offset 1, but it had reached offset 2"):
         checked(lost, lost.marks[0])
 
 
@@ -385,7 +386,7 @@ def test_former_control_keys_are_asked_for() -> None:
     assert "k" * 32 not in encode_mark(mark).value.decode()
     for keys in (("k" * 32,), ("new" * 11, "k" * 32)):
         lost.signatures = Signatures(keys=keys, domain="d")
-        with pytest.raises(StateError, match=r"judged by 2 control keys .* 1 of them are not given"):
+        with pytest.raises(StateError, match=r"Control keys are missing: 1 of the 2 keys"):
             lost.recovery(behind=mark)
     lost.former_keys = ("l" * 32,)
     made, _ = lost.recovery(behind=mark)
@@ -429,13 +430,13 @@ def test_a_mark_is_read_as_it_was_written_and_gives_its_cut(lost: History) -> No
 def test_a_mark_that_no_sequencer_writes_is_refused(lost: History, changed: Mapping[str, Any]) -> None:
     record = encode_mark(lost.marks[-1])
     value = json.dumps(json.loads(record.value) | changed).encode()
-    with pytest.raises(WireError, match=r"a mark of d\.state cannot be read"):
+    with pytest.raises(WireError, match=r"Cannot read a snapshot mark on d\.state"):
         decode_mark(value, dict(record.headers), "d")
 
 
 @pytest.mark.parametrize("headers", [{}, {"kind": b"stamps"}, {"kind": b"mark", "version": b"2"}])
 def test_records_of_another_kind_or_version_are_refused(headers: dict[str, bytes]) -> None:
-    with pytest.raises(WireError, match="a record of state"):
+    with pytest.raises(WireError, match="Invalid record on the state topic|Unsupported snapshot format"):
         decode_mark(b"{}", headers, "d")
 
 
@@ -444,7 +445,7 @@ def test_parts_that_no_sequencer_writes_are_refused(lost: History) -> None:
     (record, *_) = encode_parts(lost.states[0])
     headers = dict(record.headers)
     for name, odd in (("part", b"9"), ("parts", b"99999"), ("shard", b"2"), ("batch", b"x"), ("digest", b"\xff")):
-        with pytest.raises(WireError, match=r"a record of d\.state is not usable"):
+        with pytest.raises(WireError, match=r"Invalid record on d\.state"):
             SnapshotAssembler(mark=mark).add(record.value, headers | {name: odd})
     with pytest.raises(WireError, match="is part 0 of"):
         SnapshotAssembler(mark=mark).add(None, headers)

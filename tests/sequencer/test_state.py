@@ -1,4 +1,4 @@
-"""State bytes: they come back as they were, and damage or another version is named."""
+"""Serialized state survives a round trip, and corruption or another version gives a clear error."""
 
 import random
 from dataclasses import replace
@@ -72,7 +72,7 @@ def test_damage_is_named(at: int, bit: int) -> None:
 def test_another_version_is_named() -> None:
     data = bytearray(encode_hot(initial_state(configs()[0]).hot))
     data[4] = 9
-    with pytest.raises(StateError, match="has version 9; this program reads version 3"):
+    with pytest.raises(StateError, match="has version 9, but this release reads version 3"):
         decode_hot(bytes(data))
 
 
@@ -82,7 +82,7 @@ def test_another_version_is_named() -> None:
 )
 def test_another_fixed_setting_is_refused_by_name(name: str, other: object) -> None:
     config = configs()[0]
-    with pytest.raises(StateError, match=f"made with {name} = "):
+    with pytest.raises(StateError, match=f"created with {name} = "):
         initial_state(config).require(replace(config, **{name: other}))  # type: ignore[arg-type]
     initial_state(config).require(config)
 

@@ -1,7 +1,7 @@
-"""What former commits wrote is read, or refused by its version; and this program goes on from it.
+"""Data written by earlier releases is either read and continued, or rejected because of its version.
 
-tests/fixtures/written has a folder for each time that a format changed: logs and checkpoints as users have them. They
-are never written anew (`make vectors ARGS="--keep NAME"` adds one).
+tests/fixtures/written has a folder of logs and checkpoints for each format change. These folders are never regenerated.
+`make vectors ARGS="--keep NAME"` adds one.
 """
 
 import json
@@ -90,12 +90,12 @@ def _cuts(vectors: list[Vector]) -> list[Any]:
 
 
 def _state(vectors: list[Vector]) -> list[Any]:
-    """What its content is, `test_the_engine_goes_on_from_a_state` says."""
+    """Decodes a state. `test_the_engine_goes_on_from_a_state` checks its content."""
     return [(decode_hot if vector["part"] == "hot" else decode_cold)(value(vector)) and None for vector in vectors]
 
 
 def _snapshots(vectors: list[Vector]) -> list[Any]:
-    """Of marks what they say. Of states nothing: `test_a_recovery_goes_on_from_a_snapshot` says that."""
+    """Decodes the marks. `test_a_recovery_goes_on_from_a_snapshot` checks the states."""
     marks = [decode_mark(value(vector), headers(vector), DOMAIN) for vector in vectors]
     return [mark and json.loads(encode_mark(mark).value) for mark in marks]
 
@@ -119,7 +119,7 @@ READ: dict[str, Callable[[list[Vector]], list[Any]]] = {
 
 
 def is_read(folder: str, *names: str) -> bool:
-    """Whether this program reads these formats as they are in a folder."""
+    """Returns whether this release reads the versions of these formats that a folder has."""
     return all(
         name in FILES[folder] and FILES[folder][name]["version"] in {VERSIONS[name], *READ_TOO.get(name, ())}
         for name in names
@@ -127,13 +127,13 @@ def is_read(folder: str, *names: str) -> bool:
 
 
 def test_there_are_formats_as_they_are_now() -> None:
-    """After a change of a version: make vectors ARGS="--keep NAME"."""
+    """After changing a format version, run: make vectors ARGS="--keep NAME"."""
     assert any(is_read(folder, *VERSIONS) and (KEPT / folder / "domain.tar.xz").exists() for folder in FILES)
     assert READ.keys() == VERSIONS.keys() == made().keys() - {"history"}
 
 
 def contains(found: Any, kept: Any) -> bool:
-    """Whether all that was kept is there still, as it was: a later program may say more of it."""
+    """Returns whether all stored fields are still present and unchanged. A later release may add more."""
     if isinstance(kept, dict):
         return isinstance(found, dict) and all(name in found and contains(found[name], kept[name]) for name in kept)
     if isinstance(kept, list):
@@ -158,7 +158,7 @@ def test_what_was_written_is_read_or_refused_by_its_version(folder: str, name: s
 
 @pytest.mark.parametrize("folder", sorted(FILES))
 def test_records_go_where_former_ones_went(folder: str) -> None:
-    """Under another key, or in another partition, they would not take the place of those of before."""
+    """With another key or partition, new records would not replace the old ones during compaction."""
     if is_read(folder, "grants"):
         for vector in FILES[folder]["grants"]["vectors"]:
             assert answer_key(decode_answer(value(vector))) == vector["key"].encode()
@@ -194,7 +194,7 @@ def test_the_engine_goes_on_from_a_state(folder: str) -> None:
 
 @pytest.mark.parametrize("folder", sorted(FILES))
 def test_a_recovery_goes_on_from_a_snapshot(folder: str) -> None:
-    """With the states that it was made of."""
+    """The recovered states must equal those that the snapshot was made from."""
     if not is_read(folder, "snapshots", "state"):
         pytest.skip("its snapshots are refused, or there were none yet")
     vectors = FILES[folder]["snapshots"]["vectors"]
@@ -213,7 +213,7 @@ def test_a_recovery_goes_on_from_a_snapshot(folder: str) -> None:
 @pytest.mark.parametrize("saved", ["", "nothing is acknowledged", "a change lies behind", "behind the change"])
 @pytest.mark.parametrize("folder", sorted(FILES))
 def test_a_subscriber_goes_on_from_a_position(folder: str, saved: str) -> None:
-    """From one that a former release saved, or from its grant, over answers and stamps that it wrote."""
+    """It resumes from an earlier release's saved position or grant, using that release's responses and stamps."""
     if not is_read(folder, "positions", "grants", "stamps"):
         pytest.skip("its positions or stamps are refused")
     files = {name: FILES[folder][name]["vectors"] for name in ("positions", "grants", "stamps", "history")}
@@ -246,11 +246,11 @@ def _source(row: Row) -> Source:
     return Source(row.kafka_topic, row.topic_id, row.partition)
 
 
-# --- versions that are not known --------------------------------------------------------------------------------------
+# --- unknown versions -------------------------------------------------------------------------------------------------
 
 
 def raised(vector: Vector, name: str, version: int | None) -> Vector:
-    """The example as of another version, or of none."""
+    """Returns the example with another version, or with none."""
     if "headers" in vector:
         rest = {key: text for key, text in vector["headers"].items() if key != "version"}
         return vector | {"headers": rest if version is None else rest | {"version": str(version)}}
@@ -279,7 +279,7 @@ def test_another_version_is_refused_and_both_are_named(name: str, more: int | No
             assert re.search(rf"version (b')?{version}\b.* reads (version )?{VERSIONS[name]}\b", str(refused.value))
 
 
-# --- what a later release may say beside ------------------------------------------------------------------------------
+# --- fields that a later release may add ------------------------------------------------------------------------------
 
 LATER = {"later": [1, {"release": None}]}
 
@@ -289,12 +289,12 @@ def with_header(vector: Vector) -> Vector:
 
 
 def with_key(vector: Vector) -> Vector:
-    """Of a record that is a JSON object."""
+    """Adds a key to a record that is a JSON object."""
     return vector | {"value": json.dumps(json.loads(value(vector)) | LATER).encode().hex()}
 
 
 def with_more_in_head(vector: Vector) -> Vector:
-    """Of a packed record: a key, or an element of a list."""
+    """Adds a key or list element to the header of a compressed record."""
     raw = unframed(value(vector))
     (length,) = struct.unpack_from("<I", raw)
     head = json.loads(raw[4 : 4 + length])
@@ -315,7 +315,7 @@ def reframed(vector: Vector, raw: bytes) -> Vector:
 
 
 def with_key_in_directory(vector: Vector) -> Vector:
-    """Of receipts."""
+    """Adds a key to the directory of a receipts record."""
     with pa.ipc.open_stream(unframed(value(vector))) as stream:
         schema, batch = stream.schema, stream.read_next_batch()
     directory = json.loads(schema.metadata[b"totalorder"]) | LATER
@@ -394,7 +394,7 @@ def test_an_answer_that_says_less_is_refused(kind: str) -> None:
 
 
 def test_a_saved_position_keeps_changes_that_say_more() -> None:
-    """Those that lie behind are answers, and a process saves them again as it knows them."""
+    """Pending changes are responses, and a process saves them again with the fields that it knows."""
     (vector,) = [one for one in made()["positions"] if one["content"]["pending"]]
     more = [answer | LATER for answer in vector["content"]["pending"]]
     changed = json.dumps(vector["content"] | {"pending": more}).encode()
@@ -406,5 +406,5 @@ def test_a_saved_position_whose_changes_do_not_follow_each_other_is_damaged() ->
     (vector,) = [one for one in made()["positions"] if one["content"]["pending"]]
     content = vector["content"]
     for other in ({"switched_g": content["pending"][0]["g"]}, {"pending": content["pending"][:1] * 2}):
-        with pytest.raises(WireError, match="its changes do not follow each other"):
+        with pytest.raises(WireError, match="its subscription changes are out of order"):
             decode_saved(json.dumps(content | other).encode())

@@ -1,4 +1,4 @@
-"""Circles: found where a sort by topology fails, and nowhere else."""
+"""A cycle is found exactly when a topological sort fails."""
 
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
@@ -14,7 +14,7 @@ received = st.dictionaries(
 
 
 def has_circle(received: Received) -> bool:
-    """The dumb twin: the standard library's sort of everything."""
+    """The reference implementation: the standard library's topological sort."""
     graph: TopologicalSorter[str] = TopologicalSorter()
     for events in received.values():
         for earlier, later in pairwise(events):

@@ -1,4 +1,4 @@
-"""The audits' files: whole heads, and how files are read."""
+"""Checks that the audit files have complete headers, and tests the parser."""
 
 from pathlib import Path
 
@@ -40,12 +40,12 @@ def test_a_file_needs_no_head(tmp_path: Path) -> None:
 
 
 def test_bad_files_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match="cannot be read"):
+    with pytest.raises(SettingsError, match="Cannot read the audit"):
         read_audit(tmp_path / "absent.sql")
     (tmp_path / "bytes.sql").write_bytes(b"\xff\xfe")
-    with pytest.raises(SettingsError, match="not text in UTF-8"):
+    with pytest.raises(SettingsError, match="not UTF-8 text"):
         read_audit(tmp_path / "bytes.sql")
     with pytest.raises(SettingsError, match="judges: sometimes is unknown"):
         parse_audit("mine", "-- judges: sometimes\nSELECT 1")
-    with pytest.raises(SettingsError, match="subject: nonsense is no table"):
+    with pytest.raises(SettingsError, match="subject: nonsense is not a table"):
         parse_audit("mine", "-- subject: nonsense\nSELECT 1")

@@ -1,4 +1,4 @@
-"""What can be refused before Spark starts, and what is shown; none of it needs Spark."""
+"""Tests the audit commands' validation and output, without Spark."""
 
 import io
 import json
@@ -19,7 +19,7 @@ from totalorder.sinks.schema import TABLES
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    """A root with a log for each table, and nothing in it."""
+    """A root with an empty Delta log directory for each table."""
     for name in TABLES:
         (tmp_path / "tables" / name / "_delta_log").mkdir(parents=True)
     return tmp_path / "tables"
@@ -31,7 +31,7 @@ def run(*args: object) -> int:
     return cast("int", ended.value.code)
 
 
-# --- refused before Spark starts --------------------------------------------------------------------------------------
+# --- rejected before Spark starts -------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -51,26 +51,26 @@ WHO = ["audit", "--tables", "ROOT", "--only", "who-received", "--param", "topic=
     [
         (
             ["audit", "--tables", "ROOT", "--only", "pairwise"],
-            ["no audit 'pairwise'", "nearest one is 'pairwise-order'"],
+            ["Unknown audit: 'pairwise'", "Did you mean 'pairwise-order'"],
         ),
-        (["audit", "--tables", "ROOT", "--only", "gap"], ["nearest one is 'gaps'"]),
-        (["audit", "--tables", "ROOT", "--sql", "ROOT/absent.sql"], ["absent.sql cannot be read"]),
+        (["audit", "--tables", "ROOT", "--only", "gap"], ["Did you mean 'gaps'"]),
+        (["audit", "--tables", "ROOT", "--sql", "ROOT/absent.sql"], ["Cannot read the audit", "absent.sql"]),
         (["audit", "--tables", "ROOT", "--html", "ROOT/no/x.html"], ["there is no directory"]),
-        (["sql", "--tables", "ROOT", "DELETE FROM deliveries"], ["begins with DELETE", "they are evidence"]),
+        (["sql", "--tables", "ROOT", "DELETE FROM deliveries"], ["begins with DELETE", "are audit evidence"]),
         (["sql", "--tables", "ROOT", "/* SELECT */ -- SELECT\ndrop table events"], ["begins with DROP"]),
         (["sql", "--tables", "ROOT", "WITH a AS (SELECT 1) INSERT INTO events SELECT * FROM a"], ["contains INSERT"]),
         (["sql", "--tables", "ROOT", "FROM events INSERT INTO batches SELECT *"], ["contains INSERT"]),
         (["sql", "--tables", "ROOT", "  "], ["it is empty"]),
         (["audit", "--tables", "ROOT", "--html", "ROOT"], ["is a directory", "report.html"]),
         (WHO, ["the audit who-received needs a value for n", "--param n=VALUE"]),
-        ([*WHO, "--param", "n=1", "--param", "N=1"], ["--param N", "nothing that is asked has a :N", "Leave it out"]),
-        (["audit", "--tables", "ROOT", "--param", "n=1"], ["--param n", "Ask by --only who-received"]),
+        ([*WHO, "--param", "n=1", "--param", "N=1"], ["--param N", "no selected query has :N", "Remove the parameter"]),
+        (["audit", "--tables", "ROOT", "--param", "n=1"], ["--param n", "Add --only who-received"]),
         (["sql", "--tables", "ROOT", "SELECT :x"], ["the query needs a value for x"]),
-        (["sql", "--tables", "ROOT", "SELECT 1", "--param", "x=1"], ["nothing that is asked has a :x"]),
+        (["sql", "--tables", "ROOT", "SELECT 1", "--param", "x=1"], ["no selected query has :x"]),
         (["sql", "--tables", "ROOT", "SELECT 1", "--param", "x"], ["is not NAME=VALUE"]),
         (["audit", "--tables", "ROOT/absent"], ["there is no directory", "totalorder lineage"]),
-        (["sql", "--tables", "ROOT/file", "SELECT 1"], ["file is a file", "with a folder for each table"]),
-        (["audit", "--tables", "ROOT/events"], ["events is one table"]),
+        (["sql", "--tables", "ROOT/file", "SELECT 1"], ["file is a file", "has a folder for each table"]),
+        (["audit", "--tables", "ROOT/events"], ["events is a single table"]),
     ],
 )
 def test_a_mistake_is_told_before_spark_starts(
@@ -88,7 +88,7 @@ def test_a_mistake_is_told_before_spark_starts(
 def test_each_table_that_is_absent_is_named(root: Path, name: str, capfd: pytest.CaptureFixture[str]) -> None:
     (root / name / "_delta_log").rmdir()
     assert run("audit", "--tables", root) == 2
-    assert f"there is no Delta table {root / name}." in capfd.readouterr().err
+    assert f"Delta table not found: {root / name}." in capfd.readouterr().err
 
 
 @pytest.mark.usefixtures("_without_spark")
@@ -101,11 +101,11 @@ def test_what_only_looks_like_a_parameter_asks_for_no_value(root: Path, query: s
         app.main(["sql", "--tables", str(root), query])
 
 
-# --- shown ------------------------------------------------------------------------------------------------------------
+# --- output -----------------------------------------------------------------------------------------------------------
 
 
 class Told:
-    """An auditor whose answers are given; `before` is what was printed before each audit was asked."""
+    """A fake auditor with fixed results. `before` records the output printed before each audit ran."""
 
     def __init__(self, capfd: pytest.CaptureFixture[str], verdict: Verdict, not_judged: tuple[str, ...]) -> None:
         self._capfd, self._verdict, self._not_judged = capfd, verdict, not_judged
@@ -132,7 +132,7 @@ class Told:
 
 @pytest.fixture
 def told(root: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Any:
-    """`told(verdict, not_judged, args…)`: exit code, what came before each audit, and what came after the last."""
+    """`told(verdict, not_judged, args…)` returns the exit code and the output before each audit and after the last."""
 
     class Spark:
         sparkContext = type("Context", (), {"setLogLevel": lambda *_: None})()  # noqa: N815
@@ -158,31 +158,31 @@ def test_each_row_is_printed_when_it_is_there(told: Any) -> None:
     assert first.split() == ["audit", "verdict", "rows", "examined", "seconds"]
     row, rest = second.splitlines()
     assert row.split()[-3:] == ["holds", "7", "1.2"]
-    assert rest.strip() == "partition", "the title goes on below itself"
+    assert rest.strip() == "partition", "the title wraps with a hanging indent"
     assert row.index("holds") == first.index("verdict")
 
 
 def test_who_is_not_judged_stands_below_the_table(told: Any) -> None:
     _, _, text = told("holds", ("r", "s"), *TWO)
-    assert "\n\nnot judged: r, s: granted, no receipts\n" in text
-    assert "positions up to 9 are not known" in text
-    assert "not judged" not in told("holds", (), *TWO)[2]
+    assert "\n\nnot checked (no receipts): r, s\n" in text
+    assert "positions up to 9 are not complete" in text
+    assert "not checked" not in told("holds", (), *TWO)[2]
     many = told("holds", tuple(f"s{number}" for number in range(30)), *TWO)[2]
-    assert "s19 and 10 more: granted" in " ".join(many.split())
+    assert "s19 and 10 more The order was checked" in " ".join(many.split())
 
 
 def test_nothing_to_judge_does_not_read_as_holds(told: Any) -> None:
     code, _, text = told("empty", (), *TWO)
     assert code == 0
     assert "holds" not in text
-    assert "empty: the tables hold nothing that this audit judges" in text
+    assert "empty: the tables have no rows for this audit to check" in text
 
 
 def test_json_is_one_object_a_line_and_ends_with_who_is_not_judged(told: Any) -> None:
     code, before, last = told("violated", ("r",), *TWO, "--json")
     assert code == 1
     first, second, end = (json.loads(line) for line in "".join([*before, last]).splitlines())
-    assert json.loads(before[1]) == first, "it is printed before the next audit is asked"
+    assert json.loads(before[1]) == first, "it is printed before the next audit runs"
     assert (first["audit"], second["rows"]) == ("digests", [{"x": "a [b]"}])
     assert end == {"judged_through_g": 5, "newest_g": 9, "not_judged": ["r"]}
 
@@ -211,7 +211,7 @@ def test_rows_that_do_not_fit_are_a_line_for_each_value() -> None:
 def test_an_audit_of_ones_own_may_only_ask(tmp_path: Path) -> None:
     changing = tmp_path / "a.sql"
     changing.write_text("-- title: all is well\nDELETE FROM deliveries")
-    with pytest.raises(SettingsError, match=r"a\.sql is not a question"):
+    with pytest.raises(SettingsError, match=r"Only read-only queries are allowed: .*a\.sql is not one"):
         audit.read_audit(changing)
 
 

@@ -1,4 +1,4 @@
-"""The audits as the simulation asks them, without Spark (sim_audits.py): each can fail, and by the right rows."""
+"""Runs the audits without Spark, as the simulation does. Each must be able to fail, with the correct rows."""
 
 from collections.abc import Callable
 from functools import partial
@@ -48,7 +48,7 @@ def test_a_planted_fault_is_found_and_nothing_else(honest: Callable[[], World], 
 
 @pytest.mark.parametrize("first", [1, 4])
 def test_a_first_batch_that_takes_no_position_misses_none(first: int) -> None:
-    """Its events name no topic, so it has the g from before: 0, or one that a lineage that began late has not seen."""
+    """Its events name no topic, so it repeats the previous g: 0, or one from before the tables started."""
     world = honest_world(history(1))
     g = max((row["g"] for row in world["batches"] if row["batch"] < first), default=0)
     for table in ("events", "batches", "subscriptions"):
@@ -71,7 +71,7 @@ def test_of_gaps_only_those_are_excused_that_a_process_without_receipts_was_hand
 
 
 def with_gaps(seed: int) -> tuple[sim_world.World, dict[str, pa.Table], list[dict[str, Any]]] | None:
-    """A world, its tables and what `gaps` shows of them, if anything: one in fifty has that, as 107 does."""
+    """Returns a simulation run, its tables and any rows from `gaps`. One seed in fifty has some, such as 107."""
     with sim_world.World(seed) as world:
         world.run(STEPS)
         world.heal()

@@ -1,4 +1,4 @@
-"""Cutting by bytes."""
+"""Tests splitting rows into chunks by size."""
 
 import numpy as np
 

@@ -1,4 +1,4 @@
-"""What the lineage job refuses before it starts Spark: one error, and no word of a job that ran."""
+"""When the lineage job fails before starting Spark, it reports one error and does not log that it ran."""
 
 from pathlib import Path
 
@@ -18,7 +18,10 @@ def test_a_root_that_is_or_lies_below_a_file(tmp_path: Path, below: str) -> None
     file = tmp_path / "file"
     file.write_text("mine")
     job = Lineage(LineageSettings(tables=str(file / below)))
-    with capture_logs() as said, pytest.raises(SettingsError, match=r"tables cannot lie in .*file.*\(--tables\)"):
+    with (
+        capture_logs() as said,
+        pytest.raises(SettingsError, match=r"Cannot use the tables directory: .*file.*\(--tables\)"),
+    ):
         job.start()
     assert not said
     assert file.read_text() == "mine"
@@ -32,7 +35,7 @@ def test_a_broker_that_is_not_there(tmp_path: Path) -> None:
 
 
 class Unreachable:
-    """Topics of a domain that has none, and whose connection cannot even be closed any more."""
+    """A fake admin client for a domain without topics, whose connection fails even when it is closed."""
 
     def __init__(self, *_: object) -> None: ...
 
@@ -56,6 +59,6 @@ def test_what_fails_at_the_end_does_not_hide_the_cause(tmp_path: Path, monkeypat
 def test_a_compaction_of_no_directory(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").write_text("mine")
     monkeypatch.setattr("totalorder.sinks.runner.configure_logging", lambda _: None)
-    with capture_logs() as said, pytest.raises(SettingsError, match="there is no lineage table at"):
+    with capture_logs() as said, pytest.raises(SettingsError, match="Lineage table not found"):
         run_compaction(LineageSettings(tables=str(tmp_path / name)))
     assert not said

@@ -1,4 +1,4 @@
-"""Settings of the lineage job: three sources, and a word on every mistake."""
+"""Tests the three sources of the lineage job's settings, and the error for each mistake."""
 
 from pathlib import Path
 
@@ -31,11 +31,11 @@ def test_flags_beat_the_environment_and_that_beats_the_file(tmp_path: Path, monk
     ("text", "said"),
     [
         ("", r"^the setting tables is missing\. `totalorder lineage --help`"),
-        ('tabels = "x"', "unknown setting 'tabels' in .*The nearest one that exists is 'tables'"),
+        ('tabels = "x"', "unknown setting 'tabels' in .*The closest known setting is 'tables'"),
         ('tables = "x"\ninterval_s = "soon"', "interval_s in .*: must be a number"),
         ('tables = "x"\ndomain = "no good"', "domain 'no good' is not a usable name"),
         ('tables = "x"\n[kafka]\n"group.id" = "mine"', "group.id cannot be set"),
-        ('tables = "x"\n[kafka]\n"security.protocol" = "SSLL"', "kafka.security.protocol='SSLL' is not known here"),
+        ('tables = "x"\n[kafka]\n"security.protocol" = "SSLL"', "Unsupported value: kafka.security.protocol='SSLL'"),
         ("tables = x", "is not TOML"),
     ],
 )
@@ -47,10 +47,10 @@ def test_mistakes_are_named(tmp_path: Path, text: str, said: str) -> None:
 
 
 def test_a_misspelt_variable_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TOTALORDER_TOPICS", "a")  # the sequencer's
+    monkeypatch.setenv("TOTALORDER_TOPICS", "a")  # a sequencer setting
     monkeypatch.setenv("TOTALORDER_TABLES", "x")
     monkeypatch.setenv("TOTALORDER_INTERVALS", "3")
-    with pytest.raises(SettingsError, match=r"TOTALORDER_INTERVALS names no setting.*TOTALORDER_INTERVAL_S"):
+    with pytest.raises(SettingsError, match=r"TOTALORDER_INTERVALS is not a known setting.*TOTALORDER_INTERVAL_S"):
         load_lineage_settings(None, {})
 
 

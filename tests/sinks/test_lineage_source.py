@@ -1,4 +1,4 @@
-"""Where the job begins in each partition."""
+"""Tests the job's start offset in each partition."""
 
 from dataclasses import replace
 
@@ -45,8 +45,8 @@ def test_it_begins_where_the_tables_end_and_elsewhere_at_the_log_s_beginning() -
 def test_cuts_are_read_again_from_a_key_cut_on() -> None:
     again = replace(marks(5), cuts_offset=2)
     assert starts("d", again, all_topics(facts(0, 9)))["d.cuts"] == {0: 2}
-    assert starts("d", again, all_topics(facts(3, 9)))["d.cuts"] == {0: 3}, "whether one is missing, its number tells"
-    with pytest.raises(StateError, match=r"d\.cuts\[0\] up to offset 5, and it ends at 4"):
+    assert starts("d", again, all_topics(facts(3, 9)))["d.cuts"] == {0: 3}, "a missing cut is detected by its number"
+    with pytest.raises(StateError, match=r"d\.cuts\[0\] up to offset 5, but it ends at 4"):
         starts("d", again, all_topics(facts(0, 9)) | {"d.cuts": facts(0, 4)})
 
 
@@ -58,7 +58,7 @@ def test_stamps_may_be_gone_before_the_mark_since_their_numbers_tell() -> None:
 def test_the_beginning_of_a_partition_that_is_younger_than_the_tables_is_missed() -> None:
     split, whole = replace(marks(5), first_partitions=1), all_topics(facts(0, 9))
     trimmed = whole | {"d.stamps": facts(3, 9)}
-    with pytest.raises(EventsLost, match=r"d\.stamps\[1\], which a split has made, from offset 0 to 3"):
+    with pytest.raises(EventsLost, match=r"d\.stamps\[1\], which a split created, from offset 0 to 3"):
         starts("d", split, trimmed)
     assert starts("d", split, whole)["d.stamps"] == {0: 5, 1: 0}
     read = replace(split, chains=dict.fromkeys((0, 1), split.chains[0]))
@@ -69,13 +69,15 @@ def test_the_beginning_of_a_partition_that_is_younger_than_the_tables_is_missed(
 
 def test_receipts_that_are_gone_are_named() -> None:
     found = all_topics(facts(0, 9)) | {"d.receipts": facts(7, 9)}
-    with pytest.raises(EventsLost, match=r"the receipts of d\.receipts\[0\] from offset 5 to 7"):
+    with pytest.raises(
+        EventsLost, match=r"Receipts are missing: Kafka has deleted d\.receipts\[0\] from offset 5 to 7"
+    ):
         starts("d", marks(5), found)
     assert starts("d", marks(0), found)["d.receipts"] == {0: 7, 1: 7}
 
 
 def test_a_topic_that_is_shorter_than_the_tables_say_was_created_anew() -> None:
-    with pytest.raises(StateError, match=r"d\.grants\[0\] up to offset 5, and it ends at 4"):
+    with pytest.raises(StateError, match=r"d\.grants\[0\] up to offset 5, but it ends at 4"):
         starts("d", marks(5), all_topics(facts(0, 9)) | {"d.grants": facts(0, 4)})
 
 

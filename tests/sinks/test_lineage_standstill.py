@@ -1,4 +1,4 @@
-"""A lineage job that stands still: where it says that it is, and how it ends."""
+"""Tests how a stalled lineage job reports its current step, and how it exits."""
 
 from pathlib import Path
 
@@ -23,9 +23,12 @@ def job(tmp_path: Path) -> Lineage:
     [
         (Status(), None),
         (Status(message="Waiting for next trigger", is_active=False), None),
-        (Status(message="Getting offsets from KafkaV2", is_active=True), "a batch, its planning"),
-        (Status(message="Processing new data", is_active=True), "a batch, which is read and written"),
-        (Status(message="Processing new data", is_active=True, stages=((1, 0),)), "a batch, which is read and written"),
+        (Status(message="Getting offsets from KafkaV2", is_active=True), "a batch, while choosing its offsets"),
+        (Status(message="Processing new data", is_active=True), "a batch, while reading and writing its records"),
+        (
+            Status(message="Processing new data", is_active=True, stages=((1, 0),)),
+            "a batch, while reading and writing its records",
+        ),
     ],
 )
 def test_where_it_is(job: Lineage, status: Status, step: str | None) -> None:
@@ -34,7 +37,7 @@ def test_where_it_is(job: Lineage, status: Status, step: str | None) -> None:
 
 def test_at_its_end_it_is_there_whatever_the_query_says(job: Lineage) -> None:
     job.stop()
-    assert job.step(Status()) == "its end"
+    assert job.step(Status()) == "its shutdown"
 
 
 def test_tasks_of_a_cluster_are_not_judged(tmp_path: Path) -> None:
@@ -45,7 +48,7 @@ def test_tasks_of_a_cluster_are_not_judged(tmp_path: Path) -> None:
 
 
 class Query:
-    """One whose Java was killed, since it did not answer."""
+    """A query whose JVM was killed because it did not respond."""
 
     @property
     def isActive(self) -> bool:  # noqa: N802

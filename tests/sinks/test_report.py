@@ -1,4 +1,4 @@
-"""The report: one file, no network, and pictures of what it is given."""
+"""The report is a single file that needs no network and charts the data that it is given."""
 
 import re
 from dataclasses import replace
@@ -67,26 +67,26 @@ def test_it_is_well_formed_and_asks_for_nothing_from_elsewhere() -> None:
 
 def test_verdicts_and_rows_are_there_escaped() -> None:
     text = shown(result("holds"), result("violated", ("<b>",), more=True), result("information"))
-    assert "A promise was broken" in text
+    assert "A guarantee was violated" in text
     assert "1 of 2 audits hold" in text
     assert "A &lt;title&gt;" in text
     assert "&lt;b&gt;" in text
     assert "… and more" in text
-    assert "positions up to 12 are not known in full yet" in text
-    assert "Every promise asked for held" in shown(result("holds"))
+    assert "positions up to 12 are not complete yet" in text
+    assert "Every guarantee that was checked held" in shown(result("holds"))
 
 
 def test_what_is_not_judged_is_told_and_does_not_read_as_held() -> None:
     mute = replace(FIGURES, not_judged=("<u>", "v"))
     text = shown(result("holds"), result("empty"), figures=mute)
-    assert "<p>Not judged: &lt;u&gt;, v: granted, no receipts.</p>" in text
-    assert "1 of 1 audits hold; 1 had nothing to judge" in text
+    assert "<p>Not checked (no receipts): &lt;u&gt;, v.</p>" in text
+    assert "1 of 1 audits hold; 1 had nothing to check" in text
     assert '<span class="verdict empty">empty</span>' in text
-    assert "Every promise that could be judged held" in text
-    assert "Every promise that could be judged held" in shown(result("holds"), figures=mute)
-    assert "Every promise that could be judged held" in shown(result("holds"), result("empty"))
-    assert "There was nothing to judge" in shown(result("empty"))
-    assert "Not judged" not in shown(result("holds"))
+    assert "Every guarantee that could be checked held" in text
+    assert "Every guarantee that could be checked held" in shown(result("holds"), figures=mute)
+    assert "Every guarantee that could be checked held" in shown(result("holds"), result("empty"))
+    assert "There was nothing to check" in shown(result("empty"))
+    assert "Not checked" not in shown(result("holds"))
 
 
 def test_what_was_lost_is_told_above_all_verdicts() -> None:
@@ -121,7 +121,7 @@ def test_a_step_back_is_drawn_for_who_left_the_order_and_nobody_else() -> None:
     assert text.count('class="back"') == 1
     assert text.count('class="way"') == 3
     dots = re.findall(r"<title>(&lt;r&gt;|s) received t\d#\d \(g \d\)", text)
-    assert len(dots) == 2 * len(FIGURES.received), "each delivery stands in both pictures"
+    assert len(dots) == 2 * len(FIGURES.received), "each delivery appears in both charts"
     assert text.count('class="join') == 3, "three events that both received"
 
 
@@ -136,7 +136,7 @@ def test_it_is_whole_without_any_delivery() -> None:
 
 
 def drawn(figures: Figures, label: str) -> ElementTree.Element:
-    """The first picture of this label."""
+    """Returns the first chart with this label."""
     text = shown(result("holds"), figures=figures)
     picture, *_ = re.findall(rf'<svg [^>]*aria-label="{label}">.*?</svg>', text, re.DOTALL)
     return ElementTree.fromstring(picture)

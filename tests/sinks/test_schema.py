@@ -1,4 +1,4 @@
-"""The tables' description: complete, and the same in docs/."""
+"""Checks that the table definitions are complete and match the page in docs/."""
 
 from pathlib import Path
 

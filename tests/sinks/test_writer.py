@@ -1,4 +1,4 @@
-"""What comes into the tables, once, whatever the log repeats and wherever the job dies; with tables in memory."""
+"""Each row is written exactly once, despite duplicate records and crashes. The tables are in memory."""
 
 from dataclasses import replace
 from typing import Any
@@ -149,7 +149,7 @@ def test_many_deliveries_are_written_in_several_appends_and_a_crash_between_them
 
 @pytest.mark.parametrize("most_bytes", [1, 500, 2_000])
 def test_what_is_written_at_once_is_bounded_by_its_bytes(monkeypatch: pytest.MonkeyPatch, most_bytes: int) -> None:
-    """A batch of many events and one of few, changes that turn several groups, many receipts."""
+    """Uses a large and a small batch, changes that affect several groups, and many receipts."""
     world = DomainWorld()
     world.batch(Change("r", frozenset("abc")), *[("abc"[at % 3], b"1") for at in range(300)])
     world.batch(Change("s", frozenset("bc")), Change("r", frozenset()), ("a", b"2"))
@@ -179,7 +179,7 @@ def test_a_crash_between_two_parts_of_one_batch_heals(monkeypatch: pytest.Monkey
     assert contents(tables) == expected
 
 
-# --- a topic that is made anew ----------------------------------------------------------------------------------------
+# --- recreated topics -------------------------------------------------------------------------------------------------
 
 
 def test_events_at_one_place_of_two_topics_of_one_name_are_two() -> None:
@@ -276,7 +276,7 @@ def test_a_cut_takes_of_both_topics_of_a_name() -> None:
 
 @pytest.mark.parametrize("writes", [1, 2, 3])
 def test_a_topic_that_was_made_anew_and_runs_that_die(writes: int) -> None:
-    """Also what is read once more, from tables that have both topics."""
+    """This includes records that are read again when the tables already have both topics."""
     world, tables = world_made_anew(max_part_bytes=1), MemoryTables()
     while dies(world, tables, writes):
         pass
@@ -338,7 +338,7 @@ def test_a_domain_without_cuts_has_all_else() -> None:
 
 
 def cuts_in(tables: MemoryTables) -> list[tuple[int, int, int]]:
-    """Number, offset and length of every cut in the tables, in the order in which they came."""
+    """Returns the number, offset and length of every cut in the tables, in insertion order."""
     return [
         (row["cut"], row["cuts_offset"], sum(part["end_offset"] - part["begin_offset"] for part in row["taken"]))
         for row in tables.tables["cuts"].to_pylist()
@@ -346,7 +346,7 @@ def cuts_in(tables: MemoryTables) -> list[tuple[int, int, int]]:
 
 
 def longer(cut: Cut, by: int) -> Cut:
-    """The same with more of topic a in its last slice."""
+    """Returns the cut with more records of topic a in its last slice."""
     ends = cut.ends.tolist()
     ends[1] += by
     named = {name: getattr(cut, name) for name in ("domain", "incarnation", "cut", "sources", "looks")}
@@ -383,7 +383,7 @@ def test_a_cut_from_which_the_next_goes_on_counts_again_also_after_a_restart() -
     for following in (after(last), after(after(last)), after(after(after(last)))):
         world.send_cut(encode_cut(following, is_key=False))
         run_once(world, tables)
-        assert tables.marks().cuts_offset == 2, "not at the key cut that lost"
+        assert tables.marks().cuts_offset == 2, "it must not resume at the superseded key cut"
     assert cuts_in(tables)[3:] == [(4, 3, 3), (4, 4, 10), (4, 5, 3), (5, 5, 1), (6, 6, 1), (7, 7, 1)]
 
 
@@ -405,7 +405,7 @@ def test_a_cut_that_kafka_no_longer_has_is_named(kept: int) -> None:
 
 
 def test_cuts_that_were_removed_while_the_job_stood_are_named() -> None:
-    """Also those that only a restart misses: the log begins behind what the tables have."""
+    """This includes a gap that appears only on restart, when the log starts after the end of the tables."""
     world, tables = busy_world(), MemoryTables()
     run_once(world, tables)
     world.cuts += [after(world.cuts[-1]), after(after(world.cuts[-1]))]
@@ -421,7 +421,7 @@ def test_another_cut_at_the_same_place_is_a_contradiction() -> None:
     run_once(world, tables)
     place = world.logs["cuts"][3]
     world.logs["cuts"][3] = replace(place, value=encode_cut(longer(world.cuts[3], 7), is_key=False).value)
-    with pytest.raises(Contradiction, match="cuts: what Kafka has for cut 4, cuts_offset 3 differs in taken"):
+    with pytest.raises(Contradiction, match="the cuts row for cut 4, cuts_offset 3 differs in taken"):
         run_once(world, tables)
 
 
@@ -432,7 +432,7 @@ def test_a_lineage_that_begins_late_begins_at_a_key_cut() -> None:
     assert [cut for cut, _, _ in cuts_in(tables)] == [3, 4]
 
 
-# --- what must stop the job -------------------------------------------------------------------------------------------
+# --- errors that must stop the job ------------------------------------------------------------------------------------
 
 
 def other(stamped: StampedBatch, **changes: object) -> StampedBatch:
@@ -444,7 +444,7 @@ def test_a_batch_with_another_content_is_a_contradiction_also_after_a_restart() 
     run_once(world, tables)
     first = world.effects[0]
     world.send(replace(first, stamps=tuple(other(stamped, time_ms=7) for stamped in first.stamps), answers=()))
-    with pytest.raises(Contradiction, match=r"batches: what Kafka has for stamps_partition 0, batch 1 differs in"):
+    with pytest.raises(Contradiction, match=r"the batches row for stamps_partition 0, batch 1 differs in"):
         run_once(world, tables)
     assert contents(tables) == written_at_once(busy_world())
 
@@ -468,7 +468,7 @@ def test_events_that_a_crash_left_are_compared() -> None:
     wrong = events.to_pylist()
     wrong[0]["n"] += 1
     tables.tables["events"] = type(events).from_pylist(wrong, schema=events.schema)
-    with pytest.raises(Contradiction, match="events: what Kafka has for g 2 differs in n: 2 before, 1 now"):
+    with pytest.raises(Contradiction, match="the events row for g 2 differs in n: 2 before, 1 now"):
         run_once(world, tables)
 
 
@@ -495,17 +495,17 @@ def test_an_answer_with_another_content_is_a_contradiction() -> None:
     assert isinstance(grant, Grant)
     answers = (replace(grant, clock=dict.fromkeys(grant.clock, 5)),)
     world.send(replace(first, stamps=(), answers=answers))
-    with pytest.raises(Contradiction, match="subscriptions: what Kafka has for g 1 differs in clock"):
+    with pytest.raises(Contradiction, match="the subscriptions row for g 1 differs in clock"):
         run_once(world, tables)
 
 
 @pytest.mark.parametrize("size", [1, 1000])
 def test_a_receipt_that_contradicts_a_former_one_is_told_and_left_out_and_stops_nothing(size: int) -> None:
-    """Any subscriber can write one, and each start would meet it again."""
+    """Any subscriber can write one, and the job would read it again after every restart."""
     world, tables = busy_world(), MemoryTables()
     receipts = world.deliver("r", "ab")
     world.report(replace(receipts, g=receipts.g + 1))
-    world.logs["receipts"].append(replace(world.logs["receipts"][0], offset=4))  # the true one once more
+    world.logs["receipts"].append(replace(world.logs["receipts"][0], offset=4))  # a duplicate of the genuine receipt
     world.report(world.deliver("t", "a"))
     with capture_logs() as said:
         assert run_once(world, tables, size=size).unusable == 1
@@ -534,7 +534,7 @@ def test_a_stranger_on_grants_stops_the_job() -> None:
         run_once(world, MemoryTables())
 
 
-# --- events themselves ------------------------------------------------------------------------------------------------
+# --- event records ----------------------------------------------------------------------------------------------------
 
 
 def test_events_that_are_gone_leave_nulls() -> None:

@@ -1,4 +1,4 @@
-"""Control records are hostile until shown to be requests; answers survive the wire."""
+"""Control records are validated as untrusted input, and responses survive a round trip."""
 
 import json
 from typing import Any
@@ -381,7 +381,7 @@ def test_a_grant_with_a_field_of_another_kind_is_refused(field: str) -> None:
     ],
 )
 def test_what_is_nested_deep_has_one_answer_however_much_stack_is_left(record: str) -> None:
-    """Else some depth can be read and not shown, which ends the job; and a recovery judges otherwise than the job."""
+    """Otherwise a value could parse but fail in `repr` and stop the job, and recovery could decide differently."""
     reasons = set()
     for depth in range(100, 1_600):
         with pytest.raises(BadRequest) as bad:

@@ -1,4 +1,4 @@
-"""Cuts on the wire: what goes in comes out from the nearest key cut on; what does not belong is named."""
+"""Cuts survive a round trip from the nearest key cut on, and invalid records give clear errors."""
 
 import contextlib
 import json
@@ -37,7 +37,7 @@ def read(assembler: CutsAssembler, *records: WireRecord) -> list[Cut]:
 
 
 def says(cut: Cut) -> tuple[object, ...]:
-    """All that a cut says, as plain values."""
+    """Returns all fields of a cut as plain values."""
     columns = (cut.begins, cut.slice_start, cut.place, cut.count)
     return (cut.domain, cut.incarnation, cut.cut, cut.sources, cut.topic_order, *[c.tolist() for c in columns])
 
@@ -79,7 +79,7 @@ def test_slices_are_those_of_a_dumb_twin(run: list[Cut]) -> None:
 
 
 def test_looks_are_those_of_a_batch_s_offset() -> None:
-    """What the last look lacks to the ends is the last slice; a look may have nothing new."""
+    """The records after the last sample form the last slice, and a sample may contain nothing new."""
     one = cut(1, [5, 0, 7], [9, 3, 7], [[(1, 2)], [], [(1, 1), (0, 3)]])
     assert one.looks == (((1, 2),), (), ((0, 3), (1, 1)))
     assert one.parts == (SlicePart(0, B, 0, 2), SlicePart(2, A, 5, 8), SlicePart(2, B, 2, 3), SlicePart(3, A, 8, 9))
@@ -94,8 +94,8 @@ def test_a_key_cut_comes_first_and_each_so_often_and_where_more_has_changed_than
     for changed in (
         cut(last + 1, [last, 0], [last, 1]),  # a source joins
         cut(last + 2, [last, 1], [last, 2], topic_order=("a",)),
-        cut(last + 4, [last, 2], [last, 3], topic_order=("a",)),  # a number is left out
-        cut(last + 5, [last, 4], [last, 5], topic_order=("a",)),  # an offset is
+        cut(last + 4, [last, 2], [last, 3], topic_order=("a",)),  # a cut number is skipped
+        cut(last + 5, [last, 4], [last, 5], topic_order=("a",)),  # an offset is skipped
         cut(last + 6, [last, 5], [last, 6], topic_order=("a",), domain="e"),
     ):
         assert headers(encoder.encode(changed))["key"] == b"1"
@@ -103,7 +103,7 @@ def test_a_key_cut_comes_first_and_each_so_often_and_where_more_has_changed_than
 
 
 def test_where_few_batches_come_a_key_cut_comes_by_time() -> None:
-    """Else retention would take one before the next: who needs to know all topics would find none."""
+    """Otherwise retention could delete the only key cut, and readers could not discover the list of topics."""
     encoder = CutEncoder()
     times = [100, 400, 699, 700, 1_299, 90_000]
     many = [cut(number, [number - 1], [number]) for number in range(1, len(times) + 1)]
@@ -117,17 +117,17 @@ def test_where_few_batches_come_a_key_cut_comes_by_time() -> None:
         ({"cut": 0}, "cut is out of range"),
         ({"incarnation": -1}, "incarnation is out"),
         ({"sources": (A, A, C)}, "twice"),
-        ({"sources": (A, B, Source("x" * 250, "i", 0))}, "no text"),
-        ({"sources": (A, B, Source("x", "", 0))}, "no text"),
+        ({"sources": (A, B, Source("x" * 250, "i", 0))}, "not a string"),
+        ({"sources": (A, B, Source("x", "", 0))}, "not a string"),
         ({"sources": (A, B, Source("x", "i", -1))}, "partition"),
         ({"topic_order": ("a", "a")}, "twice"),
         ({"begins": [0, -1, 0]}, "below 0"),
-        ({"ends": [9, 3, 6]}, "look is beyond|does not advance|ascend|end"),
-        ({"looks": [[(0, 5)]]}, "look is beyond"),
-        ({"looks": [[(0, 0)]]}, "does not advance"),
+        ({"ends": [9, 3, 6]}, "sample is beyond|is not positive|ascend|end"),
+        ({"looks": [[(0, 5)]]}, "sample is beyond"),
+        ({"looks": [[(0, 0)]]}, "is not positive"),
         ({"looks": [[(0, 1), (0, 1)]]}, "do not ascend"),
-        ({"looks": [[(3, 1)]]}, "where no source is"),
-        ({"ends": [BIG + 1, 3, 8]}, "beyond all offsets"),
+        ({"looks": [[(3, 1)]]}, "refers to an unknown source"),
+        ({"ends": [BIG + 1, 3, 8]}, "end offset is too large"),
     ],
 )
 def test_what_cannot_be_is_refused(wrong: dict[str, object], why: str) -> None:
@@ -150,7 +150,7 @@ def test_own_topics_of_the_longest_domain_fit_kafka_s_limit_of_names() -> None:
     assert "d.cuts" in DomainTopics(domain="d").own()
 
 
-# --- a number that comes again ----------------------------------------------------------------------------------------
+# --- repeated cut numbers ---------------------------------------------------------------------------------------------
 
 
 def key(one: Cut) -> WireRecord:
@@ -185,7 +185,7 @@ def test_the_cut_from_which_the_next_goes_on_counts_whatever_came_between() -> N
 
 
 def test_a_cut_that_did_not_know_of_a_new_partition_counts_no_more_for_it() -> None:
-    """The next one would go on from it too, if the partition that is new there could begin where it likes."""
+    """The next cut would appear to continue it too, if its new partition could start at any offset."""
     stamped, late = cut(2, [4, 7], [5, 8]), cut(2, [4], [5])
     after = cut(3, [5, 8], [6, 8])
     for last in (delta(after), key(after)):
@@ -227,7 +227,7 @@ def test_looks_alone_make_another_cut() -> None:
 
 
 def test_sources_that_do_not_advance_make_another_cut_too() -> None:
-    """Else what goes on from it could not be read."""
+    """Otherwise the cuts that continue it could not be decoded."""
     other = cut(2, [4, 0], [5, 0])
     after = cut(3, [5, 0], [5, 1])
     found = read(CutsAssembler(domain="d"), key(ONE), delta(TWO), key(other), delta(after))
@@ -257,7 +257,7 @@ def test_topics_join_and_leave() -> None:
 def test_a_cut_that_does_not_go_on_from_the_one_before_is_a_contradiction(wrong: WireRecord) -> None:
     assembler = CutsAssembler(domain="d")
     read(assembler, key(ONE), delta(TWO))
-    with pytest.raises(Contradiction, match=r"cut 3 of d\.cuts does not go on from cut 2 as it stands there"):
+    with pytest.raises(Contradiction, match=r"cut 3 of d\.cuts does not continue the recorded cut 2"):
         read(assembler, wrong)
 
 
@@ -291,11 +291,11 @@ def test_what_goes_on_from_before_the_first_key_cut_is_passed_over() -> None:
     same(read(assembler, delta(ONE), delta(TWO), key(THREE), delta(OTHER_THREE), delta(TWO)), [THREE])
 
 
-# --- what is no cut ---------------------------------------------------------------------------------------------------
+# --- invalid records --------------------------------------------------------------------------------------------------
 
 
 def test_behind_a_cut_of_which_the_ends_are_known_no_key_cut_is_needed() -> None:
-    """As a snapshot tells one."""
+    """A snapshot provides such a cut."""
     ends = TWO.ends.tolist()
     assembler = CutsAssembler(domain="d", behind=cut(2, ends, ends))
     same(read(assembler, delta(ONE), delta(TWO)), [])
@@ -307,7 +307,7 @@ def test_where_retention_has_left_only_a_cut_that_never_ran_nobody_is_said_to_wr
     ends = ONE.ends.tolist()
     assembler = CutsAssembler(domain="d", behind=cut(1, ends, ends))
     read(assembler, key(cut(2, ends, [end + 100 for end in ends])))
-    with pytest.raises(EventsLost, match="has a cut 2, but not the one from which cut 3 goes on"):
+    with pytest.raises(EventsLost, match="has a cut 2, but not the version that cut 3 continues"):
         read(assembler, delta(THREE))
 
 
@@ -324,12 +324,12 @@ def test_what_does_not_go_on_from_the_cut_that_is_known_is_refused_and_nothing_b
     [
         ({"kind": b"stamps"}, "no header kind=cuts"),
         ({"kind": None}, "no header kind=cuts"),
-        ({"version": b"2"}, "version b'2'; this program reads 1"),
-        ({"cut": b"x"}, "headers are not those"),
-        ({"cut": None}, "headers are not those"),
-        ({"incarnation": None}, "headers are not those"),
-        ({"cut": b"2"}, "it says that it is cut 1 of d"),
-        ({"incarnation": b"2"}, "it says that it is cut 1 of d"),
+        ({"version": b"2"}, "version b'2', but this release reads 1"),
+        ({"cut": b"x"}, "cut headers are missing or malformed"),
+        ({"cut": None}, "cut headers are missing or malformed"),
+        ({"incarnation": None}, "cut headers are missing or malformed"),
+        ({"cut": b"2"}, "its content is cut 1 of d"),
+        ({"incarnation": b"2"}, "its content is cut 1 of d"),
     ],
 )
 def test_headers_that_are_not_those_of_cuts(changed: dict[str, bytes | None], says: str) -> None:
@@ -393,7 +393,7 @@ def test_a_head_that_no_encoder_writes(wrong: dict[str, object], is_key: bool) -
 def test_nothing_may_stand_behind_the_columns() -> None:
     head, planes = unpacked(key(ONE))
     for value in (packed(head, planes + b"\0"), packed(head, planes[:-1])):
-        with pytest.raises(WireError, match="less or more behind the directory"):
+        with pytest.raises(WireError, match="size of the columns does not match the directory"):
             CutsAssembler(domain="d").add(value, headers(key(ONE)))
 
 
@@ -402,8 +402,8 @@ def test_a_bomb_is_not_unpacked(monkeypatch: pytest.MonkeyPatch) -> None:
     record = key(ONE)
     head, _ = unpacked(record)
     for wrong, why in (
-        ({"advances": 1_000_000}, "more than 1000000 bytes when unpacked"),
-        ({}, "less or more behind the directory"),
+        ({"advances": 1_000_000}, "more than 1000000 bytes when decompressed"),
+        ({}, "size of the columns does not match the directory"),
     ):
         value = packed(list((dict(zip(HEAD, head, strict=True)) | wrong).values()), bytes(2_000_000))
         with pytest.raises(WireError, match=why):
@@ -433,7 +433,7 @@ def _changed(value: bytes, changes: list[tuple[int, int]]) -> bytes:
 def test_limits() -> None:
     encoder = CutEncoder()
     encoder.encode(cut(1, [0], [MAX_CUT_SLICES - 1], [[(0, 1)]] * (MAX_CUT_SLICES - 1)))
-    with pytest.raises(LimitExceeded, match=f"has {MAX_CUT_SLICES + 1} slices, and may have {MAX_CUT_SLICES}"):
+    with pytest.raises(LimitExceeded, match=f"has {MAX_CUT_SLICES + 1} slices, and the limit is {MAX_CUT_SLICES}"):
         encoder.encode(cut(1, [0], [MAX_CUT_SLICES], [[(0, 1)]] * MAX_CUT_SLICES))
 
 
@@ -461,7 +461,7 @@ def test_the_largest_cut_fits(monkeypatch: pytest.MonkeyPatch) -> None:
 @settings(max_examples=20)
 @given(partitions=st.sampled_from([4, 256]), seed=st.integers(0, 100))
 def test_cuts_take_few_bytes(partitions: int, seed: int) -> None:
-    """A batch of some hundred events: less than two bytes an advance and 200 beside."""
+    """A batch of a few hundred events takes less than two bytes per advance, plus 200 bytes."""
     rng = np.random.default_rng(seed)
     sources = tuple(Source("topic", "7tqmyJG4TjCDl6Zpo8v2FA", at) for at in range(partitions))
     at, encoder, sizes, advances = rng.integers(0, 10**7, partitions), CutEncoder(), [], 0

@@ -1,4 +1,4 @@
-"""A tenant that has a key pair of its own: the job is told the public key, and no secret changes hands."""
+"""Tests tenants with their own key pair. The job gets the public key, and no secret is shared."""
 
 import json
 import re
@@ -64,7 +64,7 @@ def test_a_pair_retires_no_topic() -> None:
 
 
 def test_a_public_key_is_no_secret_to_sign_by() -> None:
-    """Everybody may know it: so no key of an id follows from it, and the job does not sign by it."""
+    """A public key is not secret, so no id's key is derived from it and the job does not sign with it."""
     assert SIGNATURES.control_keys == (KEY,)
     assert SIGNATURES.signer(RETIRE) == Signer(key=KEY, domain="d", signer=RETIRE)
 
@@ -77,15 +77,17 @@ def test_one_ids_key_is_replaced_or_taken_back_alone() -> None:
     assert parse_request(signed(other, NEIGHBOURS), without) == other
     with pytest.raises(Unsigned):
         parse_request(signed(RENEW), without)
-    assert set(without.prints) < set(SIGNATURES.prints), "a recovery asks for what was taken back"
+    assert set(without.prints) < set(SIGNATURES.prints), "recovery must require the removed key"
 
 
 def test_each_half_in_the_others_place_is_refused_and_no_secret_is_shown() -> None:
     with pytest.raises(SettingsError, match="the public key of id 'me@here:1', which is for the job"):
         Signer(key=OWN.public.line, domain="d", signer=OWN.id)
-    with pytest.raises(SettingsError, match="the secret key of id 'me@here:1', which nobody else") as in_the_job:
+    with pytest.raises(
+        SettingsError, match="the secret key of id 'me@here:1', which only that subscriber"
+    ) as in_the_job:
         Signatures(keys=(KEY, OWN.line), domain="d")
-    with pytest.raises(SettingsError, match="that of id 'me@here:1', and not of id 't'") as of_another:
+    with pytest.raises(SettingsError, match="belongs to id 'me@here:1', but .* of id 't'") as of_another:
         Signer(key=OWN.line, domain="d", signer="t")
     shown = f"{in_the_job.value}{of_another.value}{OWN!r}{Signer(key=OWN.line, domain='d', signer=OWN.id)!r}"
     assert OWN.raw.hex() not in shown
@@ -99,7 +101,7 @@ def test_a_line_that_is_nearly_a_public_key_is_refused_by_its_number(line: str) 
 
 
 def test_the_examples_of_the_page_are_signed_as_it_says() -> None:
-    """The page has its signatures from openssl, and the pair from RFC 8032, 7.1."""
+    """The documented signatures come from openssl, and the key pair from RFC 8032, section 7.1."""
     page = (Path(__file__).parents[3] / "docs" / "reference" / "formats.md").read_text(encoding="utf-8")
     example = dict(re.findall(r"^    (content|control key|HMAC|secret key|public key|Ed25519) +(\S+)$", page, re.M))
     signatures = Signatures(keys=(example["control key"], example["public key"]), domain="shop")
@@ -121,7 +123,7 @@ def test_who_lacks_the_package_is_told_at_the_start(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("between", ["", "billing-", "billing_", "billing="])
 def test_a_public_key_without_its_colon_is_no_control_key(between: str) -> None:
-    """Else who knows it signs for every id, and retires topics."""
+    """Otherwise anyone who knows it could sign for every id and retire topics."""
     with pytest.raises(SettingsError, match="key 2 is neither"):
         Signatures(keys=(KEY, between + OWN.public.line.rpartition(":")[2]), domain="d")
 
@@ -140,6 +142,6 @@ def test_a_public_key_without_its_colon_is_no_control_key(between: str) -> None:
     ],
 )
 def test_a_public_key_for_which_everybody_can_sign_is_refused(digits: str) -> None:
-    """Points of small order: of one message in eight at least, 1 and zeros are a signature."""
-    with pytest.raises(SettingsError, match="everybody"):
+    """For a small-order point, 1 followed by zeros is a valid signature of at least one message in eight."""
+    with pytest.raises(SettingsError, match="anyone can sign"):
         Signatures(keys=(KEY, f"s:ed25519-public-{digits}"), domain="d")

@@ -1,4 +1,4 @@
-"""Byte planes against integers as Python has them."""
+"""Compares byte planes with Python's own integer encoding."""
 
 import numpy as np
 import pytest
@@ -25,7 +25,7 @@ def test_what_goes_in_comes_out_in_the_fewest_bytes(column: list[int], behind: b
 
 
 def spare(value: int) -> int:
-    """How many of nine bytes a value can do without."""
+    """Returns how many of nine bytes a value does not need."""
     return max(less for less in range(9) if fits(value, 9 - less))
 
 

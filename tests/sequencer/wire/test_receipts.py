@@ -1,4 +1,4 @@
-"""Receipts on the wire: what goes in comes out, in however many records; what does not belong is refused by name."""
+"""Receipts survive a round trip in any number of records, and invalid records give clear errors."""
 
 import json
 from dataclasses import replace
@@ -30,7 +30,7 @@ def ints(values: list[int]) -> Any:
 
 @st.composite
 def journals(draw: st.DrawFn) -> Receipts:
-    """Deliveries as a process may have them, and wilder: numbers anywhere in 64 bits."""
+    """Generates deliveries, including unrealistic ones with numbers anywhere in the 64-bit range."""
     count = draw(st.integers(1, 30))
 
     def column(values: st.SearchStrategy[int]) -> list[int]:
@@ -60,7 +60,7 @@ def journals(draw: st.DrawFn) -> Receipts:
 
 
 def rows(receipts: Receipts) -> list[Row]:
-    """Each delivery with all that it says, names written out."""
+    """Returns all fields of each delivery, with the names resolved."""
     head = (receipts.domain, receipts.id, receipts.nonce)
     plain = ("generation", "sequence", "offset", "n", "g", "redelivered", "lost", "delivered_ms")
     return [
@@ -134,18 +134,18 @@ def test_no_deliveries_make_no_record() -> None:
 @pytest.mark.parametrize(
     ("wrong", "why"),
     [
-        ({"id": "a/b"}, "not usable"),
-        ({"nonce": ""}, "not usable"),
+        ({"id": "a/b"}, "is invalid"),
+        ({"nonce": ""}, "is invalid"),
         ({"topics": ("T", "")}, "topics"),
         ({"topics": ("T",)}, "topic is out of range"),
-        ({"sources": (src("T"), src("X", -1))}, "no event partition"),
-        ({"sources": (src("T"), src("X", 2**31))}, "no event partition"),
-        ({"sources": (src("T"), src("X", 1, "i" * 65))}, "no event partition"),
+        ({"sources": (src("T"), src("X", -1))}, "not a valid event partition"),
+        ({"sources": (src("T"), src("X", 2**31))}, "not a valid event partition"),
+        ({"sources": (src("T"), src("X", 1, "i" * 65))}, "not a valid event partition"),
         ({"sources": (src("T"),)}, "source is out of range"),
         ({"generation": ints([0, 1, 1])}, "generation is out of range"),
-        ({"generation": ints([2, 2, 1])}, "generation falls"),
+        ({"generation": ints([2, 2, 1])}, "generation decreases"),
         ({"sequence": ints([0, 1, 2])}, "sequence is out of range"),
-        ({"sequence": ints([1, 1, 2])}, "sequence does not rise"),
+        ({"sequence": ints([1, 1, 2])}, "sequence does not increase"),
         ({"offset": ints([-1, 0, 0])}, "offset is out of range"),
         ({"n": ints([1, 2, 0])}, "n is out of range"),
         ({"g": ints([1, 2, -BIG])}, "g is out of range"),
@@ -198,7 +198,7 @@ def test_junk_is_refused(junk: bytes) -> None:
 
 
 def decoded_or_refused(value: bytes) -> None:
-    """Hostile bytes give receipts that hold together, or a WireError; anything else fails the test."""
+    """Untrusted bytes must give consistent receipts or a WireError. Anything else fails the test."""
     try:
         out = decode_receipts(value, dict(HEADERS))
     except WireError:
@@ -223,7 +223,7 @@ def packed(raw: bytes) -> bytes:
 
 
 def forged(directory: object, batches: int = 1, **columns: pa.Array) -> bytes:
-    """A record with the columns of `some` but those given, under this directory (as text, or to be made text)."""
+    """Builds a record from the columns of `some`, with overrides, and this directory (as text or as an object)."""
     (record,) = encode_receipts(some())
     with pa.ipc.open_stream(pa.CompressedInputStream(pa.BufferReader(record.value), "zstd").read()) as reader:
         batch = reader.read_next_batch()
@@ -275,7 +275,7 @@ def test_forged_columns_never_raise_anything_else(name: str, values: list[int | 
 
 
 def test_columns_that_are_compressed_once_more_are_not_unpacked() -> None:
-    """Arrow would unpack them without a limit: 472 bytes were a gigabyte."""
+    """Arrow would decompress them without a limit, and 472 bytes can expand to a gigabyte."""
     (record,) = encode_receipts(some())
     with pa.ipc.open_stream(pa.CompressedInputStream(pa.BufferReader(record.value), "zstd").read()) as reader:
         schema = reader.schema
@@ -285,7 +285,7 @@ def test_columns_that_are_compressed_once_more_are_not_unpacked() -> None:
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, schema, options=pa.ipc.IpcWriteOptions(compression=compression)) as writer:
             writer.write_batch(pa.record_batch([array[: size if compression else 200_000] for array in arrays], schema))
-        before, why = pa.total_allocated_bytes(), "compressed once more" if compression else "200000 rows"
+        before, why = pa.total_allocated_bytes(), "compressed twice" if compression else "200000 rows"
         with pytest.raises(WireError, match=why):
             decode_receipts(packed(sink.getvalue().to_pybytes()), dict(HEADERS))
         assert pa.total_allocated_bytes() - before < size

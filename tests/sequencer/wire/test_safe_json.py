@@ -1,4 +1,4 @@
-"""What JSON may cost: counted before it is parsed, as a dumb twin counts it behind that."""
+"""The JSON value count before parsing must match a reference that counts after parsing."""
 
 import json
 from typing import Any
@@ -18,7 +18,7 @@ values = st.recursive(
 
 
 def units(value: Any) -> int:
-    """Commas and containers of the JSON of a value."""
+    """Counts the commas and containers in a value's JSON."""
     if not isinstance(value, list | dict):
         return 0
     inner = list(value.values()) if isinstance(value, dict) else value
@@ -27,7 +27,7 @@ def units(value: Any) -> int:
 
 @given(value=values, ascii_only=st.booleans(), chunk=st.integers(1, 40))
 def test_values_are_counted_as_a_dumb_twin_counts_them(value: Any, ascii_only: bool, chunk: int) -> None:
-    """Names may hold anything that means something outside of them, and lie across the border of two chunks."""
+    """Strings may contain JSON syntax characters, and may span two chunks."""
     text = json.dumps(value, ensure_ascii=ascii_only).encode()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(safe_json, "_CHUNK_BYTES", chunk)
@@ -49,7 +49,7 @@ def test_names_may_be_full_of_commas() -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        (b"[1,2]", "5 bytes of JSON, and may have 4"),
+        (b"[1,2]", "5 bytes of JSON, and the limit is 4"),
         (b"[" * 100_000, "nested too deep"),
         (b"{", "Expecting"),
         (b"\xff", "utf-8"),

@@ -1,4 +1,4 @@
-"""Signed requests: what is not signed by who may ask for it has no effect, and is answered with the reason."""
+"""A request without an authorized signature has no effect, and is rejected with the reason."""
 
 import json
 from dataclasses import replace
@@ -49,7 +49,7 @@ def signer(of: Request, key: str = KEY, domain: str = "d") -> Signer:
 def test_what_is_signed_comes_out_as_it_went_in(request_: Request) -> None:
     value = encode_request(request_, signer(request_))
     assert parse_request(value, SIGNATURES) == request_
-    assert parse_request(value) == request_, "who wants no signature passes it over"
+    assert parse_request(value) == request_, "a signature is ignored unless one is required"
     own_key = key_of(KEY, domain="d", signer=signer_of(request_))
     assert encode_request(request_, signer(request_, own_key)) == value
 
@@ -95,10 +95,10 @@ def test_each_part_of_a_request_is_signed() -> None:
 def test_a_tenant_with_the_key_of_its_id_signs_for_nobody_else_and_retires_nothing() -> None:
     own_key = key_of(KEY, domain="d", signer="tenant")
     for request in REQUESTS:
-        with pytest.raises(SettingsError, match="is that of id 'tenant', and not"):
+        with pytest.raises(SettingsError, match="belongs to id 'tenant', but this request needs"):
             signer(request, own_key)
     digits = own_key.rpartition(":")[2]
-    for request in REQUESTS:  # one who writes records by hand
+    for request in REQUESTS:  # a sender that builds its own records
         value = encode_request(request, signer(request, f"{signer_of(request)}:{digits}"))
         with pytest.raises(Unsigned):
             parse_request(value, SIGNATURES)
@@ -125,7 +125,7 @@ def test_what_is_no_key_is_refused_and_never_shown(key: str) -> None:
 
 
 def test_the_key_of_an_id_is_not_taken_for_the_domains_own() -> None:
-    with pytest.raises(SettingsError, match="this is the key of id 'tenant', and the domain's own") as caught:
+    with pytest.raises(SettingsError, match="this is the key of id 'tenant', but the domain's control key") as caught:
         Signatures(keys=(key := key_of(KEY, domain="d", signer="tenant"),), domain="d")
     assert key.rpartition(":")[2] not in str(caught.value)
 
@@ -141,7 +141,7 @@ def test_no_key_is_shown() -> None:
 
 
 def asked(state: State, *values: bytes, keys: Signatures | None = SIGNATURES) -> tuple[State, list[object], int]:
-    """The answers to these control records in a batch of their own."""
+    """Returns the responses to these control records, run as one batch."""
     (config,) = configs()
     rows = [Row(f"{config.domain}.control", 0, place, control=value) for place, value in enumerate(values)]
     after, effects = step(state, Batch.of(1_000, rows), {}, signatures=keys)
@@ -166,11 +166,11 @@ def test_nobody_ends_the_subscription_of_another() -> None:
     assert after.cold.subscriptions == state.cold.subscriptions
     assert after.cold.retired == {}
     _, (ended,), _ = asked(state, forged[0], keys=None)
-    assert not isinstance(ended, Rejection), "without keys anybody may"
+    assert not isinstance(ended, Rejection), "without keys, no signature is needed"
 
 
 def test_what_was_signed_once_does_nothing_when_it_is_played_again() -> None:
-    """All of it, in any order: a generation comes once."""
+    """All requests are replayed in any order. Each generation can be used only once."""
     (config,) = configs()
     life: list[Request] = [
         SUBSCRIBE,

@@ -1,4 +1,4 @@
-"""Rows as plain values against the same rows taken one by one."""
+"""Compares the chunked conversion of rows to Python values with a row-by-row conversion."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,7 @@ from totalorder.sequencer.wire.stamps import StampRows
 
 
 def rows_of(lengths: list[int]) -> StampRows:
-    """Rows of so many entries each, in which every number occurs once."""
+    """Builds rows with the given numbers of entries, in which every value is unique."""
     size, entries = len(lengths), sum(lengths)
     columns = np.arange(6 * size, dtype=np.int64).reshape(6, size)
     topic, n, g, source, offset, crc = columns

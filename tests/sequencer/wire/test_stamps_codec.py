@@ -1,4 +1,4 @@
-"""Stamps on the wire: what goes in comes out, in however many parts; what does not belong is refused by name."""
+"""Stamps survive a round trip in any number of parts, and invalid records give clear errors."""
 
 import json
 import random
@@ -91,7 +91,7 @@ def test_the_tail_of_a_batch_that_began_before_the_reader_is_passed_over() -> No
 
 
 def placed(assembler: StampsAssembler, records: list[WireRecord]) -> list[tuple[str, int]]:
-    """Digest and first offset of each batch that records at the offsets 0, 1, 2 … complete."""
+    """Returns the digest and first offset of each batch completed by the records at offsets 0, 1, 2 and so on."""
     found = []
     for offset, record in enumerate(records):
         batch = assembler.add(record.value, dict(record.headers), offset=offset)
@@ -101,7 +101,7 @@ def placed(assembler: StampsAssembler, records: list[WireRecord]) -> list[tuple[
 
 
 def test_parts_of_an_attempt_that_died_may_stand_between_those_of_the_present_one() -> None:
-    """A process of the job that was replaced may still write; whoever wrote all parts has written the batch."""
+    """A replaced process may still be writing. Any attempt that writes all parts completes the batch."""
     batch, new = many_parts()
     old = list(new)
     for log in (
@@ -122,7 +122,7 @@ def test_parts_of_another_batch_may_stand_between_those_of_this_one() -> None:
 
 
 def test_an_attempt_that_was_cut_otherwise_spoils_none() -> None:
-    """Another release may cut the same content elsewhere, into as many parts."""
+    """Another release may split the same content at different points into the same number of parts."""
     batch, records = many_parts()
     size = 500
     while len(other := list(encode_stamps(batch, max_part_bytes=size))) == len(records) and other == records:
@@ -157,9 +157,9 @@ def altered(record: WireRecord, **headers: bytes) -> dict[str, bytes]:
     ("headers", "message"),
     [
         ({"kind": b"other"}, "no header kind=stamps"),
-        ({"version": b"9"}, "has version b'9'; this program reads 4"),
-        ({"version": b"3"}, "has version b'3'; this program reads 4"),
-        ({"part": b"x"}, "headers are not those of stamps"),
+        ({"version": b"9"}, "has version b'9', but this release reads 4"),
+        ({"version": b"3"}, "has version b'3', but this release reads 4"),
+        ({"part": b"x"}, "stamps headers are missing or malformed"),
         ({"part": b"3"}, "part 3 of 1"),
         ({"parts": b"99999999"}, "part 0 of 99999999"),
         ({"batch": b"2"}, "belongs to d[0] batch 1"),
@@ -182,7 +182,7 @@ def test_a_content_that_does_not_give_its_digest_is_refused() -> None:
     batch = stamped(events("TT"))
     forged = replace(batch, rows=replace(batch.rows, crc=batch.rows.crc + 1))
     (record,) = encode_stamps(forged)
-    with pytest.raises(WireError, match="does not give its digest"):
+    with pytest.raises(WireError, match="does not match its digest"):
         reader().add(record.value, dict(record.headers))
 
 
@@ -270,11 +270,11 @@ def test_columns_that_are_too_long_or_too_short_are_refused() -> None:
 
 
 def test_no_columns_unpack_to_more_than_a_record_may_hold() -> None:
-    """A directory may not promise values that no bytes stand for."""
+    """A directory must not declare values that have no bytes in the record."""
     directory, _ = raw_of(encode_stamps(stamped(events("T")))[0])
     for rows, entries, why in (
-        (500_000, 0, "less or more behind the directory"),
-        (1, 1_900_000, "less or more behind the directory"),
+        (500_000, 0, "size of the columns does not match the directory"),
+        (1, 1_900_000, "size of the columns does not match the directory"),
         (2_000_000, 0, "too many rows"),
         (1, 5_000_000, "too many rows"),
     ):
@@ -283,7 +283,7 @@ def test_no_columns_unpack_to_more_than_a_record_may_hold() -> None:
 
 
 def test_what_a_part_takes_is_known_before_its_columns_are_unpacked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Equal values take nothing on the wire: 952 bytes were half a gigabyte."""
+    """Equal values compress to almost nothing, so 952 bytes can expand to half a gigabyte."""
     directory, columns = raw_of(encode_stamps(stamped(events("T")))[0])
     bomb = value_of(json.dumps(directory | {"rows": 2_000_000}), bytes(20_000_000))
     behind = value_of(json.dumps(directory), columns + bytes(60_000_000))
@@ -293,7 +293,7 @@ def test_what_a_part_takes_is_known_before_its_columns_are_unpacked(monkeypatch:
     try:
         with pytest.raises(WireError, match="too many rows"):
             decode_part(bomb)
-        with pytest.raises(WireError, match="less or more behind"):
+        with pytest.raises(WireError, match="size of the columns does not match"):
             decode_part(behind)
         _, most = tracemalloc.get_traced_memory()
     finally:
@@ -317,7 +317,7 @@ def test_what_a_part_takes_is_known_before_its_columns_are_unpacked(monkeypatch:
     ],
 )
 def test_numbers_that_no_domain_reaches_are_refused(changed: dict[str, Any], why: str) -> None:
-    """What is summed may go over 64 bits, to where it looks well."""
+    """A sum of deltas may overflow 64 bits and wrap to a plausible value."""
     directory, columns = raw_of(encode_stamps(stamped(events("TTT")))[0])
     assert len(decode_part(value_of(json.dumps(directory), columns)).rows) == 3
     with pytest.raises(WireError, match=why):
@@ -327,7 +327,7 @@ def test_numbers_that_no_domain_reaches_are_refused(changed: dict[str, Any], why
 def test_events_of_a_topic_that_do_not_stand_in_order_are_refused() -> None:
     batch = stamped(events("TTT"))
     falls = replace(batch.rows, g=batch.rows.g[[0, 2, 1]])
-    with pytest.raises(WireError, match="do not stand in order"):
+    with pytest.raises(WireError, match="events of a topic are out of order"):
         feed(reader(), list(encode_stamps(replace(batch, rows=falls).sealed())))
 
 
@@ -354,7 +354,7 @@ def test_no_value_and_a_bomb_are_refused() -> None:
 
 
 def test_parts_that_never_complete_cost_what_they_cost_on_the_wire(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first part's rows again and again: on the wire they pack into next to nothing."""
+    """The first part's rows are repeated many times, which compresses to almost nothing."""
     _, records = many_parts()
     monkeypatch.setattr(codec, "decode_part", lambda *_: pytest.fail("a part was unpacked"))
     assembler = reader()
@@ -363,7 +363,7 @@ def test_parts_that_never_complete_cost_what_they_cost_on_the_wire(monkeypatch: 
     (attempt,) = assembler._attempts
     assert attempt.size == 1_000 * len(records[0].value)
     monkeypatch.setattr(codec, "MAX_BATCH_BYTES", 1_001 * len(records[0].value) - 1)
-    with pytest.raises(WireError, match=r"not usable: batch 1 has more stamps, entries or topics than a batch may"):
+    with pytest.raises(WireError, match=r"Invalid record on .*: batch 1 exceeds the limit on stamps, entries"):
         assembler.add(records[0].value, altered(records[0], part=b"1000", parts=b"10000"))
     assert not assembler.waiting
 
@@ -376,7 +376,7 @@ def test_parts_that_are_whole_and_too_many_are_not_unpacked_at_all(monkeypatch: 
     assembler = reader()
     for part in range(9):
         assembler.add(records[0].value, altered(records[0], part=b"%d" % part, parts=b"10"))
-    with pytest.raises(WireError, match=r"not usable: batch 1 has more stamps, entries or topics than a batch may"):
+    with pytest.raises(WireError, match=r"Invalid record on .*: batch 1 exceeds the limit on stamps, entries"):
         assembler.add(records[0].value, altered(records[0], part=b"9", parts=b"10"))
     assert not assembler.waiting
 
@@ -386,7 +386,7 @@ def test_a_batch_never_names_more_topics_than_a_domain_may_have(monkeypatch: pyt
     monkeypatch.setattr(codec, "MAX_TOPICS_PER_DOMAIN", 3)
     assert feed(reader(), [record])
     monkeypatch.setattr(codec, "MAX_TOPICS_PER_DOMAIN", 2)
-    with pytest.raises(WireError, match="more stamps, entries or topics"):
+    with pytest.raises(WireError, match="exceeds the limit on stamps, entries or topics"):
         feed(reader(), [record])
 
 
@@ -412,7 +412,7 @@ def test_a_batch_of_the_default_size_in_which_everybody_shares_everything_is_leg
 
 def test_a_directory_with_too_many_values_is_not_even_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("totalorder.sequencer.wire.safe_json.json.loads", lambda _: pytest.fail("it was parsed"))
-    with pytest.raises(WireError, match="more values than 1500000 numbers' worth"):
+    with pytest.raises(WireError, match="more values than the limit of 1500000"):
         decode_part(value_of("[[]" + ",[]" * 300_000 + "]", b""))
 
 
@@ -437,7 +437,7 @@ def test_a_directory_that_is_too_long_is_not_even_parsed(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("limit", ["MAX_DIRECTORY_BYTES", "MAX_RAW_PART_BYTES"])
 def test_a_directory_that_a_reader_would_not_take_is_cut(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    """Names of one character over and over pack into nothing, and unpack into more than a reader takes."""
+    """Names made of one repeated character compress to almost nothing, but expand beyond the decoder's limit."""
     batch = stamped(events([f"{'😀' * 250}{number}" for number in range(60)]))
     monkeypatch.setattr(codec, limit, 60_000)
     records = list(encode_stamps(batch))
@@ -463,7 +463,7 @@ def test_a_stamp_with_enormous_names_gets_a_record_of_its_own(monkeypatch: pytes
 
 
 def test_parts_that_differ_in_what_they_have_in_common_are_refused() -> None:
-    """The digest covers the last part's directory: a first part with fewer sources must not come through with it."""
+    """The digest covers only one part's directory, so a first part with fewer sources must not be accepted."""
     batch, records = many_parts()
     odds: tuple[dict[str, Any], ...] = (
         {"sources": (*batch.sources[:-1], src("other"))},
@@ -476,7 +476,7 @@ def test_parts_that_differ_in_what_they_have_in_common_are_refused() -> None:
     for odd in odds:
         other, *_ = encode_stamps(replace(batch, **odd), max_part_bytes=500)
         first = WireRecord(value=other.value, headers=records[0].headers)
-        with pytest.raises(WireError, match="does not fit the first one of batch 1"):
+        with pytest.raises(WireError, match="of batch 1 does not match the first part"):
             feed(reader(), [first, *records[1:]])
 
 
@@ -489,7 +489,7 @@ sources = st.dictionaries(
 
 @given(ends=sources)
 def test_the_event_partitions_come_out_as_they_went_in(ends: dict[Source, int]) -> None:
-    """Two topics of one name among them, in any order, with ends of any size."""
+    """The partitions include two topics with the same name, in any order and with end offsets of any size."""
     batch = replace(stamped([change("r", "T")]), sources=tuple(ends), ends=tuple(ends.values())).sealed()
     (out,) = feed(reader(), list(encode_stamps(batch)))
     assert (out.sources, out.ends, out.digest) == (batch.sources, batch.ends, batch.digest)
@@ -513,10 +513,10 @@ def test_a_digest_covers_every_part_of_an_event_partition() -> None:
 @pytest.mark.parametrize(
     ("odd", "why"),
     [
-        ({"sources": (src("a"), src("a"))}, "there twice"),
+        ({"sources": (src("a"), src("a"))}, "duplicate event partition"),
         ({"sources": (src("a", -1), src("b"))}, "number of a partition is out of range"),
         ({"sources": (src("a", 2**31), src("b"))}, "number of a partition is out of range"),
-        ({"ends": (-1, 0)}, "ends below 0"),
+        ({"ends": (-1, 0)}, "negative end offset"),
     ],
 )
 def test_event_partitions_that_cannot_be_are_refused(odd: dict[str, Any], why: str) -> None:
@@ -527,7 +527,7 @@ def test_event_partitions_that_cannot_be_are_refused(odd: dict[str, Any], why: s
 
 
 def test_the_columns_of_event_partitions_may_hold_anything_and_are_refused() -> None:
-    """Each byte of theirs with any value: what comes through gives the digest."""
+    """Sets each of their bytes to every value. Any batch that is accepted must match the digest."""
     batch = replace(stamped([change("r", "T")]), sources=(src("a"), src("b", 1)), ends=(3, 300)).sealed()
     (record,) = encode_stamps(batch)
     directory, columns = raw_of(record)
@@ -543,7 +543,7 @@ def test_the_columns_of_event_partitions_may_hold_anything_and_are_refused() -> 
 
 
 def test_a_digest_tells_rows_from_entries() -> None:
-    """The columns are hashed one behind the other: where one ends and the next begins must count too."""
+    """The columns are hashed in sequence, so their boundaries must affect the digest too."""
     empty = StampRows.empty()
     ones = np.ones(2, dtype=np.int64)
     rows = replace(empty, topic=ones)
@@ -565,8 +565,8 @@ def test_large_batches_stay_under_the_limit() -> None:
 
 
 def test_a_name_that_no_topic_can_have_is_refused_with_its_part() -> None:
-    """Names of all parts are kept and not counted: each kilobyte on the wire would hold 32 MB, 10,000 times."""
+    """Names are kept but not counted as memory, so each of 10,000 one-kilobyte parts could hold 32 MB of them."""
     (record,) = encode_stamps(stamped([*events("T")]))
     directory, columns = raw_of(record)
-    with pytest.raises(WireError, match="cannot be read"):
+    with pytest.raises(WireError, match="Cannot read a stamps record"):
         decode_part(value_of(json.dumps(directory | {"names": ["x" * 256]}), columns))
