@@ -70,7 +70,7 @@ def test_topics_from_one_text(monkeypatch: pytest.MonkeyPatch) -> None:
         ({**GIVEN, "trigger_ms": -1}, "trigger_ms"),
         ({**GIVEN, "shards": 8}, "stamps_partitions"),
         ({**GIVEN, "starting_offsets": "now"}, "starting_offsets"),
-        ({**GIVEN, "domain": "a/b"}, "not a usable name"),
+        ({**GIVEN, "domain": "a/b"}, "Invalid domain name: 'a/b'"),
         ({**GIVEN, "topic_settings": {"replicas": 1}}, "replicas"),
         ({**GIVEN, "topic_settings": {"replication_factor": 0}}, "replication_factor"),
     ],

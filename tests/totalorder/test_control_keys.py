@@ -41,8 +41,8 @@ def test_a_file_has_a_key_a_line(tmp_path: Path) -> None:
         (b"k" * 40 + b" secret\n", "32 to 512"),
         ("schlüsselsecret".encode(), "is not text"),
         pytest.param(b"k" * 1_000_001, "more than 1000000 bytes", id="large"),
-        pytest.param((b"k" * 32 + b"\n") * 1_001, "there are 1001 keys, and 1000 may be", id="many"),
-        (b"billing:ed25519-public-" + b"0f" * 32, "public keys alone"),
+        pytest.param((b"k" * 32 + b"\n") * 1_001, "Too many keys: there are 1001, and the limit is 1000", id="many"),
+        (b"billing:ed25519-public-" + b"0f" * 32, "there are only public keys"),
     ],
 )
 def test_what_holds_no_key_is_refused_without_a_word_of_it(tmp_path: Path, content: bytes, why: str) -> None:

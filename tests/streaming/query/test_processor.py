@@ -457,7 +457,7 @@ def test_an_offset_that_comes_twice_is_an_error() -> None:
     handle = Handle()
     made = processor(handle)
     run(made, [frame(events(6))])
-    with pytest.raises(WorkerFailure, match="comes a second time"):
+    with pytest.raises(WorkerFailure, match="Offset was already processed"):
         run(made, [frame(events(6))])
 
 

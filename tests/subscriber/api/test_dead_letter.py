@@ -259,7 +259,7 @@ def with_head(**changes: Any) -> Record:
         (good()._replace(headers=((KEY_HEADER, b"k"), (HEADER, None))), "Expecting value"),
         (good()._replace(headers=((KEY_HEADER, b"k"), (HEADER, b"\xff"))), "utf-8"),
         (good()._replace(headers=((KEY_HEADER, b"k"), (HEADER, b"[" * 60_000))), "nested too deep"),
-        (good()._replace(headers=((KEY_HEADER, b"k"), (HEADER, b'"' + b"x" * 2_000_000))), "may have 1048576"),
+        (good()._replace(headers=((KEY_HEADER, b"k"), (HEADER, b'"' + b"x" * 2_000_000))), "limit is 1048576"),
         (good()._replace(headers=((KEY_HEADER, b"k"), (HEADER, b"[1]"))), "not of version 1"),
         (with_head(v=2), "not of version 1"),
         (good()._replace(key=b"s/b/i/0/5"), "its key does not match the event"),

@@ -387,7 +387,7 @@ def test_saved_positions_survive_the_wire_and_damage_is_found() -> None:
     saved = SavedPosition(id="s", generation=2, nonce="me", delivered_through=3, position=feed.machine.position())
     assert decode_saved(encode_saved(saved)) == saved
     assert not {"stored", "anew"} & json.loads(encode_saved(saved)).keys(), "older programs write none"
-    with pytest.raises(WireError, match="anew is of a position that follows a database"):
+    with pytest.raises(WireError, match="anew requires a position that is stored in a database"):
         decode_saved(json.dumps(json.loads(encode_saved(saved)) | {"anew": True}).encode())
     saved = replace(saved, stored=True)
     assert decode_saved(encode_saved(saved)) == saved

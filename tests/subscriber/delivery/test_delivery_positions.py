@@ -192,7 +192,7 @@ def test_only_changes_may_be_pending() -> None:
     record = json.loads(encode_saved(saved(1, 1)))
     renewed = Renewed(id="s", generation=1, nonce="me", g=3, offset=9, expires_ms=0, batch=2, incarnation=1)
     record["pending"] = [json.loads(encode_answer(renewed))]
-    with pytest.raises(WireError, match="a pending answer changes nothing"):
+    with pytest.raises(WireError, match="a pending response is not a subscription change"):
         decode_saved(json.dumps(record).encode())
 
 
