@@ -36,7 +36,8 @@ def msgspec(types: Mapping[str, Any]) -> Callable[[Event], Any]: ...
 def msgspec(types: Any) -> Callable[[Event], Any]:
     """Create a deserializer that parses JSON and validates it against a type.
 
-    A null record value is treated as JSON `null`, so the type must allow None to accept it.
+    A null record value is treated as JSON `null`, so the type must allow None to accept it. Events with this
+    deserializer can be pickled if the types can.
 
     Args:
         types: One type for all topics, or a mapping from pub/sub topic to type. A type can be a `msgspec.Struct`, a
@@ -49,24 +50,33 @@ def msgspec(types: Any) -> Callable[[Event], Any]:
         EnvironmentProblem: The package msgspec (the extra `msgspec`) is not installed.
     """
     try:
-        from msgspec.json import Decoder
+        return _MsgspecDeserializer(types)
     except ModuleNotFoundError as error:
         raise EnvironmentProblem(
             "payloads.msgspec needs the package msgspec, which is not installed",
             remedy="pip install 'totalorder[msgspec]'",
         ) from error
-    if not isinstance(types, Mapping):
-        decode = Decoder(types).decode
-        return lambda event: decode(_text(event))
-    decoders = {topic: Decoder(type_) for topic, type_ in types.items()}
 
-    def read(event: Event) -> Any:
-        decoder = decoders.get(event.topic)
+
+class _MsgspecDeserializer:
+    """A deserializer that is pickled as its types, because msgspec's decoders cannot be pickled."""
+
+    def __init__(self, types: Any) -> None:
+        from msgspec.json import Decoder
+
+        by_topic = isinstance(types, Mapping)
+        self._types = dict(types) if by_topic else types
+        self._decoders = {topic: Decoder(type_) for topic, type_ in types.items()} if by_topic else {}
+        self._default = None if by_topic else Decoder(types)
+
+    def __call__(self, event: Event) -> Any:
+        decoder = self._decoders.get(event.topic, self._default)
         if decoder is None:
             raise LookupError(f"payloads.msgspec was given no type for the topic {event.topic!r}")
         return decoder.decode(_text(event))
 
-    return read
+    def __reduce__(self) -> tuple[Any, ...]:
+        return msgspec, (self._types,)
 
 
 def confluent(deserializer: "Callable[[bytes | None, SerializationContext], P]") -> Callable[[Event], P]:

@@ -1,6 +1,7 @@
 """Payloads are deserialized on access, so an unreadable event is delivered and fails where it is handled."""
 
 import asyncio
+import pickle
 import subprocess
 import sys
 from collections.abc import Callable
@@ -249,3 +250,10 @@ def test_what_is_no_function_is_refused() -> None:
         World().subscriber("abc", deserializer="json")
     with pytest.raises(SettingsError, match=r"deserializer is not callable: 'json'.*takes an Event"):
         reader_of(World(), deserializer="json")
+
+
+@pytest.mark.parametrize("types", [Order, {"orders": Order}])
+def test_an_event_with_msgspec_can_be_pickled(types: Any) -> None:
+    typed = TypedEvent.of(event(b'{"amount": 3}'), payloads.msgspec(types))
+    copy = pickle.loads(pickle.dumps(typed))
+    assert (copy, copy.payload) == (typed, Order(3))
