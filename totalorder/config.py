@@ -4,13 +4,14 @@ Flags override environment variables (`TOTALORDER_…`), which override the TOML
 SettingsError with the setting's name, the reason and a remedy. For an unknown key it suggests the closest known one.
 """
 
+import json
 import os
 import re
-import tomllib
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, TypeVar, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 from pydantic_settings import (
@@ -21,9 +22,11 @@ from pydantic_settings import (
     SettingsConfigDict,
 )
 
+from totalorder.config_file import CLIENT_TABLES, read_tables, too_deep
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.limits import MAX_SHARDS, MAX_STAMPS_PARTITIONS
 from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.user_input import expand_home, expand_locations
 
 ENV_PREFIX = "TOTALORDER_"
 DAY_MS = 86_400_000
@@ -31,6 +34,20 @@ _OTHER_VARIABLES = ("cache", "ivy_settings")
 """Options that exist only as environment variables."""
 _TYPO_SIMILARITY = 0.8
 """The similarity at which a name counts as a typo. It allows two swapped letters in the shortest, five-letter name."""
+
+_PATHS = ("checkpoint_dir", "control_key_file", "tables")
+_THOUSANDS = re.compile(r"[1-9]\d{0,2}\.000")
+"""A whole number with either three decimals or a thousands separator. Other numbers with separators are not whole."""
+_CLIENT_VARIABLE = re.compile(
+    r"(?P<kafka>security_protocol|sasl_mechanism|kafka_(?:ssl|sasl)_.+|kafka__[^.]+"
+    r"|kafka_(?:acks|retries|(?:batch|bootstrap|buffer|client|compression|connections|delivery|enable|fetch|group"
+    r"|isolation|linger|max|message|metadata|receive|reconnect|request|retry|security|send|socket)_.+))"
+    r"|(?P<spark>spark__[^.]+|spark_(?:master|(?:app|cores|databricks|default|driver|dynamicallocation|eventlog"
+    r"|executor|hadoop|jars|kubernetes|local|memory|network|python|shuffle|spark|sql|task|ui|yarn)_.+))"
+)
+"""Variable names that look like a single Kafka or Spark setting."""
+_SERVICE_LINK = re.compile(r".+_(?:service_host|service_port(?:_.+)?|port_\d+_.+)|.+_(?:bootstrap|driver|ui|app)_port")
+"""Variables that Kubernetes defines for a service with a name such as totalorder-kafka-bootstrap."""
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _TOPIC_BY = re.compile(r"topic|key|header:.+", re.DOTALL)
@@ -101,7 +118,7 @@ class Settings(BaseSettings):
     domain: str = "totalorder"
     """The name of the domain: a set of topics that share one order. It is also the prefix of its internal topics."""
     bootstrap_servers: str = "localhost:9092"
-    """The Kafka bootstrap servers, as `host:port` separated by commas."""
+    """The Kafka bootstrap servers, as `host:port` separated by commas. A list is accepted too."""
     topics: Annotated[tuple[str, ...], NoDecode] = ()
     """The Kafka topics whose events the job orders. Set either this or `topic_pattern`."""
     topic_pattern: str | None = None
@@ -112,7 +129,8 @@ class Settings(BaseSettings):
     """Event topics in tie-break order. If offset samples and record timestamps do not decide the order of two events,
     the one whose topic is listed earlier comes first."""
     checkpoint_dir: str
-    """Where the job stores its state: a local directory, which is locked while the job runs, or a Hadoop URI."""
+    """Where the job stores its state: a local directory, which is locked while the job runs, or a Hadoop URI. A
+    leading `~` stands for the home directory."""
     min_subscriptions: int = Field(default=1, ge=1, le=2)
     """How many subscriptions must contain two topics for the job to order them relative to each other. With 2, stamps
     are smaller, but subscribers agree only pairwise, not on a single order."""
@@ -170,7 +188,8 @@ class Settings(BaseSettings):
     topic_settings: TopicSettings = TopicSettings()
     """Settings for creating the domain's internal topics."""
     kafka: dict[str, str] = {}
-    """Settings for every Kafka client, under the Java client's names, such as `security.protocol`."""
+    """Settings for every Kafka client, under the Java client's names, such as `security.protocol`. In a settings file,
+    the names need no quotes."""
     spark: dict[str, str] = {}
     """Spark settings, such as `spark.driver.memory`."""
 
@@ -196,7 +215,7 @@ class Settings(BaseSettings):
     def _pattern(cls, value: str | None) -> str | None:
         try:
             re.compile(value or "")
-        except re.error as error:
+        except (re.error, RecursionError, OverflowError) as error:
             raise ValueError(f"not a regular expression: {error}") from None
         return value
 
@@ -300,12 +319,15 @@ def load(model: type[S], config: Path | None, flags: Mapping[str, Any], *, comma
     Raises:
         SettingsError: A setting is unknown, missing or invalid.
     """
-    table = _read(config) if config else {}
+    table, as_written = read_tables(config) if config else ({}, {})
+    _refuse_misplaced(table, model, config)
     _refuse_unknown(table, model.model_fields, f"in {config}")
     for name, field in model.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
             _refuse_unknown(table.get(name, {}), field.annotation.model_fields, f"in {config}, [{name}]")
     refuse_misspelt_environment(model)
+    _refuse_ambiguous(model, as_written, config)
+    _apply_variables(model, table)
     given = {key: value for key, value in flags.items() if value is not None}
     reading = _reading(model, environment=True, table=table)
     return _checked(reading, given, lambda place: _origin(place, given, table, config), command)
@@ -331,6 +353,11 @@ def _reading(model: type[S], *, environment: bool, table: Mapping[str, Any]) -> 
     """Returns a subclass of the model that reads, in order of precedence: arguments, the environment, `table`."""
 
     class Read(model):  # type: ignore[valid-type, misc]
+        @model_validator(mode="before")
+        @classmethod
+        def _as_typed(cls, values: dict[str, Any]) -> dict[str, Any]:
+            return {name: _normalised(name, value) for name, value in values.items()}
+
         @classmethod
         def settings_customise_sources(
             cls,
@@ -346,6 +373,23 @@ def _reading(model: type[S], *, environment: bool, table: Mapping[str, Any]) -> 
     return Read
 
 
+def _normalised(name: str, value: Any) -> Any:
+    """Converts the other accepted spellings of a setting's value to the one that the model has."""
+    if name in _PATHS and isinstance(value, str):
+        return expand_home(value.rstrip("\r\n"))
+    if name == "bootstrap_servers":
+        if isinstance(value, str) and value.startswith("["):
+            with suppress(ValueError):  # An IPv6 address also starts with a bracket.
+                value = json.loads(value)
+        if isinstance(value, list | tuple) and all(isinstance(server, str) for server in value):
+            return ",".join(value)
+    if name in CLIENT_TABLES and isinstance(value, Mapping):
+        texts: dict[Any, Any] = {key: _text(entry) for key, entry in value.items()}
+        valid = all(isinstance(each, str) for pair in texts.items() for each in pair)
+        return expand_locations(texts) if valid and name == "kafka" else texts
+    return value
+
+
 def _checked(
     model: type[S],
     values: Mapping[str, Any],
@@ -358,6 +402,8 @@ def _checked(
     except ValidationError as error:
         faults = "; ".join(_fault(fault, origin, model) for fault in error.errors())
         raise SettingsError(faults, remedy=f"`totalorder {command} --help` lists the settings") from None
+    except RecursionError:
+        raise too_deep(f"a {ENV_PREFIX} variable") from None
     except ValueError as error:  # pydantic-settings raises this if an environment variable should hold JSON.
         field = re.search(r'field "(\w+)"', str(error))
         what = f"{ENV_PREFIX}{field[1].upper()} is not JSON" if field else str(error)
@@ -382,6 +428,8 @@ def _origin(place: tuple[str, ...], flags: Mapping[str, Any], table: Mapping[str
     written = {name.upper(): name for name in os.environ}
     if own := written.get(f"{ENV_PREFIX}{'__'.join(place[:2])}".upper()):
         return own
+    if place[0] == "topic_settings" and place[1:] and (short := written.get(f"{ENV_PREFIX}{place[1]}".upper())):
+        return short
     if _holds(table, place):
         return f"{'.'.join(place)} in {config}"
     whole = written.get(f"{ENV_PREFIX}{place[0]}".upper())
@@ -393,13 +441,52 @@ def _holds(table: Mapping[str, Any], place: tuple[str, ...]) -> bool:
     return inner is not None and (len(place) == 1 or not isinstance(inner, Mapping) or place[1] in inner)
 
 
-def _read(path: Path) -> dict[str, Any]:
-    try:
-        return tomllib.loads(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise SettingsError(f"the settings file {path} cannot be read: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise SettingsError(f"the settings file {path} is not TOML: {error}") from None
+def _variables() -> dict[str, str]:
+    """Maps the lower-case name of each TOTALORDER_… variable, without the prefix, to its full name."""
+    return {name[len(ENV_PREFIX) :].lower(): name for name in sorted(os.environ) if name.upper().startswith(ENV_PREFIX)}
+
+
+def _apply_variables(model: type[BaseSettings], table: dict[str, Any]) -> None:
+    """Adds variables that pydantic-settings does not read, such as TOTALORDER_REPLICATION_FACTOR, to the table."""
+    for key, name in _variables().items():
+        section, _, setting = key.partition("__")
+        if key in TopicSettings.model_fields:
+            section, setting = "topic_settings", key
+        elif section not in CLIENT_TABLES or model.model_config.get("env_nested_delimiter"):
+            continue
+        if setting and section in model.model_fields and isinstance(inner := table.setdefault(section, {}), dict):
+            inner[setting] = os.environ[name]
+
+
+def _refuse_misplaced(table: Mapping[str, Any], model: type[BaseSettings], config: Path | None) -> None:
+    """Refuses a setting of the job that is in the wrong table, as a line appended to the file is."""
+    for section in (*CLIENT_TABLES, "topic_settings"):
+        inner = table.get(section)
+        for key in inner if isinstance(inner, Mapping) else ():
+            name = key.replace("-", "_").lower()
+            if name in Settings.model_fields or name in model.model_fields:
+                remedy = f"Move it above [{section}] and every other table"
+            elif name in TopicSettings.model_fields and section != "topic_settings":
+                remedy = "Move it under [topic_settings]"
+            else:
+                continue
+            raise SettingsError(f"Misplaced setting: {key} is under [{section}] in {config}", remedy=remedy)
+
+
+def _refuse_ambiguous(model: type[BaseSettings], as_written: Mapping[str, Any], config: Path | None) -> None:
+    """Refuses a whole number such as 100.000, which is 100 in some countries and 100000 in others."""
+    fields = model.model_fields | (TopicSettings.model_fields if "topic_settings" in model.model_fields else {})
+    whole = {name for name, field in fields.items() if int in (field.annotation, *get_args(field.annotation))}
+    inner = as_written.get("topic_settings")
+    in_file = {**as_written, **(inner if isinstance(inner, Mapping) else {})}
+    values = [(key, f"{key} in {config}", value) for key, value in in_file.items()]
+    values += [(key.removeprefix("topic_settings__"), name, os.environ[name]) for key, name in _variables().items()]
+    for key, origin, value in values:
+        if key in whole and isinstance(value, str) and _THOUSANDS.fullmatch(text := value.strip()):
+            raise SettingsError(
+                f"Ambiguous number: {origin} is {text}",
+                remedy=f"Write {text.replace('.', '')} or {text.removesuffix('.000')}",
+            )
 
 
 def _refuse_unknown(table: object, known: Iterable[str], where: str) -> None:
@@ -413,19 +500,36 @@ def _refuse_unknown(table: object, known: Iterable[str], where: str) -> None:
 def refuse_misspelt_environment(model: type[BaseSettings]) -> None:
     """Raises SettingsError for an environment variable that looks like a misspelt setting of the sequencer or `model`.
 
-    Other unknown TOTALORDER_… variables are allowed, because other programs may define their own.
+    That includes a Kafka or Spark setting in a variable of its own, which would have no effect. Other unknown
+    TOTALORDER_… variables are allowed, because other programs may define their own.
     """
     known = {**Settings.model_fields, **model.model_fields, **dict.fromkeys(_OTHER_VARIABLES)}
-    for name in sorted(os.environ):
-        if not name.upper().startswith(ENV_PREFIX):
-            continue
-        key = name[len(ENV_PREFIX) :].lower().split("__")[0]
-        close = get_close_matches(key, known, 1, _TYPO_SIMILARITY)
-        if close and key not in known:
-            raise SettingsError(
-                f"the environment variable {name} is not a known setting",
-                remedy=f"Write {ENV_PREFIX}{close[0].upper()}, or unset it",
-            )
+    for key, name in _variables().items():
+        first = key.split("__")[0]
+        remedy = _remedy_for_table_entry(key)
+        if not remedy and first not in known and first not in TopicSettings.model_fields:
+            close = get_close_matches(first, [*known, *TopicSettings.model_fields], 1, _TYPO_SIMILARITY)
+            remedy = f"Write {ENV_PREFIX}{close[0].upper()}, or unset it" if close else None
+        if remedy:
+            raise SettingsError(f"the environment variable {name} is not a known setting", remedy=remedy)
+
+
+def _remedy_for_table_entry(key: str) -> str | None:
+    """Returns the right spelling if a variable's name looks like an entry of a table but would not set it."""
+    if found := re.fullmatch(r"topic_settings_([^_].*)", key):
+        return f"Write {ENV_PREFIX}TOPIC_SETTINGS__{found[1].upper()}, or unset it"
+    found = _CLIENT_VARIABLE.fullmatch(key)
+    if not found or _SERVICE_LINK.fullmatch(key):
+        return None
+    section = "kafka" if found["kafka"] else "spark"
+    words = re.sub(rf"^(?:{section}_+)+", "", key)
+    if words in Settings.model_fields:
+        return f"Write {ENV_PREFIX}{words.upper()}, or unset it"
+    if section == "kafka" and key.startswith("kafka__") and "_" not in words:
+        return None  # A name without dots, as in TOTALORDER_KAFKA__RETRIES, can be set this way.
+    setting = ("spark." if section == "spark" else "") + re.sub("_+", ".", words)
+    table = json.dumps({setting: "…"}, ensure_ascii=False)
+    return f"Unset it, and use --{section} {setting}=… or, for a job, {ENV_PREFIX}{section.upper()}='{table}'"
 
 
 def _nearest(key: str, known: Iterable[str]) -> str:

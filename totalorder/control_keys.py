@@ -3,11 +3,11 @@
 import os
 import secrets
 from functools import partial
-from pathlib import Path
 
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.key_pairs import KEY_BYTES, PublicKey, SecretKey
 from totalorder.sequencer.wire.signing import Signatures
+from totalorder.user_input import decode_text, user_path
 
 _MOST_BYTES = 1_000_000
 
@@ -15,22 +15,27 @@ _MOST_BYTES = 1_000_000
 def keys_in(text: str) -> tuple[str, ...]:
     """Returns the keys in a file's text, one per line. Ignores empty lines and lines that start with #."""
     # splitlines() also splits at other characters, which could turn a line that a tenant sent into two keys.
-    lines = (line.strip() for line in text.split("\n"))
+    lines = (line.removeprefix("\ufeff").strip() for line in text.split("\n"))
     return tuple(line for line in lines if line and not line.startswith("#"))
 
 
 def read_keys(path: str, setting: str = "control_key_file") -> tuple[str, ...]:
     """Reads the keys in a file. Raises SettingsError, which names `setting` and never shows a key."""
     try:
-        with Path(path).open("rb") as file:
+        with user_path(path).open("rb") as file:
             content = file.read(_MOST_BYTES + 1)
         if len(content) > _MOST_BYTES:
             raise SettingsError(f"{setting} {path} has more than {_MOST_BYTES} bytes")
-        keys = keys_in(content.decode("ascii"))
+        text = decode_text(content)
     except OSError as error:
         raise SettingsError(f"{setting} {path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise SettingsError(f"{setting} {path} is not text") from None
+        raise SettingsError(f"{setting} {path} is not text", remedy="Save it as UTF-8") from None
+    for number, line in enumerate(text.split("\n"), start=1):
+        if not all(key.isascii() and "\0" not in key for key in keys_in(line)):
+            remedy = f"Line {number} must be a key of ASCII characters or start with #. Save the file as UTF-8"
+            raise SettingsError(f"{setting} {path} is not text", remedy=remedy)
+    keys = keys_in(text)
     if not keys:
         raise SettingsError(f"{setting} {path} has no key", remedy="Write one key per line")
     return keys
@@ -51,7 +56,7 @@ def write_new_pair(path: str, id_: str) -> PublicKey:
     """Creates a key pair for an id in a new file that only its owner can read. Raises SettingsError."""
     secret = SecretKey(id=id_, raw=secrets.token_bytes(KEY_BYTES))
     try:
-        with open(path, "x", encoding="ascii", opener=partial(os.open, mode=0o600)) as file:
+        with open(user_path(path), "x", encoding="ascii", opener=partial(os.open, mode=0o600)) as file:
             file.write(f"{secret.line}\n# for the job: {secret.public.line}\n")
     except FileExistsError:
         remedy = "Name a new file. An existing key pair's file has the public key for the job in a comment"

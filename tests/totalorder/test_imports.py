@@ -17,10 +17,10 @@ LAYERS = {
         "bench demo",
         "sinks relay edge",
         "streaming subscriber",
-        "broker config control_keys defects interrupts jars java wait_notice _reaper",
+        "broker config config_file control_keys defects interrupts jars java wait_notice _reaper",
         "kafka",
         "sequencer",
-        "errors text",
+        "errors text user_input",
     ],
     "totalorder.subscriber": [
         "api",

@@ -1,0 +1,79 @@
+"""Reads a TOML settings file, within limits on its size and nesting."""
+
+import re
+import tomllib
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from totalorder.errors import SettingsError
+from totalorder.user_input import decode_text, user_path
+
+MAX_BYTES = 4_000_000
+MAX_DEPTH = 100
+CLIENT_TABLES = ("kafka", "spark")
+"""The tables whose keys are dotted names that another program defines."""
+
+# tomllib needs quadratic time and memory for a dotted key, so a long one is refused before parsing.
+_DEEP_KEY = re.compile(rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{MAX_DEPTH}}}""")
+
+
+def read_tables(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Returns the file's settings twice: as values, and with each decimal number as it is written.
+
+    Raises:
+        SettingsError: The file cannot be read, is not TOML or exceeds a limit.
+    """
+    try:
+        with user_path(path).open("rb") as file:
+            content = file.read(MAX_BYTES + 1)
+        if len(content) > MAX_BYTES:
+            raise SettingsError(f"Settings file too large: {path} has more than {MAX_BYTES:,} bytes")
+        text = decode_text(content).replace("\r\n", "\n").replace("\r", "\n")
+        if _DEEP_KEY.search(text):
+            raise too_deep(str(path))
+        return _parse(text, float, path), _parse(text, str, path)
+    except OSError as error:
+        raise SettingsError(f"the settings file {path} cannot be read: {error.strerror}") from None
+    except RecursionError:
+        raise too_deep(str(path)) from None
+    except ValueError as error:
+        encoded = isinstance(error, UnicodeDecodeError) or b"\0" in content[:2]
+        remedy = "Save it as UTF-8" if encoded else ""
+        raise SettingsError(f"the settings file {path} is not TOML: {error}", remedy=remedy) from None
+
+
+def too_deep(source: str) -> SettingsError:
+    """Returns the error for a file or variable whose values are nested too deeply."""
+    return SettingsError(f"Settings nested too deeply: {source} has more than {MAX_DEPTH} levels")
+
+
+def _parse(text: str, parse_float: Callable[[str], object], path: Path) -> dict[str, Any]:
+    table = tomllib.loads(text, parse_float=parse_float)
+    for section in CLIENT_TABLES:
+        if isinstance(table.get(section), Mapping):
+            table[section] = _flat(table[section], section, path)
+    return table
+
+
+def _flat(table: Mapping[str, Any], section: str, path: Path) -> dict[str, Any]:
+    """Restores dotted names without quotes, such as `security.protocol`, which TOML parses as nested tables."""
+    flat: dict[str, Any] = {}
+    for parts, value in _leaves(table):
+        name = ".".join(parts)
+        if name in flat:
+            raise SettingsError(f"Duplicate setting: {name} in {path}, [{section}]", remedy="Remove one of the two")
+        if section == "spark" and len(parts) > 1 and not name.startswith("spark."):  # Spark would ignore it.
+            raise SettingsError(
+                f"Incomplete Spark setting: {name} in {path}", remedy=f'Write "spark.{name}" under [spark]'
+            )
+        flat[name] = value
+    return flat
+
+
+def _leaves(table: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Any]]:
+    for key, value in table.items():
+        if isinstance(value, Mapping) and value:
+            yield from (((key, *parts), leaf) for parts, leaf in _leaves(value))
+        else:
+            yield (key,), value

@@ -1,0 +1,64 @@
+"""Interprets text files as editors save them, and paths as people type them."""
+
+import codecs
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from totalorder.errors import SettingsError
+
+# The mark of UTF-32-LE starts with that of UTF-16-LE, so it must be tried first.
+BYTE_ORDER_MARKS = {
+    codecs.BOM_UTF32_LE: "UTF-32-LE",
+    codecs.BOM_UTF32_BE: "UTF-32-BE",
+    codecs.BOM_UTF16_LE: "UTF-16-LE",
+    codecs.BOM_UTF16_BE: "UTF-16-BE",
+    codecs.BOM_UTF8: "UTF-8",
+}
+
+
+def split_mark(content: bytes) -> tuple[str, bytes]:
+    """Returns the encoding that a byte order mark declares, or else "UTF-8", and the content without the mark."""
+    for mark, encoding in BYTE_ORDER_MARKS.items():
+        if content.startswith(mark):
+            return encoding, content[len(mark) :]
+    return "UTF-8", content
+
+
+def decode_text(content: bytes) -> str:
+    """Decodes UTF-8, or UTF-16 or UTF-32 with a byte order mark. Raises UnicodeDecodeError.
+
+    A line that starts with # is a comment, so it may be in a legacy encoding such as Windows-1252.
+    """
+    encoding, rest = split_mark(content)
+    if encoding != "UTF-8":
+        return rest.decode(encoding)
+    lines = rest.split(b"\n")
+    return "\n".join(line.decode(errors="replace" if line.lstrip().startswith(b"#") else "strict") for line in lines)
+
+
+def expand_home(path: str) -> str:
+    """Replaces a leading `~` or `~user` with the home directory, as a shell does.
+
+    A path that exists as it is written is not changed, so that data in a directory named `~` stays in use.
+
+    Raises:
+        SettingsError: The path starts with `~/`, and the process has no home directory.
+    """
+    if not path.startswith("~") or os.path.lexists(path):
+        return path
+    expanded = os.path.expanduser(path)
+    if expanded.partition("/")[0] == "~":
+        raise SettingsError(f"No home directory: cannot expand {path}", remedy="Set HOME, or write the full path")
+    return expanded
+
+
+def user_path(path: str | Path) -> Path:
+    """Returns the path with `expand_home` applied."""
+    return Path(expand_home(str(path)))
+
+
+def expand_locations(kafka: Mapping[str, str]) -> dict[str, str]:
+    """Applies `expand_home` to the Kafka client settings that name a file."""
+    files = (".location", ".cafile", ".certfile", ".keyfile", ".crlfile")
+    return {name: expand_home(value) if name.endswith(files) else value for name, value in kafka.items()}
