@@ -3,21 +3,30 @@
 Use options as annotations: `def run(servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS, kafka: Kafka = None)`.
 """
 
+import json
+import re
 import signal
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from types import FrameType
 from typing import Annotated, Any
 
 import typer
 
 from totalorder.errors import SettingsError
+from totalorder.user_input import expand_locations
 from totalorder.wait_notice import when_long
 
 DEFAULT_BOOTSTRAP_SERVERS = "localhost:9092"
 DEFAULT_DOMAIN = "totalorder"
+
+_EPOCH_TIME = re.compile(r"(?P<ms>\d{13})|(?P<s>1\d{9})(?:\.(?P<fraction>\d{1,9}))?")
+"""Seconds from 2033 on are left out, because 2026113018 could also be a date and an hour."""
+_AMBIGUOUS_TIME = re.compile(r"\d{9,}(?:\.\d+)?|\d{1,4}/\d\d?/\d{1,4}(?:[ T].*)?")
+_CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+"""Characters that control a terminal or the direction of text, except tab and line feed."""
 
 BootstrapServers = Annotated[
     str,
@@ -83,7 +92,7 @@ def kafka_settings(given: list[str] | None) -> dict[str, str]:
     """Parses the values of `--kafka KEY=VALUE`, removing any `kafka.` prefix from the keys."""
     plain = [pair.strip().removeprefix("kafka.") for pair in given or ()]
     found = pairs("--kafka", plain, example="security.protocol=SSL")
-    return {key: value.strip() for key, value in found.items()}
+    return expand_locations({key: value.strip() for key, value in found.items()})
 
 
 def spark_settings(given: list[str] | None) -> dict[str, str]:
@@ -96,12 +105,21 @@ def place_of(option: str, given: str, *words: str) -> Any:
     """Parses one of `words`, a position or a time. Raises SettingsError for anything else."""
     from totalorder.subscriber import Position
 
-    if given in words:
-        return given
+    given = given.strip()
+    if given.lower() in words:
+        return given.lower()
+    if epoch := _EPOCH_TIME.fullmatch(given):
+        microseconds = int(epoch["ms"]) * 1000 if epoch["ms"] else int(f"{epoch['s']}{epoch['fraction'] or '':0<6.6}")
+        return (datetime.fromtimestamp(0, UTC) + timedelta(microseconds=microseconds)).astimezone()
+    if _AMBIGUOUS_TIME.fullmatch(given):
+        raise SettingsError(
+            f"Ambiguous time: {option} {given!r}",
+            remedy="Give a time such as 2026-11-30T18:00Z, or milliseconds since 1970 (13 digits)",
+        )
     if "/" in given:
         return Position.parse(given)
     try:
-        return datetime.fromisoformat(given).astimezone()
+        return datetime.fromisoformat(given.upper()).astimezone()
     except (ValueError, OverflowError):
         raise SettingsError(
             f"{option} {given!r} is unknown",
@@ -118,6 +136,16 @@ def on_hangup(handler: Callable[[int, FrameType | None], None]) -> None:
 def said_if_long(text: str) -> AbstractContextManager[None]:
     """Prints `text` to stderr once if the block takes long."""
     return when_long(lambda: print(text, file=sys.stderr, flush=True))
+
+
+def escape_controls(text: str) -> str:
+    """Escapes the characters that could affect the terminal. Keeps tabs and line feeds."""
+    return _CONTROLS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+
+
+def json_line(value: object) -> str:
+    """Returns one line of JSON that cannot affect the terminal. Other non-ASCII characters stay readable."""
+    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", json.dumps(value, ensure_ascii=False, default=str))
 
 
 def printable(value: bytes) -> str:

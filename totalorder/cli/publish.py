@@ -1,15 +1,18 @@
 """`totalorder publish`: publishes lines of text as events."""
 
 import json
+import os
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from io import BufferedIOBase
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
+from totalorder.cli.lines import read_lines
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     BootstrapServers,
@@ -19,17 +22,25 @@ from totalorder.cli.options import (
 )
 from totalorder.errors import Error, SettingsError
 from totalorder.text import did_you_mean
+from totalorder.user_input import user_path
 
 if TYPE_CHECKING:
     from kafka import KafkaProducer
 
 _UNANSWERED_LIMIT = 10_000
 _ANSWER_TIMEOUT_S = 60
+_MAX_LINE_BYTES = 16 << 20
+
+_HELP = """Publish lines of standard input or a file as events. Empty lines are skipped.
+
+Byte order marks and line endings are removed, and UTF-16 or UTF-32 with a byte order mark is converted to UTF-8. A line
+may have up to 16 MiB, or max.request.size if that is larger. Kafka's own limit is usually lower.
+"""
 
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("publish", help="Publish lines of standard input or a file as events. Empty lines are skipped.")(run)
+    app.command("publish", help=_HELP)(run)
 
 
 def run(
@@ -47,21 +58,27 @@ def run(
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
     as_json: Json = False,
+    raw: Annotated[
+        bool, typer.Option("--raw", help="Split the input at line feeds, and leave all other bytes unchanged.")
+    ] = False,
 ) -> None:
     """Publishes the non-empty lines and prints their number. Stops at the first error."""
     if key is not None and key_separator is not None:
         raise SettingsError("--key and --key-separator exclude each other", remedy="Give one of them.")
+    if key_separator == "":
+        raise SettingsError("--key-separator is empty", remedy="Give the text between key and value.")
     headers = [_header(text) for text in header or ()]
     settings = kafka_settings(kafka)
 
     from totalorder.kafka.kafka_python import clients as kafka_clients
 
-    with _lines(file) as lines, kafka_clients.kafka_errors(bootstrap_servers):
+    with _lines(file) as stream, kafka_clients.kafka_errors(bootstrap_servers):
         _require_topic(topic, bootstrap_servers, settings)
-        if lines.isatty():
+        if stream.isatty():
             print(f"Each line becomes an event of {topic}. Press Ctrl-D to finish.", file=sys.stderr, flush=True)
         producer = kafka_clients.producer(bootstrap_servers, settings)
         try:
+            lines = read_lines(stream, max_bytes=_max_line_bytes(settings), raw=raw)
             count = _publish(producer, topic, _records(lines, key, key_separator), headers)
         finally:
             producer.close(timeout=_ANSWER_TIMEOUT_S)
@@ -71,20 +88,25 @@ def run(
         print(f"Published {count} event{'' if count == 1 else 's'} to {topic}.")
 
 
+def _max_line_bytes(settings: dict[str, str]) -> int:
+    sizes = (settings.get(name, "") for name in ("max.request.size", "message.max.bytes"))
+    return max([_MAX_LINE_BYTES, *(int(size) for size in sizes if size.isdecimal())])
+
+
 def _header(text: str) -> tuple[str, bytes]:
     name, sign, value = text.partition("=")
     if not sign or not name:
         raise SettingsError(f"--header {text!r} is not NAME=VALUE", remedy="Write it like --header source=till-7.")
-    return name, value.encode()
+    return name, os.fsencode(value)
 
 
 @contextmanager
-def _lines(file: Path | None) -> Iterator[IO[bytes]]:
+def _lines(file: Path | None) -> Iterator[BufferedIOBase]:
     if file is None or str(file) == "-":
-        yield sys.stdin.buffer
+        yield cast("BufferedIOBase", sys.stdin.buffer)
         return
     try:
-        opened = file.open("rb")
+        opened = user_path(file).open("rb")
     except OSError as error:
         raise SettingsError(f"The file {file} cannot be read: {error.strerror}", remedy="Correct its path.") from error
     with opened:
@@ -95,15 +117,14 @@ def _records(
     lines: Iterable[bytes], key: str | None, key_separator: str | None
 ) -> Iterator[tuple[bytes | None, bytes]]:
     """Yields (key, value) for each non-empty line. Raises Error for a line without the separator."""
-    fixed = key.encode() if key is not None else None
-    for number, line in enumerate(lines, start=1):
-        text = line.removesuffix(b"\n").removesuffix(b"\r")
+    fixed = os.fsencode(key) if key is not None else None
+    for number, text in enumerate(lines, start=1):
         if not text:
             continue
         if key_separator is None:
             yield fixed, text
             continue
-        own_key, sign, value = text.partition(key_separator.encode())
+        own_key, sign, value = text.partition(os.fsencode(key_separator))
         if not sign:
             raise Error(
                 f"Line {number} has no {key_separator!r} between key and value",

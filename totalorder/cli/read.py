@@ -27,6 +27,7 @@ from totalorder.cli.options import (
 )
 from totalorder.cli.subscribe import event_line, saying
 from totalorder.errors import Error, SettingsError
+from totalorder.user_input import split_mark, user_path
 
 if TYPE_CHECKING:
     from totalorder.kafka.factory import Client
@@ -54,7 +55,8 @@ def run(
             metavar="earliest|now|POSITION|TIME",
             help='Where to start. "earliest" starts after the last event that Kafka has deleted from these topics. '
             "A position, as printed by this command or `subscribe --json`, starts after that event. A time such as "
-            "2026-11-30T18:00Z (local time if it has no zone) starts with the events that were stamped from then on.",
+            "2026-11-30T18:00Z (local time if it has no zone) starts with the events that were stamped from then on. "
+            "A time can also be milliseconds (13 digits) or seconds (10 digits) since 1970.",
         ),
     ] = "earliest",
     until: Annotated[
@@ -153,7 +155,8 @@ def _token_of(file: Path | None) -> Callable[[], str] | None:
 
     def token() -> str:
         try:
-            return file.read_text(errors="replace").strip()
+            encoding, content = split_mark(user_path(file).read_bytes())
+            return content.decode(encoding, "replace").strip()
         except OSError as error:
             raise SettingsError(f"Cannot read the token file: {file}: {error.strerror}") from None
 

@@ -41,7 +41,9 @@ def run(
 ) -> None:
     """Starts the broker, prints its address, and waits for Ctrl-C, SIGTERM, SIGHUP or the broker's exit."""
     from totalorder.broker import LocalBroker, is_port_free
+    from totalorder.user_input import user_path
 
+    data_dir = None if data_dir is None else user_path(data_dir)
     if port is None and is_port_free(_USUAL_PORT):
         port = _USUAL_PORT
     signal.signal(signal.SIGTERM, _interrupt)

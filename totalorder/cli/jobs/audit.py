@@ -1,6 +1,5 @@
 """`totalorder audit`: checks the ordering guarantees against the lineage tables."""
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
@@ -8,10 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from totalorder.cli.options import Json, pairs, said_if_long, spark_settings
+from totalorder.cli.options import Json, escape_controls, json_line, pairs, said_if_long, spark_settings
 from totalorder.errors import SettingsError
 from totalorder.java import SHORT_RUN
 from totalorder.text import few
+from totalorder.user_input import expand_home, user_path
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -75,6 +75,7 @@ def run(
     """Runs the selected audits. Audits with parameters run only when they are named."""
     # Validate as much as possible before starting Spark, which takes seconds.
     values = parameters(param)
+    html = None if html is None else user_path(html)
     _check_report(html)
     if only and sql:
         raise SettingsError(
@@ -82,7 +83,7 @@ def run(
         )
     from totalorder.sinks.audit.auditor import KNOWN, NOT_JUDGED, check_values, choose, read_audit, violated
 
-    asked = [read_audit(path) for path in sql] if sql else choose(only or ())
+    asked = [read_audit(user_path(path)) for path in sql] if sql else choose(only or ())
     check_values({f"the audit {audit.name}": audit.parameters for audit in asked}, values)
     named = None if html is not None else [*(audit.sql for audit in asked), KNOWN, NOT_JUDGED]
     with opened(tables, spark_settings(spark), named) as auditor:
@@ -129,6 +130,7 @@ def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> 
     from totalorder.sinks.audit.auditor import SQL_CONF, Auditor, check_root
     from totalorder.streaming.spark.process_io import configure_logging
 
+    tables = expand_home(tables)
     check_root(tables)
     configure_logging("console")
     logging.getLogger("SQLQueryContextLogger").setLevel(logging.CRITICAL)
@@ -167,7 +169,7 @@ class _Lines:
         self._print(judged_through_g=known[0], newest_g=known[1], not_judged=not_judged)
 
     def _print(self, **values: Any) -> None:
-        print(json.dumps(values, ensure_ascii=False, default=str), flush=True)
+        print(json_line(values), flush=True)
 
 
 class _Board:
@@ -203,7 +205,7 @@ class _Board:
         from rich.markup import escape
 
         if not_judged:
-            self._console.print(f"\nnot checked (no receipts): {escape(few(not_judged, _MOST_NAMES))}")
+            self._console.print(f"\nnot checked (no receipts): {escape(_text(few(not_judged, _MOST_NAMES)))}")
         if any(result.verdict == "empty" for result in self._results):
             self._console.print("\nempty: the tables have no rows for this audit to check")
         for result in self._results:
@@ -228,6 +230,7 @@ def show_rows(console: "Console", columns: tuple[str, ...], rows: Any, *, more: 
     """Prints rows as a table, or as one line per value if the table would not fit the console."""
     from rich.cells import cell_len
 
+    columns = tuple(map(escape_controls, columns))
     cells = [[_text(value) for value in row] for row in rows]
     widths = [max(map(cell_len, column)) for column in zip(columns, *cells, strict=True)]
     if sum(widths) + _GAP * (len(widths) - 1) <= console.width:
@@ -265,4 +268,4 @@ def _show_lines(console: "Console", columns: Sequence[str], cells: Sequence[Sequ
 
 
 def _text(value: object) -> str:
-    return "" if value is None else str(value)
+    return "" if value is None else escape_controls(str(value))

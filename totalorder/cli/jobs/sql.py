@@ -1,12 +1,11 @@
 """`totalorder sql`: runs an SQL query on the lineage tables."""
 
-import json
 from typing import Annotated
 
 import typer
 
 from totalorder.cli.jobs.audit import Parameters, Spark, Tables, opened, parameters, show_rows
-from totalorder.cli.options import Json, said_if_long, spark_settings
+from totalorder.cli.options import Json, json_line, said_if_long, spark_settings
 
 
 def register(app: typer.Typer) -> None:
@@ -40,7 +39,7 @@ def run(
             columns, rows = auditor.query(query, values, most_rows=most_rows + 1)
     if as_json:
         for row in rows[:most_rows]:
-            print(json.dumps(dict(zip(columns, row, strict=True)), ensure_ascii=False, default=str))
+            print(json_line(dict(zip(columns, row, strict=True))))
         return
     from rich.console import Console
 
