@@ -436,7 +436,7 @@ def test_a_mark_that_no_sequencer_writes_is_refused(lost: History, changed: Mapp
 
 @pytest.mark.parametrize("headers", [{}, {"kind": b"stamps"}, {"kind": b"mark", "version": b"2"}])
 def test_records_of_another_kind_or_version_are_refused(headers: dict[str, bytes]) -> None:
-    with pytest.raises(WireError, match="Invalid record on the state topic|Unsupported snapshot format"):
+    with pytest.raises(WireError, match=r"Invalid record on the state topic|Unsupported snapshot format"):
         decode_mark(b"{}", headers, "d")
 
 

@@ -20,7 +20,7 @@ def test_a_root_that_is_or_lies_below_a_file(tmp_path: Path, below: str) -> None
     job = Lineage(LineageSettings(tables=str(file / below)))
     with (
         capture_logs() as said,
-        pytest.raises(SettingsError, match=r"Cannot use the tables directory: .*file.*\(--tables\)"),
+        pytest.raises(SettingsError, match=r"Cannot use the tables directory: .*file.*Set --tables"),
     ):
         job.start()
     assert not said

@@ -33,7 +33,7 @@ def test_flags_beat_the_environment_and_that_beats_the_file(tmp_path: Path, monk
         ("", r"^the setting tables is missing\. `totalorder lineage --help`"),
         ('tabels = "x"', "unknown setting 'tabels' in .*The closest known setting is 'tables'"),
         ('tables = "x"\ninterval_s = "soon"', "interval_s in .*: must be a number"),
-        ('tables = "x"\ndomain = "no good"', "domain 'no good' is not a usable name"),
+        ('tables = "x"\ndomain = "no good"', "Invalid domain name: 'no good'"),
         ('tables = "x"\n[kafka]\n"group.id" = "mine"', "group.id cannot be set"),
         ('tables = "x"\n[kafka]\n"security.protocol" = "SSLL"', "Unsupported value: kafka.security.protocol='SSLL'"),
         ("tables = x", "is not TOML"),

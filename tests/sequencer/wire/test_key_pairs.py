@@ -87,7 +87,7 @@ def test_each_half_in_the_others_place_is_refused_and_no_secret_is_shown() -> No
         SettingsError, match="the secret key of id 'me@here:1', which only that subscriber"
     ) as in_the_job:
         Signatures(keys=(KEY, OWN.line), domain="d")
-    with pytest.raises(SettingsError, match="belongs to id 'me@here:1', but .* of id 't'") as of_another:
+    with pytest.raises(SettingsError, match=r"belongs to id 'me@here:1', but .* of id 't'") as of_another:
         Signer(key=OWN.line, domain="d", signer="t")
     shown = f"{in_the_job.value}{of_another.value}{OWN!r}{Signer(key=OWN.line, domain='d', signer=OWN.id)!r}"
     assert OWN.raw.hex() not in shown
