@@ -2,6 +2,7 @@
 
 import re
 import tomllib
+import unicodedata
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -38,14 +39,28 @@ def read_tables(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     except RecursionError:
         raise too_deep(str(path)) from None
     except ValueError as error:
-        encoded = isinstance(error, UnicodeDecodeError) or b"\0" in content[:2]
-        remedy = "Save it as UTF-8" if encoded else ""
+        remedy = _likely_cause(error, content)
         raise SettingsError(f"the settings file {path} is not TOML: {error}", remedy=remedy) from None
 
 
 def too_deep(source: str) -> SettingsError:
     """Returns the error for a file or variable whose values are nested too deeply."""
     return SettingsError(f"Settings nested too deeply: {source} has more than {MAX_DEPTH} levels")
+
+
+def _likely_cause(error: ValueError, content: bytes) -> str:
+    """Returns a remedy if a syntax error comes from the encoding or from text pasted from a page, or else ""."""
+    if isinstance(error, UnicodeDecodeError) or b"\0" in content[:2]:
+        return "Save it as UTF-8"
+    if not (place := re.search(r"at line (\d+), column (\d+)", str(error))):
+        return ""
+    rest = re.split(r"\r\n?|\n", decode_text(content))[int(place[1]) - 1][int(place[2]) - 1 :]
+    if rest.startswith("```"):
+        return "Remove the Markdown code fence"
+    if not rest[:1].isascii():
+        name = unicodedata.name(rest[0], "no name")
+        return f"Line {place[1]} has U+{ord(rest[0]):04X} ({name}). Use plain spaces and quotes"
+    return ""
 
 
 def _parse(text: str, parse_float: Callable[[str], object], path: Path) -> dict[str, Any]:

@@ -37,7 +37,8 @@ def read_keys(path: str, setting: str = "control_key_file") -> tuple[str, ...]:
             raise SettingsError(f"{setting} {path} is not text", remedy=remedy)
     keys = keys_in(text)
     if not keys:
-        raise SettingsError(f"{setting} {path} has no key", remedy="Write one key per line")
+        endings = ", and end lines with LF or CRLF, not CR alone" if "\r" in text.replace("\r\n", "") else ""
+        raise SettingsError(f"{setting} {path} has no key", remedy=f"Write one key per line{endings}")
     return keys
 
 

@@ -166,3 +166,22 @@ def test_unambiguous_numbers_are_accepted(tmp_path, monkeypatch):
     monkeypatch.setenv("TOTALORDER_MAX_EVENTS_PER_BATCH", "100_000")
     settings = load_settings(tmp_path / "job.toml")
     assert (settings.look_ms, settings.shards, settings.max_events_per_batch) == (5, 2, 100_000)
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [
+        ('domain =\xa0"shop"', r"Line \d has U\+00A0 \(NO-BREAK SPACE\)"),
+        ("domain = \u201cshop\u201d", "LEFT DOUBLE QUOTATION MARK"),
+        ("```", "Markdown"),
+    ],
+)
+def test_text_pasted_from_a_page_is_named(load, text, says):
+    with pytest.raises(SettingsError, match=says):
+        load(text)
+
+
+def test_a_key_file_whose_lines_end_with_cr_alone(tmp_path):
+    (tmp_path / "keys").write_bytes(f"# shop\r{KEY}\r".encode())
+    with pytest.raises(SettingsError, match="LF or CRLF"):
+        read_keys(str(tmp_path / "keys"))
