@@ -117,7 +117,7 @@ def _check_hot(hot: Hot, cold: Cold, config: EngineConfig, batch: int) -> None:
     _check_renewed(hot, cold)
     _require(hot.digests.keys() == set(config.own_partitions()), "each stamps partition needs exactly one digest")
     _require(all(len(digest) == 2 * DIGEST_BYTES for digest in hot.digests.values()), "a digest has the wrong length")
-    _check_debts(hot, cold, config)
+    _check_pending(hot, cold, config)
 
 
 def _check_renewed(hot: Hot, cold: Cold) -> None:
@@ -126,7 +126,7 @@ def _check_renewed(hot: Hot, cold: Cold) -> None:
     _require(bool((np.diff(number) > 0).all()) and _are_within(expires_ms, _MOST_EXPIRY_MS), "invalid renewals")
 
 
-def _check_debts(hot: Hot, cold: Cold, config: EngineConfig) -> None:
+def _check_pending(hot: Hot, cold: Cold, config: EngineConfig) -> None:
     """Checks the pending entries and keyframes, which belong in the shard that stamps the topic."""
     own = {*hot.owed, *hot.rekey, *hot.opening}
     topics = len(cold.topics)

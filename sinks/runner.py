@@ -124,7 +124,7 @@ class Lineage:
             self._start()
         except BaseException as error:
             # Explain the error before stopping. Afterwards the JVM has exited, which would hide the real cause.
-            cause = self._told(error) if isinstance(error, Exception) else error
+            cause = self._to_error(error) if isinstance(error, Exception) else error
             self.stop()
             if cause is error:
                 raise
@@ -138,7 +138,7 @@ class Lineage:
         topics = TopicAdmin(settings.of_sequencer())
         self._ends.callback(topics.close)
         own = settings.of_sequencer().own_topics
-        facts = self._borne(lambda: topics.facts((own.cuts, own.stamps, own.grants, own.receipts)))
+        facts = self._retried(lambda: topics.facts((own.cuts, own.stamps, own.grants, own.receipts)))
         source.check_present(settings.domain, facts)
         with contextlib.suppress(Stopped, StartStopped):
             spark = self._given_spark or self._session(fd, facts)
@@ -147,7 +147,7 @@ class Lineage:
 
     def _open(self, spark: SparkSession, topics: TopicAdmin) -> None:
         settings = self.settings
-        log = EventLog(spark, settings, lambda names: self._borne(lambda: topics.facts(names)))
+        log = EventLog(spark, settings, lambda names: self._retried(lambda: topics.facts(names)))
         self._log.info("opening the tables", tables=settings.root)
         opened = LineageTables(spark, settings.root, settings.domain, is_stopping=self._stopping.is_set)
         opened.open()
@@ -155,7 +155,7 @@ class Lineage:
 
     def _begin_query(self, spark: SparkSession, topics: TopicAdmin, facts: Mapping[str, TopicFacts]) -> None:
         settings = self.settings
-        facts = self._borne(lambda: topics.facts(facts))  # refresh after the slow start-up
+        facts = self._retried(lambda: topics.facts(facts))  # refresh after the slow start-up
         begin = source.starts(settings.domain, self._writer.marks, facts)
         self._backlog = CatchUpProgress(begin, facts)
         trigger: dict[str, Any] = {"processingTime": f"{settings.interval_s} seconds"}
@@ -167,7 +167,7 @@ class Lineage:
         self._query = query.start()
         self._log.info(READY, tables=settings.root, begins=begin, left=self._backlog.total)
 
-    def _borne(self, ask: Callable[[], T]) -> T:
+    def _retried(self, ask: Callable[[], T]) -> T:
         return retry_until(ask, OUTAGE_S, self._stopping)
 
     def _session(self, inherited_fd: int | None, facts: Mapping[str, TopicFacts]) -> SparkSession:
@@ -195,9 +195,9 @@ class Lineage:
         try:
             return self._failure is None and self._query is not None and self._query.isActive
         except (Py4JError, OSError) as error:  # the JVM has exited, so the query's own error is unavailable
-            raise self._failure or self._told(error) from error
+            raise self._failure or self._to_error(error) from error
 
-    def _told(self, error: Exception) -> Error:
+    def _to_error(self, error: Exception) -> Error:
         """Converts an error to a totalorder error. If a stall ended the job, the stall is reported as the cause."""
         return self._watchdog.verdict or _explained(error, self.settings)
 
@@ -243,7 +243,7 @@ class Lineage:
             failure = self._query.exception() if self._query is not None else None
             text = str(failure) if failure is not None else ""
         except (Py4JError, OSError) as error:
-            raise self._told(error) from error
+            raise self._to_error(error) from error
         if text:
             say_trace(self._log, text)
             raise self._watchdog.verdict or error_from(text, _disks(self.settings))
@@ -279,7 +279,7 @@ class Lineage:
                 self._write_records(batch, number)
             except Exception as error:
                 # Spark would report a raised error with pages of trace. Storing it stops all writes and ends `wait`.
-                self._failure = self._told(error)
+                self._failure = self._to_error(error)
 
     def _write_records(self, batch: DataFrame, number: int) -> None:
         begun = time.monotonic()

@@ -150,7 +150,7 @@ def records(spark: SparkSession, settings: LineageSettings, batch: DataFrame) ->
     Small records are collected in the first pass. Large ones are fetched from Kafka again, one list at a time, which
     raises EventsLost if one has been deleted in the meantime.
     """
-    found = _looked_at(batch, chunking.AT_ONCE_BYTES // settings.batch_records)
+    found = _first_pass(batch, chunking.AT_ONCE_BYTES // settings.batch_records)
     own = settings.of_sequencer().own_topics
     for topic in (own.cuts, own.stamps, own.grants, own.receipts):
         rows = found.filter(pc.equal(found.column("topic"), topic)).sort_by([(name, "ascending") for name in _IN_TOPIC])
@@ -158,7 +158,7 @@ def records(spark: SparkSession, settings: LineageSettings, batch: DataFrame) ->
             yield topic, _log_records(spark, settings, topic, rows.slice(start, end - start).to_pylist())
 
 
-def _looked_at(batch: DataFrame, most_bytes: int) -> pa.Table:
+def _first_pass(batch: DataFrame, most_bytes: int) -> pa.Table:
     """Returns each record's location and size, and its content unless that is larger than `most_bytes`."""
     with_size = batch.withColumn("bytes", F.expr(_BYTES_SQL))
     content = F.when(F.col("bytes") <= most_bytes, F.struct("value", "headers")).alias("content")
@@ -169,7 +169,7 @@ def _log_records(
     spark: SparkSession, settings: LineageSettings, topic: str, rows: Sequence[dict[str, Any]]
 ) -> list[LogRecord]:
     large = [(row["partition"], row["offset"]) for row in rows if row["content"] is None]
-    again = _asked_again(spark, settings, topic, large) if large else {}
+    again = _refetched(spark, settings, topic, large) if large else {}
     found = []
     for row in rows:
         place = row["partition"], row["offset"]
@@ -185,7 +185,7 @@ def _log_records(
     return found
 
 
-def _asked_again(
+def _refetched(
     spark: SparkSession, settings: LineageSettings, topic: str, places: Sequence[tuple[int, int]]
 ) -> dict[tuple[int, int], Any]:
     ranges: dict[tuple[str, int], tuple[int, int]] = {}

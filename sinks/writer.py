@@ -114,7 +114,7 @@ class LineageWriter:
         self._readers: dict[int, StampsReader] = {}
         self._orphans = tables.orphans()
         self._deliveries = dict(self.marks.deliveries)
-        self._unusable_told = False
+        self._unusable_logged = False
         self._answered_g = self.marks.answered_g
         self._groups = SequencingGroups()
         self._heal_groups()
@@ -251,11 +251,11 @@ class LineageWriter:
                 yield record, decode.decode_receipt(self._domain, record)
             except WireError as error:
                 written.unusable += 1
-                self._tell_unusable(record, error.what)
+                self._log_unusable(record, error.what)
 
-    def _tell_unusable(self, record: LogRecord, reason: str) -> None:
-        if not self._unusable_told:
-            self._unusable_told = True
+    def _log_unusable(self, record: LogRecord, reason: str) -> None:
+        if not self._unusable_logged:
+            self._unusable_logged = True
             place = f"{self._domain}.receipts[{record.partition}]@{record.offset}"
             structlog.get_logger().error(
                 "skipping an invalid receipt", at=place, reason=reason, others="counted as unusable"
@@ -268,12 +268,12 @@ class LineageWriter:
             known = self._tables.known("deliveries", decode.delivery_rows(repeated))
             rows, contrary = unseen_and_contrary("deliveries", known, rows)
             if len(contrary):
-                self._tell_contrary(contrary, written)
+                self._log_conflicts(contrary, written)
         self._tables.append("deliveries", rows)
         written.deliveries += len(rows)
         written.repeated += sum(len(one) for _, one in receipts) - len(rows)
 
-    def _tell_contrary(self, rows: pa.Table, written: RowCounts) -> None:
+    def _log_conflicts(self, rows: pa.Table, written: RowCounts) -> None:
         """Logs conflicting receipts. Failing instead would let any subscriber stop the job on every restart."""
         records = len(rows.group_by(["receipts_partition", "receipts_offset"]).aggregate([]))
         written.unusable += records

@@ -66,7 +66,7 @@ _COMMENT = re.compile(r"/\*.*?\*/", re.DOTALL)
 _ASKING = ("SELECT", "WITH", "FROM", "VALUES", "TABLE")
 _CHANGING = {"INSERT", "DELETE", "UPDATE", "MERGE"}
 _FIND_CIRCLE = "find_circle"
-_TOLD_BY_SPARK = (
+_CAST_TO_STRING = (
     TimestampType,
     TimestampNTZType,
     DateType,
@@ -334,13 +334,13 @@ class Auditor:
     def check(self, questions: Mapping[str, str], values: Mapping[str, str] = {}) -> None:
         """Raises SettingsError if a query is invalid, without reading rows. `questions` maps descriptions to SQL."""
         for where, sql in questions.items():
-            with _told(where):
+            with _spark_errors(where):
                 self._spark.sql(_bound(sql, values))
 
     def count(self, said: Said) -> None:
         """Reads and counts the tables that are not loaded yet, and reports progress through `said`."""
         for at, name in enumerate(self._kept, 1):
-            with said(f"Reading table {name}, {at} of {len(self._kept)} …"), _told(f"the table {name}"):
+            with said(f"Reading table {name}, {at} of {len(self._kept)} …"), _spark_errors(f"the table {name}"):
                 self._counts[name] = self._spark.table(name).count()
 
     @classmethod
@@ -357,7 +357,7 @@ class Auditor:
             self._spark.udtf.register(_FIND_CIRCLE, UserDefinedTableFunction(CycleFinder, CycleFinder.RETURNS))
         for audit in audits():
             if audit.view and audit.view in words:
-                with _told(f"the view {audit.view}"):
+                with _spark_errors(f"the view {audit.view}"):
                     self._spark.sql(audit.sql).cache().createOrReplaceTempView(audit.view)
 
     def ask(self, audit: Audit, values: Mapping[str, str] = {}, *, most_rows: int = 10) -> Result:
@@ -382,7 +382,7 @@ class Auditor:
         self, sql: str, values: Mapping[str, str] = {}, *, most_rows: int | None = None, where: str = "the query"
     ) -> tuple[tuple[str, ...], list[tuple[Any, ...]]]:
         """Returns the column names and first rows of a query. Times are returned as strings in UTC."""
-        with _told(where):
+        with _spark_errors(where):
             frame = self._spark.sql(_bound(sql, values))
             limited = frame if most_rows is None else frame.limit(most_rows)
             return tuple(frame.columns), [tuple(row) for row in _readable(limited).collect()]
@@ -456,7 +456,7 @@ def _as_text(kind: DataType) -> DataType:
     if isinstance(kind, StructType):
         fields = [StructField(field.name, _as_text(field.dataType), field.nullable) for field in kind]
         return StructType(fields)
-    return StringType() if isinstance(kind, _TOLD_BY_SPARK) else kind
+    return StringType() if isinstance(kind, _CAST_TO_STRING) else kind
 
 
 def _path(root: str, name: str) -> str:
@@ -469,7 +469,7 @@ def _no_table(root: str, name: str) -> SettingsError:
 
 def _open(spark: SparkSession, root: str, name: str) -> DataFrame:
     path = _path(root, name)
-    with _told(f"the table {path}"):
+    with _spark_errors(f"the table {path}"):
         if not DeltaTable.isDeltaTable(spark, path):
             raise _no_table(root, name)
         return spark.read.format("delta").load(path)
@@ -485,7 +485,7 @@ def _check_columns(root: str, name: str, found: Sequence[str]) -> None:
 
 
 @contextmanager
-def _told(where: str) -> Iterator[None]:
+def _spark_errors(where: str) -> Iterator[None]:
     """Converts a Spark error to a totalorder error that has its first line and no stack trace."""
     try:
         yield

@@ -21,11 +21,11 @@ def find_circle(received: Mapping[str, Sequence[str]]) -> list[CycleLink]:
 
     `received` holds each subscriber's events without duplicates. The running time is linear in their number.
     """
-    start = _on_a_circle(received)
+    start = _on_a_cycle(received)
     return [] if start is None else _shortest(received, start)
 
 
-def _on_a_circle(received: Mapping[str, Sequence[str]]) -> str | None:
+def _on_a_cycle(received: Mapping[str, Sequence[str]]) -> str | None:
     """Returns an event on a cycle. It removes events without predecessors, then walks backwards through the rest."""
     followers: dict[str, list[str]] = {}
     waits_for: Counter[str] = Counter()
