@@ -256,7 +256,7 @@ class Links:
                 self._accepted[task] = time.monotonic()
                 self._events.received(peer, wire.decode_message(await wire.read_frame(reader, wire.MAX_MESSAGE_BYTES)))
         except (WireError, ssl.SSLError) as error:
-            self._warn(origin, f"Refused a link from {origin}: {self._explain(error)}")
+            self._warn(f"{origin} {type(error)}", f"Refused a link from {origin}: {self._explain(error)}")
         except _FAILURES:
             pass  # the other relay has stopped, or this was a health check
         finally:

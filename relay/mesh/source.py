@@ -21,7 +21,11 @@ from totalorder.relay.server.feed import Feed
 from totalorder.relay.server.root import RootReader
 
 _LOG = logging.getLogger("totalorder.relay.mesh")
-_LEVELS = {"parent chosen": logging.DEBUG, "parent left": logging.WARNING, "no relay reachable": logging.WARNING}
+_LEVELS = {
+    "parent chosen": logging.DEBUG,
+    "parent left": logging.WARNING,
+    "running alone until a relay answers": logging.WARNING,
+}
 
 
 class MeshSource:

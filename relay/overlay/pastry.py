@@ -105,7 +105,7 @@ class Pastry:
             self._add(Contact(sender, round_trip_s, now, now))
             if sender.id in self.routing.leaves:
                 self._host.send(sender.address, GetPeers())
-            elif probed and not self.knows(sender):
+            if probed:
                 self._ping(sender, now)  # the first round trip included opening the links
         elif round_trip_s < contact.round_trip_s - self._tuning.margin_s:
             contact.round_trip_s = round_trip_s
@@ -192,7 +192,10 @@ class Pastry:
         if not self.joined and (now >= self._join_deadline or (self._join_answered and not self._probes)):
             self.joined = True
             self.version += 1
-            self._host.report("joined" if self.contacts else "no relay reachable", peers=len(self.contacts))
+            if self.contacts:
+                self._host.report("joined the mesh", peers=len(self.contacts))
+            else:
+                self._host.report("running alone until a relay answers", join=self._seeds)
 
     def _is_candidate(self, peer: Peer) -> bool:
         return (

@@ -81,6 +81,16 @@ def test_joins_take_few_hops_and_fill_the_tables_with_near_peers():
     assert sum(chosen) < 0.7 * sum(average)
 
 
+def test_the_time_to_open_a_link_does_not_count_as_distance():
+    world = World(1, 1, Tuning(ping_s=1000, peer_timeout_s=2000, maintain_s=1000))
+    first, second = world.live()[0], world.start_relay()
+    second.place, first.send_delay = first.place, 0.2
+    world.clock.run(0.3)
+    first.send_delay = 0.0
+    world.clock.run(2)
+    assert second.node.status()["mesh"]["peers"][0]["round_trip_ms"] < 10
+
+
 def test_a_request_stops_at_the_first_relay_in_the_tree():
     world = mesh(16, **DEEP, refresh_s=1000, child_timeout_s=2000)
     relay = next(r for r in world.live() if tree(r)["depth"] == 2 and not tree(r)["children"])

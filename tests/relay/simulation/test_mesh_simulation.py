@@ -50,6 +50,7 @@ PLANTED = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", PLANTED)
 def test_the_checker_finds_a_planted_fault(fault, monkeypatch):
     owner, name, old, new, expected = PLANTED[fault]

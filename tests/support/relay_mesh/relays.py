@@ -99,7 +99,10 @@ class Relay:
         assert tree not in self.cursors
         if any(tree in relay.cursors for relay in self.world.live()):
             self.world.count["second roots"] += 1
-        self.cursors[tree] = self.world.domain.position_at(self.clock.now - HISTORY_S) if after is None else after
+        if after is None:
+            after = self.world.domain.position_at(self.clock.now - HISTORY_S)
+        # One Reader serves all trees of a root and starts at the least of their positions, so its spans overlap a ring.
+        self.cursors[tree] = max(0, after - self.world.rng.choice((0, 10)))
         self.later(0.05, self.poll_kafka)
 
     def stop_reading(self, tree):
