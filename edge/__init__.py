@@ -43,7 +43,8 @@ def __getattr__(name: str) -> object:
         from totalorder.errors import EnvironmentProblem
 
         raise EnvironmentProblem(
-            f"Missing extra: {name} needs the extra 'edge'", remedy="pip install 'totalorder[edge]'."
+            f"Missing extra: {name} needs the extra 'edge'",
+            remedy="Install the extra from the checkout or URL that totalorder came from: pip install '.[edge]'",
         ) from error
 
 

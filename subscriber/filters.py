@@ -132,7 +132,7 @@ def _syntax_tree(text: str) -> Any:
     except ModuleNotFoundError:
         raise EnvironmentProblem(
             "Content filters need the extra 'filter', which is not installed",
-            remedy="Install totalorder with the extra `filter`",
+            remedy="Install the extra from the checkout or URL that totalorder came from: pip install '.[filter]'",
         ) from None
     dialect = Dialect()
     try:

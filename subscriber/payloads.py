@@ -54,7 +54,7 @@ def msgspec(types: Any) -> Callable[[Event], Any]:
     except ModuleNotFoundError as error:
         raise EnvironmentProblem(
             "payloads.msgspec needs the package msgspec, which is not installed",
-            remedy="pip install 'totalorder[msgspec]'",
+            remedy="Install the extra from the checkout or URL that totalorder came from: pip install '.[msgspec]'",
         ) from error
 
 

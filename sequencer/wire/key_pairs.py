@@ -104,6 +104,6 @@ def _algorithm() -> "tuple[type[Ed25519PrivateKey], type[Ed25519PublicKey]]":
     except ModuleNotFoundError as error:
         raise EnvironmentProblem(
             "Missing package: an Ed25519 key needs the package cryptography, which is not installed",
-            remedy="pip install 'totalorder[ed25519]'",
+            remedy="Install the extra from the checkout or URL that totalorder came from: pip install '.[ed25519]'",
         ) from error
     return Ed25519PrivateKey, Ed25519PublicKey

@@ -14,7 +14,8 @@ try:
     from sqlalchemy.pool import SingletonThreadPool, StaticPool
 except ImportError as error:
     raise EnvironmentProblem(
-        "SqlAlchemyPositions needs the package sqlalchemy", remedy="pip install 'totalorder[sqlalchemy]'"
+        "SqlAlchemyPositions needs the package sqlalchemy",
+        remedy="Install the extra from the checkout or URL that totalorder came from: pip install '.[sqlalchemy]'",
     ) from error
 
 _WAIT_S = 5.0

@@ -99,7 +99,7 @@ def test_without_msgspec_it_is_named() -> None:
         "except to.EnvironmentProblem as error: print(error)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert "pip install 'totalorder[msgspec]'" in done.stdout
+    assert "pip install '.[msgspec]'" in done.stdout
 
 
 def test_a_payload_is_made_once_and_asked_for_again_when_it_failed() -> None:
