@@ -157,7 +157,7 @@ def audits() -> tuple[Audit, ...]:
 def read_audit(path: Path) -> Audit:
     """Reads a user's audit file, in which the header is optional. Raises SettingsError."""
     try:
-        audit = parse_audit(path.stem, path.read_text(encoding="utf-8"))
+        audit = parse_audit(path.stem, path.read_text(encoding="utf-8-sig"))
     except OSError as error:
         raise SettingsError(f"Cannot read the audit {path}: {error.strerror}") from None
     except UnicodeDecodeError:

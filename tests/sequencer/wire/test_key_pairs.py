@@ -115,9 +115,9 @@ def test_the_examples_of_the_page_are_signed_as_it_says() -> None:
 def test_who_lacks_the_package_is_told_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     secret, public = OWN.line, OWN.public.line
     monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.asymmetric.ed25519", None)
-    with pytest.raises(EnvironmentProblem, match=r"totalorder\[ed25519\]"):
+    with pytest.raises(EnvironmentProblem, match=r"pip install .\.\[ed25519\]"):
         Signer(key=secret, domain="d", signer=OWN.id)
-    with pytest.raises(EnvironmentProblem, match=r"totalorder\[ed25519\]"):
+    with pytest.raises(EnvironmentProblem, match=r"pip install .\.\[ed25519\]"):
         Signatures(keys=(KEY, public), domain="d")
 
 
