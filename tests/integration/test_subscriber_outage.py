@@ -248,9 +248,9 @@ def test_names_a_deleted_topic_that_it_must_write_to(
         event = _until(lambda: subscriber.poll(1), 30)
         admin.delete_topics([f"{domain}.receipts"])
         wait_until(lambda: f"{domain}.receipts" not in admin.list_topics(), "the topic is deleted")
-        with pytest.raises(Error, match=rf"{domain}\.receipts was deleted"):
+        with pytest.raises(Error, match=rf"{domain}\.receipts: the topic was deleted"):
             subscriber.ack(event)
-        with pytest.raises(Error, match=rf"{domain}\.receipts was deleted"):
+        with pytest.raises(Error, match=rf"{domain}\.receipts: the topic was deleted"):
             subscriber.close()
 
 

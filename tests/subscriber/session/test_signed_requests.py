@@ -48,7 +48,7 @@ def test_who_has_none_or_another_s_is_told() -> None:
         world.subscriber("a")
     with pytest.raises(Rejected, match=r"not signed.*your public key"):
         world.subscriber("a", control_key="x" * 40)
-    with pytest.raises(SettingsError, match="control_key belongs to id 's', but .* needs the key of id 't'"):
+    with pytest.raises(SettingsError, match=r"control_key belongs to id 's', but .* needs the key of id 't'"):
         world.subscriber("a", id="t", control_key=OWN)
     with pytest.raises(SettingsError, match="neither"):
         world.subscriber("a", control_key="s:7")
