@@ -599,7 +599,7 @@ def test_faults_that_spark_finds_are_told_in_one_line(
     for name in TABLES:
         (damaged / name / "_delta_log").mkdir(parents=True)
     cases = [
-        (["audit", "--tables", damaged], "there is no Delta table"),
+        (["audit", "--tables", damaged], "Delta table not found"),
         (["sql", "--tables", delta, "SELECT 1 1 1"], "Syntax error"),
         (["sql", "--tables", delta, "SELECT nonsense FROM events"], "nonsense"),
     ]
@@ -624,5 +624,5 @@ def test_tables_of_a_version_without_ids_are_refused(
         monkeypatch.setattr(local_reader, "SMALL_BYTES", most)
         assert run("audit", "--tables", tmp_path) == 2
         told = " ".join(capfd.readouterr().err.split())
-        assert "events was written by an earlier version of totalorder: it has no column topic_id" in told
+        assert "events was written by an earlier version of totalorder and has no column topic_id" in told
         assert run("sql", "--tables", tmp_path, "SELECT count(*) FROM batches") == 0

@@ -364,7 +364,7 @@ def test_what_kafka_has_twice_is_written_once_and_must_be_the_same(make_world: M
     forged = tuple(replace(stamped, time_ms=7).sealed() for stamped in world.effects[0].stamps)
     world.send(replace(world.effects[0], stamps=forged, answers=()))
     kafka.push()
-    with pytest.raises(Contradiction, match="batches: what Kafka has for stamps_partition"):
+    with pytest.raises(Contradiction, match="the batches row for stamps_partition"):
         kafka.run(spark)
 
 
@@ -442,7 +442,7 @@ def test_of_two_drivers_without_a_lock_one_stops(spark: SparkSession, tmp_path: 
         other.append("deliveries", rows.slice(1, 1))
     one.append("deliveries", rows.slice(2, 1))
     assert one.frame("deliveries").count() == 2
-    with pytest.raises(StateError, match="is that of domain d"):
+    with pytest.raises(StateError, match="is for domain d"):
         LineageTables(spark, str(tmp_path / "tables"), "another").open()
     with patch("delta.tables.DeltaTable.isDeltaTable", return_value=False), pytest.raises(StateError, match="domain d"):
         LineageTables(spark, str(tmp_path / "tables"), "another").open()  # created just after its check
@@ -494,7 +494,7 @@ def test_tables_of_another_version_are_refused_and_left_as_they_are(
     builder.save(str(tmp_path / table))
     spark.sql(f"alter table delta.`{tmp_path / table}` set tblproperties ('totalorder.domain' = 'd')")
     with pytest.raises(
-        StateError, match=f"{table} was written by another version of totalorder: it differs in {differing}\\."
+        StateError, match=f"{table} was written by another version of totalorder and differs in {differing}\\."
     ):
         LineageTables(spark, str(tmp_path), "d").open()
 
@@ -595,7 +595,7 @@ def test_what_is_missing_in_kafka_stops_the_job(
     kafka.world.report(kafka.world.deliver("t", "a"))
     kafka.push()
     kafka_admin.delete_records({receipts: 4})
-    with pytest.raises(EventsLost, match="no longer has the receipts"):
+    with pytest.raises(EventsLost, match="Receipts are missing: Kafka has deleted"):
         kafka.run(spark)
 
 
@@ -623,7 +623,7 @@ def test_change_feed_time_travel_and_compaction(make_world: MakeWorld, spark: Sp
     kafka.push()
     kafka.run(spark)
     assert_complete(kafka)
-    with pytest.raises(SettingsError, match="no lineage table at"):
+    with pytest.raises(SettingsError, match="Lineage table not found"):
         list(compact(spark, f"{kafka.settings.root}-none", 0))
 
 
@@ -683,7 +683,7 @@ def test_a_signal_ends_it_in_good_order_and_it_says_whether_it_has_caught_up(mak
     with CatchingUp(**flags) as process:
         process.until("it opens the tables", lambda: process.logged("opening the tables"))
         assert process.terminate(signal.SIGINT) == 1  # even if pyspark has just installed its own handler
-        assert "was stopped before it had caught up" in process.lines[-1]
+        assert "Lineage job stopped before it had caught up" in process.lines[-1]
         assert not process.logged("lineage ready"), "no query is started after a signal"
     with CatchingUp(**flags, batch_records=1) as process:
         process.until("the first batch is written", lambda: process.logged("batch"))
