@@ -114,7 +114,7 @@ def test_a_topic_that_is_deleted_under_its_reader(
 
 def test_a_partition_that_is_not_there_cannot_be_written(transport: KafkaTransport, new_topic: NewTopic) -> None:
     topic = new_topic("a")
-    with pytest.raises(Error, match=rf"{topic} has no partition 7"):
+    with pytest.raises(Error, match=rf"{topic}: it has no partition 7"):
         transport.send(Partition(topic, 7), b"k", b"v")
     with pytest.raises(Error, match="MessageSizeTooLargeError"):
         transport.send(Partition(topic, 0), b"k", b"v" * (17 << 20))
