@@ -1,8 +1,11 @@
 """The edge benchmark's arithmetic, and one run at the smallest size."""
 
+import os
+import socket
+
 import pytest
 
-from totalorder.bench.edge import command
+from totalorder.bench.edge import command, nats_client
 from totalorder.bench.edge.trials import longest_gap_ms
 from totalorder.bench.outcome import Request, Size
 from totalorder.edge.demo.history import Entry
@@ -15,6 +18,16 @@ from totalorder.edge.demo.history import Entry
 def test_the_longest_gap_includes_gaps_that_cross_the_edges_of_the_window(times, seconds):
     streams = {"steady": [Entry("", "", time) for time in range(40)], "m": [Entry("", "", time) for time in times]}
     assert longest_gap_ms(streams, 10, 20) == 1000 * seconds
+
+
+def test_counting_tcp_bytes_leaks_no_descriptors():
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        client.sendall(bytes(1000))
+        with server.accept()[0] as peer:
+            peer.recv(1000, socket.MSG_WAITALL)
+            before = len(os.listdir("/proc/self/fd"))
+            assert nats_client._tcp_bytes() >= 1000
+            assert len(os.listdir("/proc/self/fd")) - before < 3, "a leak copies at least the three standard streams"
 
 
 @pytest.mark.slow
