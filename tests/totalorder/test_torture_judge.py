@@ -34,15 +34,15 @@ def test_the_judge_is_content_with_what_is_right() -> None:
     ("events", "words"),
     [
         (GOOD[:3], "never got [('b', 0, 1)] (1 of 4)"),
-        ([*GOOD, GOOD[0]], "got ('a', 0, 0) twice, without a mark"),
-        (told(("a", 1), ("a", 0), ("b", 0), ("b", 1)), "got a[0]@0 behind 1"),
-        ([*GOOD[:3], Delivered(("b", 0, 1), 5, 3, marked=False)], "other content than Kafka holds"),
-        ([*GOOD, Delivered(("c", 0, 0), 5, 4, marked=False)], "no right to"),
+        ([*GOOD, GOOD[0]], "got ('a', 0, 0) twice, without a tag"),
+        (told(("a", 1), ("a", 0), ("b", 0), ("b", 1)), "got a[0]@0 after 1"),
+        ([*GOOD[:3], Delivered(("b", 0, 1), 5, 3, marked=False)], "content that differs from Kafka's"),
+        ([*GOOD, Delivered(("c", 0, 0), 5, 4, marked=False)], "must not receive"),
         ([*GOOD[:3], Delivered(("b", 0, 1), 4, 2, marked=False)], "at the same g 2"),
-        ([*GOOD[:3], Delivered(("b", 0, 1), 4, -1, marked=False)], "with g -1 behind g 2"),
+        ([*GOOD[:3], Delivered(("b", 0, 1), 4, -1, marked=False)], "with g -1 after g 2"),
         ([*GOOD, Delivered(GOOD[0].place, 1, 9, marked=True)], "an event with several g"),
         (told(("a", 0), ("b", 0), ("a", 1), ("b", 1)), "s and t: ('b', 0, 0) where the other has ('a', 0, 1)"),
-        (told(("b", 0), ("b", 1), ("a", 0), ("a", 1)), "a circle of 4 events"),
+        (told(("b", 0), ("b", 1), ("a", 0), ("a", 1)), "a cycle of 4 events"),
     ],
 )
 def test_the_judge_finds(events: list[Delivered], words: str) -> None:
@@ -57,4 +57,4 @@ def test_the_judge_finds_a_circle_that_no_two_make() -> None:
         name: [Delivered((topic, 0, 0), "abc".index(topic) + 1, g, marked=False) for g, topic in enumerate(order)]
         for name, order in orders.items()
     }
-    assert "a circle of 3 events" in "; ".join(violations(logs, events, topics))
+    assert "a cycle of 3 events" in "; ".join(violations(logs, events, topics))

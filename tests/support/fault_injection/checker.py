@@ -68,7 +68,7 @@ def violations(
     for (one, ours), (other, theirs) in combinations(first.items(), 2):
         found += [f"{one} and {other}: {text}" for text in _wrong_of_two(ours, theirs)]
     if circle := _circle(first.values()):
-        found.append(f"a circle of {len(circle)} events: {circle[:10]}")
+        found.append(f"a cycle of {len(circle)} events: {circle[:10]}")
     return found
 
 
@@ -89,9 +89,9 @@ def _wrong_of_one(
     if missing := owed - set(first):
         found.append(f"never got {sorted(missing)[:5]} ({len(missing)} of {len(owed)})")
     if strange := set(first) - owed:
-        found.append(f"got {sorted(strange)[:5]}, which it has no right to")
+        found.append(f"got {sorted(strange)[:5]}, which it must not receive")
     if untrue := [event for event in events if logs.get(event.place, event.number) != event.number]:
-        found.append(f"got other content than Kafka holds: {untrue[:5]}")
+        found.append(f"got content that differs from Kafka's: {untrue[:5]}")
     return found + _unmarked(events) + _against_the_log(first) + _wrong_g(events)
 
 
@@ -100,7 +100,7 @@ def _unmarked(events: Sequence[Delivered]) -> list[str]:
     found = []
     for event in events:
         if event.place in seen and not event.marked:
-            found.append(f"got {event.place} twice, without a mark")
+            found.append(f"got {event.place} twice, without a tag")
         seen.add(event.place)
     return found
 
@@ -110,7 +110,7 @@ def _against_the_log(first: Sequence[Place]) -> list[str]:
     found = []
     for topic, partition, offset in first:
         if offset < last.get((topic, partition), -1):
-            found.append(f"got {topic}[{partition}]@{offset} behind {last[topic, partition]}")
+            found.append(f"got {topic}[{partition}]@{offset} after {last[topic, partition]}")
         last[topic, partition] = offset
     return found
 
@@ -121,7 +121,7 @@ def _wrong_g(events: Sequence[Delivered]) -> list[str]:
     found, reached = [], 0
     for event in events:
         if event.g not in places and event.g < reached:
-            found.append(f"got {event.place} with g {event.g} behind g {reached}")
+            found.append(f"got {event.place} with g {event.g} after g {reached}")
         if places.setdefault(event.g, event.place) != event.place:
             found.append(f"got {event.place} and {places[event.g]} at the same g {event.g}")
         reached = max(reached, event.g)
