@@ -49,9 +49,9 @@ faults AS (
     CASE WHEN compared.batch <> batch_before + 1 THEN concat('follows batch ', batch_before) END,
     CASE WHEN compared.incarnation < incarnation_before THEN concat('follows incarnation ', incarnation_before) END,
     CASE WHEN compared.g < g_before THEN concat('ends at g ', compared.g, ', the batch before at ', g_before) END,
-    CASE WHEN is_stuck THEN 'does not go on in the log' END,
+    CASE WHEN is_stuck THEN 'does not advance in the log' END,
     CASE WHEN disagrees THEN 'stamps partitions disagree on it' END,
-    CASE WHEN compared.control_g > compared.g THEN 'ends before its last answer' END,
+    CASE WHEN compared.control_g > compared.g THEN 'ends before its last response' END,
     CASE WHEN told_by <> partitions AND compared.g <= through_g
       THEN concat('in ', told_by, ' of ', partitions, ' stamps partitions') END,
     CASE WHEN compared.events <> coalesce(counted.events, 0)

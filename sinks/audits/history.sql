@@ -6,7 +6,7 @@
 -- judges: never
 SELECT g, kind, generation, nonce, answered_time AS time,
   CASE WHEN kind = 'granted' AND g = min(CASE WHEN kind = 'granted' THEN g END) OVER ()
-    THEN concat('not judged before g ', g, ', wherever start began') ELSE reason END AS reason,
+    THEN concat('not judged before g ', g, ', whatever the start position') ELSE reason END AS reason,
   topics,
   CAST(NULL AS BIGINT) AS deliveries, CAST(NULL AS BIGINT) AS last_g
 FROM subscriptions

@@ -21,7 +21,7 @@ ends AS (
   FROM (SELECT explode(next_offsets) AS part FROM (SELECT DISTINCT batch, next_offsets FROM batches))
   GROUP BY part.kafka_topic, part.topic_id, part.partition
 )
-SELECT retired.*, partition, offset, concat('stamped behind it, at g ', g) AS fault
+SELECT retired.*, partition, offset, concat('stamped after its retirement, at g ', g) AS fault
 FROM events JOIN retired USING (kafka_topic, topic_id)
 WHERE g > retired_g
 UNION ALL

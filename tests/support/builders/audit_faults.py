@@ -106,7 +106,7 @@ def damaged_batches(world: World) -> list[dict[str, Any]]:
     found = [{"stamps_partition": p, "batch": 10, "fault": "follows incarnation 2"} for p in range(4)]
     found += [{"stamps_partition": p, "batch": 6, "fault": "stamps partitions disagree on it"} for p in (0, 1, 3)]
     found.append(
-        {"stamps_partition": 2, "batch": 6, "fault": "does not go on in the log; stamps partitions disagree on it"}
+        {"stamps_partition": 2, "batch": 6, "fault": "does not advance in the log; stamps partitions disagree on it"}
     )
     return [*found, {"batch": lost["batch"], "fault": f"{count - 1} of {count} events"}]
 
@@ -130,7 +130,7 @@ def back_behind_an_earlier_batch(world: World) -> list[dict[str, Any]]:
             row["next_offsets"] = [one for one in ends[4] if one[:3] != source]
         if row["batch"] == 5:
             row["next_offsets"] = [(*source, end) if one[:3] == source else one for one in ends[5]]
-    return [{"stamps_partition": p, "batch": 5, "fault": "does not go on in the log"} for p in range(4)]
+    return [{"stamps_partition": p, "batch": 5, "fault": "does not advance in the log"} for p in range(4)]
 
 
 def forged_digest(world: World) -> list[dict[str, Any]]:
@@ -312,7 +312,7 @@ def stamped_behind_its_end(world: World) -> list[dict[str, Any]]:
     stamped = world.find("events", topic_id=OLD, partition=partition, offset=begin - 1)
     told = {"kafka_topic": "all", "topic_id": OLD, "retired_g": retired["g"]}
     return [
-        told | {"partition": 0, "offset": late["offset"], "fault": f"stamped behind it, at g {late['g']}"},
+        told | {"partition": 0, "offset": late["offset"], "fault": f"stamped after its retirement, at g {late['g']}"},
         told | {"offset": begin - 1, "fault": f"called lost, and stamped at g {stamped['g']}"},
     ]
 
