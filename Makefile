@@ -35,12 +35,12 @@ browser:
 demo: setup
 	@$(VENV)/totalorder demo $(ARGS)
 
-# Three workers, because broker tests wait so much that two would leave a third of two cores idle. One worker runs all
-# Spark tests of this tier, so Spark starts once. tests/support/tiers.py defines the tiers.
+# Three workers, because broker tests wait so much that two would leave a third of two cores idle. Each starts its own
+# broker and Spark when a test first needs them. tests/support/tiers.py defines the tiers.
 test: setup
-	@$(VENV)/python -m pytest -n 3 --dist loadgroup -m "not slow and not long" $(ARGS)
+	@$(VENV)/python -m pytest -n 3 --maxschedchunk 1 -m "not slow and not long" $(ARGS)
 
-# The other tests that CI runs. Each worker has its own broker and Spark.
+# The other tests that CI runs.
 test-slow: browser
 	@$(VENV)/python -m pytest -n 3 --maxschedchunk 1 -m "slow and not long" $(ARGS)
 

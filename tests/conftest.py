@@ -34,12 +34,10 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the slow tier before `-m` selects tests, and keep the fast tier's Spark tests on one worker."""
+    """Mark the slow tier before `-m` selects tests."""
     for item in items:
         if is_slow(item):
             item.add_marker(pytest.mark.slow)
-        elif item.get_closest_marker("spark"):
-            item.add_marker(pytest.mark.xdist_group("spark"))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -714,7 +714,7 @@ def test_a_key_that_was_taken_out_signs_for_the_past_alone(begun: Job, tmp_path:
     ("present", "former", "said"),
     [
         (None, "o" * 32, "Former keys were given without current keys"),
-        ("n" * 32, "short", "former_key_file .* not 32 to 512"),
+        ("n" * 32, "short", "former_key_file .* must be 32 to 512"),
         ("n" * 32, "", "former_key_file .* has no key"),
     ],
 )
