@@ -31,11 +31,9 @@ REGRESSIONS = (
     *MINIMISED,
 )
 GROUPS = [
-    pytest.param((*map(Case, range(40)), *REGRESSIONS), id="0-39 and regressions"),
-    *(
-        pytest.param(tuple(map(Case, range(first, first + 80))), id=f"{first}-{first + 79}", marks=pytest.mark.slow)
-        for first in (40, 120)
-    ),
+    pytest.param((*map(Case, range(40)), *REGRESSIONS), id="40 seeds"),
+    # This includes the first group, because the coverage totals below need the runs that reach rare cases.
+    pytest.param((*map(Case, range(200)), *REGRESSIONS), id="200 seeds", marks=pytest.mark.slow),
 ]
 
 
