@@ -32,7 +32,20 @@ PACKAGES = ("totalorder", "totalorder.subscriber", "totalorder.relay", "totalord
 """Everything that these export is public."""
 MODULES = ("totalorder.errors", "totalorder.config", "totalorder.broker", "totalorder.subscriber.payloads")
 """Every class and function that these define is public."""
-NAMES = ("totalorder.streaming.recover:recover", "totalorder.streaming.runner:Sequencer", "totalorder.entry:main")
+NAMES = (
+    "totalorder.streaming.recover:recover",
+    "totalorder.streaming.runner:Sequencer",
+    "totalorder.entry:main",
+    # Classes that no package exports, but whose instances the public API returns.
+    "totalorder.sites.subscriber:FederationSubscriber",
+    "totalorder.sites.reader:FederationReader",
+    "totalorder.sites.consumer:FederationMetrics",
+    "totalorder.sites.session.stream:SiteWait",
+    "totalorder.sites.events:SiteBatch",
+    "totalorder.sites.events:LiveSiteEvent",
+    "totalorder.subscriber.live.events:LiveBatch",
+    "totalorder.relay.client.inbox:RelayBatch",
+)
 PROGRAMS = ("jars", "sinks.job", "sinks.schema", "streaming.daemon", "streaming.job")
 """Modules that users name in commands and in Spark's settings."""
 SETTINGS = {"sequence": "totalorder.config:Settings", "lineage": "totalorder.sinks.settings:LineageSettings"}
@@ -70,7 +83,9 @@ FORMER_SOURCES = {
     "subscriber.api.dead_letter:DeadLetterHeader": "subscriber.parked:About",
 }
 """Where earlier releases have that code."""
-_PROTOCOL_METHODS = {f"__{name}__" for name in ("iter", "next", "aiter", "anext", "enter", "aenter", "len", "lt")}
+_PROTOCOL_METHODS = {
+    f"__{name}__" for name in ("iter", "next", "aiter", "anext", "enter", "aenter", "len", "getitem", "lt")
+}
 
 
 def _resolve(name: str) -> Any:
