@@ -1,15 +1,14 @@
 """The items that a federation delivers: events, losses and batches that also name their site."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
-
-import numpy as np
+from collections.abc import Callable, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from totalorder.errors import Error, EventsLost
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core.merge import Delivery, Gap
 from totalorder.sites.core.position import FederationPosition
-from totalorder.subscriber.batch import Ints
+from totalorder.subscriber.batch import RowBatch
 from totalorder.subscriber.event import Event, Lost, TypedEvent
 from totalorder.subscriber.live.events import LiveEvent
 
@@ -50,6 +49,11 @@ class SiteEvent(_AtSite, TypedEvent[P]):
 
     def _deserializer(self, _: Event) -> P:
         raise Error("no deserializer was given")
+
+    def _with_payload(self, deserializer: Callable[[Event], object]) -> Event:
+        made = type(self).of(self, deserializer)  # type: ignore[arg-type]
+        made._delivery, made._source, made.redelivered = self._delivery, self._source, self.redelivered
+        return made
 
     @property
     def position(self) -> FederationPosition:  # type: ignore[override]
@@ -128,76 +132,20 @@ def loss_error(site: str, lost: Lost | Gap) -> EventsLost:
 Item = TypeVar("Item", bound=SiteItem)
 
 
-class SiteBatch(Generic[Item]):
-    """Consecutive items of a federation, as returned by `poll_batch`. It has the columns of an EventBatch, and `site`.
-
-    As in an EventBatch, losses come first, and `len` and the columns count only the events.
-
-    Attributes:
-        lost: The losses that precede the events.
-    """
+class SiteBatch(RowBatch[Item]):
+    """An EventBatch of a federation. It also has the column `site`, and its `position` is a FederationPosition."""
 
     def __init__(self, items: Sequence[Item]) -> None:
-        self._items = items
-        self.lost = tuple(item for item in items if isinstance(item, Lost))
-        self._events: Sequence[Any] = items[len(self.lost) :]
+        lost = tuple(item for item in items if isinstance(item, Lost))
+        super().__init__(lost, cast("Sequence[Event]", items[len(lost) :]))
 
-    def __len__(self) -> int:
-        return len(self._events)
-
-    def __bool__(self) -> bool:
-        return bool(self._items)
-
-    def __iter__(self) -> Iterator[Item]:
-        return iter(self._items)
-
-    def __repr__(self) -> str:
-        return f"SiteBatch(events={len(self)}, lost={len(self.lost)}, sequence={self.sequence})"
-
-    def split(self, most: int) -> tuple[Self, Self]:
-        """Return a batch with the first `most` items, losses included, and a batch with the rest."""
-        return type(self)(self._items[:most]), type(self)(self._items[most:])
-
-    def select(self, mask: Iterable[bool]) -> "SiteBatch[Any]":
-        """Return a batch with every loss and the events for which `mask` is true."""
-        return SiteBatch([*self.lost, *(event for event, keep in zip(self._events, mask, strict=False) if keep)])
-
-    @property
-    def sequence(self) -> int:
-        """The delivery number of the last item, or 0 if the batch is empty."""
-        return self._items[-1].sequence if self._items else 0
-
-    @property
-    def position(self) -> FederationPosition:
-        """The position after the last item. Raises Error if the batch is empty or live."""
-        if not self._items:
-            raise Error("An empty batch has no position", remedy="Keep your previous position")
-        return self._items[-1].position
-
-    site = property(lambda self: self._list("site"), doc="The site of each event.")
-    topic = property(lambda self: self._list("topic"), doc="The pub/sub topic of each event.")
-    key = property(lambda self: self._list("key"), doc="The record key of each event.")
-    value = property(lambda self: self._list("value"), doc="The record value of each event.")
-    headers = property(lambda self: self._list("headers"), doc="The headers of each event.")
-    partition = property(lambda self: self._array("partition"), doc="The Kafka partition of each event.")
-    offset = property(lambda self: self._array("offset"), doc="The Kafka offset of each event.")
-    n = property(lambda self: self._array("n"), doc="The topic sequence number of each event, at its site.")
-    g = property(lambda self: self._array("g"), doc="The global sequence number of each event, at its site.")
-    timestamp_ms = property(lambda self: self._array("timestamp_ms"), doc="The Kafka timestamp of each event.")
-
-    def _list(self, name: str) -> list[Any]:
-        return [getattr(event, name) for event in self._events]
-
-    def _array(self, name: str) -> Ints:
-        return np.array(self._list(name), dtype=np.int64)
+    @cached_property
+    def site(self) -> list[str]:
+        """The site of each event."""
+        return [cast("SiteEvent[Any]", event).site for event in self._events]
 
     def to_arrow(self) -> "pa.Table":
-        """Return a table like `EventBatch.to_arrow`, with the column `site`. Live events have no `g` and `n`."""
+        """Return a table like `EventBatch.to_arrow`, with `site` as its first column."""
         import pyarrow as pa
 
-        is_live = any(isinstance(event, LiveEvent) for event in self._events)
-        columns = {name: pa.array(self._list(name), pa.string()).dictionary_encode() for name in ("site", "topic")}
-        columns |= {name: pa.array(self._array(name)) for name in ("partition", "offset")}
-        columns |= {name: pa.array(self._list(name), pa.binary()) for name in ("key", "value")}
-        columns |= {name: pa.array(self._array(name)) for name in (() if is_live else ("g", "n"))}
-        return pa.table(columns | {"timestamp": pa.array(self.timestamp_ms).cast(pa.timestamp("ms", tz="UTC"))})
+        return super().to_arrow().add_column(0, "site", pa.array(self.site, pa.string()).dictionary_encode())

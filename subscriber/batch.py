@@ -1,11 +1,12 @@
 """`EventBatch`: several events at once, accessible as columns."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import copy
 from dataclasses import replace
 from functools import cached_property
-from itertools import chain, groupby, islice, repeat
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Generic, cast
+from itertools import chain, compress, groupby, islice, repeat
+from operator import attrgetter, index, itemgetter
+from typing import TYPE_CHECKING, Any, Generic, Self, cast, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -35,6 +36,9 @@ class EventBatch(Generic[Handed]):
 
     Each column has one value per event. `topic`, `key`, `value` and `headers` are lists; `partition`, `offset`, `n`,
     `g` and `timestamp_ms` are NumPy arrays of int64.
+
+    `batch[i]` is the event in row `i` of the columns, and `batch[i:j]` is a batch of those events. The losses belong to
+    a slice that starts at the beginning, so `batch[:i]` and `batch[i:]` together hold each item once.
 
     Attributes:
         lost: The losses that precede the events. Always empty unless `on_lost="skip"`.
@@ -66,8 +70,25 @@ class EventBatch(Generic[Handed]):
             return events
         return map(TypedEvent.of, events, repeat(self._deserializer))
 
+    @overload
+    def __getitem__(self, at: int) -> Handed: ...
+    @overload
+    def __getitem__(self, at: slice) -> "EventBatch[Handed]": ...
+    def __getitem__(self, at: int | slice) -> "Handed | EventBatch[Handed]":
+        count, losses = len(self), len(self.lost)
+        if not isinstance(at, slice):
+            if not -count <= index(at) < count:
+                raise IndexError(f"index {at} is out of range for a batch of {count} events")
+            return next(iter(self.split(losses + at % count)[1]))
+        start, stop, step = at.indices(count)
+        if step < 0:
+            raise Error("A batch cannot be reversed: it is always in delivery order", remedy="Use reversed(batch)")
+        head = self.split(0 if at.stop == 0 else losses + stop)[0]
+        part = head.split(losses + start)[1] if at.start else head
+        return part if step == 1 else part.select(row % step == 0 for row in range(len(part)))
+
     def __repr__(self) -> str:
-        return f"EventBatch(events={len(self)}, lost={len(self.lost)}, sequence={self.sequence})"
+        return f"{type(self).__name__}(events={len(self)}, lost={len(self.lost)}, sequence={self.sequence})"
 
     def split(self, most: int) -> "tuple[EventBatch[Handed], EventBatch[Handed]]":
         """Split the batch in two.
@@ -126,7 +147,10 @@ class EventBatch(Generic[Handed]):
             Error: The batch is empty, or the domain has `min_subscriptions = 2`.
         """
         if not self:
-            raise Error("an empty batch has no position", remedy="Keep your previous position")
+            raise Error("An empty batch has no position", remedy="Keep your previous position")
+        return self._last_position()
+
+    def _last_position(self) -> Position:
         return position_of(self.origin, int(self.g[-1]) if self._parts else self.lost[-1].g)
 
     @cached_property
@@ -192,7 +216,7 @@ class EventBatch(Generic[Handed]):
 
         Returns:
             A table with the columns `topic` (dictionary-encoded), `partition`, `offset`, `key` and `value` (binary),
-                `g`, `n` and `timestamp` (milliseconds, UTC).
+                `g`, `n` and `timestamp` (milliseconds, UTC). A batch of live events has no `g` and `n`.
         """
         import pyarrow as pa
 
@@ -202,8 +226,87 @@ class EventBatch(Generic[Handed]):
             "offset": pa.array(self.offset),
             "key": pa.array(self.key, pa.binary()),
             "value": pa.array(self.value, pa.binary()),
-            "g": pa.array(self.g),
-            "n": pa.array(self.n),
+            **({"g": pa.array(self.g), "n": pa.array(self.n)} if self._is_stamped else {}),
             "timestamp": pa.array(self.timestamp_ms).cast(pa.timestamp("ms", tz="UTC")),
         }
         return pa.table(columns)
+
+    @property
+    def _is_stamped(self) -> bool:
+        return True
+
+
+def _column(name: str, *, is_numeric: bool = False) -> Any:
+    """Return a RowBatch's version of a column of EventBatch."""
+
+    def column(batch: "RowBatch[Any]") -> list[Any] | Ints:
+        values = list(map(attrgetter(name), batch._events))
+        return np.array(values, dtype=np.int64) if is_numeric else values
+
+    column.__doc__ = getattr(EventBatch, name).__doc__
+    return cached_property(column)
+
+
+class RowBatch(EventBatch[Handed]):
+    """An EventBatch of events that already exist as objects. It is the base of the live, relay and site batches."""
+
+    origin: Position | None = None
+    _deserializer = None  # a SiteBatch that an earlier release pickled has neither
+
+    def __init__(
+        self,
+        lost: tuple[Lost, ...],
+        events: Sequence[Event],
+        origin: Position | None = None,
+        deserializer: Callable[[Event], object] | None = None,
+    ) -> None:
+        super().__init__(lost, (), origin, deserializer)
+        self._events = events
+
+    def __len__(self) -> int:
+        return len(self._events)
+
+    def __bool__(self) -> bool:
+        return bool(self._events or self.lost)
+
+    def __iter__(self) -> Iterator[Handed]:
+        deserializer = self._deserializer
+        events = self._events if deserializer is None else (each._with_payload(deserializer) for each in self._events)
+        return cast("Iterator[Handed]", chain(self.lost, events))
+
+    def _of(self, lost: tuple[Lost, ...], events: Sequence[Event]) -> Self:
+        batch = object.__new__(type(self))  # the constructors of the subclasses differ
+        RowBatch.__init__(batch, lost, events, self.origin, self._deserializer)
+        return batch
+
+    def split(self, most: int) -> tuple[Self, Self]:
+        """See EventBatch."""
+        count = max(0, most - len(self.lost))
+        return self._of(self.lost[:most], self._events[:count]), self._of(self.lost[most:], self._events[count:])
+
+    def select(self, mask: Iterable[bool]) -> Self:
+        """See EventBatch."""
+        return self._of(self.lost, list(compress(self._events, mask)))
+
+    def with_deserializer(self, deserializer: Callable[[Event], object]) -> Self:
+        """See EventBatch."""
+        batch = copy(self)
+        batch._deserializer = deserializer
+        return batch
+
+    @property
+    def sequence(self) -> int:
+        """See EventBatch."""
+        return (self._events or self.lost)[-1].sequence if self else 0
+
+    def _last_position(self) -> Position:
+        return (self._events or self.lost)[-1].position
+
+    @property
+    def _is_stamped(self) -> bool:
+        return all(event.is_stamped for event in self._events)
+
+    topic, key, value, headers = map(_column, ("topic", "key", "value", "headers"))
+    partition, offset, n, g, timestamp_ms = (
+        _column(name, is_numeric=True) for name in ("partition", "offset", "n", "g", "timestamp_ms")
+    )

@@ -76,6 +76,10 @@ class Event(NamedTuple):
         """
         return position_of(self.origin, self.g)
 
+    def _with_payload(self, deserializer: "Callable[[Event], object]") -> "Event":
+        """Return a copy whose `payload` comes from `deserializer`. Each subclass returns its own kind."""
+        return TypedEvent.of(self, deserializer)
+
     @classmethod
     def of(cls, effect: Any) -> "Event":
         """Build an event from a Kafka record and its place in the order.
@@ -267,8 +271,8 @@ class TypedEvent(Event, Generic[P]):
 
 
 def with_payload(found: Event | Lost | None, deserializer: Callable[[Event], object]) -> Event | Lost | None:
-    """Convert an Event to a TypedEvent; return anything else unchanged."""
-    return TypedEvent.of(found, deserializer) if isinstance(found, Event) else found
+    """Attach a deserializer to an event of any kind; return anything else unchanged."""
+    return found._with_payload(deserializer) if isinstance(found, Event) else found
 
 
 def describe_error(error: BaseException) -> str:

@@ -1,20 +1,15 @@
 """Turns a relay's updates into the events and batches that a Reader would return."""
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property
-from typing import Any, cast
+from collections.abc import Callable, Sequence
+from typing import Any
 
-import numpy as np
-import numpy.typing as npt
-
-from totalorder.errors import Error, EventsLost
+from totalorder.errors import EventsLost
 from totalorder.relay.client.stream import Update
 from totalorder.relay.core.spans import Entry, LossEntry
-from totalorder.subscriber import Event, EventBatch, Lost, Position, TypedEvent
+from totalorder.subscriber import Event, Lost, Position, TypedEvent
+from totalorder.subscriber.batch import RowBatch
 from totalorder.subscriber.event import Handed
-
-_Ints = npt.NDArray[np.int64]
 
 
 class Inbox:
@@ -82,86 +77,9 @@ class Inbox:
         return RelayBatch(items, self._origin)
 
 
-class RelayBatch(EventBatch[Handed]):
+class RelayBatch(RowBatch[Handed]):
     """An EventBatch whose events came from a relay."""
 
     def __init__(self, items: Sequence[Event | Lost], origin: Position | None) -> None:
-        super().__init__(tuple(item for item in items if isinstance(item, Lost)), (), origin)
-        self._items, self._events = items, [item for item in items if isinstance(item, Event)]
-
-    def __len__(self) -> int:
-        return len(self._events)
-
-    def __bool__(self) -> bool:
-        return bool(self._items)
-
-    def __iter__(self) -> Iterator[Handed]:
-        return cast("Iterator[Handed]", iter(self._items))
-
-    def split(self, most: int) -> tuple[EventBatch[Handed], EventBatch[Handed]]:
-        """See EventBatch."""
-        return RelayBatch(self._items[:most], self.origin), RelayBatch(self._items[most:], self.origin)
-
-    def with_deserializer(self, deserializer: Callable[[Event], object]) -> EventBatch[Handed]:
-        """See EventBatch."""
-        return RelayBatch([*self.lost, *(TypedEvent.of(event, deserializer) for event in self._events)], self.origin)
-
-    @property
-    def sequence(self) -> int:
-        """See EventBatch."""
-        return self._items[-1].sequence if self._items else 0
-
-    @property
-    def position(self) -> Position:
-        """See EventBatch."""
-        if not self._items:
-            raise Error("An empty batch has no position", remedy="Keep the previous position")
-        return self._items[-1].position
-
-    def _numbers(self, field: str) -> _Ints:
-        return np.array([getattr(event, field) for event in self._events], dtype=np.int64)
-
-    @cached_property
-    def topic(self) -> list[str]:
-        """See EventBatch."""
-        return [event.topic for event in self._events]
-
-    @cached_property
-    def key(self) -> list[bytes | None]:
-        """See EventBatch."""
-        return [event.key for event in self._events]
-
-    @cached_property
-    def value(self) -> list[bytes | None]:
-        """See EventBatch."""
-        return [event.value for event in self._events]
-
-    @cached_property
-    def headers(self) -> list[tuple[tuple[str, bytes | None], ...]]:
-        """See EventBatch."""
-        return [event.headers for event in self._events]
-
-    @cached_property
-    def partition(self) -> _Ints:
-        """See EventBatch."""
-        return self._numbers("partition")
-
-    @cached_property
-    def offset(self) -> _Ints:
-        """See EventBatch."""
-        return self._numbers("offset")
-
-    @cached_property
-    def n(self) -> _Ints:
-        """See EventBatch."""
-        return self._numbers("n")
-
-    @cached_property
-    def g(self) -> _Ints:
-        """See EventBatch."""
-        return self._numbers("g")
-
-    @cached_property
-    def timestamp_ms(self) -> _Ints:
-        """See EventBatch."""
-        return self._numbers("timestamp_ms")
+        lost = tuple(item for item in items if isinstance(item, Lost))
+        super().__init__(lost, [item for item in items if isinstance(item, Event)], origin)

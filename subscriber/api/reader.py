@@ -15,8 +15,7 @@ from totalorder.subscriber.api.event_stream import ITERATE_S, EventStream
 from totalorder.subscriber.api.federated import check_one_domain, dispatching
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Handed
-from totalorder.subscriber.live.events import with_payload
+from totalorder.subscriber.event import Event, Handed, with_payload
 from totalorder.subscriber.live.reading import LiveReading, TimedReading
 from totalorder.subscriber.live.session import LiveSettings
 from totalorder.subscriber.monitoring.monitor import Monitor, Wait, named

@@ -30,8 +30,8 @@ from totalorder.subscriber.api.federated import check_one_domain, dispatching
 from totalorder.subscriber.api.handler_loop import run
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Handed, Lost, is_rebuilt, place, position_of
-from totalorder.subscriber.live.events import LiveBatch, LiveEvent, with_payload
+from totalorder.subscriber.event import Event, Handed, Lost, is_rebuilt, place, position_of, with_payload
+from totalorder.subscriber.live.events import LiveBatch, LiveEvent
 from totalorder.subscriber.live.session import LiveSettings
 from totalorder.subscriber.live.subscribing import LiveSubscription
 from totalorder.subscriber.monitoring.metrics import Metrics

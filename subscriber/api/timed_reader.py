@@ -6,8 +6,7 @@ from typing import cast
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.api.event_stream import ITERATE_S
 from totalorder.subscriber.api.reader import Reader
-from totalorder.subscriber.event import Event, Handed, Lost
-from totalorder.subscriber.live.events import with_payload
+from totalorder.subscriber.event import Event, Handed, Lost, with_payload
 from totalorder.subscriber.live.reading import TimedReading
 from totalorder.subscriber.validation import check_count
 
