@@ -30,6 +30,7 @@ from totalorder.streaming.checkpoint.directory import CheckpointLock
 from totalorder.streaming.recover import recover
 from totalorder.streaming.runner import Sequencer
 from totalorder.upgrade.checkpoint import Checkpoint
+from totalorder.upgrade.copying import Copy
 from totalorder.upgrade.logs import Logs
 from totalorder.upgrade.procedure import upgrade
 
@@ -222,6 +223,15 @@ def test_every_command_names_the_upgrade_and_works_after_it(tmp_path):
         assert last["frontier"] == [[*partition, end] for partition, end in sorted(ends.items())]
         assert run(domain, "audit", *tables).returncode == 0
         assert "has the current checkpoint and topic formats" in run(domain, *words[:-2]).stdout
+
+
+def test_an_upgrade_that_has_no_unread_request_to_read(tmp_path, monkeypatch):
+    """The stored domain has an unread request. Without one, other topics are in the consumer's cached metadata."""
+    monkeypatch.setattr(Checkpoint, "state_values", saved_state_values)
+    monkeypatch.setattr(Copy, "_unread_requests", lambda _: 0)
+    with opened(FIRST, tmp_path) as domain:
+        assert upgrade(domain.settings(domain.servers), settle_s=0.1).converted
+        assert history(domain) == domain.story["order"]
 
 
 @pytest.mark.long

@@ -2,11 +2,12 @@
 
 import logging
 import re
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer
+from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.errors import (
     BrokerResponseError,
     InvalidTimestampError,
@@ -19,7 +20,7 @@ from kafka.errors import (
 )
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
-from totalorder.kafka.config import CLASSES, Role, check_settings, client_settings, server_list
+from totalorder.kafka.config import Role, check_settings, client_settings, server_list
 from totalorder.kafka.errors import is_outage, unavailable
 from totalorder.kafka.kafka_python import connections, oauth
 from totalorder.kafka.kafka_python.decompression import bounded
@@ -91,6 +92,37 @@ def admin(
     return _make("admin", bootstrap_servers, kafka, connect_timeout_s, arguments)
 
 
+class _Consumer(KafkaConsumer):  # type: ignore[misc]
+    """A consumer whose offset lookups wait for the leader of every partition.
+
+    kafka-python 3.0.12 waits only if it knows no leader at all. Otherwise it requests the missing metadata, omits those
+    partitions from the lookup, and raises KeyError for them.
+    """
+
+    def beginning_offsets(self, partitions: Iterable[TopicPartition], timeout_ms: float | None = None) -> Any:
+        """See KafkaConsumer."""
+        return self._with_all_leaders(super().beginning_offsets, list(partitions), timeout_ms)
+
+    def end_offsets(self, partitions: Iterable[TopicPartition], timeout_ms: float | None = None) -> Any:
+        """See KafkaConsumer."""
+        return self._with_all_leaders(super().end_offsets, list(partitions), timeout_ms)
+
+    def _with_all_leaders(
+        self, lookup: Callable[..., Any], partitions: list[TopicPartition], timeout_ms: float | None
+    ) -> Any:
+        left_ms = self.config["request_timeout_ms"] if timeout_ms is None else timeout_ms
+        deadline, backoff_ms = time.monotonic() + left_ms / 1000, self.config["retry_backoff_ms"]
+        while True:
+            try:
+                return lookup(partitions, timeout_ms=left_ms)
+            except KeyError as error:
+                (at,) = error.args
+                left_ms = (deadline - time.monotonic()) * 1000 - backoff_ms
+                if left_ms <= 0:
+                    raise KafkaTimeoutError(f"{at.topic}[{at.partition}] has no leader") from None
+            time.sleep(backoff_ms / 1000)
+
+
 class _Producer(KafkaProducer):  # type: ignore[misc]
     """A producer whose `close` has a timeout, also at the end of a `with` block, and then drops unsent records.
 
@@ -129,7 +161,7 @@ class _Admin(KafkaAdminClient):  # type: ignore[misc]
             return metadata | {"brokers": [broker | {"broker_id": broker["node_id"]} for broker in metadata["brokers"]]}
 
 
-_MADE = CLASSES | {"producer": _Producer, "admin": _Admin}
+_MADE = {"consumer": _Consumer, "producer": _Producer, "admin": _Admin}
 
 
 def _make(

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
-from kafka.errors import OffsetOutOfRangeError
+from kafka.errors import KafkaTimeoutError, OffsetOutOfRangeError
 
 from totalorder.broker import LocalBroker
 from totalorder.kafka.kafka_python import clients as kafka_clients, ranges
@@ -51,3 +51,16 @@ def test_what_is_deleted_between_a_look_and_reading_is_an_error_where_all_is_nee
     kafka_admin.delete_records({source: 4})
     with pytest.raises(OffsetOutOfRangeError):
         offsets(consumer, source, trimmed=False)
+
+
+@pytest.mark.parametrize(("lookup", "offset"), [("beginning_offsets", 0), ("end_offsets", COUNT)])
+def test_offsets_of_a_topic_that_is_not_in_the_cached_metadata(consumer, source, new_topic, lookup, offset):
+    assert offsets(consumer, source, trimmed=False) == list(range(COUNT))
+    other = TopicPartition(new_topic("unseen"), 0)
+    assert getattr(consumer, lookup)([source, other]) == {source: offset, other: 0}
+
+
+def test_offsets_of_a_missing_partition_time_out(consumer, source):
+    assert offsets(consumer, source, trimmed=False) == list(range(COUNT))
+    with pytest.raises(KafkaTimeoutError):
+        consumer.end_offsets([source, TopicPartition(source.topic, 7)], timeout_ms=1000)
