@@ -40,3 +40,12 @@ def test_every_addition_is_recorded():
 def test_the_guard_reports_a_break(monkeypatch, target, name, value, report):
     monkeypatch.setattr(target, name, value)
     assert any(report in line for line in breaks())
+
+
+def test_the_audit_package_exports_the_names_of_the_former_module():
+    from totalorder.sinks import audit
+
+    names = "Audit Auditor FEW_ROWS KNOWN NOT_JUDGED Result SQL_CONF Said Verdict audits check_is_query check_root "
+    names += "check_values choose parameters_of parse_audit read_audit violated words_of"
+    assert [name for name in names.split() if not hasattr(audit, name)] == []
+    assert "gaps" in {each.name for each in audit.audits()}
