@@ -2,7 +2,7 @@
 
 import codecs
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from totalorder.errors import SettingsError
@@ -35,6 +35,24 @@ def decode_text(content: bytes) -> str:
         return rest.decode(encoding)
     lines = rest.split(b"\n")
     return "\n".join(line.decode(errors="replace" if line.lstrip().startswith(b"#") else "strict") for line in lines)
+
+
+def with_line_feeds(chunks: Iterable[bytes], max_bytes: int) -> Iterator[bytes]:
+    """Yields the chunks of a text, with every CR replaced by LF if that is how its lines end.
+
+    They end with CR if there is no LF in the text, or in its first `max_bytes`. In any other text, a CR is content.
+    """
+    rest, head = iter(chunks), bytearray()
+    for chunk in rest:
+        head += chunk
+        if b"\n" in chunk:
+            yield bytes(head)
+            yield from rest
+            return
+        if len(head) > max_bytes:
+            break
+    yield bytes(head).replace(b"\r", b"\n")
+    yield from (chunk.replace(b"\r", b"\n") for chunk in rest)
 
 
 def expand_home(path: str) -> str:

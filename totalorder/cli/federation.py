@@ -1,6 +1,7 @@
 """What `--federation` adds to the commands `subscribe`, `read`, `sequence` and `sample`."""
 
 import json
+import logging
 from contextlib import AbstractContextManager, nullcontext
 from typing import Annotated, Any
 
@@ -50,9 +51,20 @@ SiteName = Annotated[
 
 
 def source_of(federation: str | None, domain: str, bootstrap_servers: str, kafka: dict[str, str]) -> dict[str, Any]:
-    """Returns the arguments of a Subscriber or Reader that say where to read."""
+    """Returns the arguments of a Subscriber or Reader that say where to read. Warns of options without effect."""
     if federation is None:
         return {"domain": domain, "bootstrap_servers": bootstrap_servers, "kafka": kafka}
+    for option, value, default in (
+        ("--domain", domain, options.DEFAULT_DOMAIN),
+        ("--bootstrap-servers", bootstrap_servers, options.DEFAULT_BOOTSTRAP_SERVERS),
+    ):
+        if value != default:
+            logging.getLogger("totalorder.subscriber").warning(
+                "%s %s has no effect with --federation, because the file names each site's domain and brokers. "
+                "To read from one site, name the topics as SITE/TOPIC",
+                option,
+                value,
+            )
     return {"federation": federation, "kafka": kafka or None}
 
 

@@ -7,7 +7,7 @@ from io import BufferedIOBase
 from itertools import chain
 
 from totalorder.errors import Error
-from totalorder.user_input import BYTE_ORDER_MARKS, split_mark
+from totalorder.user_input import BYTE_ORDER_MARKS, split_mark, with_line_feeds
 
 _CHUNK_BYTES = 1 << 16
 _UNMARKED_UTF16 = re.compile(rb"(?:[ -~\t\r]\0){2,}+|(?:\0[ -~\t\r]){2,}+\0?")
@@ -17,7 +17,8 @@ _PUBLISHED = "Every line before it was published."
 def read_lines(stream: BufferedIOBase, *, max_bytes: int, raw: bool) -> Iterator[bytes]:
     """Yields every line, including empty ones, without its line feed.
 
-    Unless `raw` is set, it removes byte order marks and the CR of a CRLF, and converts UTF-16 and UTF-32 to UTF-8.
+    Unless `raw` is set, it removes byte order marks, accepts CRLF and CR as line endings, and converts UTF-16 and
+    UTF-32 to UTF-8.
 
     Raises:
         Error: A line is longer than `max_bytes`, or is invalid in the encoding that the input declares.
@@ -29,8 +30,9 @@ def read_lines(stream: BufferedIOBase, *, max_bytes: int, raw: bool) -> Iterator
     number = 0
     encoding, head = split_mark(_head(chunks))
     rest = chain([head], chunks)
+    text = with_line_feeds(rest if encoding == "UTF-8" else _utf8(rest, encoding), max_bytes)
     try:
-        for number, line in enumerate(_split(rest if encoding == "UTF-8" else _utf8(rest, encoding), max_bytes), 1):
+        for number, line in enumerate(_split(text, max_bytes), 1):
             if number == 1 and _UNMARKED_UTF16.fullmatch(line):
                 raise Error(
                     "Unknown encoding: the input looks like UTF-16 without a byte order mark",

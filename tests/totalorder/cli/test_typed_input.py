@@ -64,6 +64,22 @@ def test_publish_keeps_other_bytes(publish):
     assert publish(b"\xff\x01\n\x00\xe4\n") == [b"\xff\x01", b"\x00\xe4"]
 
 
+@pytest.mark.parametrize("step", [1, 1000])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_publish_splits_a_file_whose_lines_end_with_cr(publish, encoding, step):
+    assert publish("a\r\rb\rc".encode(encoding), step=step) == [b"a", b"b", b"c"]
+
+
+def test_publish_splits_a_file_with_cr_that_is_longer_than_a_line_may_be(publish, monkeypatch):
+    monkeypatch.setattr("totalorder.cli.publish._MAX_LINE_BYTES", 10)
+    assert publish(b"event\r" * 10, step=4) == [b"event"] * 10
+
+
+@pytest.mark.parametrize("step", [1, 1000])
+def test_publish_keeps_a_cr_inside_lines_that_end_with_lf(publish, step):
+    assert publish(b"a\rb\nc\rd", step=step) == [b"a\rb", b"c\rd"]
+
+
 def test_publish_raw_changes_nothing(publish):
     assert publish(b"\xff\xfea\r\n\xef\xbb\xbfb", "--raw") == [b"\xff\xfea\r", b"\xef\xbb\xbfb"]
 
@@ -129,3 +145,12 @@ def test_sql_escapes_control_characters(monkeypatch, capsys, as_json, padding):
     out = capsys.readouterr().out
     assert not set(out) & set("\x1b\x9b\x7f\u202e")
     assert json.loads(out) == {column: value} if as_json else r"ä\x1b[2J\x9b\x7f\u202e" in out
+
+
+@pytest.mark.parametrize("command", [["read"], ["subscribe", "--id", "s"]])
+@pytest.mark.parametrize("option", [["--domain", "shop"], ["--bootstrap-servers", "127.0.0.1:1"]])
+def test_an_option_that_a_federation_overrides_gets_a_warning(command, option, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    with pytest.raises(SettingsError, match="cannot be read"):
+        APP([*command, "eu/orders", "--federation", str(tmp_path / "missing"), *option], standalone_mode=False)
+    assert f"{option[0]} {option[1]} has no effect with --federation" in capsys.readouterr().err
