@@ -11,10 +11,22 @@ Series = dict[tuple[str, str], list[tuple[float, float]]]
 """The minutes and values of each quantity of each subject."""
 SHARE = 0.1
 """A series grows if its last third exceeds its middle third by this share, and by the quantity's noise."""
-_NOISE = {"python_mb": 5, "heap_mb": 10, "files": 5, "threads": 5, "disk_mb": 1, "disk_files": 50, "median_s": 1}
+_NOISE = {
+    "python_mb": 5,
+    "allocated_mb": 1,
+    "objects": 5_000,
+    "heap_mb": 10,
+    "files": 5,
+    "threads": 5,
+    "disk_mb": 1,
+    "disk_files": 50,
+    "median_s": 1,
+}
 """The quantities that are judged. A JVM's resident size is not, because it rises until the heap has its full size."""
 _PANELS = {
     "python_mb": "Python memory (MB)",
+    "allocated_mb": "Allocated by malloc (MB)",
+    "objects": "Python's small allocations",
     "java_mb": "JVM resident size (MB)",
     "heap_mb": "JVM heap after a collection (MB)",
     "files": "Open files",
@@ -56,12 +68,17 @@ def series_of(samples: Iterable[Mapping[str, Any]]) -> Series:
 
 
 def trends(series: Series) -> list[Trend]:
-    """Returns the trend of every series that should be level. History, in Kafka and in the tables, should not."""
+    """Returns the trend of every series that should be level. History, in Kafka and in the tables, should not.
+
+    A process that reports its allocations is judged by those. Its resident size also has the allocator's free memory.
+    """
     end = max(minute for points in series.values() for minute, _ in points)
     found = []
     for (subject, quantity), points in sorted(series.items()):
         middle = [value for minute, value in points if end / 3 <= minute < 2 * end / 3]
         last = [value for minute, value in points if minute >= 2 * end / 3]
+        if quantity == "python_mb" and (subject, "allocated_mb") in series:
+            continue
         if quantity in _NOISE and middle and last and not subject.startswith("history"):
             medians = {"middle": statistics.median(middle), "last": statistics.median(last)}
             found.append(Trend(subject=subject, quantity=quantity, floor_rise=min(last) - min(middle), **medians))
@@ -75,10 +92,12 @@ def plot(series: Series, path: Path) -> None:
     mpl.use("Agg")
     from matplotlib import pyplot
 
-    figure, grid = pyplot.subplots(3, 3, figsize=(13, 9), layout="constrained")
+    figure, grid = pyplot.subplots(3, 4, figsize=(17, 9), layout="constrained")
     subjects = sorted({subject for subject, _ in series if not subject.startswith("history")})
     colours = dict(zip(subjects, [f"C{number}" for number in range(10)] + ["black"] * len(subjects), strict=False))
-    for axes, (quantity, title) in zip(grid.flat, _PANELS.items(), strict=True):
+    for axes in grid.flat[len(_PANELS) :]:
+        axes.remove()
+    for axes, (quantity, title) in zip(grid.flat, _PANELS.items(), strict=False):
         for subject in subjects:
             if points := series.get((subject, quantity)):
                 axes.plot(*zip(*points, strict=True), label=subject, color=colours[subject], linewidth=1.2)

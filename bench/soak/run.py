@@ -26,6 +26,8 @@ _WAIT, _WAIT_MS = "fetch.max.wait.ms", "500"
 """Fewer empty fetches, which would otherwise use most of the CPU at a low rate."""
 _START_S = 900.0
 _HEAP_SAMPLES = 20
+_REPORTED = ("median_s", "p99_s", "allocated_mb", "objects")
+"""The quantities that a reader measures itself."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -153,10 +155,8 @@ class Soak:
     def _sample(self, *, with_heap: bool) -> dict[str, dict[str, float]]:
         folder, sample = self._processes.folder, {}
         for process in self._processes.running:
-            latencies = {
-                name: round(process.status[name], 3) for name in ("median_s", "p99_s") if name in process.status
-            }
-            sample[process.name] = usage_of(process.pid) | latencies
+            reported = {name: round(process.status[name], 3) for name in _REPORTED if name in process.status}
+            sample[process.name] = usage_of(process.pid) | reported
             if with_heap and (heap_mb := live_heap_mb(process.pid)) is not None:
                 sample[process.name]["heap_mb"] = heap_mb
         for name in self._ports:

@@ -1,8 +1,11 @@
 """Measures what a tree of processes and a directory use."""
 
+import ctypes
+import gc
 import os
 import re
 import subprocess
+import sys
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
@@ -32,6 +35,29 @@ def usage_of(pid: int) -> dict[str, float]:
             found["threads"] += process.num_threads()
             found["cpu_s"] += sum(process.cpu_times()[:4])
     return {name: round(value / MB if name.endswith("_mb") else value, 2) for name, value in found.items()}
+
+
+class _MallocInfo(ctypes.Structure):
+    """glibc's `struct mallinfo2`."""
+
+    _fields_ = tuple(
+        (name, ctypes.c_size_t)
+        for name in "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost".split()  # noqa: SIM905
+    )
+
+
+def own_allocations() -> dict[str, float]:
+    """Returns what this process has allocated and not freed, after a garbage collection. It is empty without glibc.
+
+    Unlike the resident size, this leaves out the free memory that the allocator keeps for each thread.
+    """
+    mallinfo = getattr(ctypes.CDLL(None), "mallinfo2", None)
+    if mallinfo is None:
+        return {}
+    mallinfo.restype = _MallocInfo
+    gc.collect()
+    info = mallinfo()
+    return {"allocated_mb": round((info.uordblks + info.hblkhd) / MB, 2), "objects": sys.getallocatedblocks()}
 
 
 def live_heap_mb(pid: int) -> float | None:

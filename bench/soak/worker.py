@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from itertools import cycle
 from typing import Any
 
+from totalorder.bench.soak.usage import own_allocations
 from totalorder.demo.link import Link
 from totalorder.subscriber import Event, Subscriber
 
@@ -63,6 +64,8 @@ def _subscriber(link: Link) -> None:
                     generate_latest(registry)
                 tally.add(batch)
                 time.sleep(0 if batch else _PAUSE_S)
+        if client == "kafka-python":  # Always measure at the same point of the cycle.
+            link.say(**own_allocations())
 
 
 def _relay_client(link: Link) -> None:

@@ -4,7 +4,7 @@ import os
 from contextlib import ExitStack
 
 from totalorder.bench.soak.growth import series_of, trends
-from totalorder.bench.soak.usage import size_of, usage_of
+from totalorder.bench.soak.usage import own_allocations, size_of, usage_of
 
 
 def test_a_leak_grows_but_a_warm_up_a_spike_and_history_do_not():
@@ -27,6 +27,32 @@ def test_a_leak_grows_but_a_warm_up_a_spike_and_history_do_not():
         "spike": False,
         "pool": False,
     }
+
+
+def test_allocations_tell_a_leak_from_free_memory_that_the_allocator_keeps():
+    samples = [
+        {
+            "minute": minute,
+            "of": {
+                "free memory": {"python_mb": 40 + minute, "allocated_mb": 20, "objects": 300_000},
+                "native leak": {"python_mb": 40 + minute, "allocated_mb": 20 + minute / 4, "objects": 300_000},
+                "object leak": {"python_mb": 40 + minute, "allocated_mb": 20, "objects": 300_000 + 4_000 * minute},
+            },
+        }
+        for minute in range(60)
+    ]
+    growing = {(each.subject, each.quantity) for each in trends(series_of(samples)) if each.grows}
+    assert growing == {("native leak", "allocated_mb"), ("object leak", "objects")}
+
+
+def test_allocations_rise_while_memory_is_held_and_fall_when_it_is_freed():
+    before = own_allocations()
+    held = [bytearray(1_000) for _ in range(200_000)]
+    during = own_allocations()
+    del held
+    after = own_allocations()
+    for quantity, amount in (("allocated_mb", 100), ("objects", 100_000)):
+        assert during[quantity] - amount > max(before[quantity], after[quantity])
 
 
 def test_open_files_and_disk_are_counted(tmp_path):
