@@ -1,13 +1,13 @@
 """A position store for any database that SQLAlchemy supports (the extra `sqlalchemy`)."""
 
 import sqlite3
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from totalorder.errors import EnvironmentProblem, SettingsError
 from totalorder.subscriber.positions.sql_version import check_version
-from totalorder.subscriber.positions.store import Execute, PositionStore
+from totalorder.subscriber.positions.store import Execute, PositionStore, Transaction
 
 try:
     from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String, Table, inspect, text
@@ -18,6 +18,9 @@ except ImportError as error:
         "SqlAlchemyPositions needs the package sqlalchemy",
         remedy="Install the extra from the checkout or URL that totalorder came from: pip install '.[sqlalchemy]'",
     ) from error
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
 
 _WAIT_S = 5.0
 METADATA = MetaData()
@@ -42,21 +45,30 @@ class SqlAlchemyPositions(PositionStore):
                     connection.execute(…)
                     subscriber.ack(event, within=connection)
 
-    `within` must be a Connection to the same database. For an ORM session, use `session.connection()`. If another
-    process has locked the row, the store waits for the database's lock timeout, or five seconds on PostgreSQL.
+    `within` must be a Connection to the same database. For an ORM session, use `session.connection()`. An
+    AsyncSubscriber also accepts an AsyncConnection. If another process has locked the row, the store waits for the
+    database's lock timeout, or five seconds on PostgreSQL.
 
     Args:
         engine: The engine of the application's database.
         adopt: Set this once to move an id that had no store to this one. It resumes from the position saved in Kafka.
+        async_engine: An AsyncEngine of the same database. `AsyncSubscriber.run` then gives its handler an
+            AsyncConnection. The store still uses `engine` for its own statements, in the subscriber's thread.
 
     Raises:
         SettingsError: `engine` is not an Engine, uses an in-memory database, or shares a single connection.
     """
 
-    def __init__(self, engine: Engine, *, adopt: bool = False) -> None:
+    def __init__(self, engine: Engine, *, adopt: bool = False, async_engine: "AsyncEngine | None" = None) -> None:
         if not isinstance(engine, Engine):
             raise SettingsError(
-                f"engine = {engine!r} is not a sqlalchemy.Engine", remedy="Pass the result of create_engine(…)"
+                f"engine = {engine!r} is not a sqlalchemy.Engine",
+                remedy="Pass the result of create_engine(…). An AsyncEngine goes in async_engine=, in addition",
+            )
+        if async_engine is not None and not hasattr(async_engine, "sync_engine"):
+            raise SettingsError(
+                f"async_engine = {async_engine!r} is not an AsyncEngine",
+                remedy="Pass the result of create_async_engine(…)",
             )
         if engine.url.get_backend_name() == "sqlite" and engine.url.database in (None, "", ":memory:"):
             raise SettingsError(
@@ -67,7 +79,7 @@ class SqlAlchemyPositions(PositionStore):
                 "engine shares a single connection: the store's queries would commit the application's transactions",
                 remedy="Create the engine without poolclass",
             )
-        self._engine, self.adopt = engine, adopt
+        self._engine, self._async_engine, self.adopt = engine, async_engine, adopt
 
     def __str__(self) -> str:
         return f"the position store {self._engine.url.render_as_string(hide_password=True)}"
@@ -92,6 +104,26 @@ class SqlAlchemyPositions(PositionStore):
             if connection.dialect.name == "postgresql":
                 connection.execute(text(f"SET LOCAL lock_timeout = {round(_WAIT_S * 1000) if waits else 1}"))
             yield _executing(connection)
+
+    def _transaction(self, *, is_async: bool) -> Transaction | Awaitable[Transaction]:
+        if is_async and self._async_engine is not None:
+            return self._async_transaction(self._async_engine)
+        connection = self._engine.connect()
+        return Transaction(connection, self._begin(connection))
+
+    async def _async_transaction(self, engine: "AsyncEngine") -> Transaction:
+        connection = await engine.connect()
+        return Transaction(connection, await connection.run_sync(self._begin))
+
+    def _begin(self, connection: Connection) -> Callable[[], bool]:
+        """Start a transaction, and return a check that it is still open. Closes the connection if that fails."""
+        try:
+            self._within(connection)  # in autocommit mode, the handler's effects would commit without the position
+            transaction = connection.begin()
+        except BaseException:
+            connection.close()
+            raise
+        return lambda: transaction.is_active
 
     def _within(self, connection: Any) -> Execute:
         if not isinstance(connection, Connection):

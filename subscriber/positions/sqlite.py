@@ -8,7 +8,7 @@ from typing import Any
 
 from totalorder.errors import SettingsError
 from totalorder.subscriber.positions.sql_version import check_version
-from totalorder.subscriber.positions.store import Execute, PositionStore
+from totalorder.subscriber.positions.store import Execute, PositionStore, Transaction
 
 _WAIT_S = 5.0
 _CREATE = """
@@ -67,6 +67,16 @@ class SqlitePositions(PositionStore):
     def _own(self, *, waits: bool) -> Iterator[Execute]:
         with closing(sqlite3.connect(self._path, timeout=_WAIT_S if waits else 0)) as connection, connection:
             yield _executing(connection)
+
+    def _transaction(self, *, is_async: bool) -> Transaction:  # noqa: ARG002
+        # An asyncio handler may pass the connection to a thread. IMMEDIATE, because upgrading a lock does not wait.
+        connection = sqlite3.connect(self._path, timeout=_WAIT_S, isolation_level=None, check_same_thread=False)
+        try:
+            connection.execute("BEGIN IMMEDIATE")
+        except BaseException:
+            connection.close()
+            raise
+        return Transaction(connection, lambda: connection.in_transaction)
 
     def _within(self, connection: Any) -> Execute:
         if not isinstance(connection, sqlite3.Connection):

@@ -6,13 +6,22 @@ to the row (`claim`). After that, the older process's writes fail, together with
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, Self
 
-from totalorder.errors import AlreadyDone, Fenced, NotCommitted, StateError, StoreUnavailable
+from totalorder.errors import AlreadyDone, Fenced, NotCommitted, SettingsError, StateError, StoreUnavailable
 from totalorder.subscriber.position import Position
+
+
+class Storable(Protocol):
+    """A position of any kind. The row holds its `str`, and `parse` must read every text that the row can hold."""
+
+    @classmethod
+    def parse(cls, text: str) -> Self: ...
+    def __lt__(self, other: Any) -> bool: ...
+    def __le__(self, other: Any) -> bool: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +35,7 @@ class Holder:
 
 
 class PositionRow(NamedTuple):
-    """The stored row of an id. `position` is the text form of a Position."""
+    """The stored row of an id. `position` is the text form of a position."""
 
     position: str
     generation: int
@@ -37,6 +46,13 @@ class Execute(Protocol):
     """Executes a statement in a transaction and returns the number of changed rows and the result rows."""
 
     def __call__(self, statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]: ...
+
+
+class Transaction(NamedTuple):
+    """A transaction that `run` opens for a handler. The connection's `commit` and `close` may return awaitables."""
+
+    connection: Any
+    is_open: Callable[[], bool]
 
 
 _READ = """
@@ -111,6 +127,13 @@ class PositionStore(ABC):
     @abstractmethod
     def __str__(self) -> str: ...
 
+    def _transaction(self, *, is_async: bool) -> Transaction | Awaitable[Transaction]:  # noqa: ARG002
+        """Open a connection and a transaction for a handler. Only with `is_async` may the result be awaitable."""
+        raise SettingsError(
+            f"run() cannot open a transaction in {self}",
+            remedy="Write the loop yourself, and call ack(event, within=connection) in each transaction",
+        )
+
     @contextmanager
     def _wrapping_errors(self, doing: str, remedy: str = _LOCKED) -> Iterator[None]:
         try:
@@ -120,24 +143,24 @@ class PositionStore(ABC):
             is_other = _TABLE in message and any(absent in message for absent in _ABSENT)
             raise StoreUnavailable(f"{self} cannot {doing}: {error}", remedy=_OTHER if is_other else remedy) from error
 
-    def claim(self, holder: Holder, order: Position) -> PositionRow | None:
+    def claim(self, holder: Holder, order: Position | None) -> PositionRow | None:
         """Make a process the owner of its id's row, unless a later generation or another order has the row.
 
         Args:
             holder: The process that takes over.
-            order: Any position in the domain's current order.
+            order: Any position in the domain's current order. None accepts a row of any order.
 
         Returns:
             The row after the attempt, with its position unchanged, or None if there is no row.
         """
-        values = {**vars(holder), "order": _pattern(order)}
+        values = {**vars(holder), "order": "%" if order is None else _pattern(order)}
         with self._wrapping_errors("create its table", _NOT_BEGUN):
             self._prepare()
         with self._wrapping_errors("be claimed", _NOT_BEGUN), self._own(waits=True) as execute:
             execute(_CLAIM, values)
             return _row(execute, values)
 
-    def begin(self, holder: Holder, position: Position) -> bool:
+    def begin(self, holder: Holder, position: Storable) -> bool:
         """Insert the id's first row.
 
         Args:
@@ -186,7 +209,7 @@ class PositionStore(ABC):
         with self._wrapping_errors("be read"), self._own(waits=False) as execute:
             return _row(execute, vars(holder))
 
-    def move(self, holder: Holder, before: Position, position: Position, *, waits: bool) -> None:
+    def move(self, holder: Holder, before: Storable, position: Storable, *, waits: bool, forward: bool = True) -> None:
         """Advance the position in a separate transaction, over a range in which no event was delivered.
 
         Args:
@@ -194,11 +217,14 @@ class PositionStore(ABC):
             before: The position that the row must have now.
             position: The new position.
             waits: Whether to wait if the database is locked.
+            forward: As for `write`.
         """
         with self._wrapping_errors("write a position"), self._own(waits=waits) as execute:
-            self._move(execute, holder, before, position)
+            self._move(execute, holder, before, position, forward=forward)
 
-    def write(self, connection: Any, holder: Holder, before: Position, position: Position) -> None:
+    def write(
+        self, connection: Any, holder: Holder, before: Storable, position: Storable, *, forward: bool = True
+    ) -> None:
         """Advance the position inside the application's transaction.
 
         Args:
@@ -206,6 +232,7 @@ class PositionStore(ABC):
             holder: The process that owns the row.
             before: The position that the row must have now.
             position: The new position.
+            forward: Whether `position` must be after `before`. Without this check, the caller must detect repeats.
 
         Raises:
             Fenced: Another process has claimed the id.
@@ -213,15 +240,15 @@ class PositionStore(ABC):
             NotCommitted: `before` is not committed, because the transaction that acknowledged it was rolled back.
         """
         with self._wrapping_errors("write a position"):
-            self._move(self._within(connection), holder, before, position)
+            self._move(self._within(connection), holder, before, position, forward=forward)
 
-    def _move(self, execute: Execute, holder: Holder, before: Position, position: Position) -> None:
+    def _move(self, execute: Execute, holder: Holder, before: Storable, position: Storable, *, forward: bool) -> None:
         values = {**vars(holder), "place": str(position), "before": str(before)}
-        if before < position and execute(_MOVE, values)[0] == 1:  # a position only moves forward
+        if (not forward or before < position) and execute(_MOVE, values)[0] == 1:
             return
         row = check_held(holder, _row(execute, values))
-        done = Position.parse(row.position)
-        if done >= position:
+        done = position.parse(row.position)
+        if position <= done:
             raise AlreadyDone(
                 f"Event already processed: {self} has subscriber {holder.id!r} at {done}, which includes {position} "
                 "and its effects",
