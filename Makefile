@@ -28,7 +28,7 @@ help:
 setup:
 	@$(PYTHON) scripts/setup.py
 
-# The set-up, and Chromium and Node.js for the tests of the relay's page and JavaScript client.
+# The set-up, and Chromium, Node.js, nginx and SSE libraries for the tests of relays with browsers and proxies.
 browser:
 	@$(PYTHON) scripts/setup.py --browser
 

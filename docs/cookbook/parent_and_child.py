@@ -2,9 +2,11 @@
 
     python parent_and_child.py shop.db localhost:9092
 
-Kafka does not order events across topics, but the domain does. An order that is published more than about 10 ms after
-the broker acknowledged its customer is delivered after that customer. The foreign key therefore holds without retries
-or a table of orphans. Events are JSON: {"id": 1, "name": "Ann"} and {"id": 7, "customer": 1}.
+Kafka does not order events across topics, but the domain does. An order that is published at least an offset sample
+after the broker acknowledged its customer is delivered after that customer (docs/guarantees.md). The foreign key then
+holds without retries or a table of orphans.
+
+Events are JSON: {"id": 1, "name": "Ann"} and {"id": 7, "customer": 1}.
 """
 
 import argparse
