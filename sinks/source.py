@@ -14,6 +14,7 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import RUN_UPGRADE, EventsLost, PreflightFailed, StateError
+from totalorder.kafka.config import spark_options
 from totalorder.kafka.kafka_python import ranges as reading
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sinks import chunking
@@ -142,8 +143,7 @@ def stream(spark: SparkSession, settings: LineageSettings, begin: Offsets) -> Da
 
 
 def _client(settings: LineageSettings) -> dict[str, str]:
-    options = {f"kafka.{key}": value for key, value in settings.of_sequencer().kafka.items()}
-    return options | {
+    return spark_options(settings.of_sequencer().kafka) | {
         "kafka.bootstrap.servers": settings.bootstrap_servers,
         "kafka.isolation.level": "read_committed",
     }

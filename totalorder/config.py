@@ -50,7 +50,10 @@ _SERVICE_LINK = re.compile(r".+_(?:service_host|service_port(?:_.+)?|port_\d+_.+
 """Variables that Kubernetes defines for a service with a name such as totalorder-kafka-bootstrap."""
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
-_TOPIC_BY = re.compile(r"topic|key|header:.+", re.DOTALL)
+_TOPIC_BY = re.compile(r'topic|key|header:(?:"(?P<quoted>.+)"|(?P<plain>.+))', re.DOTALL)
+_NEEDED_SPACE = re.compile(r"\[(?:\\.|[^]\\])*\]|\(\?#[^)]*\)|(?P<space>\s)(?![?*])")
+"""Matches a space that a regular expression requires, and the parts in which a space may mean something else."""
+_SPARK_PATHS = re.compile(r"spark\.(?:.+\.)?(?:dir|ivy|ivySettings|jars|files|pyFiles|archives|extraClassPath)")
 _NO_TOPICS = "the setting topics (or else topic_pattern) is missing"
 _OWN_SETTING = "totalorder sets it itself"
 _REFUSED_KAFKA = {
@@ -126,7 +129,8 @@ class Settings(BaseSettings):
     topic_pattern: str | None = None
     """A regular expression that selects event topics by their whole name, including topics that are created later."""
     topic_by: str = "topic"
-    """Where an event's pub/sub topic comes from: "topic" (the Kafka topic), "key" (the record key) or "header:NAME"."""
+    """Where an event's pub/sub topic comes from: "topic" (the Kafka topic), "key" (the record key) or "header:NAME".
+    A name that starts or ends with a space needs double quotes around it."""
     topic_order: Annotated[tuple[str, ...], NoDecode] = ()
     """Event topics in tie-break order. If offset samples and record timestamps do not decide the order of two events,
     the one whose topic is listed earlier comes first."""
@@ -228,17 +232,25 @@ class Settings(BaseSettings):
     @classmethod
     def _pattern(cls, value: str | None) -> str | None:
         try:
-            re.compile(value or "")
+            flags = re.compile(value or "").flags
         except (re.error, RecursionError, OverflowError) as error:
             raise ValueError(f"not a regular expression: {error}") from None
+        if not flags & re.VERBOSE and any(found["space"] for found in _NEEDED_SPACE.finditer(value or "")):
+            raise ValueError("has a space, which no topic name has. Remove it, and separate alternatives with |")
         return value
 
     @field_validator("topic_by")
     @classmethod
     def _by(cls, value: str) -> str:
-        if not _TOPIC_BY.fullmatch(value):
+        """Refuses stray spaces instead of removing them, because a domain's value can never change."""
+        if not (found := _TOPIC_BY.fullmatch(value)):
             raise ValueError('must be "topic", "key" or "header:NAME"')
-        return value
+        if (name := found["plain"]) and (name != name.strip() or not name.isprintable()):
+            raise ValueError(
+                f"the header name {name!r} has a space at one end or an invisible character. Remove it, or put the "
+                "name in double quotes if the header or an existing domain has that name"
+            )
+        return f"header:{found['quoted']}" if found["quoted"] else value
 
     @field_validator("topic_configs", mode="before")
     @classmethod
@@ -246,7 +258,7 @@ class Settings(BaseSettings):
         """Restores dotted names without quotes, and converts numbers and booleans to text."""
         if not isinstance(value, Mapping):
             return value
-        return {".".join(map(str, parts)): _text(entry) for parts, entry in leaves(value)}
+        return {".".join(map(str, parts)).strip(): _stripped(_text(entry)) for parts, entry in leaves(value)}
 
     @field_validator("kafka", "spark", mode="before")
     @classmethod
@@ -396,7 +408,7 @@ def _over_properties(values: Mapping[str, Any]) -> dict[str, Any]:
         return dict(values)  # pydantic reports a wrong type.
     from totalorder.kafka.properties import read_properties  # Imported late: only this setting needs Kafka yet.
 
-    found = read_properties(path)
+    found = read_properties(_path(str(path)))
     servers = {"bootstrap_servers": found.bootstrap_servers} if found.bootstrap_servers else {}
     return {**servers, **values, "kafka_config": str(path), "kafka": {**found.kafka, **kafka}}
 
@@ -428,7 +440,9 @@ def _reading(model: type[S], *, environment: bool, table: Mapping[str, Any]) -> 
 def _normalised(name: str, value: Any) -> Any:
     """Converts the other accepted spellings of a setting's value to the one that the model has."""
     if name in _PATHS and isinstance(value, str):
-        return expand_home(value.rstrip("\r\n"))
+        return _path(value)
+    if name in ("master", "metrics_host", "topic_pattern"):
+        return _stripped(value)
     if name == "bootstrap_servers":
         if isinstance(value, str) and value.startswith("["):
             with suppress(ValueError):  # An IPv6 address also starts with a bracket.
@@ -436,10 +450,27 @@ def _normalised(name: str, value: Any) -> Any:
         if isinstance(value, list | tuple) and all(isinstance(server, str) for server in value):
             return ",".join(value)
     if name in CLIENT_TABLES and isinstance(value, Mapping):
-        texts: dict[Any, Any] = {key: _text(entry) for key, entry in value.items()}
+        texts: dict[Any, Any] = {_stripped(key): _text(entry) for key, entry in value.items()}
         valid = all(isinstance(each, str) for pair in texts.items() for each in pair)
-        return expand_locations(texts) if valid and name == "kafka" else texts
+        if valid and name == "spark":
+            return {key: _spark_paths(text) if _SPARK_PATHS.fullmatch(key) else text for key, text in texts.items()}
+        return expand_locations(texts) if valid else texts
     return value
+
+
+def _path(text: str) -> str:
+    """Removes a line end and leading spaces, and expands `~`. A path that exists with its spaces keeps them."""
+    path = text.rstrip("\r\n")
+    return expand_home(path if os.path.lexists(path) else path.lstrip())
+
+
+def _spark_paths(text: str) -> str:
+    """Expands `~` in each entry of a list of paths, which Spark would not."""
+    return re.sub(r"(^|[,:])\s*(~[^,:]*)", lambda found: found[1] + expand_home(found[2]), text)
+
+
+def _stripped(value: object) -> object:
+    return value.strip() if isinstance(value, str) else value
 
 
 def _checked(

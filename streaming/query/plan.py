@@ -11,6 +11,7 @@ from pyspark.sql import (
 from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.config import Settings
+from totalorder.kafka.config import spark_options
 from totalorder.kafka.kafka_python.writer import OWN_MAX_BYTES
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
@@ -101,7 +102,7 @@ def to_shards(rows: DataFrame, keys: Iterable[int]) -> DataFrame:
 
 def sink_options(settings: Settings) -> dict[str, str]:
     """Returns the Kafka sink's options. Its producer must not lose records or reorder them within a partition."""
-    options = {f"kafka.{key}": value for key, value in settings.kafka.items()}
+    options = spark_options(settings.kafka)
     options.setdefault("kafka.compression.type", "zstd")
     options.setdefault("kafka.linger.ms", "0")
     options.setdefault("kafka.max.request.size", str(OWN_MAX_BYTES))

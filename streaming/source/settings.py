@@ -57,13 +57,13 @@ class SourceSettings:
         )
 
     def encode(self) -> str:
-        """Returns the settings as JSON text."""
-        return json.dumps(asdict(self))
+        """Returns the settings as JSON text. Spark hides a value with the word "secret" in its logs and plans."""
+        return json.dumps({"secret": asdict(self)})
 
     @classmethod
     def decode(cls, text: str) -> Self:
         """Parses the output of `encode`."""
-        return cls(**json.loads(text))
+        return cls(**json.loads(text)["secret"])
 
     def plan(
         self, *, cut: int, topic_order: Sequence[str], ranges: Sequence[Range], by_slice: bool = False

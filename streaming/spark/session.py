@@ -24,6 +24,7 @@ from totalorder.errors import EnvironmentProblem, Error
 from totalorder.interrupts import interrupts_kept, own_interrupt
 from totalorder.jars import jar_paths
 from totalorder.java import find_java
+from totalorder.kafka.config import aws_region
 from totalorder.streaming.spark import environment, host, submitted
 from totalorder.streaming.spark.log_forwarding import relayed, without_dismissals
 from totalorder.streaming.spark.storage import check_location
@@ -86,7 +87,12 @@ def start_session(
     then stops it gracefully. The JVM also exits when this process does, because its standard input closes. It inherits
     `inherited_fd`, the checkpoint lock. Raises StartStopped if `stopping` is set while it starts.
     """
-    return _joined(settings) if is_submitted() else _launched(settings, inherited_fd, stopping or threading.Event())
+    region = aws_region(settings.bootstrap_servers, settings.kafka)
+    spark = _joined(settings) if is_submitted() else _launched(settings, inherited_fd, stopping or threading.Event())
+    if region is not None:  # For OAUTHBEARER, AWS's Java library does not derive the region from the brokers' names.
+        jvm: Any = spark.sparkContext._jvm
+        jvm.java.lang.System.setProperty("aws.region", region)
+    return spark
 
 
 def prepare(master: str, spark: Mapping[str, str] = {}, **locations: str) -> None:
@@ -298,6 +304,8 @@ def _own_conf(settings: Settings) -> dict[str, str]:
         "spark.sql.streaming.numRecentProgressUpdates": str(KEPT_PROGRESS),
         "spark.python.daemon.module": "totalorder.streaming.daemon",
     } | host.socket_conf(local=is_local(_master(settings)))
+    if not is_local(_master(settings)) and (region := aws_region(settings.bootstrap_servers, settings.kafka)):
+        conf["spark.executorEnv.AWS_REGION"] = region
     name = {"spark.app.name": f"totalorder {settings.domain}"}
     if is_submitted():
         return {key: value for key, value in conf.items() if submitted.option(key) is None} | name

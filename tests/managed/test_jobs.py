@@ -100,7 +100,9 @@ def test_msk_iam_without_the_java_library_names_it(service, iam):
 
 
 def test_msk_iam_with_the_java_library(service, iam, tmp_path, monkeypatch):
-    """The first run downloads AWS's library from Maven Central."""
+    """The first run downloads AWS's library from Maven Central. It does not read AWS_DEFAULT_REGION itself."""
+    monkeypatch.delenv("AWS_REGION")
+    monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
     monkeypatch.setattr("harness.spark_process.START_BOUND_S", 500.0)
     with SequencerProcess(**iam, spark=MSK_JAR) as job:
         delivers(service, job, iam["kafka_config"], iam["domain"], iam["topics"], rounds=4, pause_s=3)

@@ -47,8 +47,10 @@ def test_topics_from_one_text(monkeypatch: pytest.MonkeyPatch) -> None:
         ({**GIVEN, "kafka": {"group.id": "g"}}, "group.id cannot be set"),
         ({**GIVEN, "kafka": {"kafka.group.id": "g"}}, "group.id cannot be set"),
         ({**GIVEN, "kafka": {"acks": 0}}, "acks cannot be set"),
-        ({**GIVEN, "kafka": {"ssl.keyfile": "k"}}, "Spark's Kafka client does not support kafka.ssl.keyfile. Use"),
-        ({**GIVEN, "kafka": {"ssl.certificate.location": "ca"}}, "Use kafka.ssl.keystore.location instead"),
+        (
+            {**GIVEN, "kafka": {"ssl.check.hostname": "k"}},
+            "Spark's Kafka client does not support kafka.ssl.check.hostname. Use",
+        ),
         (
             {**GIVEN, "kafka": {"kafka.security.protocol": "SASL-SSL"}},
             "Use one of PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL",

@@ -7,17 +7,18 @@ A setting that applies to one kind of client, such as `fetch.min.bytes`, is omit
 
 import difflib
 import re
+import socket
 from collections.abc import Callable, Mapping
 from functools import cache
-from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer
 
 from totalorder.errors import SettingsError
-from totalorder.kafka.auth import logins
+from totalorder.kafka.auth import logins, msk, stores
 from totalorder.kafka.auth.java import java_settings
 from totalorder.kafka.jaas import user_and_password
+from totalorder.user_input import expand_locations
 
 Role = Literal["consumer", "producer", "admin"]
 
@@ -51,11 +52,6 @@ _OTHER_NAMES = {
     "sasl.mechanisms": "sasl_mechanism",
     "sasl.username": "sasl_plain_username",
     "sasl.password": "sasl_plain_password",
-    "ssl.ca.location": "ssl_cafile",
-    "ssl.certificate.location": "ssl_certfile",
-    "ssl.key.location": "ssl_keyfile",
-    "ssl.key.password": "ssl_password",
-    "ssl.crl.location": "ssl_crlfile",
     "socket.receive.buffer.bytes": "receive_buffer_bytes",
     "socket.send.buffer.bytes": "send_buffer_bytes",
     "fetch.wait.max.ms": "fetch_max_wait_ms",
@@ -64,13 +60,9 @@ _OTHER_NAMES = {
     "queue.buffering.max.ms": "linger_ms",
     "compression.codec": "compression_type",
 }
-# Non-Java names of TLS settings that have no exact equivalent. The Java client would connect without them.
-_JAVA_NAMES = {
-    **dict.fromkeys(
-        ("ssl.certificate.location", "ssl.certfile", "ssl.key.location", "ssl.keyfile"), "ssl.keystore.location"
-    ),
-    "ssl.check.hostname": "ssl.endpoint.identification.algorithm",
-}
+_JAVA_NAMES = {"ssl.check.hostname": "ssl.endpoint.identification.algorithm"}
+"""Non-Java names of TLS settings that are not converted. The Java client would connect without them."""
+KEEPALIVE = "socket.keepalive.enable"
 JAVA_ONLY = frozenset(
     {
         "buffer.memory",
@@ -92,7 +84,6 @@ JAVA_ONLY = frozenset(
 """Settings that tune the internals of the Java client. The Python clients accept and ignore them."""
 TLS_VERSIONS = ("ssl.protocol", "ssl.enabled.protocols")
 _PROTOCOL_PREFIX = re.compile(r"^(?:SASL_)?(?:PLAINTEXT|SSL)://", re.IGNORECASE)
-_FILES = {"ssl_cafile", "ssl_certfile", "ssl_keyfile", "ssl_crlfile"}
 _LOGIN = {"sasl_mechanism", "sasl_plain_username", "sasl_plain_password"}
 _BY_PASSWORD = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 # The valid values. Java accepts the protocol in any case; the other values are case-sensitive.
@@ -136,7 +127,7 @@ def server_list(bootstrap_servers: str) -> list[str]:
     servers = [_PROTOCOL_PREFIX.sub("", server.strip()) for server in bootstrap_servers.split(",") if server.strip()]
     for server in servers:
         host, sign, port = server.rpartition(":")
-        if not sign or not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
+        if not sign or not host or re.search(r"[/\s]", host) or not port.isdecimal() or not 0 < int(port) < 1 << 16:
             raise SettingsError(
                 f"bootstrap_servers: {server!r} is not HOST:PORT", remedy="Write it like localhost:9092."
             )
@@ -154,15 +145,15 @@ def check_settings(kafka: Mapping[str, str]) -> None:
     if "SASL" in protocol:
         _refuse_incomplete_login(arguments)
     else:
-        _refuse_ineffective(settings, _LOGIN, f"kafka.security.protocol={protocol} does not use SASL")
+        logins_given = [name for name in settings if _LOGIN & _arguments(name, settings).keys()]
+        _refuse_ineffective(logins_given, f"kafka.security.protocol={protocol} does not use SASL")
     if "SSL" not in protocol:
-        _refuse_ineffective(
-            settings, _FILES, f"kafka.security.protocol={protocol} does not use TLS (SSL and SASL_SSL do)"
-        )
+        stores_given = [name for name in settings if name in stores.SOURCES]
+        _refuse_ineffective(stores_given, f"kafka.security.protocol={protocol} does not use TLS (SSL and SASL_SSL do)")
 
 
 def for_java(kafka: Mapping[str, str]) -> dict[str, str]:
-    """Returns the settings in the form that Spark's Java client needs. The other clients accept that form too.
+    """Returns a job's settings, with the login as Spark's Java client needs it. The other clients accept them too.
 
     Raises SettingsError for a setting that the Java client cannot apply, and for invalid values. Does not check files.
     """
@@ -177,6 +168,21 @@ def for_java(kafka: Mapping[str, str]) -> dict[str, str]:
     return java_settings(settings)
 
 
+def spark_options(kafka: Mapping[str, str]) -> dict[str, str]:
+    """Turns the result of `for_java` into options for Spark's Kafka connector. Raises SettingsError.
+
+    It reads the certificates and the key, so call it for each new query. Java's sockets always have keepalive.
+    """
+    others = {name: value for name, value in kafka.items() if name not in stores.NAMES and name != KEEPALIVE}
+    return {f"kafka.{name}": value for name, value in (others | stores.java_stores(kafka)).items()}
+
+
+def aws_region(bootstrap_servers: str, kafka: Mapping[str, str]) -> str | None:
+    """Returns the region that an MSK IAM login signs for, or None for another login. Raises SettingsError."""
+    is_msk = isinstance(logins.token_login(plain_names(kafka)), logins.MskLogin)
+    return msk.region_of(server_list(bootstrap_servers)) if is_msk else None
+
+
 def client_settings(kafka: Mapping[str, str], role: Role) -> dict[str, Any]:
     """Returns kafka-python's keyword arguments for a client of this role.
 
@@ -189,7 +195,8 @@ def client_settings(kafka: Mapping[str, str], role: Role) -> dict[str, Any]:
 def plain_names(kafka: Mapping[str, str]) -> dict[str, str]:
     """Strips whitespace and the `kafka.` prefix, and omits settings that only repeat what totalorder does anyway.
 
-    Values become text, except for a token callback. Raises SettingsError unless `kafka` is a mapping.
+    Values become text, except for a token callback, and `~` in a path is expanded. Raises SettingsError unless `kafka`
+    is a mapping.
     """
     if not isinstance(kafka, Mapping):
         raise SettingsError(
@@ -197,11 +204,12 @@ def plain_names(kafka: Mapping[str, str]) -> dict[str, str]:
             remedy='Give names and values, like {"security.protocol": "SSL"}.',
         )
     named: dict[str, Any] = {str(name).strip().removeprefix("kafka."): value for name, value in kafka.items()}
-    return {
+    plain = {
         name: value if name == logins.CALLBACK and callable(value) else str(value).strip()
         for name, value in named.items()
         if str(value).strip().lower() not in _AGREED.get(name, ())
     }
+    return expand_locations(plain)
 
 
 def check_tls_versions(settings: Mapping[str, str]) -> None:
@@ -222,15 +230,13 @@ def _translated(settings: Mapping[str, str]) -> dict[str, Any]:
     translated: dict[str, Any] = {}
     for name in settings:
         translated |= _arguments(name, settings)
-    for argument in sorted(_FILES & translated.keys()):
-        if not Path(translated[argument]).is_file():
-            raise SettingsError(f"File not found: {translated[argument]} (for {argument})", remedy="Correct its path.")
-    return translated
+    check_hostname = translated.get("ssl_check_hostname", True)
+    return translated | stores.python_arguments(stores.pem_settings(settings), check_hostname=check_hostname)
 
 
 def _arguments(name: str, settings: Mapping[str, str]) -> dict[str, Any]:
     refuse_decided(name)
-    if name in JAVA_ONLY or name in TLS_VERSIONS or name in logins.NAMES:
+    if name in JAVA_ONLY or name in TLS_VERSIONS or name in logins.NAMES or name in stores.NAMES:
         return {}
     special = _SPECIAL.get(name)
     return special(settings) if special else {_argument(name): _parse(name, settings[name])}
@@ -253,14 +259,13 @@ def _refuse_incomplete_login(arguments: Mapping[str, Any]) -> None:
         )
 
 
-def _refuse_ineffective(settings: Mapping[str, str], arguments: set[str], reason: str) -> None:
+def _refuse_ineffective(names: list[str], reason: str) -> None:
     """Rejects security settings that would have no effect, because the user relies on them."""
-    for name in settings:
-        if arguments & _arguments(name, settings).keys():
-            raise SettingsError(
-                f"Conflicting settings: kafka.{name} is set, but {reason}",
-                remedy="Change the protocol, or remove the setting.",
-            )
+    if names:
+        raise SettingsError(
+            f"Conflicting settings: kafka.{names[0]} is set, but {reason}",
+            remedy="Change the protocol, or remove the setting.",
+        )
 
 
 # --- one setting ------------------------------------------------------------------------------------------------------
@@ -276,7 +281,7 @@ def refuse_decided(name: str) -> None:
 def _argument(name: str) -> str:
     argument = _names().get(name)
     if argument is None:
-        near = difflib.get_close_matches(name, [*_names(), *_SPECIAL, *sorted(logins.NAMES), *TLS_VERSIONS], n=1)
+        near = difflib.get_close_matches(name, [*_names(), *_SPECIAL, *logins.NAMES, *stores.NAMES, *TLS_VERSIONS], n=1)
         hint = f"Did you mean kafka.{near[0]}?" if near else "See the Java client's documentation for names."
         raise SettingsError(f"Unknown Kafka client setting: kafka.{name}", remedy=hint)
     return argument
@@ -318,23 +323,16 @@ def _one_of(name: str, value: str, argument: str) -> str | None:
     return None if (argument, found) == ("compression_type", "none") else found
 
 
-def _store(settings: Mapping[str, str], kind: str, argument: str) -> dict[str, object]:
-    """Translates a Java trust store or key store. Python reads only PEM files, which Java supports too (KIP-651)."""
-    stated, location = settings.get(f"ssl.{kind}.type"), settings.get(f"ssl.{kind}.location")
-    if stated is not None and stated.upper() != "PEM":
-        raise SettingsError(
-            f"Unsupported store type: kafka.ssl.{kind}.type={stated!r} is not PEM, the only type that Python reads",
-            remedy="Export it as PEM (keytool -exportcert -rfc, openssl pkcs12).",
-        )
-    if location is None:
-        return {}
-    if stated is None and Path(location).suffix not in (".pem", ".crt", ".cer"):
-        raise SettingsError(
-            f"Unknown store type: kafka.ssl.{kind}.location={location} is not marked as PEM, "
-            "the only type that Python reads",
-            remedy=f"Export it as PEM (keytool -exportcert -rfc, openssl pkcs12) and set kafka.ssl.{kind}.type=PEM.",
-        )
-    return {argument: location}
+def is_true(name: str, settings: Mapping[str, str]) -> bool:
+    """Returns a boolean setting's value. Raises SettingsError."""
+    if settings[name].lower() not in ("true", "false"):
+        raise SettingsError(f"kafka.{name}={settings[name]!r} is not true or false", remedy="Correct the value.")
+    return settings[name].lower() == "true"
+
+
+def _keepalive(settings: Mapping[str, str]) -> dict[str, object]:
+    keepalive = (socket.SOL_SOCKET, socket.SO_KEEPALIVE, int(is_true(KEEPALIVE, settings)))
+    return {"socket_options": [(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1), keepalive]}
 
 
 def _host_check(settings: Mapping[str, str]) -> dict[str, object]:
@@ -355,10 +353,7 @@ def _jaas(settings: Mapping[str, str]) -> dict[str, object]:
 
 
 _SPECIAL: dict[str, Callable[[Mapping[str, str]], dict[str, object]]] = {
-    "ssl.truststore.location": lambda settings: _store(settings, "truststore", "ssl_cafile"),
-    "ssl.truststore.type": lambda settings: _store(settings, "truststore", "ssl_cafile"),
-    "ssl.keystore.location": lambda settings: _store(settings, "keystore", "ssl_certfile"),
-    "ssl.keystore.type": lambda settings: _store(settings, "keystore", "ssl_certfile"),
+    KEEPALIVE: _keepalive,
     "ssl.endpoint.identification.algorithm": _host_check,
     "sasl.jaas.config": _jaas,
 }

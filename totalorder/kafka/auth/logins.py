@@ -1,4 +1,4 @@
-"""Reads a token login from the Kafka settings, under the Java client's names or librdkafka's. It does no I/O."""
+"""Reads a token login from the Kafka settings, under the Java client's names or librdkafka's."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.jaas import module_and_options
+from totalorder.user_input import expand_locations
 
 OAUTHBEARER, MSK_IAM = "OAUTHBEARER", "AWS_MSK_IAM"
 CALLBACK = "sasl.oauthbearer.token.callback"
@@ -135,14 +136,14 @@ def jaas_options(settings: Mapping[str, str]) -> dict[str, str]:
     options |= {option: settings[name] for name, option in _JAAS_OPTIONS.items() if name in settings}
     if _CA in settings:
         options["ssl.truststore.type"] = "PEM"
-    for pair in filter(None, settings.get(_EXTENSIONS, "").split(",")):
-        name, sign, value = pair.strip().partition("=")
+    for pair in filter(str.strip, settings.get(_EXTENSIONS, "").split(",")):
+        name, sign, value = (part.strip() for part in pair.partition("="))
         if not sign or not name.isalpha():
             raise SettingsError(
                 f"Invalid value: kafka.{_EXTENSIONS} has {pair!r}", remedy="Write it like name=value,other=value."
             )
         options[_EXTENSION + name] = value
-    return options
+    return expand_locations(options)
 
 
 def _oidc(settings: Mapping[str, str], options: Mapping[str, str], extensions: Extensions) -> OidcLogin:

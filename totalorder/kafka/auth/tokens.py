@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
-from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
+from totalorder.errors import BrokerUnavailable, Error, SettingsError
+from totalorder.kafka.auth import msk
 from totalorder.kafka.auth.logins import CALLBACK, CallbackLogin, Extensions, MskLogin, OidcLogin, TokenLogin
 
 RENEW_SHARE = 0.75
@@ -30,7 +31,6 @@ _DEFAULT_LIFETIME_S = 60.0
 """The lifetime that is assumed for a token that does not state one."""
 _TRANSIENT_STATUS = (408, 425, 429)
 _BEARER = re.compile(r"[A-Za-z0-9._~+/-]+=*")
-_MSK_REGION = re.compile(r"\.kafka(?:-serverless)?\.([a-z0-9-]+)\.amazonaws\.com(?:\.cn)?:")
 
 
 class Token(NamedTuple):
@@ -96,7 +96,7 @@ def source_of(login: TokenLogin, servers: Iterable[str]) -> TokenSource:
         SettingsError: The callback cannot be imported, or the AWS region is unknown.
         EnvironmentProblem: The signer for MSK IAM is not installed.
     """
-    region = _region(servers) if isinstance(login, MskLogin) else ""
+    region = msk.region_of(servers) if isinstance(login, MskLogin) else ""
     try:
         hash(login)
     except TypeError:  # The callback is an object that cannot be hashed.
@@ -107,7 +107,7 @@ def source_of(login: TokenLogin, servers: Iterable[str]) -> TokenSource:
 @lru_cache(maxsize=64)
 def _shared(login: TokenLogin, region: str, _pid: int) -> TokenSource:
     if isinstance(login, MskLogin):
-        return TokenSource(partial(_from_aws, _signer(), login, region))
+        return TokenSource(partial(_from_aws, msk.signer(login, region)))
     if isinstance(login, CallbackLogin):
         return TokenSource(partial(_from_callback, _function(login.callback)), login.extensions)
     return TokenSource(partial(_from_endpoint, login), login.extensions)
@@ -233,38 +233,10 @@ def _from_callback(function: Callable[[], Any]) -> Token:
 # --- Amazon MSK IAM ---------------------------------------------------------------------------------------------------
 
 
-def _region(servers: Iterable[str]) -> str:
-    named = (found[1] for server in servers if (found := _MSK_REGION.search(server.lower())))
-    if region := next(named, None) or os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION"):
-        return region
-    raise SettingsError(
-        "Unknown AWS region: the bootstrap servers are not host names of Amazon MSK", remedy="Set AWS_REGION"
-    )
-
-
-def _signer() -> Any:
+def _from_aws(sign: Callable[[], tuple[str, int]]) -> Token:
     try:
-        from aws_msk_iam_sasl_signer import MSKAuthTokenProvider
-    except ImportError as error:
-        raise EnvironmentProblem(
-            "MSK IAM needs the package aws-msk-iam-sasl-signer-python, which is not installed",
-            remedy="Install the `msk` extra from the checkout or URL that totalorder came from (in a checkout: "
-            "pip install '.[msk]')",
-        ) from error
-    return MSKAuthTokenProvider
-
-
-def _from_aws(signer: Any, login: MskLogin, region: str) -> Token:
-    try:
-        if login.profile:  # The profile comes first in the Java library too.
-            value, expires_ms = signer.generate_auth_token_from_profile(region, login.profile)
-        elif login.role_arn:
-            session = [login.session_name] if login.session_name else []
-            value, expires_ms = signer.generate_auth_token_from_role_arn(region, login.role_arn, *session)
-        else:
-            value, expires_ms = signer.generate_auth_token(region)
+        value, expires_ms = sign()
     except Exception as error:  # A credentials service may be unreachable for a moment, so every failure is retried.
-        # The signer raises AttributeError if the credential chain finds nothing.
-        reason = "none were found" if isinstance(error, AttributeError) else f"{type(error).__name__}: {error}"
-        raise _unavailable(f"AWS credentials are not available ({reason})", "Check the AWS credentials") from error
+        reason = f"AWS credentials are not available ({type(error).__name__}: {error})"
+        raise _unavailable(reason, "Check the AWS credentials") from error
     return Token(value, expires_ms / 1000)

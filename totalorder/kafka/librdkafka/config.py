@@ -7,15 +7,16 @@ for the job. No setting is dropped silently: IGNORED lists those that do not app
 import difflib
 from collections.abc import Callable, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from totalorder.errors import SettingsError
-from totalorder.kafka.auth import logins, tokens
+from totalorder.kafka.auth import logins, stores, tokens
 from totalorder.kafka.config import (
     JAVA_ONLY,
+    KEEPALIVE,
     TLS_VERSIONS,
     check_tls_versions,
+    is_true,
     plain_names,
     refuse_decided,
     server_list,
@@ -53,7 +54,6 @@ SAME = frozenset(
         "socket.receive.buffer.bytes",
         "socket.send.buffer.bytes",
         "ssl.cipher.suites",
-        "ssl.key.password",
     }
 )
 """Settings that have the same name and values in both clients."""
@@ -62,23 +62,8 @@ OTHER_NAMES = {
     "sasl.plain.password": "sasl.password",
     "sasl.plain.username": "sasl.username",
     "ssl.ciphers": "ssl.cipher.suites",
-    "ssl.keystore.certificate.chain": "ssl.certificate.pem",
-    "ssl.keystore.key": "ssl.key.pem",
-    "ssl.password": "ssl.key.password",
-    "ssl.truststore.certificates": "ssl.ca.pem",
 }
 """Settings that have another name in librdkafka but the same values."""
-FILES = {
-    "ssl.ca.location": "ssl.ca.location",
-    "ssl.cafile": "ssl.ca.location",
-    "ssl.certfile": "ssl.certificate.location",
-    "ssl.certificate.location": "ssl.certificate.location",
-    "ssl.crl.location": "ssl.crl.location",
-    "ssl.crlfile": "ssl.crl.location",
-    "ssl.key.location": "ssl.key.location",
-    "ssl.keyfile": "ssl.key.location",
-}
-"""Settings that name a file, which must exist."""
 IGNORED = frozenset(
     {
         "auto.commit.interval.ms",
@@ -129,6 +114,7 @@ def consumer_settings(bootstrap_servers: str, kafka: Mapping[str, str]) -> dict[
     for name in settings:
         refuse_decided(name)
         translated |= _pairs(name, settings)
+    translated |= stores.pem_settings(settings)
     servers = server_list(bootstrap_servers)
     if (login := logins.token_login(settings)) is not None:
         source = tokens.source_of(login, servers)
@@ -150,9 +136,7 @@ def _token(source: tokens.TokenSource, _config: object) -> tuple[str, float, str
 def _pairs(name: str, settings: Mapping[str, str]) -> Pairs:
     if name in SPECIAL:
         return SPECIAL[name](settings)
-    if name in FILES:
-        return {FILES[name]: _file(name, settings[name])}
-    if name in IGNORED or name in JAVA_ONLY or name in TLS_VERSIONS or name in logins.NAMES:
+    if name in IGNORED or name in JAVA_ONLY or name in TLS_VERSIONS or name in logins.NAMES or name in stores.NAMES:
         return {}
     if name in REFUSED:
         raise SettingsError(f"kafka.{name} cannot be set: {REFUSED[name]}", remedy="Remove the setting.")
@@ -167,13 +151,7 @@ def _pairs(name: str, settings: Mapping[str, str]) -> Pairs:
 
 def known_names() -> list[str]:
     """Returns every accepted name, including the ignored ones."""
-    return sorted({*SAME, *OTHER_NAMES, *FILES, *IGNORED, *SPECIAL, *JAVA_ONLY, *TLS_VERSIONS, *logins.NAMES})
-
-
-def _file(name: str, path: str) -> str:
-    if not Path(path).is_file():
-        raise SettingsError(f"File not found: {path} (for kafka.{name})", remedy="Correct its path.")
-    return path
+    return sorted({*SAME, *OTHER_NAMES, *stores.NAMES, *IGNORED, *SPECIAL, *JAVA_ONLY, *TLS_VERSIONS, *logins.NAMES})
 
 
 def _protocol(settings: Mapping[str, str]) -> Pairs:
@@ -205,42 +183,6 @@ def _jaas(settings: Mapping[str, str]) -> Pairs:
     return {"sasl.username": user, "sasl.password": password}
 
 
-def _trust_store(settings: Mapping[str, str]) -> Pairs:
-    kind = _kind("truststore", settings)
-    if kind != "PEM":
-        raise SettingsError(
-            f"kafka.ssl.truststore.type is {kind}, and librdkafka reads trusted certificates as PEM only",
-            remedy="Export it as PEM (keytool -exportcert -rfc) and set kafka.ssl.truststore.type=PEM.",
-        )
-    location = settings.get("ssl.truststore.location")
-    return {"ssl.ca.location": _file("ssl.truststore.location", location)} if location else {}
-
-
-def _key_store(settings: Mapping[str, str]) -> Pairs:
-    kind, location = _kind("keystore", settings), settings.get("ssl.keystore.location")
-    if kind not in ("PEM", "PKCS12"):
-        raise SettingsError(
-            f"kafka.ssl.keystore.type is {kind}, and librdkafka reads PEM and PKCS12",
-            remedy="Convert it (keytool -importkeystore -deststoretype PKCS12) and set kafka.ssl.keystore.type.",
-        )
-    if location is None:
-        return {}
-    path = _file("ssl.keystore.location", location)
-    if kind == "PEM":
-        return {"ssl.certificate.location": path, "ssl.key.location": path}
-    password = settings.get("ssl.keystore.password")
-    return {"ssl.keystore.location": path} | ({"ssl.keystore.password": password} if password else {})
-
-
-def _kind(store: str, settings: Mapping[str, str]) -> str:
-    """Returns the store's configured type, or infers it from the file extension. Java's default is JKS."""
-    stated, location = settings.get(f"ssl.{store}.type"), settings.get(f"ssl.{store}.location", "")
-    if stated is not None:
-        return stated.upper()
-    endings = {".pem": "PEM", ".crt": "PEM", ".cer": "PEM", ".p12": "PKCS12", ".pfx": "PKCS12"}
-    return endings.get(Path(location).suffix, "JKS")
-
-
 def _host_check(settings: Mapping[str, str]) -> Pairs:
     algorithm = settings["ssl.endpoint.identification.algorithm"].lower()
     if algorithm not in ("https", "", "none"):
@@ -252,10 +194,7 @@ def _host_check(settings: Mapping[str, str]) -> Pairs:
 
 
 def _checks_host(settings: Mapping[str, str]) -> Pairs:
-    value = settings["ssl.check.hostname"].lower()
-    if value not in ("true", "false"):
-        raise SettingsError(f"kafka.ssl.check.hostname={value!r} is not true or false", remedy="Correct the value.")
-    return {"ssl.endpoint.identification.algorithm": "https" if value == "true" else "none"}
+    return {"ssl.endpoint.identification.algorithm": "https" if is_true("ssl.check.hostname", settings) else "none"}
 
 
 def _timeout(settings: Mapping[str, str]) -> Pairs:
@@ -285,11 +224,6 @@ SPECIAL: Mapping[str, Callable[[Mapping[str, str]], Pairs]] = {
     "send.buffer.bytes": _buffer("send"),
     "ssl.check.hostname": _checks_host,
     "ssl.endpoint.identification.algorithm": _host_check,
-    "ssl.keystore.location": _key_store,
-    "ssl.keystore.password": _key_store,
-    "ssl.keystore.type": _key_store,
-    "ssl.truststore.location": _trust_store,
-    "ssl.truststore.password": _trust_store,
-    "ssl.truststore.type": _trust_store,
+    KEEPALIVE: lambda settings: {KEEPALIVE: str(is_true(KEEPALIVE, settings)).lower()},
 }
 """Settings that need more than renaming. Each function takes all settings and returns librdkafka's pairs."""

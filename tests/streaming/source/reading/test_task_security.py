@@ -103,9 +103,8 @@ def test_a_key_store_is_read(kind: Callable[[dict[str, str]], RangeReader], secu
     settings = {"security.protocol": "SSL", "ssl.truststore.location": str(secure.certificate)}
     settings |= {"ssl.keystore.location": str(secure.data_dir / "broker.p12")}
     assert read(kind, secure.tls, settings | {"ssl.keystore.password": "changeit"}, LONG_S) == 1
-    if kind is NativeRangeReader:
-        with pytest.raises(SettingsError, match="librdkafka rejected its settings: "):
-            read(kind, secure.tls, settings | {"ssl.keystore.password": "wrong"}, LONG_S)
+    with pytest.raises(SettingsError, match="the password is wrong"):
+        read(kind, secure.tls, settings | {"ssl.keystore.password": "wrong"}, LONG_S)
 
 
 def test_a_wrong_password_is_told_at_once(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:

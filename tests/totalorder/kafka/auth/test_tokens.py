@@ -7,7 +7,7 @@ import pytest
 from managed.identity import IdentityProvider
 
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, SettingsError
-from totalorder.kafka.auth import tokens
+from totalorder.kafka.auth import msk, tokens
 from totalorder.kafka.auth.logins import CALLBACK, CallbackLogin, MskLogin, token_login
 from totalorder.kafka.auth.tokens import Token, TokenSource, source_of
 from totalorder.kafka.config import plain_names
@@ -117,12 +117,12 @@ def test_a_callback_by_name():
 def test_the_aws_region_comes_from_the_host_name_first(monkeypatch):
     monkeypatch.delenv("AWS_DEFAULT_REGION", raising=False)
     monkeypatch.setenv("AWS_REGION", "us-east-2")
-    assert tokens._region(["b-1.shop.abc123.c2.kafka.eu-west-1.amazonaws.com:9098"]) == "eu-west-1"
-    assert tokens._region(["boot-abc.c1.kafka-serverless.ap-south-1.amazonaws.com:9098"]) == "ap-south-1"
-    assert tokens._region(["kafka.internal:9098"]) == "us-east-2"
+    assert msk.region_of(["b-1.shop.abc123.c2.kafka.eu-west-1.amazonaws.com:9098"]) == "eu-west-1"
+    assert msk.region_of(["boot-abc.c1.kafka-serverless.ap-south-1.amazonaws.com:9098"]) == "ap-south-1"
+    assert msk.region_of(["kafka.internal:9098"]) == "us-east-2"
     monkeypatch.delenv("AWS_REGION")
     with pytest.raises(SettingsError, match="Set AWS_REGION"):
-        tokens._region(["kafka.internal:9098"])
+        msk.region_of(["kafka.internal:9098"])
 
 
 def test_msk_without_the_signer_names_the_extra(monkeypatch):

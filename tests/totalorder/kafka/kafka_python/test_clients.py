@@ -64,7 +64,8 @@ def test_pem_stores(tmp_path: Path, role: Role) -> None:
         "ssl.keystore.location": str(keystore),
         "ssl.keystore.type": "pem",
     }
-    assert client_settings(settings, role) == {"ssl_cafile": str(pem), "ssl_certfile": str(keystore)}
+    both = dict.fromkeys(("ssl_certfile", "ssl_keyfile"), str(keystore))
+    assert client_settings(settings, role) == {"ssl_cafile": str(pem)} | both
 
 
 @pytest.mark.parametrize(
@@ -80,7 +81,7 @@ def test_pem_stores(tmp_path: Path, role: Role) -> None:
         ({"api.version": "1"}, "Unknown Kafka client setting"),
         ({"request.timeout.ms": "soon"}, "not a whole number"),
         ({"check.crcs": "maybe"}, "not true or false"),
-        ({"ssl.truststore.location": "/store.jks"}, "the only type that Python reads"),
+        ({"ssl.truststore.location": "/store.jks"}, "is not marked as PEM or PKCS12"),
         ({"ssl.ca.location": "/no/such/ca.pem"}, "File not found: /no/such/ca.pem"),
         ({"ssl.endpoint.identification.algorithm": "dns"}, "Unsupported value: .*algorithm='dns'"),
         ({"sasl.jaas.config": "com.example.OtherLoginModule required;"}, "Cannot parse kafka.sasl.jaas.config"),

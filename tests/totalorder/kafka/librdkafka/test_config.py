@@ -8,8 +8,8 @@ from confluent_kafka import Consumer
 
 from totalorder.errors import SettingsError
 from totalorder.kafka import config
+from totalorder.kafka.auth.stores import FILES, NAMES as STORES
 from totalorder.kafka.librdkafka.config import (
-    FILES,
     IGNORED,
     OTHER_NAMES,
     REFUSED,
@@ -34,7 +34,6 @@ VALUES = {
     "sasl.password": "p",
     "sasl.username": "u",
     "ssl.cipher.suites": "ECDHE-ECDSA-AES128-GCM-SHA256",
-    "ssl.key.password": "p",
 }
 
 
@@ -50,7 +49,7 @@ def test_every_name_that_other_clients_take_is_decided_on() -> None:
 
 
 def test_no_name_stands_twice() -> None:
-    lists = [SAME, set(OTHER_NAMES), set(FILES), IGNORED, set(SPECIAL), set(REFUSED), set(config.DECIDED)]
+    lists = [SAME, set(OTHER_NAMES), STORES, IGNORED, set(SPECIAL), set(REFUSED), set(config.DECIDED)]
     assert sum(map(len, lists)) == len(set().union(*lists))
 
 
@@ -60,16 +59,13 @@ def test_every_name_stands_in_the_documentation() -> None:
         assert f"`{name}`" in text, name
 
 
-@pytest.mark.parametrize("name", sorted({*SAME, *OTHER_NAMES} - {"ssl.keystore.key", "ssl.keystore.certificate.chain"}))
+@pytest.mark.parametrize("name", sorted({*SAME, *OTHER_NAMES}))
 def test_names_that_keep_their_values(name: str) -> None:
     other = OTHER_NAMES.get(name, name)
     value = VALUES.get(other, "100000")
-    if other.endswith(".pem"):
-        value = "x"
     made = consumer_settings("localhost:9092", {f"kafka.{name}": value})
     assert made == {other: value} | SERVERS
-    if not other.endswith(".pem"):
-        Consumer({**made, "group.id": "g"}).close()
+    Consumer({**made, "group.id": "g"}).close()
 
 
 @pytest.mark.parametrize("name", sorted(IGNORED))
@@ -111,20 +107,18 @@ def test_security() -> None:
 
 
 def test_stores(tmp_path: Path) -> None:
-    pem, p12, jks = (tmp_path / f"store.{kind}" for kind in ("pem", "p12", "jks"))
-    for path in (pem, p12, jks):
+    pem, jks = (tmp_path / f"store.{kind}" for kind in ("pem", "jks"))
+    for path in (pem, jks):
         path.touch()
     assert translated(ssl_truststore_location=str(pem)) == {"ssl.ca.location": str(pem)}
     given = {"ssl_truststore_location": str(jks), "ssl_truststore_type": "pem"}
     assert translated(**given) == {"ssl.ca.location": str(jks)}
-    for path in (p12, jks):
-        with pytest.raises(SettingsError, match=r"truststore\.type is (PKCS12|JKS), and librdkafka reads trusted"):
-            translated(ssl_truststore_location=str(path), ssl_truststore_password="p")
+    with pytest.raises(SettingsError, match=r"truststore\.location=.* is not marked as PEM or PKCS12"):
+        translated(ssl_truststore_location=str(jks), ssl_truststore_password="p")
     both = {"ssl.certificate.location": str(pem), "ssl.key.location": str(pem)}
     assert translated(ssl_keystore_location=str(pem), ssl_keystore_type="PEM") == both
-    found = translated(ssl_keystore_location=str(p12), ssl_keystore_password="p")
-    assert found == {"ssl.keystore.location": str(p12), "ssl.keystore.password": "p"}
-    with pytest.raises(SettingsError, match=r"keystore\.type is JKS, and librdkafka reads PEM and PKCS12"):
+    assert translated(ssl_password="p") == translated(ssl_key_password="p") == {"ssl.key.password": "p"}
+    with pytest.raises(SettingsError, match=r"keystore\.location=.* is not marked as PEM or PKCS12"):
         translated(ssl_keystore_location=str(jks))
     with pytest.raises(SettingsError, match="File not found"):
         translated(ssl_keystore_location=str(tmp_path / "none.p12"))
