@@ -22,6 +22,8 @@ INPUTS = (ROOT / "pyproject.toml", CONSTRAINTS)
 OLDEST_PYTHON = (3, 11)
 NEWER_NAMES = ("python3.13", "python3.12", "python3.11")
 JAVA_PACKAGES = ("openjdk-17-jre-headless", "openjdk-21-jre-headless")
+NPM_PACKAGES = ROOT / "scripts" / "npm-packages.txt"
+NPM_ARCHIVES = ROOT / ".cache" / "npm"
 
 
 def main() -> None:
@@ -31,7 +33,8 @@ def main() -> None:
     ensure_java()
     fetch_jars()
     if "--browser" in sys.argv:
-        ensure_browser()
+        ensure_relay_test_programs()
+        fetch_npm_packages()
 
 
 def say(text: str) -> None:
@@ -134,11 +137,36 @@ def ensure_java() -> None:
         find_java()
 
 
-def ensure_browser() -> None:
-    """Installs Chromium and Node.js, which the tests of the relay's JavaScript client need."""
-    for program, package in (("chromium", "chromium"), ("node", "nodejs")):
-        if shutil.which(program) is None and not apt_install((package,)):
+def ensure_relay_test_programs() -> None:
+    """Installs the programs that the tests of the relay's browser clients need."""
+    path = os.environ.get("PATH", "") + os.pathsep + "/usr/sbin"  # Debian puts nginx there, outside a user's PATH.
+    for program, package in (("chromium", "chromium"), ("node", "nodejs"), ("npm", "npm"), ("nginx", "nginx")):
+        if shutil.which(program, path=path) is None and not apt_install((package,)):
             fail(f"the browser tests need {program} on PATH; install the package {package}")
+
+
+def fetch_npm_packages() -> None:
+    """Downloads the archives of the pinned npm packages. Nothing is installed, and none of their scripts run."""
+    archives = {}
+    for line in NPM_PACKAGES.read_text().splitlines()[1:]:
+        digest, package = line.split()
+        archives[package] = NPM_ARCHIVES / f"{package.lstrip('@').replace('/', '-').replace('@', '-')}.tgz", digest
+
+    def missing() -> "list[str]":
+        return [
+            package
+            for package, (archive, digest) in archives.items()
+            if not archive.exists() or hashlib.sha256(archive.read_bytes()).hexdigest() != digest
+        ]
+
+    if packages := missing():
+        say(f"downloading {len(packages)} npm packages")
+        NPM_ARCHIVES.mkdir(parents=True, exist_ok=True)
+        command = ["npm", "pack", "--loglevel=error", "--ignore-scripts", *packages]
+        if subprocess.run(command, cwd=NPM_ARCHIVES, stdout=subprocess.DEVNULL, check=False).returncode != 0:
+            fail("npm failed (see above). The first run needs network access. Run the same command again to resume.")
+        if packages := missing():
+            fail(f"these downloads do not match {NPM_PACKAGES.name}: {', '.join(packages)}. Check npm's registry.")
 
 
 def apt_install(names: "tuple[str, ...]") -> bool:
