@@ -1,4 +1,4 @@
-"""Twenty relay processes with mutual TLS on real Kafka and Spark, killed, suspended and replaced at random."""
+"""Relay processes with mutual TLS on real Kafka: three that lose a root, and twenty with random faults."""
 
 import json
 import random
@@ -8,6 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 from harness.spark_process import SequencerProcess
+from harness.thread_sequencer import ThreadSequencer
 from relay_mesh.certificates import Authority
 from relay_mesh.processes import BOUND_S, Follower, RelayProcess
 from waiting import wait_until
@@ -15,7 +16,7 @@ from waiting import wait_until
 import totalorder as to
 from totalorder.kafka.kafka_python import clients as kafka_clients
 
-pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(1500)]
+pytestmark = pytest.mark.broker
 
 RELAYS = 20
 FAULTS = [*["kill", "kill root"] * 4, "suspend", "suspend root", "replace dead", "replace live"]
@@ -55,10 +56,10 @@ class Cluster:
             self._stack.callback(relay.kill)
         self.relays += [relay.wait_until_ready() for relay in new]
 
-    def follow(self, topics=None):
-        """Starts a client that may use any live relay, and reads from the start of the test."""
+    def follow(self, topics=None, relays=None):
+        """Starts a client that may use these relays or any live one, and reads from the start of the test."""
         topics = topics or self.rng.sample(self._topics, self.rng.randint(2, len(self._topics)))
-        urls = [relay.url for relay in self.live()]
+        urls = [relay.url for relay in relays or self.live()]
         self.followers.append(Follower(topics, self.rng.choice([None, 50]), urls, self._start))
         self._stack.callback(self.followers[-1].close)
 
@@ -66,6 +67,17 @@ class Cluster:
         """Returns the relays that read each topic from Kafka."""
         trees = {relay: relay.status()["trees"] for relay in self.live()}
         return [[r for r in trees if trees[r].get(topic, {}).get("reads_kafka")] for topic in self._topics]
+
+    def wait_for_roots(self):
+        """Waits until exactly one relay reads each topic from Kafka, and returns these relays."""
+        readers = []
+
+        def each_topic_is_read_once():
+            readers[:] = self.readers()
+            return all(len(relays) == 1 for relays in readers)
+
+        wait_until(each_topic_is_read_once, "one root for each topic", bound_s=BOUND_S)
+        return [relay for (relay,) in readers]
 
     def wait_for_progress(self):
         """Waits until every client has received an event that no client has now."""
@@ -75,6 +87,27 @@ class Cluster:
     def wait(self, condition, what):
         wait_until(lambda: all(f.failure or condition(f) for f in self.followers), what, bound_s=BOUND_S)
         assert [follower.failure for follower in self.followers if follower.failure] == []
+
+    def check_order(self, reader, count):
+        """Checks that every client gets its part of the `count` events that the reader gets from Kafka."""
+        order = []
+        while len(order) < count:
+            batch = reader.poll_batch(10_000, BOUND_S)
+            assert batch, "the job has stopped"
+            order += batch
+        expected = {
+            follower: facts(
+                event
+                for event in order
+                if event.topic in follower.topics and json.loads(event.value)["amount"] > (follower.above or -1)
+            )
+            for follower in self.followers
+        }
+        self.wait(lambda follower: len(follower.events) >= len(expected[follower]), "all clients reach the end")
+        for follower in self.followers:
+            assert facts(follower.events) == expected[follower]
+        assert any(len(follower.relays) > 1 for follower in self.followers)
+        assert [relay.log.name for relay in self.relays if "Traceback" in relay.log.read_text()] == []
 
     def inject(self, fault):
         roots = [relay for readers in self.readers() for relay in readers]
@@ -98,12 +131,55 @@ def facts(events):
     return [(event.g, event.topic, event.partition, event.offset, event.value) for event in events]
 
 
+def relay_flags(domain, servers, topics, directory):
+    tls = Authority(directory).issue()
+    flags = ["--domain", domain, "--bootstrap-servers", servers, "--topics", ",".join(topics)]
+    return [*flags, "--peer-cert", tls["cert"], "--peer-ca", tls["ca"]]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_every_client_gets_the_order_when_a_root_is_killed(broker, new_topic, unique_name, tmp_path):
+    topics = [new_topic(stem, partitions=2) for stem in ("orders", "payments")]
+    domain, servers = unique_name("mesh"), broker.bootstrap_servers
+    with ExitStack() as stack:
+        stack.enter_context(ThreadSequencer(servers, domain, topics))
+        reader = stack.enter_context(to.Reader(topics, domain=domain, bootstrap_servers=servers, start="now"))
+        cluster = Cluster(stack, tmp_path, relay_flags(domain, servers, topics, tmp_path), topics, reader.position)
+        cluster.start_relays(1)
+        cluster.start_relays(2)
+        publisher = Publisher(servers, topics)
+        publisher.start()
+        stack.callback(publisher.close)
+        for relay in cluster.relays:
+            cluster.follow(topics, [relay])
+        cluster.wait_for_progress()
+        root = cluster.wait_for_roots()[0]
+        # The root's client needs other relays to move to. The other clients stay, so their relays must recover.
+        cluster.followers.pop(cluster.relays.index(root)).close()
+
+        def has_client_at_root():
+            cluster.follow(topics)
+            wait_until(lambda: cluster.followers[-1].relays, "the client connects", bound_s=BOUND_S)
+            return cluster.followers[-1].relays[-1] == root.url
+
+        wait_until(has_client_at_root, "a client chooses the root", bound_s=BOUND_S)
+        root.kill()
+        after_kill = len(publisher.sent)
+        wait_until(lambda: len(publisher.sent) > after_kill, "further events are published")
+        publisher.close()
+        cluster.check_order(reader, len(publisher.sent))
+        cluster.wait_for_roots()
+
+
+@pytest.mark.spark
+@pytest.mark.long
+@pytest.mark.timeout(1500)
 def test_every_client_gets_the_order_while_relays_fail(broker, new_topic, unique_name, tmp_path):
     topics = [new_topic(stem, partitions=2) for stem in ("orders", "payments", "refunds", "idle")]
-    domain, servers, tls = unique_name("mesh"), broker.bootstrap_servers, Authority(tmp_path).issue()
+    domain, servers = unique_name("mesh"), broker.bootstrap_servers
     place = {"domain": domain, "bootstrap_servers": servers}
-    flags = ["--domain", domain, "--bootstrap-servers", servers, "--topics", ",".join(topics)]
-    flags += ["--peer-cert", tls["cert"], "--peer-ca", tls["ca"]]
+    flags = relay_flags(domain, servers, topics, tmp_path)
     with ExitStack() as stack:
         frugal = {"look_ms": 250, "trigger_ms": 500}  # leaves the CPU to the relays
         job = SequencerProcess(**place, **frugal, topics=",".join(topics), checkpoint_dir=tmp_path / "job")
@@ -121,33 +197,11 @@ def test_every_client_gets_the_order_while_relays_fail(broker, new_topic, unique
         cluster.wait_for_progress()
         for _ in range(RELAYS):
             cluster.follow()
-
-        def each_topic_is_read_once():
-            return all(len(readers) == 1 for readers in cluster.readers())
-
         cluster.wait_for_progress()
-        wait_until(each_topic_is_read_once, "one root for each topic", bound_s=BOUND_S)
+        cluster.wait_for_roots()
         for fault in cluster.rng.sample(FAULTS, len(FAULTS)):
             cluster.inject(fault)
-        wait_until(each_topic_is_read_once, "one root for each topic again", bound_s=BOUND_S)
+        cluster.wait_for_roots()
         publisher.close()
-
-        order = []
-        while len(order) < len(publisher.sent):
-            batch = reader.poll_batch(10_000, BOUND_S)
-            assert batch, "the job has stopped"
-            order += batch
-        expected = {
-            follower: facts(
-                event
-                for event in order
-                if event.topic in follower.topics and json.loads(event.value)["amount"] > (follower.above or -1)
-            )
-            for follower in cluster.followers
-        }
-        cluster.wait(lambda follower: len(follower.events) >= len(expected[follower]), "all clients reach the end")
+        cluster.check_order(reader, len(publisher.sent))
         assert len(cluster.live()) == RELAYS
-    for follower in cluster.followers:
-        assert facts(follower.events) == expected[follower]
-    assert any(len(follower.relays) > 1 for follower in cluster.followers)
-    assert [relay.log.name for relay in cluster.relays if "Traceback" in relay.log.read_text()] == []
