@@ -23,6 +23,8 @@ MAX_TOKEN_BYTES = 8_000
 
 _LOG = logging.getLogger("totalorder.relay")
 _CURVE_ALGORITHMS = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}
+_KEY_TYPE_ALGORITHMS = {"RSA": ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"), "OKP": ("EdDSA",)}
+"""What a key without `alg` may verify. An EC key's curve implies its one algorithm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +57,10 @@ def _matches(names: Sequence[str], topic: str) -> bool:
 class TokenVerifier:
     """Verifies tokens against the public keys in a JWKS file, and reloads the file when it changes."""
 
-    def __init__(self, path: Path, *, audience: str | None = None, issuer: str | None = None) -> None:
-        self._path, self._audience, self._issuer = path, audience, issuer
+    def __init__(
+        self, path: Path, *, audience: str | None = None, issuer: str | None = None, clock_skew_s: float = 30.0
+    ) -> None:
+        self._path, self._audience, self._issuer, self._clock_skew_s = path, audience, issuer, clock_skew_s
         self._version = self._file_version()
         self._keys = _load_key_set(path)
 
@@ -87,7 +91,13 @@ class TokenVerifier:
         try:
             if len(token) > MAX_TOKEN_BYTES or not token.isascii():
                 raise jwt.InvalidTokenError(f"it is not ASCII, or longer than {MAX_TOKEN_BYTES} bytes")
-            return _permissions_of(self._claims(token))
+            return _permissions_of(self._claims(token), self._clock_skew_s)
+        except jwt.ImmatureSignatureError:
+            raise Refusal(
+                "unauthorized",
+                f"Invalid token: it is not valid yet; its nbf is over {self._clock_skew_s:g} s ahead",
+                remedy="Check the clocks of the relay and of the machine that signs tokens",
+            ) from None
         except (jwt.PyJWTError, RecursionError, OverflowError, TypeError) as error:
             reason = "it has expired" if isinstance(error, jwt.ExpiredSignatureError) else str(error)[:200]
             raise Refusal("unauthorized", f"Invalid token: {reason}", remedy="Request a new token") from None
@@ -105,21 +115,27 @@ class TokenVerifier:
                         algorithms=[key.algorithm_name],
                         audience=self._audience,
                         issuer=self._issuer,
-                        options={"require": ["exp"], "verify_iat": False},
+                        leeway=self._clock_skew_s,
+                        options={"require": ["exp"], "verify_iat": False, "verify_sub": False, "verify_jti": False},
                     )
                 except jwt.InvalidSignatureError:
                     continue
         raise jwt.InvalidTokenError("none of the relay's keys has signed it")
 
 
-def _permissions_of(claims: dict[str, Any]) -> Permissions:
+def _permissions_of(claims: dict[str, Any], clock_skew_s: float) -> Permissions:
     read, publish, where = claims.get("read", []), claims.get("publish", []), claims.get("where")
     for name, topics in (("read", read), ("publish", publish)):
         if not isinstance(topics, list) or not all(isinstance(topic, str) for topic in topics):
             raise jwt.InvalidTokenError(f"the claim {name!r} is not a list of topics")
     if "where" in claims and not isinstance(where, str):
         raise jwt.InvalidTokenError("the claim 'where' is not a string")
-    return Permissions(tuple(read), tuple(publish), where, claims.get("status") is True, float(claims["exp"]))
+    # A connection ends at `exp`, so that its client renews the token. A client whose clock is slow comes back with
+    # the same token, and is served for the rest of the tolerance.
+    expires_at = float(claims["exp"])
+    if expires_at <= time.time():
+        expires_at += clock_skew_s
+    return Permissions(tuple(read), tuple(publish), where, claims.get("status") is True, expires_at)
 
 
 def _load_key_set(path: Path) -> list[jwt.PyJWK]:
@@ -128,11 +144,18 @@ def _load_key_set(path: Path) -> list[jwt.PyJWK]:
         entries = json.loads(path.read_bytes())["keys"]
         if any("d" in entry or entry.get("kty") == "oct" for entry in entries):
             raise SettingsError(f"The key set contains a private or shared key: {path}", remedy=remedy)
-        return list(jwt.PyJWKSet([entry for entry in entries if entry.get("use", "sig") == "sig"]).keys)
+        keys = [key for entry in entries if entry.get("use", "sig") == "sig" for key in _for_each_algorithm(entry)]
+        return list(jwt.PyJWKSet(keys).keys)
     except OSError as error:
         raise SettingsError(f"Cannot read the key set: {path}: {error.strerror}", remedy=remedy) from None
     except (ValueError, KeyError, TypeError, AttributeError, jwt.PyJWTError):
         raise SettingsError(f"Invalid key set: {path} has no usable key", remedy=remedy) from None
+
+
+def _for_each_algorithm(entry: dict[str, Any]) -> list[dict[str, Any]]:
+    if entry.get("alg") or entry.get("kty") not in _KEY_TYPE_ALGORITHMS:
+        return [entry]
+    return [{**entry, "alg": algorithm} for algorithm in _KEY_TYPE_ALGORITHMS[entry["kty"]]]
 
 
 def sign_token(key_file: Path, claims: dict[str, Any], *, ttl_s: float, key_id: str | None = None) -> str:

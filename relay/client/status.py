@@ -9,7 +9,7 @@ from typing import Any
 import aiohttp
 
 from totalorder.errors import Error, SettingsError
-from totalorder.relay.client.stream import endpoint, printable
+from totalorder.relay.client.stream import GATEWAY_ERRORS, endpoint, explain_response, printable
 from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
 
 _TIMEOUT_S = 10
@@ -32,6 +32,9 @@ def fetch_status(relay: str, *, token: str | None = None, ca_file: Path | None =
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_TIMEOUT_S)) as http,
             http.get(url, headers=headers, ssl=tls, allow_redirects=False) as response,
         ):
+            if response.status in GATEWAY_ERRORS:
+                problem, remedy = explain_response(response.status, response.headers)
+                raise RelayUnavailable(f"No relay is available at {relay}: {problem}", remedy=remedy)
             return response.status, await response.json()
 
     try:

@@ -5,7 +5,7 @@ import logging
 import random
 import ssl
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -15,12 +15,23 @@ import aiohttp
 
 from totalorder.errors import Error, EventsLost, SettingsError, WireError
 from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
-from totalorder.relay.core.frames import ErrorFrame, EventsFrame, Frame, ReadRequest, StartFrame, decode_frame, encode
+from totalorder.relay.core.frames import (
+    PART_PREFIX,
+    ErrorFrame,
+    EventsFrame,
+    Frame,
+    ReadRequest,
+    StartFrame,
+    decode_frame,
+    encode,
+)
 from totalorder.relay.core.spans import Entry
 from totalorder.subscriber import Position
 
 MAX_LAG_S = 5
 """A client that has a choice leaves a relay that reports this much lag."""
+GATEWAY_ERRORS = (502, 503, 504)
+"""The statuses of a proxy that cannot reach a relay."""
 
 _LOG = logging.getLogger("totalorder.relay")
 _CONNECT_S = 5.0
@@ -66,6 +77,22 @@ class _Retry(Exception):
     """This connection is over, and another may work."""
 
 
+class _PartsUnknown(Exception):
+    """The relay is of an earlier release, which refuses the request field `parts`."""
+
+
+def explain_response(status: int, headers: Mapping[str, str] | None) -> tuple[str, str]:
+    """Return the problem and the remedy for an HTTP response in place of a WebSocket."""
+    server = (headers or {}).get("Server")
+    response = f"HTTP {status}" + (f" from {printable(server[:80])}" if server else "")
+    if status in GATEWAY_ERRORS:
+        return f"a proxy responded with {response}", "Check that the relay is running, and that the proxy can reach it"
+    return (
+        f"the connection was not upgraded to a WebSocket ({response})",
+        "Check the address. A proxy in front of the relay must forward the Upgrade and Connection headers",
+    )
+
+
 def endpoint(relay: str, path: str = "/v1/stream") -> str:
     """Return the WebSocket URL for a relay's address, or raise SettingsError."""
     try:
@@ -95,16 +122,25 @@ async def follow(
     timeout_s = min(_FIRST_CONNECTION_S, connector.outage_timeout_s)
     failures, failing_since = 0, time.monotonic()
     refusal: Error | None = None
+    parts = True
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as http:
         while True:
-            request = ReadRequest(None if topics is None else list(topics), where, start, await connector.token())
-            # On a slow link a large frame may take longer than the timeout, so each failed round doubles it.
+            request = ReadRequest(
+                None if topics is None else list(topics), where, start, await connector.token(), parts
+            )
+            parts, remedy = True, "Check the addresses, and that `totalorder relay` is running"
+            # A relay that cannot send parts may need longer for a frame, so each failed round doubles the timeout.
             served, timeout_factor = -1, 2 ** min(failures // len(relays), 3)
             try:
                 async with aclosing(_connection(http, connector, relays[0], request, timeout_factor)) as updates:
                     async for update in updates:
                         start, timeout_s, served = str(update.position), connector.outage_timeout_s, served + 1
                         yield update
+            except _PartsUnknown:
+                parts = False
+                continue
+            except aiohttp.WSServerHandshakeError as error:
+                problem, remedy = explain_response(error.status, error.headers)
             except (_Retry, WireError, aiohttp.ClientError, OSError) as error:
                 problem = "no response" if isinstance(error, TimeoutError) else str(error)
             except Error as error:
@@ -120,7 +156,7 @@ async def follow(
                 if time.monotonic() - failing_since >= timeout_s:
                     raise RelayUnavailable(
                         f"No relay is available after {timeout_s:g} s: {relays[0]}: {problem}",
-                        remedy="Check the addresses, and that `totalorder relay` is running",
+                        remedy=remedy,
                     )
             relays.append(relays.pop(0))
             await asyncio.sleep(random.uniform(0.5, 1) * min(2.0, 0.05 * 2 ** min(failures // len(relays), 6)))
@@ -138,7 +174,12 @@ async def _connection(
         )
     try:
         await ws.send_frame(encode(request), aiohttp.WSMsgType.TEXT)
-        start = await _receive(ws, _START_S)
+        try:
+            start = await _receive(ws, _START_S)
+        except SettingsError as error:
+            if request.parts and "unknown field `parts`" in error.what:
+                raise _PartsUnknown from None
+            raise
         if not isinstance(start, StartFrame) or ("/" in request.start and start.position != request.start):
             raise _Retry("the first frame does not confirm the requested start")
         try:
@@ -161,13 +202,22 @@ async def _connection(
         await ws.close()
 
 
+async def _receive_text(ws: aiohttp.ClientWebSocketResponse, timeout_s: float) -> str:
+    """Return the next frame's text. The timeout applies to each of its parts."""
+    parts, size = [], 0
+    while (message := await ws.receive(timeout_s)).type is aiohttp.WSMsgType.TEXT:
+        parts.append(message.data.removeprefix(PART_PREFIX))
+        if not message.data.startswith(PART_PREFIX):
+            return "".join(parts)
+        if (size := size + len(message.data)) > _MAX_FRAME_BYTES:
+            raise _Retry("a frame is too large")
+    if ws.close_code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG:
+        raise SettingsError("The request is too large for the relay", remedy="Name fewer topics")
+    raise _Retry("the connection was closed")
+
+
 async def _receive(ws: aiohttp.ClientWebSocketResponse, timeout_s: float) -> Frame:
-    message = await ws.receive(timeout_s)
-    if message.type is not aiohttp.WSMsgType.TEXT:
-        if ws.close_code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG:
-            raise SettingsError("The request is too large for the relay", remedy="Name fewer topics")
-        raise _Retry("the connection was closed")
-    frame = decode_frame(message.data)
+    frame = decode_frame(await _receive_text(ws, timeout_s))
     if isinstance(frame, ErrorFrame):
         what, remedy = printable(frame.message), printable(frame.remedy)
         if frame.retry:

@@ -2,7 +2,7 @@
 
 import base64
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import Annotated, Literal
 
@@ -15,6 +15,9 @@ from totalorder.relay.core.spans import Entry, EventEntry, LossEntry
 MAX_REQUEST_BYTES = 64 * 1024
 MAX_VALUE_DEPTH = 64
 """A JSON value that is nested more deeply travels as text, so that it cannot exhaust a client's parser."""
+PART_BYTES = 8 * 1024
+"""The most bytes of a frame that one WebSocket message carries, for a client that has requested parts."""
+PART_PREFIX = "+"
 
 _CACHE_BYTES = 4 * 1024 * 1024
 _STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"')
@@ -32,6 +35,7 @@ class ReadRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True
     where: str | None = None
     start: str = "now"
     token: str | None = None
+    parts: bool = False
 
 
 class _Base64(msgspec.Struct):
@@ -135,6 +139,21 @@ def decode_frame(data: str | bytes) -> Frame:
     except (ValueError, RecursionError) as error:
         raise WireError(f"Invalid frame from the relay: {str(error)[:200]}") from None
     return frame
+
+
+def split_frame(frame: bytes) -> Iterator[bytes]:
+    """Yield a frame as parts that are valid UTF-8. All but the last start with PART_PREFIX."""
+    start, prefix = 0, PART_PREFIX.encode()
+    while len(frame) - start > PART_BYTES:
+        end = start + PART_BYTES
+        while frame[end] & 0xC0 == 0x80:  # within a character
+            end -= 1
+        yield prefix + frame[start:end]
+        start = end
+    if frame.startswith(prefix, start):  # The last part would look unfinished, so it becomes the closing brace alone.
+        yield prefix + frame[start:-1]
+        start = len(frame) - 1
+    yield frame[start:]
 
 
 def encode_error(refusal: Refusal) -> bytes:
@@ -255,7 +274,8 @@ class FrameEncoder:
         for index, entry in enumerate(entries, start=1):
             # The id of a loss must not let the browser skip further losses that have the same g.
             g = entry.g - 1 if index < len(entries) and entries[index].g == entry.g else entry.g
-            messages.append(b"id: %b/%d\ndata: %b\n\n" % (self._order, g, self._encoded(entry)))
+            # Some libraries store an id as soon as they read it. If it came first, a cut would skip the event.
+            messages.append(b"data: %b\nid: %b/%d\n\n" % (self._encoded(entry), self._order, g))
         return b"".join(messages)
 
     def _encoded(self, entry: Entry) -> bytes:

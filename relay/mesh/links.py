@@ -19,6 +19,7 @@ from totalorder.relay.mesh import wire
 from totalorder.relay.mesh.settings import format_address, split_address
 from totalorder.relay.mesh.tls import TlsContexts, describe
 from totalorder.relay.overlay.messages import Message, Peer
+from totalorder.relay.server.sessions import send_progress
 from totalorder.relay.server.settings import is_loopback
 
 WINDOW_BYTES = 64 * 1024
@@ -43,6 +44,9 @@ class LinkListener(Protocol):
     def received(self, sender: Peer, message: Message) -> None:
         """Handles a valid message."""
 
+    def receiving(self, sender: Peer) -> None:
+        """Handles a further part of a message that arrives slowly."""
+
     def link_down(self, address: str) -> None:
         """Handles a link that has failed. The messages that were queued on it are lost."""
 
@@ -58,7 +62,9 @@ class _Outbound:
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     blocked: bool = False
     written_at: float = field(default_factory=time.monotonic)
-    """When a write last completed, or the link last changed from empty to busy."""
+    """When the link last made progress, or changed from empty to busy."""
+    transport: asyncio.WriteTransport | None = None
+    progress: object = None
 
 
 def bind(host: str, port: int) -> socket.socket:
@@ -88,7 +94,7 @@ class Links:
         self._listener, self._me, self._order, self._tls, self._events = listener, me, order, tls, events
         self._hello = wire.encode(wire.Hello(wire.VERSION, order, me))
         self._outbound: dict[str, _Outbound] = {}
-        self._accepted: dict[asyncio.Task[None], float] = {}  # when each last received a frame
+        self._accepted: dict[asyncio.Task[None], float] = {}  # when each last received data
         self._handshakes: dict[asyncio.Task[None], None] = {}
         self._problems: dict[str, tuple[float, str]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -131,6 +137,8 @@ class Links:
     def tick(self, now: float) -> None:
         """Closes the links that are idle or accept no data."""
         for address, link in list(self._outbound.items()):
+            if link.queued and link.transport and (progress := send_progress(link.transport)) != link.progress:
+                link.progress, link.written_at = progress, now
             if now - link.written_at > (WRITE_S if link.queued else IDLE_S):
                 del self._outbound[address]
                 link.task.cancel()
@@ -177,6 +185,7 @@ class Links:
                 peer = wire.decode_hello(await wire.read_frame(reader, wire.MAX_HELLO_BYTES), self._order)
             if peer != self._me:  # --join may name this relay in another spelling
                 self._problems.pop(address, None)
+                link.transport = writer.transport
                 pump = self._spawn(self._pump(address, link, writer))
                 await reader.read(1)  # returns when the other end closes
         except _FAILURES as error:
@@ -252,9 +261,15 @@ class Links:
                 peer = wire.decode_hello(await wire.read_frame(reader, wire.MAX_HELLO_BYTES), self._order)
             self._handshakes.pop(task, None)
             origin = f"relay {peer.address}"
+
+            def on_progress() -> None:
+                self._accepted[task] = time.monotonic()
+                self._events.receiving(peer)
+
             while True:
                 self._accepted[task] = time.monotonic()
-                self._events.received(peer, wire.decode_message(await wire.read_frame(reader, wire.MAX_MESSAGE_BYTES)))
+                body = await wire.read_frame(reader, wire.MAX_MESSAGE_BYTES, on_progress)
+                self._events.received(peer, wire.decode_message(body))
         except (WireError, ssl.SSLError) as error:
             self._warn(f"{origin} {type(error)}", f"Refused a link from {origin}: {self._explain(error)}")
         except _FAILURES:

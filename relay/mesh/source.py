@@ -138,6 +138,10 @@ class MeshSource:
         """See LinkListener."""
         self._node.receive(sender, message, time.monotonic())
 
+    def receiving(self, sender: Peer) -> None:
+        """See LinkListener."""
+        self._node.receiving(sender, time.monotonic())
+
     def link_down(self, address: str) -> None:
         """See LinkListener."""
         self._node.link_down(address, time.monotonic())

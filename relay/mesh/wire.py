@@ -4,6 +4,8 @@ Each end first sends a `Hello`. After that only the end that opened the link sen
 """
 
 import asyncio
+import time
+from collections.abc import Callable
 from typing import TypeVar
 
 import msgspec
@@ -19,6 +21,7 @@ VERSION = 1
 MAX_HELLO_BYTES = 4 * 1024
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024
 
+_PROGRESS_S = 0.1
 _T = TypeVar("_T")
 
 
@@ -53,11 +56,23 @@ def encode(value: Hello | Message) -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
-async def read_frame(reader: asyncio.StreamReader, limit: int) -> bytes:
-    """Returns the body of the next frame. A frame above the limit is refused before its body is read."""
+async def read_frame(reader: asyncio.StreamReader, limit: int, on_progress: Callable[[], None] = lambda: None) -> bytes:
+    """Returns the body of the next frame. A frame above the limit is refused before its body is read.
+
+    While a frame arrives slowly, `on_progress` is called up to ten times a second.
+    """
     size = int.from_bytes(await reader.readexactly(4), "big")
     _check_size(size, limit)
-    return await reader.readexactly(size)
+    parts, reported_at = [], time.monotonic()
+    while size:
+        parts.append(await reader.read(size))
+        if not parts[-1]:
+            raise EOFError
+        size -= len(parts[-1])
+        if size and time.monotonic() - reported_at >= _PROGRESS_S:
+            reported_at = time.monotonic()
+            on_progress()
+    return b"".join(parts)
 
 
 def decode_hello(body: bytes, order: str) -> Peer:

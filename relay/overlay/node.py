@@ -106,6 +106,12 @@ class OverlayNode:
                 pastry.on_replaced(message, now)
         self._follow_routes(now)
 
+    def receiving(self, sender: Peer, now: float) -> None:
+        """Notes that a long message is still arriving. The sender's pings and heartbeats are queued after it."""
+        now = self._clock.advance(now)
+        self.pastry.on_progress(sender, now)
+        self.trees.on_progress(sender, now)
+
     def link_down(self, address: str, now: float) -> None:
         """Handles a link that has closed or could not be opened."""
         now = self._clock.advance(now)

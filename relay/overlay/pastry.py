@@ -83,6 +83,15 @@ class Pastry:
         contact.heard_at = now
         return True
 
+    def on_progress(self, sender: Peer, now: float) -> None:
+        """Keeps a peer whose link is busy, and pings it, because it gets no response to its own pings meanwhile."""
+        if self.knows(sender):
+            contact = self.contacts[sender.hex_id]
+            contact.heard_at = now
+            if contact.pinged_at <= now - self._tuning.ping_s:
+                contact.pinged_at = now
+                self._ping(sender, now)
+
     def on_ping(self, sender: Peer, ping: Ping, now: float) -> None:
         """Answers a ping."""
         self._host.send(sender.address, Pong(ping.sent_at, self._frontier()))

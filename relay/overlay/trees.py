@@ -151,6 +151,15 @@ class Trees:
             self._stop_reading(tree)
         self._beat(tree, beat.root, min(beat.depth + 1, 255), current, now)
 
+    def on_progress(self, sender: Peer, now: float) -> None:
+        """Takes a busy link as a parent's heartbeat. A tree that gets nothing from it is still found to be slow."""
+        for tree in self.trees.values():
+            for uplink in (tree.parent, tree.previous):
+                if uplink is not None and uplink.peer == sender:
+                    uplink.heard_at = max(uplink.heard_at, now)
+                    if tree.name in self._rings:  # without a ring, no lag is measured
+                        tree.supplied_at = max(tree.supplied_at, now)
+
     def on_read(self, span: Span, oldest: bool, now: float) -> Outcome:
         """Takes a span from Kafka."""
         tree = self.trees.get(span.tree)

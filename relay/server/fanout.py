@@ -9,7 +9,7 @@ from totalorder.relay.core.errors import Refusal
 from totalorder.relay.core.frames import FrameEncoder
 from totalorder.relay.core.rings import Ring
 from totalorder.relay.core.views import Page, View
-from totalorder.relay.server.sessions import SOCKET_BYTES, Session, WireFormat
+from totalorder.relay.server.sessions import SOCKET_BYTES, Session, WireFormat, send_progress
 from totalorder.relay.server.trees import LAG_S, TreeTable
 
 POLL_S = 0.02
@@ -38,8 +38,8 @@ class Fanout:
         self._live: dict[View, set[Session]] = {}
         self._behind: dict[Session, None] = {}
         self._blocked: set[Session] = set()
-        self._unsent: dict[Session, tuple[int, float]] = {}
-        """For each full socket, the bytes that it holds and since when."""
+        self._unsent: dict[Session, tuple[object, float]] = {}
+        """For each full socket, its `send_progress` and when that last changed."""
         self._advanced: set[str] = set()
         self._round_is_due = self._poll_is_due = False
         self._round_s = 0.0
@@ -183,7 +183,7 @@ class Fanout:
     def _frame(self, session: Session, page: Page, now: float) -> bytes:
         lag_s = max(self._trees.lag_s(now, session.view.trees), self.overload_s)
         self.counters["frames_built"] += 1
-        if session.format is WireFormat.WEBSOCKET:
+        if session.format.is_websocket:
             return session.format.wrap(self._encoder.websocket(session.sent, page.through, page.entries, lag_s))
         return session.format.wrap(self._encoder.sse(page.through, page.entries, lag_s))
 
@@ -212,10 +212,10 @@ class Fanout:
                     self._send_heartbeat(session, now)
 
     def _check_stall(self, session: Session, now: float) -> None:
-        size = session.transport.get_write_buffer_size()
-        previous_size, since = self._unsent.get(session, (-1, now))
-        if size != previous_size or session.written_at > since:
-            self._unsent[session] = (size, now)
+        progress = send_progress(session.transport)
+        previous, since = self._unsent.get(session, (None, now))
+        if progress != previous or session.written_at > since:
+            self._unsent[session] = (progress, now)
         elif now - since >= self._stall_timeout_s:
             self.counters["stalled_clients"] += 1
             self.remove(session)

@@ -1,5 +1,6 @@
 """Decides which web pages may use a relay from a visitor's browser."""
 
+import re
 from urllib.parse import urlsplit
 
 from totalorder.errors import SettingsError
@@ -7,6 +8,8 @@ from totalorder.relay.core.errors import Refusal, quoted
 from totalorder.relay.server.settings import RelaySettings, is_loopback
 
 _DEFAULT_PORTS = {"http": ":80", "https": ":443"}
+_SCHEME = re.compile(r"(?!(wss?|file)$)[a-z][a-z0-9+.-]*")
+"""Apps and browser extensions have schemes of their own, such as `capacitor`. A page from a file has no origin."""
 
 
 class OriginPolicy:
@@ -32,7 +35,7 @@ class OriginPolicy:
                     f"Host not allowed: {quoted(host)}",
                     remedy="Connect to localhost, or start the relay with --jwks or --public",
                 )
-        if origin is None or origin in self._origins or origin in (f"http://{host}", f"https://{host}"):
+        if origin is None or origin.lower() in self._origins or origin in (f"http://{host}", f"https://{host}"):
             return True
         if self._allows_any or (self._is_local and is_loopback(_host_of(origin))):
             return False
@@ -51,8 +54,9 @@ def _host_of(url: str) -> str:
 def _normalized(origin: str) -> str:
     text = origin.lower().removesuffix("/")
     scheme, _, address = text.partition("://")
-    if scheme not in _DEFAULT_PORTS or not _host_of(text) or any(char in address for char in "/*?#@"):
+    if not _SCHEME.fullmatch(scheme) or not _host_of(text) or any(char in address for char in "/*?#@"):
         raise SettingsError(
-            f"Invalid origin: {origin!r}", remedy="Use a scheme and a host, such as https://shop.example"
+            f"Invalid origin: {origin!r}",
+            remedy="Use a scheme and a host, such as https://shop.example or capacitor://localhost",
         )
-    return text.removesuffix(_DEFAULT_PORTS[scheme])
+    return text.removesuffix(_DEFAULT_PORTS.get(scheme, ""))

@@ -16,7 +16,7 @@ _OTHER_FILES = 1_024
 
 
 def run_relay(create: Callable[[], Awaitable[Relay]], on_ready: Callable[[Relay], None], *, max_clients: int) -> None:
-    """Run a relay until SIGINT or SIGTERM, and then send its clients elsewhere."""
+    """Run a relay until SIGINT or until it has drained after SIGTERM, and then send its clients elsewhere."""
     handler = logging.StreamHandler()
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
     logging.getLogger("totalorder").addHandler(handler)
@@ -25,8 +25,8 @@ def run_relay(create: Callable[[], Awaitable[Relay]], on_ready: Callable[[Relay]
 
     async def main() -> None:
         async with await create() as relay:
-            for number in (signal.SIGINT, signal.SIGTERM):
-                asyncio.get_running_loop().add_signal_handler(number, relay.stop)
+            asyncio.get_running_loop().add_signal_handler(signal.SIGINT, relay.stop)
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, relay.drain)
             gc.freeze()  # The imported modules need not be scanned again, which shortens the collector's pauses.
             on_ready(relay)
             await relay.serve()

@@ -13,7 +13,7 @@ from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.relay.core.errors import Refusal
 from totalorder.sequencer.wire.names import DomainTopics
 
-_TIMEOUT_S = 15
+CONFIRM_TIMEOUT_S = 15
 
 
 class Published(NamedTuple):
@@ -52,7 +52,7 @@ class KafkaPublisher:
                     f"Cannot publish to a topic that does not exist: {topic!r}",
                     remedy=f"Create it: totalorder topics --create {topic}",
                 )
-        self._producer = kafka_clients.producer(bootstrap_servers, kafka, max_block_ms=_TIMEOUT_S * 1000)
+        self._producer = kafka_clients.producer(bootstrap_servers, kafka, max_block_ms=CONFIRM_TIMEOUT_S * 1000)
         self._sender = ThreadPoolExecutor(1, thread_name_prefix="relay-publisher")
         self._overdue = 0
         """Events that timed out and that the producer still holds."""
@@ -78,12 +78,13 @@ class KafkaPublisher:
 
         self._sender.submit(send)
         try:
-            result = await asyncio.wait_for(asyncio.shield(outcome), _TIMEOUT_S)
+            result = await asyncio.wait_for(asyncio.shield(outcome), CONFIRM_TIMEOUT_S)
         except TimeoutError:
             self._overdue += 1
             outcome.add_done_callback(self._no_longer_overdue)
             raise Refusal(
-                "unavailable", f"Kafka did not confirm the event within {_TIMEOUT_S} s; it may still be published"
+                "unavailable",
+                f"Kafka did not confirm the event within {CONFIRM_TIMEOUT_S} s; it may still be published",
             ) from None
         if isinstance(result, MessageSizeTooLargeError):
             raise Refusal("too_large", "The event is larger than Kafka accepts for this topic")

@@ -17,7 +17,7 @@ from totalorder.relay.core.sources import SpanSource
 from totalorder.relay.server.admission import Admission
 from totalorder.relay.server.fanout import Fanout
 from totalorder.relay.server.feed import Feed
-from totalorder.relay.server.publisher import Publisher
+from totalorder.relay.server.publisher import CONFIRM_TIMEOUT_S, Publisher
 from totalorder.relay.server.replays import Replays
 from totalorder.relay.server.root import FeedSource
 from totalorder.relay.server.routes import Gate, Routes
@@ -143,6 +143,15 @@ class Relay:
         host = self.settings.host
         return f"{'https' if self._tls else 'http'}://{f'[{host}]' if ':' in host else host}:{self.port}"
 
+    def drain(self) -> None:
+        """Report `stopping`, serve for `drain_s` while load balancers react, and stop. A second call stops now."""
+        if self._routes.draining:
+            self.stop()
+        else:
+            self._routes.draining = True
+            _LOG.info("Stopping in %g s; a second signal stops at once", self.settings.drain_s)
+            asyncio.get_running_loop().call_later(self.settings.drain_s, self.stop)
+
     def stop(self) -> None:
         """Make `serve` return."""
         self._stop.set()
@@ -162,12 +171,13 @@ class Relay:
             self.stop()
 
     async def _dismiss_clients(self) -> None:
-        self._streams.stopping = True
+        self._streams.stopping = self._routes.draining = True
         await self._site.stop()
         for session in self._fanout:
             self._fanout.end(session, STOPPING)
         deadline = time.monotonic() + _SHUTDOWN_S
-        while self._routes.active and time.monotonic() < deadline:
+        # A client whose POST is cut off cannot know whether its event was published.
+        while self._routes.active and time.monotonic() < deadline + CONFIRM_TIMEOUT_S * bool(self._routes.publishing):
             await asyncio.sleep(0.01)
         assert self._runner.server is not None
         for connection in self._runner.server.connections:
@@ -198,7 +208,7 @@ class Relay:
         routes.idle_since = {connection: routes.idle_since.get(connection, now) for connection in idle}
         idle.sort(key=routes.idle_since.__getitem__, reverse=True)
         for index, connection in enumerate(idle):
-            expired = now - routes.idle_since[connection] >= self.settings.request_timeout_s
+            expired = now - routes.idle_since[connection] >= self.settings.idle_timeout_s
             if (expired or index >= MAX_IDLE_CONNECTIONS) and connection.transport is not None:
                 connection.transport.abort()
 
@@ -206,7 +216,7 @@ class Relay:
         """Return the body of `GET /health`."""
         now = time.monotonic()
         lag_s = max(self._trees.lag_s(now), self._fanout.overload_s)
-        if self._streams.stopping:
+        if self._routes.draining:
             status = "stopping"
         elif self._trees.failure() is not None:
             status = "failed"

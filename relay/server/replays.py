@@ -112,15 +112,17 @@ class Replays:
     async def _read(self, replay: _Replay) -> None:
         async with aclosing(self._feed.read(replay.trees, replay.ring.high)) as chunks:
             await anext(chunks)
-            turn_ends = time.monotonic() + TURN_S
+            start, turn_ends = replay.ring.high, time.monotonic() + TURN_S
             while members := self._members(replay):
                 if self._send(replay, members):
                     await asyncio.sleep(0)
                     continue
-                is_full = len(self._running) >= self._limit
-                if time.monotonic() >= turn_ends and is_full and self._next_unserved() is not None:
+                is_wanted = any(session.writable and session.cursor == replay.ring.high for session in members)
+                # On a slow feed the first chunk may take longer than a turn. Giving way then would serve nobody.
+                had_turn = time.monotonic() >= turn_ends and (replay.ring.high > start or not is_wanted)
+                if had_turn and len(self._running) >= self._limit and self._next_unserved() is not None:
                     return
-                if not any(session.writable and session.cursor == replay.ring.high for session in members):
+                if not is_wanted:
                     await asyncio.sleep(POLL_S)
                     continue
                 chunk = await anext(chunks)

@@ -1,6 +1,7 @@
 """The relay's HTTP application: origin and token checks, publishing, health, status and the static files."""
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Callable
 from importlib.resources import files
@@ -29,11 +30,8 @@ _STATIC = {
     "/v1/client.js": ("client.js", "text/javascript"),
 }
 _PAGE_POLICY = "default-src 'self'; connect-src 'self' ws: wss:; img-src data:; base-uri 'none'; frame-ancestors 'none'"
-_PREFLIGHT = {
-    "Access-Control-Allow-Methods": "GET, POST",
-    "Access-Control-Allow-Headers": "Authorization, Content-Type, Last-Event-ID",
-    "Access-Control-Max-Age": "600",
-}
+_PREFLIGHT = {"Access-Control-Allow-Methods": "GET, POST", "Access-Control-Max-Age": "600"}
+_MIN_BODY_BYTES_PER_S = 1_000
 
 
 class Gate:
@@ -43,7 +41,9 @@ class Gate:
         self._origins = OriginPolicy(settings)
         self.verifier = None
         if settings.jwks is not None:
-            self.verifier = TokenVerifier(settings.jwks, audience=settings.audience, issuer=settings.issuer)
+            self.verifier = TokenVerifier(
+                settings.jwks, audience=settings.audience, issuer=settings.issuer, clock_skew_s=settings.clock_skew_s
+            )
 
     def check_origin(self, request: web.Request) -> bool:
         """Raise Refusal for a foreign request. Return whether its cookie may be used."""
@@ -96,15 +96,18 @@ class Routes:
         """The connections that have a request in progress."""
         self.idle_since: dict[object, float] = {}
         """The connections without one. The relay adds entries, and a request removes its connection's entry."""
+        self.publishing = 0
+        """The POST requests that are in progress."""
+        self.draining = False
+        """Whether each response closes its connection."""
         self._settings, self._domain, self._gate, self._publisher = settings, domain, gate, publisher
         self._counters, self._health, self._status = counters, health, status
-        self._publishing = 0
         static = files("totalorder.relay") / "static"
         self._files = {path: ((static / name).read_bytes(), kind) for path, (name, kind) in _STATIC.items()}
 
     def application(self, streams: Streams) -> web.Application:
         """Return the application with all routes."""
-        app = web.Application(middlewares=[self._middleware], client_max_size=MAX_VALUE_BYTES + 1)
+        app = web.Application(middlewares=[self._close_if_draining, self._middleware])
         app.on_response_prepare.append(self._gate.add_headers)
         app.router.add_get("/v1/stream", streams.websocket, allow_head=False)
         app.router.add_get("/v1/events", streams.server_sent_events, allow_head=False)
@@ -117,6 +120,13 @@ class Routes:
         return app
 
     @web.middleware
+    async def _close_if_draining(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        response = await handler(request)
+        if self.draining:
+            response.force_close()
+        return response
+
+    @web.middleware
     async def _middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = request.protocol
         self.active.add(connection)
@@ -124,7 +134,7 @@ class Routes:
         try:
             if request.method == "OPTIONS":
                 self._gate.check_origin(request)
-                return web.Response(status=204, headers=_PREFLIGHT)
+                return _preflight_response(request)
             return await handler(request)
         except Refusal as refusal:
             self._counters[f"refused.{refusal.code}"] += 1
@@ -140,9 +150,12 @@ class Routes:
         headers = {"Content-Security-Policy": _PAGE_POLICY, "Cache-Control": "no-cache"}
         return web.Response(body=body, content_type=content_type, charset="utf-8", headers=headers)
 
-    async def _get_health(self, _: web.Request) -> web.Response:
-        health = self._health()
-        return web.json_response(health, status=200 if health["status"] == "ok" else 503)
+    async def _get_health(self, request: web.Request) -> web.Response:
+        health, limit = self._health(), request.query.get("max_lag_s")
+        if limit is not None and not re.fullmatch(r"[0-9]{1,9}", limit):
+            raise Refusal("bad_request", f"Invalid max_lag_s: {quoted(limit)}", remedy="Use a whole number of seconds")
+        is_ready = health["status"] in ("ok", "lagging") and (limit is None or health["lag_s"] <= int(limit))
+        return web.json_response(health, status=200 if is_ready else 503)
 
     async def _get_status(self, request: web.Request) -> web.Response:
         if not self._gate.authorize(request).status:
@@ -170,14 +183,14 @@ class Routes:
                 remedy="Start the relay with --publish for this topic",
             )
         key, headers = request.query.get("key"), [_header(text) for text in request.query.getall("header", [])]
-        if self._publishing >= MAX_PUBLISHING:
+        if self.publishing >= MAX_PUBLISHING:
             raise Refusal("busy", f"Too many events are being published: the limit is {MAX_PUBLISHING} at once")
-        self._publishing += 1
+        self.publishing += 1
         try:
             value = await self._body(request)
             published = await self._publisher.publish(topic, None if key is None else _encoded(key), value, headers)
         finally:
-            self._publishing -= 1
+            self.publishing -= 1
         self._counters["published"] += 1
         return web.json_response({"topic": topic, **published._asdict()})
 
@@ -187,18 +200,32 @@ class Routes:
             raise too_large
         if request.headers.get("Content-Encoding", "identity") != "identity":
             raise Refusal("bad_request", "Content-Encoding is not supported", remedy="Send the value uncompressed")
+        body, timeout_s, now = bytearray(), self._settings.request_timeout_s, asyncio.get_running_loop().time
+        deadline = now() + timeout_s
         try:
-            async with asyncio.timeout(self._settings.request_timeout_s):
-                body = await request.read()
-        except web.HTTPRequestEntityTooLarge:
-            raise too_large from None
+            async with asyncio.timeout_at(deadline) as timeout:
+                async for data in request.content.iter_any():
+                    body += data
+                    if len(body) > MAX_VALUE_BYTES:
+                        raise too_large
+                    deadline = min(deadline + len(data) / _MIN_BODY_BYTES_PER_S, now() + timeout_s)
+                    timeout.reschedule(deadline)
         except TimeoutError:
-            raise Refusal("bad_request", f"The body did not arrive in {self._settings.request_timeout_s:g} s") from None
+            raise Refusal(
+                "bad_request",
+                "The body did not arrive in time",
+                remedy=f"Send at least {_MIN_BODY_BYTES_PER_S} bytes a second, with no pause of {timeout_s:g} s",
+            ) from None
         except web.RequestPayloadError:
             raise Refusal("bad_request", "The body is malformed") from None
-        if len(body) > MAX_VALUE_BYTES:
-            raise too_large
-        return body
+        return bytes(body)
+
+
+def _preflight_response(request: web.Request) -> web.Response:
+    """Allow all requested headers. Libraries and tracing tools add their own, which the relay ignores."""
+    requested = request.headers.get("Access-Control-Request-Headers", "")
+    allowed = requested if requested.isascii() and requested.isprintable() else ""
+    return web.Response(status=204, headers={**_PREFLIGHT, "Access-Control-Allow-Headers": allowed})
 
 
 def _header(text: str) -> tuple[str, bytes]:

@@ -5,15 +5,21 @@ send methods are coroutines that build the frame again for each client and wait 
 """
 
 import asyncio
+import socket
 import struct
+import sys
 from collections.abc import Callable
+from contextlib import suppress
 from enum import IntEnum
 
 from totalorder.relay.core.errors import Refusal
+from totalorder.relay.core.frames import PART_BYTES, split_frame
 from totalorder.relay.core.views import View
 
 SOCKET_BYTES = 64 * 1024
 """Nothing more is written to a client while its transport holds this much."""
+
+_BYTES_ACKED = slice(120, 128)  # tcpi_bytes_acked in Linux's struct tcp_info
 
 
 class WireFormat(IntEnum):
@@ -23,14 +29,23 @@ class WireFormat(IntEnum):
     SSE_CHUNKED = 1
     SSE_PLAIN = 2
     """For HTTP/1.0, which some proxies use and which has no chunked encoding."""
+    WEBSOCKET_PARTS = 3
+    """Large frames are split, because a browser reports nothing of a message until all of it has arrived."""
+
+    @property
+    def is_websocket(self) -> bool:
+        """Whether this is a format of the WebSocket endpoint."""
+        return self is WireFormat.WEBSOCKET or self is WireFormat.WEBSOCKET_PARTS
 
     def wrap(self, payload: bytes) -> bytes:
-        """Return a payload as one WebSocket text frame (RFC 6455, section 5.2), one HTTP chunk, or unchanged."""
+        """Return a payload as WebSocket text frames (RFC 6455, section 5.2), one HTTP chunk, or unchanged."""
         size = len(payload)
         if self is WireFormat.SSE_PLAIN:
             return payload
         if self is WireFormat.SSE_CHUNKED:
             return b"%x\r\n%b\r\n" % (size, payload)
+        if self is WireFormat.WEBSOCKET_PARTS and size > PART_BYTES:
+            return b"".join(map(WireFormat.WEBSOCKET.wrap, split_frame(payload)))
         if size < 126:
             return struct.pack("!BB", 0x81, size) + payload
         if size < 65536:
@@ -80,3 +95,16 @@ class Session:
     def writable(self) -> bool:
         """Whether the socket is open and has room for another frame."""
         return not self.transport.is_closing() and self.transport.get_write_buffer_size() < SOCKET_BYTES
+
+
+def send_progress(transport: asyncio.WriteTransport) -> tuple[int, bytes]:
+    """Return a value that changes when the other end accepts data, or when more is written.
+
+    The write buffer alone is not enough. The kernel and TLS take from it in steps that last minutes on a slow link.
+    """
+    acknowledged = b""
+    if sys.platform == "linux":
+        with suppress(OSError, AttributeError):  # The socket is closed.
+            info = transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
+            acknowledged = info[_BYTES_ACKED]
+    return 0 if transport.is_closing() else transport.get_write_buffer_size(), acknowledged

@@ -22,7 +22,9 @@ class RelaySettings:
         where: The filter that the feed has already applied, in a leaf relay.
         publish: The Kafka topics that clients may write to.
         heartbeat_s: A client that was sent nothing for this long receives an empty frame.
-        request_timeout_s: A client must send its request within this time.
+        request_timeout_s: The time for a WebSocket request, and the longest pause in a published value.
+        idle_timeout_s: A connection without a request is closed after this time. A load balancer must close it
+            first, or a request may meet the close. Their usual timeouts range from 60 to 900 s.
         start_timeout_s: The relay must find a client's start position within this time.
         stall_timeout_s: A client that accepts no data for this long is disconnected.
         linger_s: A tree stays this long after its last client has left, unless the relay reads all trees.
@@ -36,6 +38,7 @@ class RelaySettings:
     jwks: Path | None = None
     audience: str | None = None
     issuer: str | None = None
+    clock_skew_s: float = 30.0
     public: bool = False
     origins: Sequence[str] = ()
     tls_cert: Path | None = None
@@ -44,8 +47,10 @@ class RelaySettings:
     history_mb: float = 256
     replays: int = 4
     max_clients: int = 10_000
+    drain_s: float = 5.0
     heartbeat_s: float = 5.0
     request_timeout_s: float = 10.0
+    idle_timeout_s: float = 920.0
     start_timeout_s: float = 30.0
     stall_timeout_s: float = 60.0
     linger_s: float = 60.0
@@ -70,6 +75,9 @@ class RelaySettings:
         for name in ("history_mb", "replays", "max_clients", "heartbeat_s"):
             if not 0 < getattr(self, name) < 1e9:
                 raise SettingsError(f"--{name.replace('_', '-')} must be positive: {getattr(self, name)}")
+        for name in ("clock_skew_s", "drain_s"):
+            if not 0 <= getattr(self, name) <= 3_600:
+                raise SettingsError(f"--{name.replace('_', '-')} must be between 0 and 3600: {getattr(self, name)}")
 
     @property
     def trees(self) -> frozenset[str]:

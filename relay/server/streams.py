@@ -30,7 +30,8 @@ Authorize = Callable[[web.Request, str | None], Permissions]
 
 _CLOSE_S = 2.0
 _SSE_HEADERS = {"Content-Type": "text/event-stream", "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-_SSE_PARAMETERS = ("topic", "where", "start")
+_SSE_PARAMETERS = ("topic", "where", "start", "lastEventId", "r")
+"""The EventSource polyfills add the last two. `r` is a random number that defeats caches."""
 STOPPING = Refusal("stopping", "The relay is stopping", remedy="Resume at another relay")
 
 
@@ -63,6 +64,12 @@ class Streams:
         """Serve `GET /v1/stream`. Refusals follow the handshake, because a browser cannot read an HTTP error here."""
         ws = web.WebSocketResponse(compress=False, max_msg_size=MAX_REQUEST_BYTES, timeout=_CLOSE_S)
         if not ws.can_prepare(request):
+            if "Sec-WebSocket-Version" in request.headers:
+                raise Refusal(
+                    "bad_request",
+                    "Incomplete WebSocket handshake",
+                    remedy="If a proxy is in front of the relay, make it forward the Upgrade and Connection headers",
+                )
             raise Refusal("bad_request", "This path needs a WebSocket", remedy="Use /v1/events for plain HTTP")
         check_parameters(request, ())
         try:
@@ -76,7 +83,8 @@ class Streams:
                     return ws
                 async with self._admitted(request, read) as admitted:
                     await ws.send_frame(encode(admitted.start_frame), WSMsgType.TEXT)
-                    async with self._session(request, admitted, WireFormat.WEBSOCKET):
+                    wire_format = WireFormat.WEBSOCKET_PARTS if read.parts else WireFormat.WEBSOCKET
+                    async with self._session(request, admitted, wire_format):
                         if (await ws.receive()).type in (WSMsgType.TEXT, WSMsgType.BINARY):
                             raise Refusal(
                                 "bad_request", "Unexpected second message", remedy="Reconnect to change the request"
@@ -103,7 +111,7 @@ class Streams:
         """Serve `GET /v1/events`."""
         check_parameters(request, _SSE_PARAMETERS, repeatable="topic")
         query = request.query
-        start = request.headers.get("Last-Event-ID") or query.get("start", "now")
+        start = request.headers.get("Last-Event-ID") or query.get("lastEventId") or query.get("start", "now")
         read = ReadRequest(topics=query.getall("topic", None), where=query.get("where"), start=start)
         response = web.StreamResponse(headers=_SSE_HEADERS)
         response.force_close()

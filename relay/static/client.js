@@ -9,10 +9,12 @@
 
 const MAX_LAG_S = 5;
 const CONNECT_MS = 5_000;
+const PROBE_MS = 2_000;
 const START_MS = 35_000;
 const SILENT_HEARTBEATS = 2.5;
 // A WebSocket cannot be paused. With this much undelivered text the stream disconnects, and resumes when it is drained.
 const MAX_BUFFERED_CHARS = 8 * 2 ** 20;
+const MAX_FRAME_CHARS = 256 * 2 ** 20;
 
 /** An error that ends a stream. `code` is one of the protocol's error codes, or "events_lost". */
 export class RelayError extends Error {
@@ -33,6 +35,8 @@ export class RelayError extends Error {
  * @param {string | Date} [options.start] "now" (the default), "earliest", a position or a time.
  * @param {string | (() => string | Promise<string>)} [options.token] A function is called for each connection.
  * @param {"fail" | "skip"} [options.onLost] "skip" delivers `{lost: true}` in place of deleted events.
+ * @param {(digits: string) => any} [options.bigInteger] Converts the integers in `event.value` that a Number would
+ *   round: `BigInt` or `String`. `event.text` always has the exact text.
  * @param {number} [options.outageTimeoutMs] How long to retry when no relay serves the stream. Default: for ever.
  * @param {boolean} [options.shuffle] Whether to start at a random relay (the default) or at the first.
  * @param {(status: {state: string, relay: string, lagS: number, reason: string}) => void} [options.onStatus]
@@ -43,7 +47,9 @@ export function read(relays, options = {}) {
   return new Stream(relays, options);
 }
 
-const OPTIONS = ["topics", "where", "start", "token", "onLost", "outageTimeoutMs", "shuffle", "onStatus", "WebSocket"];
+const OPTIONS = [
+  "topics", "where", "start", "token", "onLost", "bigInteger", "outageTimeoutMs", "shuffle", "onStatus", "WebSocket",
+];
 
 function checkOptions(options, allowed) {
   // A misspelled `topics` or `where` would silently widen the request.
@@ -65,6 +71,56 @@ function isInOrder({ after, through, events }) {
     least = event.lost ? event.g : event.g + 1;
   }
   return Number.isSafeInteger(through) && through >= after;
+}
+
+/** Returns the index of the quote that closes the JSON string whose opening quote is at `index`. */
+function stringEnd(json, index) {
+  for (index += 1; index < json.length && json[index] !== '"'; index++) if (json[index] === "\\") index++;
+  return index;
+}
+
+/** Returns the source text of each event's `value` in a valid events frame. JSON.parse keeps only rounded numbers. */
+function valueSources(json) {
+  const sources = [];
+  let [depth, event, start] = [0, 0, 0];
+  for (let index = json.indexOf('"events":'); depth >= 0 && index < json.length; index++) {
+    const char = json[index];
+    if (char === '"') {
+      if (depth === 2 && json.startsWith('"value":', index)) start = index + '"value":'.length;
+      index = stringEnd(json, index);
+    } else if (char === "{" || char === "[") {
+      depth += 1;
+    } else if (char === "," || char === "}" || char === "]") {
+      if (depth === 2 && start) [sources[event], start] = [json.slice(start, index).trim(), 0];
+      if (char !== "," && --depth === 1) event += 1;
+      if (depth === 0) break;
+    }
+  }
+  return sources;
+}
+
+/** Returns the text that an event's value has in Kafka, or null. `source` returns the JSON text from the frame. */
+function storedText(event, source) {
+  if (event.lost || event.encoding) return event.encoding === "text" ? event.value : null;
+  if (!event.value_base64) return source();
+  return new TextDecoder().decode(Uint8Array.from(atob(event.value_base64), (char) => char.charCodeAt(0)));
+}
+
+/** Parses valid JSON, and passes the digits of each integer that a Number would round to `convert`. */
+function parseExactly(json, convert) {
+  const mark = `integer${Math.random()}:`; // Such integers pass through JSON.parse as strings with this prefix.
+  const token = /"|[-\d][-+.\deE]*/g;
+  let [marked, copied] = ["", 0];
+  for (let match; (match = token.exec(json)); ) {
+    if (match[0] === '"') {
+      token.lastIndex = stringEnd(json, match.index) + 1;
+    } else if (/^-?\d+$/.test(match[0]) && !Number.isSafeInteger(Number(match[0]))) {
+      marked += `${json.slice(copied, match.index)}"${mark}${match[0]}"`;
+      copied = token.lastIndex;
+    }
+  }
+  const isMarked = (value) => typeof value === "string" && value.startsWith(mark);
+  return JSON.parse(marked + json.slice(copied), (_, value) => (isMarked(value) ? convert(value.slice(mark.length)) : value));
 }
 
 class Stream {
@@ -92,6 +148,7 @@ class Stream {
     this.#relays.forEach(endpoint);
     if (!this.#relays.length) throw new TypeError("No relay was given");
     if (!["fail", "skip"].includes(this.#options.onLost)) throw new TypeError('onLost must be "fail" or "skip"');
+    if (typeof (this.#options.bigInteger ?? String) !== "function") throw new TypeError("bigInteger must be a function");
     if (!this.#options.WebSocket) throw new TypeError("There is no WebSocket. Use Node 22, or the option WebSocket");
     if (options.start instanceof Date) this.#options.start = options.start.toISOString();
     if (options.shuffle !== false) {
@@ -155,12 +212,19 @@ class Stream {
       const what = `Events were deleted from Kafka: ${event.kafka_topic}[${event.partition}] (g ${event.g})`;
       throw new RelayError("events_lost", what, 'Use onLost: "skip" to receive a notice in their place');
     }
+    const index = frame.next;
+    const source = () => (frame.sources ??= valueSources(frame.json))[index];
+    // The text is found on first use, because most applications need only the value.
+    Object.defineProperty(event, "text", { get: () => storedText(event, source), configurable: true });
+    if (this.#options.bigInteger && !event.lost && !event.encoding && /\d{16}/.test(source())) {
+      event.value = parseExactly(source(), this.#options.bigInteger);
+    }
     frame.next += 1;
     // Several losses may share a g. The position stays before it until all of them are delivered.
     this.#delivered = frame.events[frame.next]?.g === event.g ? event.g - 1 : event.g;
     if (frame.next === frame.events.length) {
       this.#frames.shift();
-      this.#bufferedChars -= frame.chars;
+      this.#bufferedChars -= frame.json.length;
       if (!this.#frames.length) this.#wake();
     }
     event.position = `${this.#order}/${event.g}`;
@@ -195,8 +259,11 @@ class Stream {
     let restarts = 0;
     while (!this.#closed) {
       this.#report({ state: "connecting", relay: relays[0], lagS: 0 });
-      // On a slow link a large frame may take longer than the timeout, so each failed round doubles it.
+      // A relay that cannot send parts may need longer for a frame, so each failed round doubles the timeout.
       const outcome = await this.#attempt(relays[0], 2 ** Math.min(Math.floor(failures / relays.length), 3));
+      if (outcome.unopened && failures + 1 >= relays.length && !this.#closed && (await this.#servesHttp(relays[0]))) {
+        outcome.reason = "the relay is reachable by HTTP only; a proxy may not upgrade WebSockets";
+      }
       if (this.#closed) return;
       this.#report({ state: "connecting", reason: outcome.reason });
       while (outcome.full && this.#frames.length && !this.#closed) await this.#changed();
@@ -229,16 +296,35 @@ class Stream {
       // The token usually comes over the same network that has just failed.
       return { reason: `the token function failed: ${error?.message ?? error}` };
     }
-    return this.#closed ? {} : this.#connect(relay, token, timeoutFactor);
+    const connect = (parts) => (this.#closed ? {} : this.#connect(relay, token, timeoutFactor, parts));
+    const outcome = await connect(true);
+    return outcome.partsUnknown ? connect(undefined) : outcome; // The relay is of an earlier release.
+  }
+
+  /** Returns whether a relay responds to plain HTTP. A browser does not reveal why a WebSocket failed to open. */
+  async #servesHttp(relay) {
+    const request = new AbortController();
+    const timer = setTimeout((this.#disconnect = () => request.abort()), PROBE_MS);
+    try {
+      const url = endpoint(relay).replace(/^ws/, "http").replace(/v1\/stream$/, "health");
+      return "lag_s" in (await (await fetch(url, { signal: request.signal, cache: "no-store" })).json());
+    } catch {
+      return false;
+    } finally {
+      clearTimeout(timer);
+    }
   }
 
   /** Reads from one relay, and resolves with the reason when the connection is over. */
-  #connect(relay, token, timeoutFactor) {
+  #connect(relay, token, timeoutFactor, parts) {
     return new Promise((resolve) => {
       const { topics, where, WebSocket } = this.#options;
       const start = this.#order ? `${this.#order}/${this.#received}` : (this.#options.start ?? "now");
       const socket = new WebSocket(endpoint(relay));
       let timer, heartbeatMs, connectedAt;
+      let silenceMs = START_MS;
+      let unfinished = ""; // the parts of a frame that have arrived
+      let unopened = true;
       let served = false;
       let ended = false;
       const end = (outcome) => {
@@ -253,18 +339,21 @@ class Stream {
         clearTimeout(timer);
         if (!ended) timer = setTimeout(() => end({ reason: "no response" }), ms);
       };
-      const receive = (frame, chars) => {
+      const receive = (json) => {
+        const frame = JSON.parse(json);
         if (frame.type === "error") {
+          if (parts && frame.message.includes("unknown field `parts`")) return end({ partsUnknown: true });
           const refusal = frame.retry ? null : new RelayError(frame.code, frame.message, frame.remedy);
           return end({ reason: frame.message, refusal });
         }
         if (heartbeatMs === undefined) {
-          const parts = frame.type === "start" && /^([^/]+\/[^/]+)\/(\d+)$/.exec(frame.position);
-          if (!parts || (start.includes("/") && frame.position !== start)) {
+          const match = frame.type === "start" && /^([^/]+\/[^/]+)\/(\d+)$/.exec(frame.position);
+          if (!match || (start.includes("/") && frame.position !== start)) {
             return end({ reason: "the first frame does not confirm the requested start" });
           }
-          if (!this.#order) [this.#order, this.#delivered, this.#received] = [parts[1], +parts[2], +parts[2]];
+          if (!this.#order) [this.#order, this.#delivered, this.#received] = [match[1], +match[2], +match[2]];
           [heartbeatMs, connectedAt] = [frame.heartbeat_s * 1000, performance.now()];
+          silenceMs = (heartbeatMs * SILENT_HEARTBEATS + 1_000) * timeoutFactor;
         } else {
           if (frame.type !== "events" || frame.after !== this.#received || !isInOrder(frame)) {
             return end({ reason: `a frame does not follow g ${this.#received}` });
@@ -272,14 +361,13 @@ class Stream {
           served = true;
           this.#received = frame.through;
           if (frame.events.length) {
-            this.#frames.push({ events: frame.events, next: 0, chars });
-            this.#bufferedChars += chars;
+            this.#frames.push({ events: frame.events, next: 0, json });
+            this.#bufferedChars += json.length;
             this.#wake();
           } else if (!this.#frames.length) {
             this.#delivered = frame.through;
           }
         }
-        expect((heartbeatMs * SILENT_HEARTBEATS + 1_000) * timeoutFactor);
         const lagS = frame.lag_s ?? 0;
         if (this.#bufferedChars > MAX_BUFFERED_CHARS) {
           return end({ reason: "the buffer is full", full: true, stay: true });
@@ -293,20 +381,28 @@ class Stream {
       this.#disconnect = end;
       expect(CONNECT_MS);
       socket.onopen = () => {
-        socket.send(JSON.stringify({ topics, where, start, token }));
-        expect(START_MS);
+        unopened = false;
+        socket.send(JSON.stringify({ topics, where, start, token, parts }));
+        expect(silenceMs);
       };
       socket.onmessage = ({ data }) => {
         try {
-          receive(JSON.parse(data), data.length);
+          if (data.startsWith("+")) {
+            unfinished += data.slice(1);
+            if (unfinished.length > MAX_FRAME_CHARS) throw new Error("it is too large");
+          } else {
+            receive(unfinished + data);
+            unfinished = "";
+          }
+          expect(silenceMs);
         } catch (error) {
           end({ reason: `invalid frame: ${error.message}` });
         }
       };
-      socket.onerror = () => queueMicrotask(() => end({ reason: "the connection failed" }));
+      socket.onerror = () => queueMicrotask(() => end({ reason: "the connection failed", unopened }));
       socket.onclose = ({ code }) => {
         const refusal = code === 1009 ? new RelayError("too_large", "The request is too large for the relay") : null;
-        end({ reason: "the connection was closed", refusal });
+        end({ reason: "the connection was closed", refusal, unopened });
       };
     });
   }

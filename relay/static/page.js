@@ -46,7 +46,7 @@ function valueText(event) {
   if (event.lost) return `Deleted from Kafka: offsets ${event.first_offset} to ${event.last_offset} of ${event.kafka_topic}`;
   if (event.encoding === "none") return "(no value)";
   if (event.encoding === "base64") return `(base64) ${event.value}`;
-  return event.encoding === "text" ? event.value : JSON.stringify(event.value);
+  return event.text;
 }
 
 function timeText(ms) {

@@ -59,6 +59,9 @@ def run(
     ] = None,
     audience: Annotated[str | None, _option("--audience", "TEXT", "Require this `aud` claim in tokens.")] = None,
     issuer: Annotated[str | None, _option("--issuer", "TEXT", "Require this `iss` claim in tokens.")] = None,
+    clock_skew_s: Annotated[
+        float, _option("--clock-skew-s", "SECONDS", "How far the clock that signs tokens may differ from the relay's.")
+    ] = 30,
     public: Annotated[
         bool, typer.Option("--public", help="Serve anyone without a token, also beyond loopback.")
     ] = False,
@@ -73,6 +76,9 @@ def run(
     history_mb: Annotated[float, _option("--history-mb", "MIB", "Memory for recent events.")] = 256,
     replays: Annotated[int, _option("--replays", "N", "The most replays of older events that run at once.")] = 4,
     max_clients: Annotated[int, _option("--max-clients", "N", "The most clients that are connected at once.")] = 10_000,
+    drain_s: Annotated[
+        float, _option("--drain-s", "SECONDS", "How long to keep serving after SIGTERM, while /health fails.")
+    ] = 5,
     reuse_port: Annotated[
         bool, typer.Option("--reuse-port", help="Share the port with other relays, to use more cores.")
     ] = False,
@@ -151,6 +157,7 @@ def run(
         jwks=jwks,
         audience=audience,
         issuer=issuer,
+        clock_skew_s=clock_skew_s,
         public=public,
         origins=origin or (),
         tls_cert=tls_cert,
@@ -159,6 +166,7 @@ def run(
         history_mb=history_mb,
         replays=replays,
         max_clients=max_clients,
+        drain_s=drain_s,
     )
     client_settings = kafka_settings(kafka)
     feed: Feed

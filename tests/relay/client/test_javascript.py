@@ -1,52 +1,17 @@
 """The JavaScript client in Node, against real relays."""
 
-import json
-import shutil
-import subprocess
-from contextlib import ExitStack, contextmanager
-from importlib.resources import files
+from contextlib import ExitStack
 
 import pytest
 from relay_server.faulty import FAULTS, faulty_relay
-from waiting import BOUND_S, wait_until
+from relay_server.node import node
+from waiting import wait_until
 
 from totalorder.relay.server import trees
 from totalorder.relay.tokens import generate_keys, sign_token
 
+__all__ = ["node"]
 pytestmark = pytest.mark.slow
-
-PRELUDE = """
-import { read } from "./client.mjs";
-import { once } from "node:events";
-const input = JSON.parse(process.argv[2]);
-const say = (value) => console.log(JSON.stringify(value));
-const pause = async () => { await once(process.stdin.resume(), "data"); process.stdin.destroy(); };
-const take = async (stream, count) => {
-  const gs = [];
-  while (gs.length < count) gs.push((await stream.next()).value.g);
-  return gs;
-};
-"""
-
-
-@pytest.fixture
-def node(tmp_path):
-    """Run a script that has `input`, `say`, `pause` and `take`. It must exit by itself once its streams are closed."""
-    assert shutil.which("node"), "these tests need Node 20.10 or later on PATH"
-    (tmp_path / "client.mjs").write_bytes((files("totalorder.relay") / "static/client.js").read_bytes())
-
-    @contextmanager
-    def run(script, value):
-        (tmp_path / "test.mjs").write_text(PRELUDE + script)
-        command = ["node", "--no-warnings", "--experimental-websocket", tmp_path / "test.mjs", json.dumps(value)]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
-            try:
-                yield lambda: json.loads(process.stdout.readline()), lambda: process.stdin.write(b"\n")
-                assert process.wait(BOUND_S) == 0
-            finally:
-                process.kill()
-
-    return run
 
 
 def test_a_change_continues_after_the_last_delivered_event(order, start_relay, node):
@@ -142,3 +107,51 @@ def test_a_slow_application_has_a_bounded_buffer_and_a_token_for_each_connection
         wait_until(lambda: not relay.clients(), "the client has disconnected")
         resume()
         assert output() == [order.gs("orders"), 3]
+
+
+def test_an_event_has_its_stored_text_and_large_integers_can_be_exact(order, start_relay, node):
+    texts = [
+        '{"user":1844674407370955161,"2":1.50,"1":[-9007199254740993,9007199254740991,0.12345678901234567890]}',
+        '{\n  "value": {"value": "\\"value\\":,}] 1844674407370955161 \\\\"},\n  "é": 12345678901234567890e0\n}\n',
+        "1844674407370955161",
+        '"value"',
+        "plain text",
+    ]
+    for text in texts:
+        order.add("orders", text.encode(), key=b"value", headers=(("value", b"\xff"),))
+        order.lose("orders")
+    order.add("orders", b"\xff")
+    order.add("orders", None)
+    script = """
+    const options = { topics: ["orders"], start: "shop/log1/0", onLost: "skip" };
+    const show = (value) => JSON.stringify(value, (_, each) => (typeof each === "bigint" ? `${each}n` : each));
+    for (const bigInteger of [undefined, BigInt, String]) {
+      const events = [];
+      for await (const event of read(input, { ...options, bigInteger })) {
+        if (!event.lost && events.push(event) === 7) break;
+      }
+      say(events.map((event) => event.text));
+      say(events.slice(0, 3).map((event) => JSON.parse(show(event.value))));
+    }
+    """
+    with node(script, start_relay().url) as (output, _):
+        for big in (None, "{}n".format, str):
+            assert output() == [*texts, None, None]
+            first, second, third = output()
+            assert second["value"] == {"value": '"value":,}] 1844674407370955161 \\'}
+            assert first["1"][1:] == [9007199254740991, 0.12345678901234568]
+            if big is None:
+                assert first["user"] == third == 1844674407370955300
+            else:
+                assert first["user"] == third == big(1844674407370955161)
+                assert first["1"][0] == big(-9007199254740993)
+
+
+def test_the_client_works_with_a_relay_that_does_not_know_parts(node):
+    script = """
+    const stream = read(input, { topics: ["orders"], start: "shop/log1/0" });
+    say(await take(stream, 3));
+    stream.close();
+    """
+    with faulty_relay("gap", knows_parts=False) as (url, _), node(script, url) as (output, _):
+        assert output() == [1, 2, 3]

@@ -55,6 +55,15 @@ def test_event_content_stays_text_and_the_table_is_bounded(order, start_relay, p
     assert (page.locator("img").count(), page.title()) == (0, "totalorder relay")
 
 
+def test_the_page_shows_values_as_they_are_stored(order, start_relay, page):
+    values = ['{"user":1844674407370955161}', '{"b": 1.50, "2": 1e400, "b": -0}', '{\n "id": 9007199254740993\n}']
+    for value in values:
+        order.add("orders", value.encode())
+    page.goto(f"{start_relay().url}/?start=earliest")
+    expect_rows(page, [1, 2, 3])
+    assert page.locator("#events .value").all_text_contents() == values[::-1]
+
+
 def test_the_page_asks_for_a_token(order, start_relay, page, tmp_path):
     generate_keys(tmp_path / "key.pem", tmp_path / "keys.json")
     order.add("orders")

@@ -116,6 +116,14 @@ def test_a_faulty_frame_is_never_delivered(fault):
     assert len(starts) > 1
 
 
+def test_a_reader_works_with_a_relay_that_does_not_know_parts():
+    with (
+        faulty_relay("gap", knows_parts=False) as (url, _),
+        RelayReader(["orders"], relays=url, start=ORIGIN) as reader,
+    ):
+        assert [event.g for event in take(reader, 3)] == [1, 2, 3]
+
+
 def test_received_events_come_before_the_error_of_an_outage(order, start_relay):
     relay = start_relay()
     with RelayReader(["orders"], relays=relay.url, outage_timeout_s=0.1) as reader:

@@ -10,12 +10,14 @@ from hypothesis import example, given, settings, strategies as st
 from totalorder.relay.core.errors import CODES, Refusal
 from totalorder.relay.core.frames import (
     MAX_VALUE_DEPTH,
+    PART_BYTES,
     FrameEncoder,
     StartFrame,
     decode_frame,
     encode,
     encode_entry,
     encode_error,
+    split_frame,
 )
 from totalorder.relay.core.spans import EventEntry, LossEntry
 
@@ -99,3 +101,13 @@ def test_only_real_nesting_counts_towards_the_depth_limit():
 def test_an_sse_id_does_not_pass_a_g_until_its_last_loss():
     stream = FrameEncoder("shop/log").sse(50, [event(b"1"), LOSS, LOSS]).decode()
     assert re.findall("^id: (.*)", stream, re.MULTILINE) == ["shop/log/42", "shop/log/42", "shop/log/43"]
+
+
+@pytest.mark.parametrize("filler", ["+", "é", "😀+"])
+def test_parts_are_valid_text_and_only_the_last_lacks_the_prefix(filler):
+    for padding in range(6):
+        frame = f'{{"{"x" * padding}":"{filler * 2 * PART_BYTES}"}}'
+        *parts, last = (part.decode() for part in split_frame(frame.encode()))
+        assert {part[0] for part in parts} == {"+"} != {last[0]}
+        assert "".join(part[1:] for part in parts) + last == frame
+        assert max(len(part.encode()) for part in (*parts, last)) <= PART_BYTES + 1

@@ -10,6 +10,7 @@ import pytest
 import uvloop
 from relay_mesh.certificates import Authority
 from relay_mesh.loopback import Mesh, Order, until
+from relay_server.link import Link, reserved_port
 
 from totalorder.errors import Error, SettingsError
 from totalorder.relay.core.spans import Span
@@ -272,6 +273,24 @@ def test_a_child_that_never_reads_has_no_queue_and_is_removed(run, monkeypatch):
         server.close()
         for writer in writers:
             writer.transport.abort()
+
+    run(scenario)
+
+
+def test_a_link_that_makes_progress_outlasts_every_timeout(run, tls, monkeypatch, caplog):
+    monkeypatch.setattr(links, "WRITE_S", 2)
+    caplog.set_level(logging.INFO)
+
+    async def scenario(mesh):
+        tuning = Tuning(fallback_s=3, slow_s=60)
+        with reserved_port() as port, Link(port, rate=1_500_000) as link:
+            await mesh.start(listen=str(port), advertise=str(link.port), tuning=tuning, **tls)
+            await mesh.start(replaces=format_id(tree_key("shop/log", "orders")), tuning=tuning, **tls)
+            await mesh.follow("orders")
+            caplog.clear()
+            mesh.order.publish("orders", b"x" * 9_000_000)
+            await mesh.complete("orders")
+            assert (mesh.order.served, caplog.messages) == ({1: 1}, [])
 
     run(scenario)
 

@@ -7,7 +7,7 @@ import time
 import jwt
 import pytest
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from relay_server.running import take
 from waiting import wait_until
 
@@ -51,7 +51,8 @@ def test_forged_expired_and_malformed_tokens_are_refused(keys, tmp_path):
         f"{header}.{part(claims)}.{signature}": "none of the relay's keys",
         f"{part({'alg': 'none'})}.{part(claims)}.": "none of the relay's keys",
         jwt.encode(claims, keys.jwks.read_text().encode().hex(), "HS256"): "none of the relay's keys",
-        keys.token(-5, read=["*"]): "expired",
+        keys.token(-35, read=["*"]): "expired",
+        keys.token(read=["*"], nbf=time.time() + 300): "not valid yet.*clocks",
         jwt.encode({"read": ["*"]}, pem, "ES256"): "exp",
         keys.token(read="orders"): "not a list",
         keys.token(read=["*"], where=None): "not a string",
@@ -83,6 +84,46 @@ def test_other_key_types_work(tmp_path, algorithm):
     (tmp_path / "keys.json").write_text(json.dumps({"keys": [{**public, "kid": "k1"}]}))
     token = sign_token(tmp_path / "key.pem", {"read": ["a"]}, ttl_s=60, key_id="k1")
     assert TokenVerifier(tmp_path / "keys.json").verify(token).read == ("a",)
+
+
+def test_a_key_without_alg_verifies_every_algorithm_of_its_type_and_a_key_with_alg_only_that(tmp_path):
+    rsa_key, claims = rsa.generate_private_key(65537, 2048), {"read": ["a"], "exp": time.time() + 600}
+    curves = {"ES256": ec.SECP256R1, "ES384": ec.SECP384R1, "ES512": ec.SECP521R1, "ES256K": ec.SECP256K1}
+
+    def verify(algorithm, key, **fields):
+        public = jwt.get_algorithm_by_name(algorithm).to_jwk(key.public_key(), as_dict=True)
+        (tmp_path / "keys.json").write_text(json.dumps({"keys": [public | fields]}))
+        return TokenVerifier(tmp_path / "keys.json").verify(jwt.encode(claims, key, algorithm))
+
+    for algorithm, key in [
+        *((name, rsa_key) for name in ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")),
+        *((name, ec.generate_private_key(curve())) for name, curve in curves.items()),
+        ("EdDSA", ed25519.Ed25519PrivateKey.generate()),
+        ("EdDSA", ed448.Ed448PrivateKey.generate()),
+    ]:
+        assert verify(algorithm, key).read == ("a",), algorithm
+    with pytest.raises(Refusal, match="none of the relay's keys"):
+        verify("RS512", rsa_key, alg="RS256")
+
+
+@pytest.mark.parametrize(("claim", "offset_s"), [("nbf", 20), ("iat", 20), ("exp", -2)])
+def test_a_token_from_a_clock_that_differs_is_served(keys, order, start_relay, claim, offset_s):
+    relay = start_relay(jwks=keys.jwks, heartbeat_s=0.05)
+    claims = {"read": ["orders"], "exp": time.time() + 600, claim: time.time() + offset_s}
+    token = jwt.encode(claims, keys.private.read_bytes(), "ES256")
+    frames, _ = relay.exchange({"topics": ["orders"], "token": token}, frames=5)
+    assert [frame["type"] for frame in frames] == ["start", *["events"] * 4]
+
+
+def test_the_clock_skew_is_bounded_and_can_be_turned_off(keys):
+    token = keys.token(-2, read=["*"])
+    assert TokenVerifier(keys.jwks).verify(token).expires_at <= time.time() + 30
+    with pytest.raises(Refusal, match="expired"):
+        TokenVerifier(keys.jwks, clock_skew_s=0).verify(token)
+
+
+def test_claims_that_the_relay_does_not_use_may_have_any_type(keys):
+    assert TokenVerifier(keys.jwks).verify(keys.token(read=["a"], sub=42, jti=7)).read == ("a",)
 
 
 def test_a_changed_key_set_is_reloaded_unless_it_is_invalid(keys, tmp_path, start_relay, caplog):
@@ -170,6 +211,9 @@ def test_a_foreign_page_can_neither_read_nor_publish(order, start_relay):
         ({}, "http://rebound.example:8470", "rebound.example:8470", False),
         ({}, None, "rebound.example:8470", False),
         ({"origins": ["HTTPS://Shop.example:443/"]}, "https://shop.example", "shop.example", True),
+        ({"public": True, "origins": ["capacitor://localhost"]}, "capacitor://localhost", "relay.example", True),
+        ({"public": True, "origins": ["capacitor://localhost"]}, "ionic://localhost", "relay.example", False),
+        ({"public": True, "origins": ["safari-web-extension://A1"]}, "safari-web-extension://A1", "a.example", True),
         ({"public": True}, "http://localhost:3000", "relay.example", False),
         ({"public": True}, "https://relay.example", "relay.example", True),
     ],
@@ -181,6 +225,12 @@ def test_origins_and_hosts(settings, origin, host, allowed):
     else:
         with pytest.raises(Refusal, match="not allowed"):
             policy.check(origin, host)
+
+
+@pytest.mark.parametrize("origin", ["null", "shop.example", "://a", "wss://a", "file://a", "app://", "app://a/b"])
+def test_an_origin_that_no_page_can_have_is_a_settings_error(origin):
+    with pytest.raises(SettingsError, match="Invalid origin"):
+        OriginPolicy(RelaySettings(origins=[origin]))
 
 
 def test_publishing_needs_the_relays_flag_and_the_tokens_claim(keys, order, start_relay):

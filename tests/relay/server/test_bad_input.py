@@ -77,6 +77,7 @@ def test_bad_urls_are_refused_with_an_http_status(start_relay):
         assert found == status
         assert message in body["message"]
     assert relay.json("/v1/stream")[1]["message"] == "This path needs a WebSocket"
+    assert "proxy" in relay.json("/v1/stream", headers={"Sec-WebSocket-Version": "13"})[1]["remedy"]
     assert relay.json("/v1/events?topic=orders", headers={"Last-Event-ID": b"\xff/\xfe"})[0] == 400
 
 
@@ -125,7 +126,7 @@ def test_a_client_that_says_goodbye_but_never_reads_does_not_keep_its_socket(ord
 
 
 def test_silent_connections_are_closed(start_relay):
-    relay = start_relay(request_timeout_s=0.2, heartbeat_s=0.2, publish=("orders",))
+    relay = start_relay(request_timeout_s=0.2, idle_timeout_s=0.2, heartbeat_s=0.2, publish=("orders",))
     silent, unfinished = relay.raw(), relay.raw(b"GET /health HTTP/1.1\r\nHost: loc")
     bodiless = relay.raw(b"POST /v1/topics/orders HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\n")
     assert "No request arrived" in relay.exchange()[0][0]["message"]
@@ -164,6 +165,8 @@ def test_clients_beyond_the_limit_are_told_to_retry(order, start_relay):
         ({"topics": ["*"]}, "Invalid topic name"),
         ({"history_mb": float("nan")}, "--history-mb must be positive"),
         ({"replays": 0}, "--replays must be positive"),
+        ({"drain_s": -1}, "--drain-s must be between 0 and 3600"),
+        ({"clock_skew_s": float("nan")}, "--clock-skew-s must be between 0 and 3600"),
         ({"audience": "relay"}, "need --jwks"),
     ],
 )

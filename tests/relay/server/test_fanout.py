@@ -25,6 +25,14 @@ class NoSource:
         pass
 
 
+def websocket_messages(data):
+    while data:
+        start = {126: 4, 127: 10}.get(data[1], 2)
+        end = start + (int.from_bytes(data[2:start], "big") or data[1])
+        yield data[start:end]
+        data = data[end:]
+
+
 class Socket:
     """Parses what the relay writes, independently of the relay's own decoder."""
 
@@ -40,10 +48,10 @@ class Socket:
     def write(self, data):
         if self.buffered >= SOCKET_BYTES:
             self.faults.append("a write to a full socket")
-        if data.startswith(b"\x81") != (self.format is WireFormat.WEBSOCKET):
+        if data.startswith(b"\x81") != self.format.is_websocket:
             self.faults.append("a frame in another format")
-        elif self.format is WireFormat.WEBSOCKET:
-            frame = json.loads(data[{126: 4, 127: 10}.get(data[1], 2) :])
+        elif self.format.is_websocket:
+            frame = json.loads(b"".join(message.removeprefix(b"+") for message in websocket_messages(data)))
             if frame["after"] != self.position:
                 self.faults.append("a frame that does not follow the last")
             self.position = frame["through"]

@@ -1,7 +1,8 @@
 """Bounded memory: clients that the rings do not reach, and clients that are slow or never read."""
 
+import asyncio
 import random
-from contextlib import ExitStack
+from contextlib import ExitStack, aclosing
 from itertools import islice
 
 import pytest
@@ -12,6 +13,7 @@ from waiting import wait_until
 from totalorder.errors import EventsLost
 from totalorder.relay import RelayReader
 from totalorder.relay.server import replays
+from totalorder.relay.server.feed import Chunk
 
 LARGE = b'"' + b"x" * 20_000 + b'"'
 REQUEST = b"GET /v1/events?topic=orders&start=shop/log1/0 HTTP/1.0\r\n\r\n"
@@ -69,6 +71,29 @@ def test_a_client_that_does_not_read_cannot_keep_the_only_replay(order, start_re
         with RelayReader(["payments"], relays=relay.url, start=ORIGIN) as reader:
             assert [event.g for event in take(reader, 1)] == [1]
         assert relay.counter("events") < 100
+
+
+def test_replays_from_a_slow_feed_do_not_displace_each_other_for_ever(order, start_relay, monkeypatch):
+    class SlowFeed(MemoryFeed):
+        async def read(self, trees, start):
+            async with aclosing(super().read(trees, start)) as chunks:
+                async for chunk in chunks:
+                    for _ in range(10 if chunk.entries else 0):  # as a leaf's feed does while a frame arrives
+                        await asyncio.sleep(0.01)
+                        yield Chunk(chunk.after, chunk.after)
+                    yield chunk
+
+    monkeypatch.setattr(replays, "TURN_S", 0.02)
+    order.add("orders", age_s=100)
+    order.add("payments", age_s=100)
+    relay = start_relay(SlowFeed(order), replays=1)
+    relay.feed.slow_to_open = True
+    with (
+        RelayReader(["orders"], relays=relay.url, start=ORIGIN) as first,
+        RelayReader(["payments"], relays=relay.url, start=ORIGIN) as second,
+    ):
+        relay.feed.slow_to_open = False
+        assert [take(reader, 1)[0].g for reader in (first, second)] == [1, 2]
 
 
 def test_a_slow_client_delays_nobody_and_later_gets_everything(order, start_relay):

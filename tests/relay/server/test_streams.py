@@ -41,6 +41,14 @@ def test_sse_resumes_from_the_last_event_id_rather_than_from_its_url(order, star
     wait_until(lambda: relay.clients() == 0, "the relay notices that the client has left")
 
 
+def test_sse_resumes_from_the_parameter_of_the_polyfills(order, start_relay):
+    order.add("orders", count=4)
+    relay = start_relay()
+    for last, headers, g in (("shop/log1/2", {}, 2), ("", {}, 1), ("shop/log1/2", {"Last-Event-ID": "shop/log1/3"}, 3)):
+        with relay.request(f"/v1/events?topic=orders&start=shop/log1/1&lastEventId={last}&r=7", headers=headers) as sse:
+            assert (sse.status, next(sse_messages(sse))["id"]) == (200, f"shop/log1/{g}")
+
+
 def test_sse_is_not_chunked_for_an_http_1_0_proxy(order, start_relay):
     order.add("orders")
     with start_relay().raw(b"GET /v1/events?topic=orders&start=earliest HTTP/1.0\r\n\r\n") as connection:
@@ -110,13 +118,14 @@ def test_during_a_kafka_outage_history_is_served_and_the_lag_is_reported(order, 
     order.add("orders")
     relay = start_relay()
     relay.feed.stalled = True
-    wait_until(lambda: relay.json("/health")[0] == 503, "the relay reports the outage")
-    assert relay.json("/health")[1]["status"] == "lagging"
+    wait_until(lambda: relay.json("/health")[1]["status"] == "lagging", "the relay reports the outage")
+    assert [relay.json(f"/health{query}")[0] for query in ("", "?max_lag_s=0", "?max_lag_s=999")] == [200, 503, 200]
+    assert relay.json("/health?max_lag_s=soon")[0] == 400
     (_, frame), _ = relay.exchange({"topics": ["orders"], "start": "shop/log1/0"}, frames=2)
     assert len(frame["events"]) == 1
     assert frame["lag_s"] >= 1
     relay.feed.stalled = False
-    wait_until(lambda: relay.json("/health")[0] == 200, "the relay recovers")
+    wait_until(lambda: relay.json("/health?max_lag_s=0")[0] == 200, "the relay recovers")
 
 
 def test_a_read_error_disconnects_clients_until_the_relay_has_recovered(order, start_relay):

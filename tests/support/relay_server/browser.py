@@ -21,11 +21,11 @@ def browser():
 def page(browser):
     """A page. The test fails if a script on it raises an error."""
     errors = []
-    with browser.new_context(viewport={"width": 1100, "height": 620}) as context:
+    with browser.new_context(viewport={"width": 1100, "height": 620}, ignore_https_errors=True) as context:
         page = context.new_page()
         page.on("pageerror", lambda error: errors.append(error))
         yield page
-    assert errors == []
+    assert errors == [], [error.stack or error.message for error in errors]
 
 
 def expect_rows(page, gs):

@@ -27,14 +27,21 @@ FAULTS = {
 
 
 @contextmanager
-def faulty_relay(fault):
+def faulty_relay(fault, *, knows_parts=True):
     """Yield the server's URL and the list of the starts that clients have requested."""
     starts = []
 
     async def handle(request):
         ws = web.WebSocketResponse()
         await ws.prepare(request)
-        starts.append((await ws.receive_json())["start"])
+        read = await ws.receive_json()
+        if "parts" in read and not knows_parts:
+            message = "Invalid request: Object contains unknown field `parts`"
+            await ws.send_json(
+                {"type": "error", "code": "bad_request", "message": message, "remedy": "", "retry": False}
+            )
+            return ws
+        starts.append(read["start"])
         start, frames = starts[-1], [frame(1, 3, 2, 3)]
         if len(starts) == 1:
             frames = [frame(0, 1, 1), FAULTS[fault] or "{"]
