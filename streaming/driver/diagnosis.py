@@ -13,6 +13,7 @@ from confluent_kafka.admin import AdminClient
 from totalorder.config import Settings
 from totalorder.control_keys import read_signatures
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
+from totalorder.kafka.auth.history import LoginHistory
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.last_error import LastError
 from totalorder.kafka.raw.connection import MIN_KAFKA, Connector
@@ -207,7 +208,7 @@ def _connect_librdkafka(settings: Settings) -> None:
         client.list_topics(timeout=settings.broker_timeout_s)
     except KafkaException:
         client.poll(0)
-        last.raise_refusal(settings.bootstrap_servers)
+        last.raise_refusal(settings.bootstrap_servers, LoginHistory())  # This client logs in for the first time.
         raise BrokerUnavailable(
             f"librdkafka cannot connect to {settings.bootstrap_servers}{last.said()}",
             remedy="If it cannot verify a certificate, set kafka.ssl.ca.location",

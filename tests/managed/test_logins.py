@@ -9,7 +9,7 @@ from managed.clients import CLIENTS
 from managed.proxy import AUTHENTICATE, HANDSHAKE, DroppingProxy
 
 from totalorder.errors import BrokerUnavailable, SettingsError
-from totalorder.kafka.auth import tokens
+from totalorder.kafka.auth import history, tokens
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 CALLBACK = "sasl.oauthbearer.token.callback"
@@ -103,6 +103,7 @@ def test_msk_iam_with_reauthentication(service, provider, topic, monkeypatch):
                 use()
             time.sleep(2)
     monkeypatch.setenv("AWS_REGION", "us-east-2")
+    history._histories.clear()  # As in a new process.
     with pytest.raises(SettingsError, match="refused the login"):
         use_once("raw", service.iam, tls(provider, "AWS_MSK_IAM"), topic)
 

@@ -27,7 +27,8 @@ from kafka.errors import (
 
 from totalorder.errors import BrokerUnavailable, Error, EventsLost
 from totalorder.kafka import losses
-from totalorder.kafka.errors import is_outage
+from totalorder.kafka.auth.history import history_of
+from totalorder.kafka.errors import is_outage, with_offset
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.outage import TAKES, OutageTimer
 from totalorder.kafka.topic_ids import AssignedConsumer, NamedPartition, TopicIdGuard
@@ -94,6 +95,7 @@ class KafkaTransport(ABC):
     def __init__(
         self,
         bootstrap_servers: str,
+        kafka: Mapping[str, str],
         outage_timeout_s: float,
         *,
         admin: KafkaAdminClient,
@@ -105,6 +107,7 @@ class KafkaTransport(ABC):
         self._outage = OutageTimer(bootstrap_servers, outage_timeout_s)
         self._write_outage = OutageTimer(bootstrap_servers, outage_timeout_s, TAKES)
         """Times write failures separately: a reachable broker rejects writes if the topic has too few replicas."""
+        self._logins, self._outage_timeout_s = history_of(bootstrap_servers, kafka), outage_timeout_s
         self._readers = (first, others)
         self._by_id = TopicIdGuard(others, time.monotonic)
         self._identify_at = -math.inf
@@ -136,7 +139,7 @@ class KafkaTransport(ABC):
         headers: Sequence[tuple[str, bytes | None]],
         waits: Iterable[float],
     ) -> int:
-        """Writes a record and returns its offset. The producer never drops the record.
+        """Writes a record and returns its offset, or -1 if that is unknown. The producer never drops the record.
 
         Waits for each number of seconds in `waits` in turn, then raises KafkaTimeoutError.
         """
@@ -276,7 +279,11 @@ class KafkaTransport(ABC):
             found = self._poll(left_s)
         if found:
             self._outage.heard()
-        elif self._outage.wants_question or self._outage.left_s <= 0:
+            self._logins.succeeded()
+            return found
+        # Connections that logged in earlier still work, so a probe does not show that new ones are refused.
+        self._logins.raise_if_refused_for(self._outage_timeout_s, self._servers)
+        if self._outage.wants_question or self._outage.left_s <= 0:
             self._probe()  # The failures so far may all have been writes.
         return found
 
@@ -386,7 +393,9 @@ class KafkaTransport(ABC):
         left_s = min(self._outage.left_s, self._write_outage.left_s)
         deadline = asked + (max(ANSWER_S, left_s) if timeout_s is None else timeout_s)
         try:
-            offset = self._sent(partition, key, value, list(headers), self._waits(partition, asked, deadline))
+            offset = with_offset(
+                lambda: self._sent(partition, key, value, list(headers), self._waits(partition, asked, deadline))
+            )
         except KafkaError as error:
             if timeout_s is None:
                 self._refuse_deleted(partition.topic, error)

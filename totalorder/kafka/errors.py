@@ -4,6 +4,8 @@ A broker that stalls, restarts, elects a leader or has stale metadata returns an
 error codes marks all of them as retriable.
 """
 
+from collections.abc import Callable
+
 from kafka.errors import (
     BrokerNotAvailableError,
     KafkaConnectionError,
@@ -38,6 +40,18 @@ def raise_for_code(code: int, about: str) -> None:
     """Raises kafka-python's exception for the error code of a response. Code 0 means success."""
     if code:
         raise for_code(code)(about)
+
+
+def with_offset(write: Callable[[], int]) -> int:
+    """Returns the offset from `write`, which writes a record that may be repeated and waits for the acknowledgement.
+
+    If the response to an attempt is lost, a client may learn that the record was written but not where. It is then
+    written once more.
+    """
+    for _ in range(2):
+        if (offset := write()) >= 0:
+            return offset
+    raise KafkaTimeoutError("the broker acknowledged a record twice without its offset")
 
 
 def unavailable(bootstrap_servers: str, error: Exception) -> BrokerUnavailable:

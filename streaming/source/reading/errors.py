@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from confluent_kafka import KafkaError
 
 from totalorder.errors import BrokerUnavailable, Error, StateError
+from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.librdkafka.last_error import LastError
 from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 from totalorder.streaming.source.reading.records import OnQuiet, removed
@@ -36,7 +37,7 @@ class SilenceTimer:
     def begin(self) -> None:
         """Restarts the timer because records have arrived."""
         now_s = time.monotonic()
-        self._deadline_s, self._ask_s = now_s + self._bound_s, now_s + QUIET_S
+        self.since_s, self._deadline_s, self._ask_s = now_s, now_s + self._bound_s, now_s + QUIET_S
 
     def is_over(self) -> bool:
         """Returns whether the plan's `silence_s` has passed. Until then, calls `on_quiet` once every `QUIET_S`."""
@@ -51,6 +52,11 @@ class SilenceTimer:
 
 class RangeErrors(LastError):
     """Interprets the errors that librdkafka reports while it reads offset ranges."""
+
+    def raise_final_refusal(self, plan: ReadPlan) -> None:
+        """Raises SettingsError if a broker refused the login and that is final."""
+        if self._refusal:
+            self.raise_refusal(plan.bootstrap_servers, history_of(plan.bootstrap_servers, plan.kafka))
 
     def is_final(self, code: int) -> bool:
         """Returns whether librdkafka cannot continue in the partition without leaving a gap."""
@@ -90,7 +96,7 @@ class RangeErrors(LastError):
         return BrokerUnavailable(
             f"Fetch timed out: Kafka at {plan.bootstrap_servers} sent no records for {plan.silence_s:g} s. Still "
             f"missing: {few(named, _NAMED)}{self.said()}",
-            remedy="Check that the brokers are running and reachable",
+            remedy=self.remedy,
         )
 
 

@@ -16,6 +16,7 @@ from confluent_kafka import Consumer, Message, TopicPartition
 from totalorder.errors import StateError
 from totalorder.kafka.librdkafka.consumer import at_or_after, runs
 from totalorder.kafka.librdkafka.defaults import headers_of
+from totalorder.kafka.librdkafka.reconnecting import Departures
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.streaming.source.reading.errors import RangeErrors, SilenceTimer
 from totalorder.streaming.source.reading.ranges import Range, ReadPlan
@@ -46,14 +47,16 @@ class PythonRangeReader:
     def __init__(self, settings: Mapping[str, str]) -> None:
         """`settings` are librdkafka settings."""
         self._errors = RangeErrors()
-        self._consumer = Consumer({**settings, "error_cb": self._errors.note})
+        self._settings = {**settings, "error_cb": self._errors.note}
+        self._consumer = Consumer(self._settings)
+        self._departures: Departures | None = None
 
     def read(self, plan: ReadPlan, names: Names, on_quiet: OnQuiet) -> Iterator[tuple[int, Records]]:
         """See `RangeReader`."""
         places = by_place(plan)
         parts = {place: _Rows(plan.ranges[at], plan.ranges[at].begin) for place, at in places.items()}
         missing = {place for place, part in parts.items() if not part.is_done}
-        self._consumer.assign([TopicPartition(*place, parts[place].next_offset) for place in missing])
+        self._assign(parts, missing)
         try:
             while missing:
                 for place in self._poll(plan, names, parts, missing, on_quiet):
@@ -71,18 +74,28 @@ class PythonRangeReader:
         """See `RangeReader`."""
         self._consumer.close()
 
+    def _assign(self, parts: Mapping[Place, _Rows], missing: set[Place]) -> None:
+        self._consumer.assign([TopicPartition(*place, parts[place].next_offset) for place in missing])
+
     def _poll(
         self, plan: ReadPlan, names: Names, parts: Mapping[Place, _Rows], missing: set[Place], on_quiet: OnQuiet
     ) -> set[Place]:
         """Waits for messages of the incomplete ranges, and returns the partitions that advanced."""
         silence, came = SilenceTimer(plan, on_quiet), set[Place]()
         most = min(_MOST, sum(parts[place].wanted.end - parts[place].next_offset for place in missing))
+        departures = self._departures = self._departures or Departures(plan.bootstrap_servers, plan.kafka)
         while not came:
+            departures.watch(silence.since_s)
+            if departures.is_due():
+                former, self._consumer = self._consumer, Consumer(departures.renewed(self._settings))
+                former.close()
+                self._assign(parts, missing)
+                silence.begin()
             for run in runs(self._consumer.consume(most, _PAUSE_S)):
                 place = (run[0].topic(), run[0].partition())
                 if place in missing and self._take(run, plan, names, parts[place]):
                     came.add(place)
-            self._errors.raise_refusal(plan.bootstrap_servers)
+            self._errors.raise_final_refusal(plan)
             if not came and silence.is_over():
                 raise self._errors.silent(plan, [(parts[place].wanted, parts[place].next_offset) for place in missing])
         return came

@@ -21,6 +21,7 @@ import numpy as np
 
 from totalorder.kafka.librdkafka import ffi_columns
 from totalorder.kafka.librdkafka.ffi import Addresses, Client, Message
+from totalorder.kafka.librdkafka.reconnecting import Departures
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.streaming.source.reading.errors import RangeErrors, SilenceTimer
 from totalorder.streaming.source.reading.ranges import Range, ReadPlan
@@ -103,8 +104,9 @@ class NativeRangeReader:
         """`settings` are librdkafka settings."""
         self._errors = RangeErrors()
         # With a group id, the client would look up the group coordinator, which it may not be authorized to do.
-        ungrouped = {name: value for name, value in settings.items() if name != "group.id"}
-        self._client = Client(ungrouped, self._errors.of_client)
+        self._settings = {name: value for name, value in settings.items() if name != "group.id"}
+        self._client = Client(self._settings, self._errors.of_client)
+        self._departures: Departures | None = None
         self._held: dict[Place, _Held] = {}
         self._messages = np.zeros(MOST, dtype=np.uint64)
         self._columns = ffi_columns.Columns.of_size(MOST)
@@ -256,6 +258,7 @@ class NativeRangeReader:
         missing = {place: plan.ranges[at] for place, at in places.items()}
         self._settle(missing, places)
         self._fetch(missing)
+        departures = self._departures = self._departures or Departures(plan.bootstrap_servers, plan.kafka)
         wait_ms, silence = _FIRST_WAIT_MS, SilenceTimer(plan, on_quiet)
         while missing:
             came = set[Place]()
@@ -266,10 +269,23 @@ class NativeRangeReader:
                 wait_ms = _FIRST_WAIT_MS
                 silence.begin()
                 self._settle(missing, came)
+            elif departures.is_due():
+                self._reconnect(departures.renewed(self._settings))
+                self._fetch(missing)
+                silence.begin()
             else:
                 wait_ms = min(2 * wait_ms, _LONGEST_WAIT_MS)
+                departures.watch(silence.since_s)
                 self._check_errors(plan, missing, silence)
             self._bound_kept(missing)
+
+    def _reconnect(self, settings: Mapping[str, str]) -> None:
+        """Replaces the client, which may be waiting for a broker that has left. Fetched records are kept."""
+        client = Client(settings, self._errors.of_client)
+        for place in self._held:
+            self._stop(place)
+        self._client.close()
+        self._client = client
 
     def _settle(self, missing: dict[Place, Range], came: Iterable[Place]) -> None:
         """Removes the ranges that are now complete from `missing`. `came` lists the partitions to check."""
@@ -281,7 +297,7 @@ class NativeRangeReader:
     def _check_errors(self, plan: ReadPlan, missing: Mapping[Place, Range], silence: SilenceTimer) -> None:
         """Handles an empty poll: raises if the client has reported a permanent error or the timeout has expired."""
         self._client.hear()
-        self._errors.raise_refusal(plan.bootstrap_servers)
+        self._errors.raise_final_refusal(plan)
         if silence.is_over():
             parts = [(wanted, self._held[place].end) for place, wanted in missing.items()]
             raise self._errors.silent(plan, parts)

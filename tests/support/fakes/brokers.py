@@ -1,6 +1,6 @@
 """Fake in-process brokers that speak the Kafka protocol, so that a test controls each broker's responses.
 
-Real brokers cannot be made to lag or disagree on demand. The `long` tests check the same behaviour on a real cluster.
+Real brokers cannot be made to lag or disagree on demand. Other tests check the same behaviour on a real cluster.
 """
 
 import contextlib
@@ -13,22 +13,32 @@ from uuid import UUID
 
 from kafka.protocol.admin import CreateTopicsResponse
 from kafka.protocol.consumer import (
+    FetchRequest,
+    FetchResponse,
     ListOffsetsRequest,
     ListOffsetsResponse,
     OffsetForLeaderEpochRequest,
     OffsetForLeaderEpochResponse,
 )
 from kafka.protocol.metadata import ApiVersionsResponse, MetadataRequest, MetadataResponse
-from kafka.protocol.producer import InitProducerIdResponse
+from kafka.protocol.producer import InitProducerIdResponse, ProduceRequest, ProduceResponse
+from kafka.protocol.sasl import SaslAuthenticateResponse, SaslHandshakeResponse
+from kafka.record import MemoryRecordsBuilder
 
 HOST = "127.0.0.1"
 LIST_OFFSETS, METADATA, API_VERSIONS, CREATE_TOPICS, INIT_PRODUCER_ID, EPOCH_END = 2, 3, 18, 19, 22, 23
+PRODUCE, FETCH, SASL_HANDSHAKE, SASL_AUTHENTICATE = 0, 1, 17, 36
+DUPLICATE_SEQUENCE, LOGIN_FAILED = 46, 58
 NOT_LEADER, UNKNOWN_TOPIC, FENCED_EPOCH, UNKNOWN_EPOCH = 6, 3, 74, 75
 EARLIEST = -2
 """The timestamp that requests the log start offset, which is always 0 here."""
 _Topic = MetadataResponse.MetadataResponseTopic
 _Told = ListOffsetsResponse.ListOffsetsTopicResponse
 _Ended = OffsetForLeaderEpochResponse.OffsetForLeaderTopicResult
+_Written = ProduceResponse.TopicProduceResponse
+_Fetched = FetchResponse.FetchableTopicResponse
+_COUNT_AT = 57
+"""The position of the record count in a record batch."""
 
 
 class FakeBrokers:
@@ -39,6 +49,9 @@ class FakeBrokers:
     to close the connection.
 
     A broker in `unlisted` is missing from the metadata. Broker 0 is the controller unless it is unlisted.
+
+    After `store_records`, the brokers also serve writes and fetches. They accept any PLAIN login, except while
+    `refusals` holds reasons for refusing one.
     """
 
     def __init__(self, count: int) -> None:
@@ -51,6 +64,14 @@ class FakeBrokers:
         self.versions = {API_VERSIONS: (0, 4), LIST_OFFSETS: (1, 11), METADATA: (0, 13), EPOCH_END: (2, 4)}
         self.versions[CREATE_TOPICS] = (2, 7)
         self.versions[INIT_PRODUCER_ID] = (0, 4)  # librdkafka's producer fails without it.
+        self.versions |= {SASL_HANDSHAKE: (0, 1), SASL_AUTHENTICATE: (0, 1)}
+        self.refusals: list[str] = []
+        self.login_lifetime_ms = 0
+        self.hidden_offsets = 0
+        """How many of the next writes are stored, but acknowledged as duplicates and without an offset."""
+        self.delays_s: dict[int, float] = {}
+        """How long the brokers take to respond, by API key."""
+        self._batches: dict[tuple[str, int], list[tuple[int, bytes]]] = {}
         self.unlisted: set[int] = set()
         self.client_ids: set[tuple[int, str]] = set()
         """The API key and client id of each request."""
@@ -73,6 +94,18 @@ class FakeBrokers:
     def bootstrap_servers(self) -> str:
         """The addresses of all brokers."""
         return ",".join(f"{HOST}:{listener.getsockname()[1]}" for listener in self._listeners)
+
+    def store_records(self) -> None:
+        """Serve Produce and Fetch requests."""
+        self.versions |= {PRODUCE: (3, 7), FETCH: (4, 11)}
+
+    def add(self, source: tuple[str, int], value: bytes) -> int:
+        """Append a record, and return its offset."""
+        builder = MemoryRecordsBuilder(magic=2, compression_type=0, batch_size=1 << 20)
+        builder.append(timestamp=1, key=None, value=value)
+        builder.close()
+        with self._thawed:
+            return self._store(source, bytes(builder.buffer()))
 
     def elect(self, source: tuple[str, int], leader: int, *, keeps: int | None = None, end: int | None = None) -> None:
         """Start a new epoch. The leader has the first `keeps` records, by default all, and appends up to `end`."""
@@ -136,17 +169,21 @@ class FakeBrokers:
                 while head := connection.recv(4, socket.MSG_WAITALL):
                     request = connection.recv(struct.unpack(">i", head)[0], socket.MSG_WAITALL)
                     with self._thawed:
-                        if number in self.frozen:
-                            self._held.add(number)
-                            self._thawed.notify_all()
-                            self._thawed.wait_for(lambda: number not in self.frozen)
-                            self._held.discard(number)
+                        self._hold(number)
                     answer = None if number in self._killed else self._answer(number, request)
                     if answer is None:
                         return
                     connection.sendall(answer)
             except OSError:
                 return
+
+    def _hold(self, number: int) -> None:
+        """Wait while the broker is frozen. The caller holds the lock."""
+        if number in self.frozen:
+            self._held.add(number)
+            self._thawed.notify_all()
+            self._thawed.wait_for(lambda: number not in self.frozen)
+            self._held.discard(number)
 
     def _answer(self, number: int, request: bytes) -> bytes | None:
         key, version, correlation = struct.unpack_from(">hhi", request)
@@ -161,16 +198,92 @@ class FakeBrokers:
                 answer = self._epoch_ends(
                     number, OffsetForLeaderEpochRequest.decode(request, version=version, header=True)
                 )
+            elif key == PRODUCE:
+                answer = self._produce(number, ProduceRequest.decode(request, version=version, header=True))
+            elif key == FETCH:
+                answer = self._fetch(number, FetchRequest.decode(request, version=version, header=True))
+            elif key == SASL_HANDSHAKE:
+                answer = SaslHandshakeResponse(error_code=0, mechanisms=["PLAIN"])
+            elif key == SASL_AUTHENTICATE:
+                answer = self._login()
             elif key == CREATE_TOPICS:  # It is only recorded in `asked`.
                 answer = CreateTopicsResponse(throttle_time_ms=0, topics=[])
             elif key == INIT_PRODUCER_ID:
                 answer = InitProducerIdResponse(throttle_time_ms=0, error_code=0, producer_id=1, producer_epoch=0)
             else:
                 answer = self._offsets(number, ListOffsetsRequest.decode(request, version=version, header=True))
+            if key in self.delays_s:
+                self._thawed.wait_for(lambda: self._closed, self.delays_s[key])
         answer.API_VERSION = version
         answer.with_header(correlation_id=correlation)
         encoded = self.mangle(number, key, bytes(answer.encode(header=True)))
         return None if encoded is None else struct.pack(">i", len(encoded)) + encoded
+
+    def _login(self) -> Any:
+        reason = self.refusals.pop(0) if self.refusals else None
+        return SaslAuthenticateResponse(
+            error_code=LOGIN_FAILED if reason else 0,
+            error_message=reason,
+            auth_bytes=b"",
+            session_lifetime_ms=self.login_lifetime_ms,
+        )
+
+    def _produce(self, number: int, request: Any) -> Any:
+        topics = [
+            _Written(
+                name=topic.name,
+                partition_responses=[self._append(number, topic.name, part) for part in topic.partition_data],
+            )
+            for topic in request.topic_data
+        ]
+        return ProduceResponse(responses=topics, throttle_time_ms=0)
+
+    def _append(self, number: int, name: str, part: Any) -> Any:
+        source, batch = (name, part.index), bytes(part.records)
+        error, offset = self._error(number, source, -1), -1
+        if not error:
+            offset = self._store(source, batch)
+            if self.hidden_offsets:
+                self.hidden_offsets, error, offset = self.hidden_offsets - 1, DUPLICATE_SEQUENCE, -1
+        return _Written.PartitionProduceResponse(
+            index=part.index, error_code=error, base_offset=offset, log_append_time_ms=-1, log_start_offset=0
+        )
+
+    def _store(self, source: tuple[str, int], batch: bytes) -> int:
+        offset, epoch = self.ends.get(source, 0), self.epochs.get(source, 0)
+        self.ends[source] = end = offset + struct.unpack_from(">i", batch, _COUNT_AT)[0]
+        placed = struct.pack(">q", offset) + batch[8:12] + struct.pack(">i", epoch) + batch[16:]
+        self._batches.setdefault(source, []).append((end, placed))
+        return offset
+
+    def _fetch(self, number: int, request: Any) -> Any:
+        def found() -> list[Any]:
+            return [
+                _Fetched(topic=topic.topic, partitions=[self._read(number, topic.topic, at) for at in topic.partitions])
+                for topic in request.topics
+            ]
+
+        if not any(part.records for topic in found() for part in topic.partitions):
+            self._thawed.wait(min(0.1, request.max_wait_ms / 1000))
+            self._hold(number)
+        return FetchResponse(throttle_time_ms=0, error_code=0, session_id=0, responses=found())
+
+    def _read(self, number: int, name: str, asked: Any) -> Any:
+        source = (name, asked.partition)
+        error, end = self._error(number, source, asked.current_leader_epoch), self.ends.get(source, 0)
+        batches = (
+            [] if error else [batch for after, batch in self._batches.get(source, ()) if after > asked.fetch_offset]
+        )
+        return _Fetched.PartitionData(
+            partition_index=asked.partition,
+            error_code=error,
+            high_watermark=end,
+            last_stable_offset=end,
+            log_start_offset=0,
+            aborted_transactions=[],
+            preferred_read_replica=-1,
+            records=b"".join(batches),
+        )
 
     def _api_versions(self) -> Any:
         keys = [

@@ -31,7 +31,7 @@ class Slow(KafkaTransport):
 
     def __init__(self, clock: Clock, takes_s: float) -> None:
         reader: Any = None
-        super().__init__("b:1", 60.0, admin=None, prompt=(), first=reader, others=reader)
+        super().__init__("b:1", {}, 60.0, admin=None, prompt=(), first=reader, others=reader)
         self.clock, self.takes_s = clock, takes_s
         self.longest_s = 0.0
 

@@ -20,6 +20,7 @@ from kafka.errors import (
 )
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
+from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.config import Role, check_settings, client_settings, server_list
 from totalorder.kafka.errors import is_outage, unavailable
 from totalorder.kafka.kafka_python import connections, oauth
@@ -184,7 +185,7 @@ def _make(
     made: list[Any] = []
 
     def remember(**settings: object) -> Any:
-        made.append(connections.net_client(**settings))
+        made.append(connections.net_client(history_of(bootstrap_servers, kafka or {}), **settings))
         return made[-1]
 
     try:

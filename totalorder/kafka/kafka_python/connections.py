@@ -1,8 +1,12 @@
-"""kafka-python connections that remember why they failed. The library's own errors report only a timeout."""
+"""kafka-python connections that leave a frozen broker, retry a refused login, and remember why they failed.
+
+The library's own errors report only a timeout.
+"""
 
 import random
 import ssl
-from collections.abc import Callable
+import time
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from kafka.errors import (
@@ -11,6 +15,7 @@ from kafka.errors import (
     KafkaConnectionError,
     KafkaProtocolError,
     KafkaTimeoutError,
+    RequestTimedOutError,
     RetriableError,
     SaslAuthenticationFailedError,
     UnknownBrokerIdError,
@@ -19,8 +24,10 @@ from kafka.errors import (
 from kafka.net.compat import KafkaNetClient
 from kafka.net.manager import KafkaConnectionManager
 from kafka.net.selector import NetworkSelector, TaskState
+from kafka.protocol.metadata import MetadataRequest
 
 from totalorder.errors import Error, SettingsError
+from totalorder.kafka.auth.history import REFUSED_REMEDY, LoginHistory
 from totalorder.kafka.kafka_python.oauth import NoToken, NoTokenYet
 from totalorder.kafka.throttling import THROTTLING
 
@@ -32,6 +39,13 @@ _LOGIN_ERRORS = (
 )
 _LOGIN_REMEDY = "Correct kafka.sasl.jaas.config (or kafka.sasl.username and kafka.sasl.password)"
 _OAUTH_REMEDY = "Check that the broker accepts the token's issuer, audience and scope"
+SILENT_S = 1.5
+"""How long a client waits for a response before it checks that the cluster still lists the broker."""
+_WATCH_S = 1.0
+
+
+class LoginRefusedForNow(KafkaConnectionError):  # type: ignore[misc]
+    """A broker refused a login that may succeed later. See `auth.history`."""
 
 
 class Connections(KafkaConnectionManager):  # type: ignore[misc]
@@ -39,9 +53,11 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
 
     Before the first successful connection, a permanent error stops further attempts. Afterwards it does not, because a
     broker that is starting rejects logins that it accepts a moment later.
+
+    While a broker is silent, it asks another one for the list of brokers. See `totalorder.kafka.raw.membership`.
     """
 
-    def __init__(self, net: Any, **settings: object) -> None:
+    def __init__(self, net: Any, logins: LoginHistory, **settings: object) -> None:
         super().__init__(net, **settings)
         # By default, kafka-python lets a request wait longer for its connection than for its response.
         for name in ("socket_connection_setup_timeout_ms", "socket_connection_setup_timeout_max_ms"):
@@ -50,6 +66,14 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
         self._connected_once = False
         self._down: set[Any] = set()
         """The nodes whose last connection attempt failed."""
+        self._logins = logins
+        self._opened: dict[Any, tuple[tuple[str, int], float]] = {}
+        """The address and the start time of each node's latest connection."""
+        self._silent: set[Any] = set()
+        """The nodes that have kept a request waiting, and have not responded since."""
+        given, silent = self.cluster.bootstrap_brokers(), self._silent
+        self.cluster.bootstrap_brokers = lambda: [one for one in given if one.node_id not in silent] or given
+        net.call_later(_WATCH_S, self._watch)
 
     def get_connection(self, node_id: Any, **options: object) -> Any:
         """See KafkaConnectionManager."""
@@ -64,6 +88,9 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
             self.cluster.request_update()
             raise
         if connection is not known:
+            node = self.cluster.broker_metadata(node_id)
+            self._opened[node_id] = (node.host, node.port), time.monotonic()
+            connection.init_future.add_callback(lambda _: self._silent.discard(node_id))
             connection.init_future.add_callback(self._made)
             connection.init_future.add_errback(self._failed)
             connection.init_future.add_callback(lambda _: self._down.discard(node_id))
@@ -73,8 +100,10 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
         return connection
 
     def least_loaded_node(self) -> Any:
-        """Adds the bootstrap servers to the choice while all known brokers fail, like Java's rebootstrap (KIP-899)."""
+        """Avoids silent brokers, and adds the bootstrap servers while all known brokers fail, like Java (KIP-899)."""
         found = super().least_loaded_node()
+        if found in self._silent and (other := self._responsive_node()) is not None:
+            found = other
         known = [broker.node_id for broker in self.cluster.brokers()]
         if not known or not self._down.issuperset(known):
             return found
@@ -89,12 +118,77 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
         self.cluster.request_update()
         return random.choice(others if found is None else [found, *others])
 
+    def _responsive_node(self) -> Any:
+        """Returns a node that is not silent, preferably a connected one, or None."""
+        nodes = [broker.node_id for broker in self.cluster.brokers() or self.cluster.bootstrap_brokers()]
+        usable = [node for node in nodes if node not in self._silent and not self.connection_delay(node)]
+        connected = [node for node in usable if node in self._conns and self._conns[node].connected]
+        return random.choice(connected or usable) if usable else None
+
+    def _waiting(self) -> dict[Any, Any]:
+        """Returns the connections, by node, that await a response and have received nothing for SILENT_S."""
+        found = {}
+        for node, connection in list(self._conns.items()):
+            if connection.in_flight_requests and connection.transport is not None:
+                since_s = max(connection.in_flight_requests[0][2], connection.transport.last_read)
+            elif connection.initializing and node in self._opened:
+                since_s = self._opened[node][1]
+            else:
+                continue
+            if time.monotonic() - since_s >= SILENT_S:
+                found[node] = connection
+        return found
+
+    def _watch(self) -> None:
+        """Requests the list of brokers from another node while any is silent."""
+        if self.closed:
+            return
+        self._net.call_later(_WATCH_S, self._watch)
+        waiting = self._waiting()
+        self._silent -= {node for node, connection in list(self._conns.items()) if connection.connected}
+        self._silent.update(waiting)
+        if waiting and (other := self._responsive_node()) is not None:
+            request = MetadataRequest(
+                topics=MetadataRequest.NO_TOPICS,
+                allow_auto_topic_creation=False,
+                include_cluster_authorized_operations=False,
+                include_topic_authorized_operations=False,
+            )
+            self.call_soon(lambda: self.send(request, other)).add_callback(self._leave_unlisted)
+
+    def _leave_unlisted(self, metadata: Any) -> None:
+        """Fails the requests to silent brokers that have left the cluster, so that they go to the new leaders.
+
+        A silent bootstrap server is left in any case, because another one has responded.
+        """
+        listed = {(broker.host, broker.port) for broker in metadata.brokers}
+        for node, connection in self._waiting().items() if listed else ():
+            (host, port), _ = self._opened[node]
+            if (host, port) not in listed or self.cluster.is_bootstrap(node):
+                self._silent.add(node)
+                connection.close(KafkaConnectionError(f"the broker at {host}:{port} does not respond"))
+
+    def record_logins(self, connection: Any) -> None:
+        """Makes a new connection record its logins, and fail with LoginRefusedForNow unless a refusal is final."""
+        connection._sasl_authenticate = _recording(connection._sasl_authenticate, self._logins)
+
+    async def _connect(
+        self, node: Any, conn: Any, reset_backoff_on_connect: bool = True, timeout_at: float | None = None
+    ) -> None:
+        """Backs off after a refused login. kafka-python 3.0.12 would reconnect at once, also at a rate limit."""
+        self.record_logins(conn)
+        await super()._connect(node, conn, reset_backoff_on_connect=False, timeout_at=timeout_at)
+        if isinstance(conn.init_future.exception, LoginRefusedForNow):
+            self.update_backoff(node.node_id)
+        elif reset_backoff_on_connect and conn.init_future.succeeded():
+            self.reset_backoff(node.node_id)
+
     def _made(self, _: object) -> None:
         self.failure, self._connected_once = None, True
 
     def _failed(self, error: Exception) -> None:
         if self.failure is None or not cannot_pass(self.failure):
-            self.failure = error
+            self.failure = cause_of(error, self._logins)
 
     async def _build_transport(self, node: Any, timeout_at: float) -> Any:
         """Adds a timeout, because kafka-python 3.0.12 waits forever for a TLS handshake."""
@@ -115,6 +209,31 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
                 self._net._add_ready_task(task)
 
         return give_up
+
+
+def _recording(log_in: Callable[..., Awaitable[None]], logins: LoginHistory) -> Callable[..., Awaitable[None]]:
+    async def recorded(*arguments: object) -> None:
+        try:
+            await log_in(*arguments)
+        except _LOGIN_ERRORS as error:
+            if logins.refused(_reason(error)):
+                raise LoginRefusedForNow(f"the broker refused the login: {_reason(error)}") from error
+            raise
+        logins.succeeded()
+
+    return recorded
+
+
+def cause_of(error: Exception, logins: LoginHistory) -> Exception:
+    """Returns the recent refusal in place of a timeout, because the last attempt before a deadline is cut short."""
+    if isinstance(error, KafkaTimeoutError | RequestTimedOutError) and (reason := logins.recent_refusal):
+        return LoginRefusedForNow(f"the broker refused the login: {reason}")
+    return error
+
+
+def _reason(error: BaseException) -> str:
+    """Returns the broker's reason for refusing a login."""
+    return str(error).rpartition("Error: ")[2]
 
 
 def _noting_throttling(handle: Callable[[Any], None]) -> Callable[[Any], None]:
@@ -138,10 +257,10 @@ def _data_first(receive: Callable[[], tuple[bytes, object]]) -> Callable[[], tup
     return received
 
 
-def net_client(**settings: object) -> KafkaNetClient:
+def net_client(logins: LoginHistory, **settings: object) -> KafkaNetClient:
     """Builds the object that kafka-python's clients accept as `kafka_client`."""
     net = NetworkSelector(**settings)
-    return KafkaNetClient(net, Connections(net, **settings), **settings)
+    return KafkaNetClient(net, Connections(net, logins, **settings), **settings)
 
 
 def failure_of(client: Any) -> Exception | None:
@@ -181,7 +300,7 @@ def refused(bootstrap_servers: str, protocol: str, error: BaseException) -> Sett
             remedy="Use the address of a listener with SASL, or another protocol",
         )
     if isinstance(error, _LOGIN_ERRORS):
-        said = str(error).rpartition("Error: ")[2]
+        said = _reason(error)
         return SettingsError(
             f"{where} refused the login: {said}", remedy=_OAUTH_REMEDY if "_token" in said else _LOGIN_REMEDY
         )
@@ -203,6 +322,8 @@ def hint(protocol: str, failure: object) -> str:
     """Returns a remedy if the broker just disconnects, as it does when it expects another `security.protocol`."""
     if isinstance(failure, NoTokenYet) and isinstance(failure.__cause__, Error):
         return failure.__cause__.remedy
+    if isinstance(failure, LoginRefusedForNow):
+        return REFUSED_REMEDY
     text = str(failure)
     if isinstance(failure, KafkaConnectionError) and ("socket disconnected" in text or "EOF" in text):
         return f"The broker closed the connection. Does it expect a kafka.security.protocol other than {protocol}?"

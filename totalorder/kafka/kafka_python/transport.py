@@ -13,7 +13,6 @@ from kafka.errors import (
     KafkaError,
     KafkaTimeoutError,
     LogTruncationError,
-    StaleMetadata,
 )
 
 from totalorder.errors import EventsLost
@@ -117,7 +116,13 @@ class KafkaPythonTransport(KafkaTransport):
             )
             made.pop_all()
         super().__init__(
-            bootstrap_servers, outage_timeout_s, admin=admin, prompt=prompt, first=self._first, others=self._others
+            bootstrap_servers,
+            settings,
+            outage_timeout_s,
+            admin=admin,
+            prompt=prompt,
+            first=self._first,
+            others=self._others,
         )
         self._closed = False
 
@@ -137,7 +142,7 @@ class KafkaPythonTransport(KafkaTransport):
 
     def _failure(self) -> Exception | str | None:
         """See KafkaTransport."""
-        clients = (self._admin, self._first.consumer)
+        clients = (self._admin, self._first.consumer, self._others.consumer)
         return next((failure for client in clients if (failure := failure_of(client)) is not None), None)
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -218,9 +223,10 @@ class KafkaPythonTransport(KafkaTransport):
         return {at: records for at, records in found.items() if at not in doubted}
 
     def _check_answers(self) -> None:
-        """See KafkaTransport."""
+        """See KafkaTransport. Uses the consumers' own connections."""
         for reader in (self._first, self._others):
-            _check_answers(reader)
+            partitions = [TopicPartition(*at) for at in reader.next]
+            reader.consumer.end_offsets(partitions, timeout_ms=round(ANSWER_S * 1000))
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -258,12 +264,3 @@ class KafkaPythonTransport(KafkaTransport):
                 ends.callback(reader.consumer.close, autocommit=False, timeout_ms=round(ANSWER_S * 1000))
             ends.callback(self._admin.close)
             ends.callback(self._producer.close, timeout=_LAST_S)
-
-
-def _check_answers(reader: KafkaPythonConsumer) -> None:
-    """Requests the assigned partitions' end offsets over the consumer's own connections, and raises any error."""
-    try:
-        partitions = [TopicPartition(*at) for at in reader.next]
-        reader.consumer.end_offsets(partitions, timeout_ms=round(ANSWER_S * 1000))
-    except KeyError as error:  # kafka-python 3.0.12 skips partitions without a known leader, then looks them all up.
-        raise StaleMetadata(str(error)) from error

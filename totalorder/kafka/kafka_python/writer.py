@@ -2,10 +2,12 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 from kafka import KafkaProducer
 
 from totalorder.kafka.config import ConnectionSettings
+from totalorder.kafka.errors import with_offset
 from totalorder.kafka.kafka_python import clients as kafka_clients
 
 OWN_MAX_BYTES = 16 << 20
@@ -33,5 +35,5 @@ def writer(settings: ConnectionSettings) -> Iterator[KafkaProducer]:
 def write(settings: ConnectionSettings, topic: str, value: bytes, headers: Sequence[tuple[str, bytes]] = ()) -> int:
     """Writes a record to partition 0 and returns its offset once acknowledged. May raise BrokerUnavailable."""
     with writer(settings) as producer:
-        sent = producer.send(topic, value=value, headers=list(headers), partition=0)
-        return int(sent.get(settings.broker_timeout_s).offset)
+        send = partial(producer.send, topic, value=value, headers=list(headers), partition=0)
+        return with_offset(lambda: int(send().get(settings.broker_timeout_s).offset))

@@ -47,7 +47,7 @@ class _Flow:
 
     __slots__ = (
         *("confirmed", "failure", "fetched", "first", "is_asked", "is_paused", "kept", "kept_bytes"),
-        *("leader_epoch", "missed", "topic_id"),
+        *("after_record", "leader_epoch", "missed", "topic_id"),
     )
 
     def __init__(self, topic_id: str, offset: int) -> None:
@@ -65,6 +65,8 @@ class _Flow:
         """The missing offset, if that is the error."""
         self.leader_epoch: int | None = None
         """The leader epoch of the last fetched record."""
+        self.after_record = -1
+        """The offset after that record."""
 
     @property
     def next(self) -> int:
@@ -80,6 +82,7 @@ class _Flow:
         self.kept += records
         self.kept_bytes += size
         self.fetched, self.leader_epoch = records[-1].offset + 1, leader_epoch
+        self.after_record = self.fetched
 
     def take(self, most: int, most_bytes: int) -> list[Record]:
         """Removes and returns confirmed records within both limits. One record may exceed `most_bytes`."""
@@ -187,6 +190,24 @@ class LibrdkafkaConsumer:
 
     def renew(self) -> None:
         """Does nothing: librdkafka discards a partition's fetched records when the partition is stopped."""
+
+    def replace(self, consumer: Any) -> None:
+        """Continues with another librdkafka consumer after the buffered records, and closes the current one."""
+        former, self._consumer = self._consumer, consumer
+        self._to_start = {at for at, flow in self._flows.items() if flow.is_asked}
+        self._assigned, self._to_stop, self._known = set(), set(), set()
+        former.close()
+        self._apply_assignment()
+        for at in self._assigned:
+            flow = self._flows[at]
+            if flow.leader_epoch is not None and flow.after_record == flow.fetched:
+                # Unlike an assignment, a seek checks that the new leader has the last record (KIP-320).
+                with suppress(KafkaException):
+                    consumer.seek(TopicPartition(*at, flow.fetched, leader_epoch=flow.leader_epoch))
+
+    def close(self) -> None:
+        """Closes the connections."""
+        self._consumer.close()
 
     # --- fetched records ----------------------------------------------------------------------------------------------
 

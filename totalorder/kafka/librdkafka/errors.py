@@ -16,6 +16,7 @@ from kafka.errors import (
     for_code,
 )
 
+from totalorder.kafka.auth.history import LoginHistory
 from totalorder.kafka.librdkafka.last_error import is_refusal
 
 END_OF_PARTITION, OFFSET_MISSING = int(ConfluentError._PARTITION_EOF), int(ConfluentError._AUTO_OFFSET_RESET)
@@ -61,12 +62,14 @@ def translated(error: Any) -> KafkaError:
 class ClientErrors:
     """The last connection error of a transport's clients, kept to explain a timeout."""
 
-    def __init__(self) -> None:
+    def __init__(self, logins: LoginHistory) -> None:
+        self._logins = logins
         self.failure: str | None = None
 
     def note(self, error: Any) -> None:
         """Records a client-level error. Most of these are transient."""
-        if (
-            error.code() != ConfluentError._ALL_BROKERS_DOWN or self.failure is None
-        ):  # That code only summarizes earlier errors.
+        if is_refusal(error.code(), str(error.str())):
+            self._logins.refused(str(error.str()))
+        # The code for "all brokers are down" only summarizes earlier errors.
+        if error.code() != ConfluentError._ALL_BROKERS_DOWN or self.failure is None:
             self.failure = str(error.str())

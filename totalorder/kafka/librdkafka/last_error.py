@@ -6,6 +6,7 @@ from typing import Any
 from confluent_kafka import KafkaError
 
 from totalorder.errors import SettingsError
+from totalorder.kafka.auth.history import REFUSED_REMEDY, LoginHistory
 from totalorder.kafka.throttling import THROTTLING
 
 _INTERRUPTED = re.compile(
@@ -17,7 +18,7 @@ _ALL_DOWN = int(KafkaError._ALL_BROKERS_DOWN)
 
 
 def is_refusal(code: int, text: str) -> bool:
-    """Returns whether an error means that a broker refused the credentials, so that retrying cannot help."""
+    """Returns whether an error means that a broker refused the credentials."""
     is_login = code in (KafkaError._AUTHENTICATION, KafkaError.SASL_AUTHENTICATION_FAILED)
     return is_login and _INTERRUPTED.search(text) is None
 
@@ -27,6 +28,8 @@ class LastError:
 
     def __init__(self) -> None:
         self._said, self._refusal = "", ""
+        self._refused: str | None = None
+        """The last refusal, also after it was handled."""
 
     def note(self, error: Any) -> None:
         """Records a client-level error. Most of these are transient."""
@@ -37,15 +40,20 @@ class LastError:
         if not (code == _ALL_DOWN and self._said):  # That code only summarizes the earlier errors of each broker.
             self._said = text
         if is_refusal(code, text):
-            self._refusal = text
+            self._refusal = self._refused = text
 
-    def raise_refusal(self, servers: str) -> None:
-        """Raises SettingsError if a broker refused the login."""
-        if self._refusal:
-            refusal, self._refusal = self._refusal, ""
+    def raise_refusal(self, servers: str, logins: LoginHistory) -> None:
+        """Raises SettingsError if a broker refused the login and that is final. Otherwise librdkafka retries."""
+        refusal, self._refusal = self._refusal, ""
+        if refusal and not logins.refused(refusal):
             raise SettingsError(
                 f"The Kafka broker at {servers} refused the login: {refusal}", remedy="Correct the user and password"
             )
+
+    @property
+    def remedy(self) -> str:
+        """The remedy for a timeout."""
+        return REFUSED_REMEDY if self._said == self._refused else "Check that the brokers run and can be reached"
 
     def said(self) -> str:
         """Returns the client's last error as a suffix for a timeout message, or "" if there was none."""

@@ -7,10 +7,12 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from totalorder.errors import BrokerUnavailable, Error, EventsLost, SettingsError
+from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.defaults import DECIDED
 from totalorder.kafka.librdkafka.last_error import LastError
 from totalorder.kafka.librdkafka.producer import Publisher
+from totalorder.kafka.librdkafka.reconnecting import Departures
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 
 _DEFAULTS = {
@@ -48,20 +50,27 @@ class SharedLog:
         self._servers, self._kafka, self._topic = bootstrap_servers, kafka, topic
         self._timeout_s, self._is_stopping = timeout_s, is_stopping
         self._last_error = LastError()
+        self._logins, self._departures = history_of(bootstrap_servers, kafka), Departures(bootstrap_servers, kafka)
+        self._heard_s = 0.0
+        """When the consumer last returned a record or started to fetch."""
         self._consumer: Any = None
         self._publisher: Publisher | None = None
         self._position: int | None = None
         """The next offset that the consumer returns, or None if it is not fetching."""
 
     def append(self, values: Sequence[bytes]) -> int:
-        """Appends the values in order, waits for all replicas, and returns the offset after the last one."""
+        """Appends the values in order, waits for all replicas, and returns the offset after the last one.
+
+        Values may be appended twice if their acknowledgement is lost.
+        """
         if self._publisher is None:
             self._publisher = Publisher(self._servers, self._kafka, self._topic)
         for value in values:
             self._publisher.send(WireRecord(value=value, headers=()))
         deadline = time.monotonic() + self._timeout_s
         while not self._publisher.is_acknowledged(_WAIT_S):
-            self._check(deadline, "acknowledge a record")
+            if self._is_over(deadline):
+                raise self._publisher.silent(self._timeout_s)
         return self._publisher.reached
 
     def read(self, begin: int, end: int) -> Iterator[tuple[int, bytes | None]]:
@@ -74,19 +83,28 @@ class SharedLog:
                 yield found
             if self._position > begin:
                 begin, deadline = self._position, time.monotonic() + self._timeout_s
-            self._check(deadline, "return a record")
+            if self._is_over(deadline):
+                raise BrokerUnavailable(
+                    f"Kafka at {self._servers} did not return a record of {self._topic} within {self._timeout_s:g} s"
+                    f"{self._last_error.said()}",
+                    remedy=self._last_error.remedy,
+                )
 
     def next(self, offset: int) -> tuple[int, bytes | None] | None:
         """Returns the first record from `offset` on, or None if none arrives within a tenth of a second."""
+        if self._consumer is not None and self._departures.is_due():
+            self._consumer.close()
+            self._consumer = self._position = None
         if self._position != offset:
             self._connected().assign([TopicPartition(self._topic, 0, offset)])
-            self._position = offset
+            self._position, self._heard_s = offset, time.monotonic()
         message = self._consumer.poll(_WAIT_S)
-        self._last_error.raise_refusal(self._servers)
+        self._last_error.raise_refusal(self._servers, self._logins)
         if message is None:
+            self._departures.watch(self._heard_s)
             return None
         if message.error() is None:
-            self._position = message.offset() + 1
+            self._position, self._heard_s = message.offset() + 1, time.monotonic()
             return message.offset(), message.value()
         self._take_error(message.error(), message.offset(), offset)
         return None
@@ -122,6 +140,8 @@ class SharedLog:
     def _connected(self) -> Any:
         if self._consumer is None:
             settings = _DEFAULTS | consumer_settings(self._servers, self._kafka) | DECIDED
+            if self._departures.is_due():
+                settings = self._departures.renewed(settings)
             try:
                 self._consumer = Consumer({**settings, "log_level": "0", "error_cb": self._last_error.note})
             except KafkaException as error:
@@ -130,12 +150,7 @@ class SharedLog:
                 ) from error
         return self._consumer
 
-    def _check(self, deadline: float, action: str) -> None:
+    def _is_over(self, deadline: float) -> bool:
         if self._is_stopping():
             raise Stopped
-        if time.monotonic() > deadline:
-            raise BrokerUnavailable(
-                f"Kafka at {self._servers} did not {action} of {self._topic} within {self._timeout_s:g} s"
-                f"{self._last_error.said()}",
-                remedy="Check that the brokers run and can be reached",
-            )
+        return time.monotonic() > deadline

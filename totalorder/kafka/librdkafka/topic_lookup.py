@@ -3,25 +3,32 @@
 import time
 from collections.abc import Collection, Mapping
 from concurrent.futures import Future
-from queue import SimpleQueue
+from contextlib import suppress
+from queue import Empty, SimpleQueue
 from threading import Thread
 
 from kafka.errors import KafkaConnectionError
 
-from totalorder.errors import BrokerUnavailable, SettingsError
+from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.base_transport import ABSENT_CODES, ANSWER_S, TopicDescription
 from totalorder.kafka.errors import raise_for_code
+from totalorder.kafka.kafka_python.connections import SILENT_S
 from totalorder.kafka.raw.client import MetadataClient
+from totalorder.kafka.raw.membership import membership_of
 
 Descriptions = dict[str, TopicDescription]
 """The topics that exist, by name."""
 
 
 class TopicLookup:
-    """Sends one request at a time, from its own thread, to any broker that responds. Errors are kafka-python's."""
+    """Sends one request at a time, from its own thread, to any broker that responds. Errors are kafka-python's.
+
+    Between requests it keeps the cluster's `Membership` current, because a frozen leader looks like an idle one.
+    """
 
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str]) -> None:
         self._client = MetadataClient(bootstrap_servers, kafka, timeout_s=ANSWER_S)
+        self._membership = membership_of(bootstrap_servers)
         self._requests: SimpleQueue[tuple[frozenset[str], Future[Descriptions]] | None] = SimpleQueue()
         self.round_trip_s = 0.0
         """The duration of the fastest request so far, or 0 before the first."""
@@ -47,8 +54,16 @@ class TopicLookup:
         self._requests.put(None)
         self._thread.join(ANSWER_S)
 
+    def _next_request(self) -> "tuple[frozenset[str], Future[Descriptions]] | None":
+        while True:
+            with suppress(Empty):
+                return self._requests.get(timeout=SILENT_S)
+            if len(self._membership.listed) > 1:
+                with suppress(Error):  # The transport's own requests report an outage.
+                    self._client.describe(())
+
     def _run(self) -> None:
-        while (request := self._requests.get()) is not None:
+        while (request := self._next_request()) is not None:
             topics, answer = request
             began = time.monotonic()
             try:

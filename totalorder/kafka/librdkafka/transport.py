@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
-from confluent_kafka import Consumer, KafkaException, Producer
+from confluent_kafka import Consumer, KafkaException
 from kafka.errors import (
     InvalidTopicError,
     KafkaError,
@@ -24,6 +24,7 @@ from kafka.errors import (
 )
 
 from totalorder.errors import Error, SettingsError
+from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.base_transport import (
     ANSWER_S,
     IDENTIFY_S,
@@ -44,6 +45,7 @@ from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.consumer import Doubts, FailedPartition, LibrdkafkaConsumer
 from totalorder.kafka.librdkafka.defaults import DECIDED
 from totalorder.kafka.librdkafka.errors import ClientErrors, translated
+from totalorder.kafka.librdkafka.reconnecting import Departures, ReconnectingProducer
 from totalorder.kafka.librdkafka.topic_lookup import Descriptions, TopicLookup
 from totalorder.kafka.transport import Partition, Record
 
@@ -120,7 +122,13 @@ class LibrdkafkaTransport(KafkaTransport):
             self._topics = TopicLookup(bootstrap_servers, kafka or {})
             made.pop_all()
         super().__init__(
-            bootstrap_servers, outage_timeout_s, admin=admin, prompt=prompt, first=self._first, others=self._others
+            bootstrap_servers,
+            kafka or {},
+            outage_timeout_s,
+            admin=admin,
+            prompt=prompt,
+            first=self._first,
+            others=self._others,
         )
         self._id_request: _IdRequest | None = None
         self._has_backlog = False
@@ -131,7 +139,10 @@ class LibrdkafkaTransport(KafkaTransport):
         self, bootstrap_servers: str, kafka: Mapping[str, str] | None, outage_timeout_s: float, max_poll_records: int
     ) -> None:
         """Creates the librdkafka clients."""
-        self._client_errors, self._most = ClientErrors(), min(max_poll_records, _MOST)
+        self._client_errors, self._most = (
+            ClientErrors(history_of(bootstrap_servers, kafka or {})),
+            min(max_poll_records, _MOST),
+        )
         given = consumer_settings(bootstrap_servers, kafka or {})
         connection = _DEFAULTS | given | _DECIDED
         reading = connection | DECIDED | {"queued.min.messages": str(_AHEAD * self._most)} | dict(self._pacing)
@@ -139,17 +150,16 @@ class LibrdkafkaTransport(KafkaTransport):
         leisurely = {"fetch.min.bytes": str(MANY_BYTES), "fetch.wait.max.ms": str(round(SLICE_S * 1000))} | given
         retried_ms = min(30_000, max(10, round(outage_timeout_s * 500)))
         writing = connection | _PRODUCER | {"socket.timeout.ms": str(retried_ms), "request.timeout.ms": str(retried_ms)}
+        noting = {"error_cb": self._client_errors.note}
+        self._fetching = [reading | fetching | noting for fetching in (prompt_at_once, leisurely)]
+        self._departures = Departures(bootstrap_servers, kafka or {})
         try:
-            self._producer: Any = Producer(writing | {"error_cb": self._client_errors.note})
-            consumers = [
-                Consumer(reading | fetching | {"error_cb": self._client_errors.note})
-                for fetching in (prompt_at_once, leisurely)
-            ]
+            self._producer = ReconnectingProducer(writing | noting, Departures(bootstrap_servers, kafka or {}))
+            consumers = [Consumer(settings) for settings in self._fetching]
         except KafkaException as error:
             raise SettingsError(
                 f"librdkafka rejected its settings: {error}", remedy="Correct the kafka.* settings"
             ) from error
-        self._consumers = consumers
         self._first = LibrdkafkaConsumer(consumers[0], self._most, lambda _topic: "", at_once_bytes=PROMPT_BYTES)
         self._others = LibrdkafkaConsumer(consumers[1], self._most, lambda topic: self._by_id.id_of(topic))
 
@@ -173,6 +183,9 @@ class LibrdkafkaTransport(KafkaTransport):
 
     def _poll(self, timeout_s: float) -> list[Record]:
         """See KafkaTransport. Blocks on the prompt topics, because events usually wait for their stamps."""
+        if self._departures.is_due():
+            for reader, settings in zip((self._first, self._others), self._fetching, strict=True):
+                reader.replace(Consumer(self._departures.renewed(settings)))
         self._raise_failed()
         for wait_s in (0.0, timeout_s) if timeout_s > 0 else (0.0,):
             waited, other = self._first, self._others
@@ -313,15 +326,10 @@ class LibrdkafkaTransport(KafkaTransport):
         waits: Iterable[float],
     ) -> int:
         """See KafkaTransport."""
-        told: list[tuple[Any, Any]] = []
+        told: list[tuple[Any, int]] = []
         try:
             self._producer.produce(
-                partition.topic,
-                value,
-                key,
-                partition.number,
-                on_delivery=lambda error, record: told.append((error, record)),
-                headers=list(headers),
+                partition.topic, partition.number, key, value, headers, lambda *outcome: told.append(outcome)
             )
         except KafkaException as error:
             raise translated(error.args[0]) from error
@@ -333,11 +341,9 @@ class LibrdkafkaTransport(KafkaTransport):
                 return self._delivered(partition, *told[0])
         raise KafkaTimeoutError
 
-    def _delivered(self, partition: Partition, error: Any, record: Any) -> int:
+    def _delivered(self, partition: Partition, error: Any, offset: int) -> int:
         if error is None:
-            if record.offset() < 0:  # An earlier attempt wrote the record, but its response was lost.
-                raise KafkaTimeoutError
-            return int(record.offset())
+            return offset
         reason = translated(error)
         if isinstance(reason, UnknownTopicOrPartitionError):
             topic = self._described([partition.topic]).get(partition.topic)
@@ -350,11 +356,8 @@ class LibrdkafkaTransport(KafkaTransport):
         if self._closed:
             return
         self._closed = True
-        self._producer.purge()
-        self._producer.flush(0)
-        if hasattr(self._producer, "close"):  # Older clients keep their threads and sockets until they are collected.
-            self._producer.close()
-        for consumer in self._consumers:
-            consumer.close()
+        self._producer.close()
+        self._first.close()
+        self._others.close()
         self._topics.close()
         self._admin.close()

@@ -1,7 +1,10 @@
 """Blocking requests for topic metadata and offsets, which the job sends a few times per batch."""
 
+import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
+from functools import partial
 from threading import RLock
 from typing import TypeVar
 
@@ -11,7 +14,9 @@ from kafka.errors import BrokerResponseError, RetriableError, for_code
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.config import plain_names, server_list
-from totalorder.kafka.raw.connection import BrokerConnection, Connector, receive_all
+from totalorder.kafka.kafka_python.connections import SILENT_S
+from totalorder.kafka.raw.connection import WAIT_S, BrokerConnection, Connector, receive_all
+from totalorder.kafka.raw.membership import membership_of
 from totalorder.kafka.raw.protocol import (
     CLIENT_ID,
     EARLIEST,
@@ -36,6 +41,7 @@ _PAUSE_S, _RETRY_S = 0.05, 0.1
 _GONE_S = 1.0
 """How long a broker may take to learn of a new topic."""
 _SHARES = 3
+_CHECK_TIMEOUT_S = 3.0
 _REFRESH_S, _REFRESH_PER_PARTITION_S, _LONGEST_REFRESH_S = 1.0, 0.002, 30.0
 
 
@@ -50,12 +56,13 @@ class _TransientError(Exception):
 class MetadataClient:
     """A client with its own connections. It retries each request for `timeout_s`, then raises BrokerUnavailable.
 
-    It is thread-safe, and runs one request at a time.
+    It stops waiting for a broker that has left the cluster. It is thread-safe, and runs one request at a time.
     """
 
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str], *, timeout_s: float) -> None:
         """Connects on first use. `kafka` holds settings by Java name. Raises SettingsError."""
         self._connector = Connector(bootstrap_servers, kafka)
+        self._kafka, self._membership = kafka, membership_of(bootstrap_servers)
         self.client_id = plain_names(kafka).get("client.id", CLIENT_ID)
         self._first = [Address(host.strip("[]"), int(port)) for host, _, port in _parts(bootstrap_servers)]
         self._timeout_s = timeout_s
@@ -98,7 +105,7 @@ class MetadataClient:
         with self._lock:
             try:
                 request = self._metadata_request(frozenset(names))
-                return self._listing_brokers(self._ask_anyone(request, self._timeout_s, shares=1)[1])
+                return self._listing_brokers(self._ask_anyone(request, self._timeout_s, is_brief=True)[1])
             except (_TransientError, ResponseError) as error:
                 raise self._timeout_error(_TransientError(error)) from error
 
@@ -220,6 +227,7 @@ class MetadataClient:
         if not cluster.brokers:
             raise _TransientError("the metadata lists no brokers")
         self._brokers = list(cluster.brokers.values())
+        self._membership.note(self._brokers)
         return cluster
 
     def _read_cluster(self, answer: bytes) -> Cluster:
@@ -227,20 +235,24 @@ class MetadataClient:
             self._answer = (answer, read_metadata(answer))
         return self._answer[1]
 
-    def _ask_anyone(self, request: bytes, left_s: float, shares: int = _SHARES) -> tuple[Address, bytes]:
-        """Returns the address and response of the first broker that responds. Each gets one share of the time."""
+    def _ask_anyone(self, request: bytes, left_s: float, *, is_brief: bool = False) -> tuple[Address, bytes]:
+        """Returns the address and response of the first broker that responds. Each gets one share of the time.
+
+        If the time `is_brief`, a broker may use all of it, and no other broker is asked whether it is still listed.
+        """
         candidates = sorted(self._brokers) or self._first
         turn = self._turn % len(candidates)
         candidates = list(dict.fromkeys([*candidates[turn:], *candidates[:turn], *self._first]))
-        each_s, until_s = left_s / min(shares, len(candidates)), time.monotonic() + left_s
+        candidates.sort(key=self._membership.departed.__contains__)
+        each_s, until_s = left_s / (1 if is_brief else min(_SHARES, len(candidates))), time.monotonic() + left_s
         for address in candidates[:-1]:
             try:
-                return address, self._ask({address: request}, each_s)[address]
+                return address, self._ask({address: request}, each_s, is_brief=is_brief)[address]
             except (_TransientError, BrokerUnavailable, ResponseError):
                 self._turn += 1  # The next request starts with the next broker too.
                 if time.monotonic() >= until_s:
                     raise
-        return candidates[-1], self._ask({candidates[-1]: request}, each_s)[candidates[-1]]
+        return candidates[-1], self._ask({candidates[-1]: request}, each_s, is_brief=is_brief)[candidates[-1]]
 
     def _as_transient(self, error: SettingsError) -> Error:
         """Treats a refused login as transient once a broker has responded: a starting broker refuses valid logins."""
@@ -248,18 +260,33 @@ class MetadataClient:
             raise error
         return BrokerUnavailable(error.what, remedy=error.remedy)
 
-    def _ask(self, requests: Mapping[Address, bytes], timeout_s: float) -> dict[Address, bytes]:
+    def _ask(
+        self, requests: Mapping[Address, bytes], timeout_s: float, *, is_brief: bool = False
+    ) -> dict[Address, bytes]:
         """Sends the requests concurrently. Raises the first Error, and closes connections that have become unusable."""
-        until_s = time.monotonic() + timeout_s
-        wires = {address: self._wire(address, timeout_s) for address in requests}
+        began_s = time.monotonic()
+        until_s, check = began_s + timeout_s, partial(self._require_listed, math.inf if is_brief else began_s)
+        wires = {address: self._wire(address, timeout_s, partial(check, [address])) for address in requests}
+        outcomes: dict[BrokerConnection, bytes | Error] = {}
         try:
             for address, wire in wires.items():
                 wire.ask(requests[address])
-            outcomes = receive_all(wires.values(), until_s)
+            while awaited := [wire for wire in wires.values() if wire not in outcomes]:
+                check(wire.address for wire in awaited)
+                outcomes |= receive_all(awaited, min(until_s, time.monotonic() + WAIT_S))
+                if time.monotonic() >= until_s:
+                    break
         finally:
             for address in [address for address, wire in wires.items() if not wire.is_usable]:
                 self._wires.pop(address).close()
         return {address: self._answered(outcomes.get(wire), address) for address, wire in wires.items()}
+
+    def _require_listed(self, since_s: float, awaited: Iterable[Address]) -> None:
+        """Triggers a retry if a broker that has not responded since `since_s` has left the cluster."""
+        if time.monotonic() - since_s >= SILENT_S:
+            watch_brokers(self._connector.bootstrap_servers, self._kafka, since_s)
+            for host, port in self._membership.departed.intersection(awaited):
+                raise _TransientError(f"the broker at {host}:{port} does not respond, and has left the cluster")
 
     def _answered(self, outcome: bytes | Error | None, address: Address) -> bytes:
         if outcome is None:
@@ -268,14 +295,14 @@ class MetadataClient:
             raise outcome
         return outcome
 
-    def _wire(self, address: Address, timeout_s: float) -> BrokerConnection:
+    def _wire(self, address: Address, timeout_s: float, check: Callable[[], None]) -> BrokerConnection:
         wire = self._wires.get(address)
         if wire is not None and wire.is_over():
             self._wires.pop(address).close()
             wire = None
         if wire is None:
             try:
-                wire = self._wires[address] = self._connector.open(address, timeout_s)
+                wire = self._wires[address] = self._connector.open(address, timeout_s, check)
             except SettingsError as error:
                 raise self._as_transient(error) from error
         return wire
@@ -330,6 +357,19 @@ class MetadataClient:
         if code != UNKNOWN_TOPIC and not issubclass(kind, RetriableError):
             raise refused(topic, kind)
         raise _TransientError(f"topic {topic}: {kind.__name__}")
+
+
+def watch_brokers(bootstrap_servers: str, kafka: Mapping[str, str], waiting_since_s: float) -> None:
+    """Keeps the cluster's `Membership` current while a client waits. Call it repeatedly; it never blocks."""
+
+    def check(rounds: Iterable[None]) -> None:
+        with suppress(Error), closing(MetadataClient(bootstrap_servers, kafka, timeout_s=_CHECK_TIMEOUT_S)) as client:
+            client._brokers = list(client._membership.listed)  # The only bootstrap server may be the frozen one.
+            for _ in rounds:
+                with suppress(Error):  # The waiting client reports an outage.
+                    client.describe(())
+
+    membership_of(bootstrap_servers).watch(waiting_since_s, check)
 
 
 def refresh_interval_s(cluster: Cluster) -> float:

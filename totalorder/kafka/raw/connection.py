@@ -10,13 +10,15 @@ import socket
 import ssl
 import struct
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from kafka.errors import KafkaTimeoutError
 from kafka.net.connection import KafkaConnection
 from kafka.net.selector import NetworkSelector
 
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error
+from totalorder.kafka.auth.history import LoginHistory, history_of
 from totalorder.kafka.config import check_settings, client_settings
 from totalorder.kafka.kafka_python import connections, oauth
 from totalorder.kafka.raw.protocol import MAX_ANSWER_BYTES, NAMES, VERSIONS, Address, ResponseError
@@ -28,6 +30,8 @@ _NOT_YET = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWant
 _FIRST_BUFFER_BYTES = 1 << 16
 _THROTTLE_FIELD = slice(5, 9)
 """Each response that we request begins with the throttle time, after the correlation id and an empty list of tags."""
+WAIT_S = 0.25
+"""The longest single wait of a caller that checks whether to give up."""
 _LOGIN_SHARE = 0.85
 """The fraction of the SASL session lifetime after which we reconnect, before the broker closes the connection."""
 
@@ -187,9 +191,10 @@ class Connector:
         check_settings(kafka)
         self.bootstrap_servers = bootstrap_servers
         self._settings = client_settings(kafka, "admin") | oauth.token_arguments(bootstrap_servers, kafka)
+        self._logins = history_of(bootstrap_servers, kafka)
 
-    def open(self, address: Address, timeout_s: float) -> BrokerConnection:
-        """Connects and logs in.
+    def open(self, address: Address, timeout_s: float, check: Callable[[], None] = lambda: None) -> BrokerConnection:
+        """Connects and logs in. Calls `check` while it waits, which may raise to give up.
 
         Raises BrokerUnavailable on timeout, SettingsError for a permanent failure, and EnvironmentProblem if the broker
         is too old or too new.
@@ -200,10 +205,13 @@ class Connector:
         }
         net = NetworkSelector(**settings)
         try:
-            made = net.call_soon_with_future(_connected(net, address, settings, time.monotonic() + timeout_s))
-            net.poll(timeout_ms=timeout_s * 1000, future=made)
+            until_s = time.monotonic() + timeout_s
+            made = net.call_soon_with_future(_connected(net, address, settings, self._logins, until_s))
+            while not made.is_done and (left_s := until_s - time.monotonic()) > 0:
+                check()
+                net.poll(timeout_ms=min(left_s, WAIT_S) * 1000, future=made)
             if not made.is_done:
-                raise self._unavailable(address, f"timed out after {timeout_s:g} s")
+                raise self._unavailable(address, KafkaTimeoutError(f"timed out after {timeout_s:g} s"))
             if made.exception is not None:
                 raise self._explained(address, made.exception) from made.exception
             return _taken_over(made.value, address)
@@ -217,7 +225,8 @@ class Connector:
             return connections.refused(f"{address.host}:{address.port}", self._protocol, error)
         return self._unavailable(address, error)
 
-    def _unavailable(self, address: Address, reason: object) -> BrokerUnavailable:
+    def _unavailable(self, address: Address, error: Exception) -> BrokerUnavailable:
+        reason = connections.cause_of(error, self._logins)
         return BrokerUnavailable(
             f"The Kafka broker at {address.host}:{address.port} could not be reached ({str(reason).rstrip('.')})",
             remedy=connections.hint(self._protocol, reason) or "Check that it runs and can be reached.",
@@ -228,10 +237,13 @@ class Connector:
         return str(self._settings.get("security_protocol", "PLAINTEXT"))
 
 
-async def _connected(net: Any, address: Address, settings: Mapping[str, Any], until_s: float) -> Any:
+async def _connected(
+    net: Any, address: Address, settings: Mapping[str, Any], logins: LoginHistory, until_s: float
+) -> Any:
     """Returns a kafka-python connection after the handshake and login, like KafkaConnectionManager._connect."""
-    manager = connections.Connections(net, **settings)
+    manager = connections.Connections(net, logins, **settings)
     connection = KafkaConnection(net, **manager.config)
+    manager.record_logins(connection)
     connection.connection_made(await manager._build_transport(address, timeout_at=until_s))
     await connection.initialize(timeout_at=until_s)
     await connection.init_future

@@ -4,6 +4,7 @@ import pytest
 from confluent_kafka import KafkaError
 
 from totalorder.errors import SettingsError
+from totalorder.kafka.auth.history import LoginHistory
 from totalorder.kafka.librdkafka.last_error import LastError
 
 
@@ -17,8 +18,8 @@ from totalorder.kafka.librdkafka.last_error import LastError
 def test_an_interrupted_login_is_not_a_refusal(text):
     last = LastError()
     last.of_client(KafkaError._AUTHENTICATION, text)
-    last.raise_refusal("b:1")
+    last.raise_refusal("b:1", LoginHistory())
     assert text in last.said()
     last.of_client(KafkaError._AUTHENTICATION, "SASL authentication error: Authentication failed: Invalid username")
     with pytest.raises(SettingsError, match="refused the login"):
-        last.raise_refusal("b:1")
+        last.raise_refusal("b:1", LoginHistory())

@@ -1,0 +1,180 @@
+"""Each Kafka client of the product, connected to fake brokers. Each is a context manager that yields a round trip."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from functools import partial
+from uuid import UUID
+
+from fakes.brokers import FakeBrokers
+from kafka import TopicPartition
+
+from totalorder.kafka.factory import transport_of
+from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python.live_transport import KafkaPythonLiveTransport
+from totalorder.kafka.librdkafka.live_transport import LibrdkafkaLiveTransport
+from totalorder.kafka.librdkafka.producer import Publisher
+from totalorder.kafka.librdkafka.shared_log import SharedLog
+from totalorder.kafka.raw.client import MetadataClient
+from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.stamps_codec import WireRecord
+from totalorder.streaming.checkpoint.offset_log import SliceEnd
+from totalorder.streaming.source.reading import pool, task
+from totalorder.streaming.source.reading.fallback import PythonRangeReader
+from totalorder.streaming.source.reading.native import NativeRangeReader
+from totalorder.streaming.source.reading.ranges import Range, ReadPlan
+
+TOPIC, ID = "orders", UUID(int=7)
+SOURCE, PARTITION = (TOPIC, 0), Partition(TOPIC, 0)
+BOUND_S = 25.0
+"""Below the request timeouts of the client libraries, which are 30 and 60 s."""
+
+
+@contextmanager
+def cluster(count):
+    """Yields brokers with one partition, which broker 0 leads."""
+    with closing(FakeBrokers(count)) as brokers:
+        brokers.store_records()
+        brokers.ids[TOPIC], brokers.leaders[SOURCE] = ID, 0
+        yield brokers
+
+
+def failures(scenario, kinds):
+    """Runs the scenario for all clients at once, because each mostly waits. Returns their errors as text."""
+    assert pool.is_fast()  # It compiles the native reader, which must not count as waiting for a broker.
+    with ThreadPoolExecutor(len(kinds)) as threads:
+        runs = {kind: threads.submit(scenario, kind) for kind in kinds}
+    return "\n".join(f"{kind}: {run.exception()!r}" for kind, run in runs.items() if run.exception())
+
+
+def _added(brokers):
+    """Appends a record without a request, and returns its offset."""
+    return brokers.add(SOURCE, b"value")
+
+
+def _transport(make, brokers, kafka, bound_s):
+    return closing(make(brokers.bootstrap_servers, kafka, connect_timeout_s=bound_s, outage_timeout_s=bound_s))
+
+
+@contextmanager
+def _subscriber_reads(make, brokers, kafka, bound_s=BOUND_S):
+    def use():
+        offset = _added(brokers)
+        assert [record.offset for record in transport.poll(bound_s)] == [offset]
+
+    with _transport(make, brokers, kafka, bound_s) as transport:
+        transport.read(Partition(TOPIC, 0, str(ID)), brokers.ends.get(SOURCE, 0))
+        yield use
+
+
+@contextmanager
+def _subscriber_writes(make, brokers, kafka, bound_s=BOUND_S):
+    def use():
+        assert transport.send(PARTITION, b"key", b"value", timeout_s=bound_s) == brokers.ends[SOURCE] - 1
+
+    with _transport(make, brokers, kafka, bound_s) as transport:
+        yield use
+
+
+@contextmanager
+def _raw(brokers, kafka, bound_s=BOUND_S):
+    def use():
+        offset = _added(brokers)
+        assert client.ends([SOURCE]).tolist() == [offset + 1]
+        assert client.told_ids([TOPIC]) == {TOPIC: {str(ID)}}
+
+    with closing(MetadataClient(brokers.bootstrap_servers, kafka, timeout_s=bound_s)) as client:
+        yield use
+
+
+@contextmanager
+def _driver_reads(brokers, kafka, bound_s=BOUND_S):
+    def use():
+        offset = _added(brokers)
+        assert [record.offset for record in consumer.poll(timeout_ms=bound_s * 1000)[at]] == [offset]
+
+    at = TopicPartition(*SOURCE)
+    with closing(clients.consumer(brokers.bootstrap_servers, kafka, connect_timeout_s=bound_s)) as consumer:
+        consumer.assign([at])
+        consumer.seek(at, brokers.ends.get(SOURCE, 0))
+        yield use
+
+
+@contextmanager
+def _range_reader(kind, brokers, kafka, bound_s=BOUND_S):
+    def ids(_plan):
+        return {name: min(found) for name, found in metadata.told_ids([TOPIC]).items()}
+
+    def use():
+        at = _added(brokers)
+        wanted = Range(
+            topic=TOPIC, topic_id=str(ID), partition=0, begin=at, end=at + 1, slices=(SliceEnd(slice=0, end=at + 1),)
+        )
+        plan = ReadPlan(
+            bootstrap_servers=brokers.bootstrap_servers,
+            kafka=kafka,
+            control="control",
+            topic_by="topic",
+            cut=1,
+            topic_order=(),
+            ranges=(wanted,),
+            silence_s=bound_s,
+        )
+        assert [chunk.offset.tolist() for chunk in task.read(plan, verify=ids, reader=reader)] == [[at]]
+
+    metadata = MetadataClient(brokers.bootstrap_servers, kafka, timeout_s=bound_s)
+    with closing(metadata), closing(kind(pool.client_settings(brokers.bootstrap_servers, kafka))) as reader:
+        yield use
+
+
+@contextmanager
+def _beside_metadata(client, brokers, kafka, bound_s):
+    """In the job and the standby, a metadata request precedes the first use of the slice log and the cuts."""
+    with closing(MetadataClient(brokers.bootstrap_servers, kafka, timeout_s=bound_s)) as metadata:
+        metadata.topics([TOPIC])
+    with closing(client):
+        yield client
+
+
+@contextmanager
+def _publisher(brokers, kafka, bound_s=BOUND_S):
+    def use():
+        publisher.send(WireRecord(value=b"value", headers=()))
+        publisher.await_acknowledged(bound_s)
+        assert publisher.reached == brokers.ends[SOURCE]
+
+    with _beside_metadata(Publisher(brokers.bootstrap_servers, kafka, TOPIC), brokers, kafka, bound_s) as publisher:
+        yield use
+
+
+@contextmanager
+def _slice_log(is_writer, brokers, kafka, bound_s=BOUND_S):
+    def write():
+        assert log.append([b"one", b"two"]) == brokers.ends[SOURCE]
+
+    def read():
+        offset = _added(brokers)
+        assert list(log.read(offset, offset + 1)) == [(offset, b"value")]
+
+    made = SharedLog(brokers.bootstrap_servers, kafka, TOPIC, timeout_s=bound_s)
+    with _beside_metadata(made, brokers, kafka, bound_s) as log:
+        yield write if is_writer else read
+
+
+WRITERS = {
+    "kafka-python writes": partial(_subscriber_writes, transport_of("kafka-python")),
+    "librdkafka writes": partial(_subscriber_writes, transport_of("confluent")),
+    "cuts": _publisher,
+    "slice log writes": partial(_slice_log, True),
+}
+CLIENTS = WRITERS | {
+    "kafka-python reads": partial(_subscriber_reads, transport_of("kafka-python")),
+    "librdkafka reads": partial(_subscriber_reads, transport_of("confluent")),
+    "kafka-python live": partial(_subscriber_reads, KafkaPythonLiveTransport),
+    "librdkafka live": partial(_subscriber_reads, LibrdkafkaLiveTransport),
+    "raw": _raw,
+    "driver reads": _driver_reads,
+    "native reader": partial(_range_reader, NativeRangeReader),
+    "python reader": partial(_range_reader, PythonRangeReader),
+    "slice log reads": partial(_slice_log, False),
+}
+"""Each takes the brokers and the Kafka settings."""
