@@ -19,7 +19,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.errors import Error, SettingsError, StateError
-from totalorder.kafka.retry import OUTAGE_S, retry_until
+from totalorder.kafka.retry import OUTAGE_S, RetryDeadline, retry_until
 from totalorder.sinks import source, tables
 from totalorder.sinks.decode import LogRecord
 from totalorder.sinks.events import EventLog
@@ -35,13 +35,15 @@ from totalorder.streaming.spark.process_io import configure_logging, end_process
 from totalorder.streaming.spark.session import StartStopped, is_local, is_submitted, prepare
 from totalorder.streaming.spark.stall_detector import StallDetector
 from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
-from totalorder.streaming.spark.worker_errors import error_from, explained, is_no_room, say_trace
+from totalorder.streaming.spark.worker_errors import error_from, explained, is_no_room, is_refused_for_now, say_trace
 from totalorder.wait_notice import while_long
 
 T = TypeVar("T")
 
 READY = "lineage ready"
 """The log event that reports that the query is running."""
+_REFUSALS_S, _REFUSAL_PAUSE_S = 300.0, 1.0
+"""How long the job keeps restarting a query whose login is refused, and the pause before each restart."""
 _POLL_S = 0.05
 _FORMER_DRIVER_S = 60.0
 """How long to wait for the JVM of a killed job to exit."""
@@ -93,6 +95,8 @@ class Lineage:
         self._failure: Error | None = None
         self._backlog: CatchUpProgress | None = None
         self._ended = False
+        self._restart: Callable[[], None] | None = None
+        self._refusals = RetryDeadline(_REFUSALS_S, apart_s=_REFUSALS_S)
         self._tables: LineageTables | None = None
         self._query: StreamingQuery | None = None
         self._ends = contextlib.ExitStack()
@@ -145,8 +149,13 @@ class Lineage:
         source.check_present(settings.domain, facts)
         with contextlib.suppress(Stopped, StartStopped):
             spark = self._given_spark or self._session(fd, facts)
-            self._open(spark, topics)
-            self._begin_query(spark, topics, facts)
+            self._restart = lambda: self._run(spark, topics, facts)
+            self._restart()
+
+    def _run(self, spark: SparkSession, topics: TopicAdmin, facts: Mapping[str, TopicFacts]) -> None:
+        """Starts a query that continues from what the tables hold."""
+        self._open(spark, topics)
+        self._begin_query(spark, topics, facts)
 
     def _open(self, spark: SparkSession, topics: TopicAdmin) -> None:
         settings = self.settings
@@ -184,15 +193,36 @@ class Lineage:
     def wait(self, timeout_s: float | None = None) -> bool:
         """Waits until the job ends, and returns False on timeout. Raises the job's error if it failed."""
         deadline = time.monotonic() + timeout_s if timeout_s is not None else None
-        while self._is_active():
+        while self._is_active() or self._is_restarted():
             self._watchdog.require_movement()
             if deadline is not None and time.monotonic() > deadline:
                 return False
             if self._stopping.wait(_POLL_S):
                 return True
-        self._raise_failure()
         # After a stop request, the query ends without writing, so the job may not have caught up.
         self._ended = self._query is not None and not self._stopping.is_set()
+        return True
+
+    def _is_restarted(self) -> bool:
+        """Handles the end of the query. Starts it again after a refused login, and raises any other error."""
+        try:
+            self._raise_failure()
+        except Error as error:
+            is_transient = is_refused_for_now(error.what, has_worked=self.batch_s is not None)
+            if not (is_transient and self._refusals.bears(time.monotonic())) or self._stopping.wait(_REFUSAL_PAUSE_S):
+                raise
+            self._log.warning("starting the query again", reason=error.what, gives_up_in_s=round(self._refusals.left_s))
+        else:
+            return False
+        assert self._query is not None
+        assert self._restart is not None
+        try:
+            self._query.stop()
+            self._failure = None
+            with contextlib.suppress(Stopped):
+                self._restart()
+        except (PySparkException, Py4JError, OSError) as error:
+            raise self._to_error(error) from error
         return True
 
     def _is_active(self) -> bool:
@@ -304,6 +334,7 @@ class Lineage:
                 backlog.advance({topic: found})
                 records += len(found)
         self.written.add(written)
+        self._refusals.end()
         self.batch_s = time.monotonic() - begun
         took_ms = round(self.batch_s * 1000)
         self._log.info("batch", number=number, records=records, left=backlog.left, **vars(written), took_ms=took_ms)

@@ -22,6 +22,7 @@ from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.writer import Marks
 from totalorder.streaming.driver.preflight import TopicFacts
+from totalorder.streaming.spark.kafka_timeouts import java_timeouts
 
 Offsets = dict[str, dict[int, int]]
 """Maps topic to partition to offset."""
@@ -143,7 +144,8 @@ def stream(spark: SparkSession, settings: LineageSettings, begin: Offsets) -> Da
 
 
 def _client(settings: LineageSettings) -> dict[str, str]:
-    return spark_options(settings.of_sequencer().kafka) | {
+    options = java_timeouts(settings.broker_timeout_s) | spark_options(settings.of_sequencer().kafka)
+    return options | {
         "kafka.bootstrap.servers": settings.bootstrap_servers,
         "kafka.isolation.level": "read_committed",
     }

@@ -52,7 +52,16 @@ from totalorder.streaming.query.warmup import await_worker
 from totalorder.streaming.spark.session import is_local, is_submitted, prepare, start_session, stop_session
 from totalorder.streaming.spark.stall_detector import StallDetector
 from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
-from totalorder.streaming.spark.worker_errors import error_from, explained, is_passing, say_trace, text_of, words_of
+from totalorder.streaming.spark.worker_errors import (
+    error_from,
+    explained,
+    has_timed_out,
+    is_passing,
+    is_refused_for_now,
+    say_trace,
+    text_of,
+    words_of,
+)
 
 READY = "sequencer ready"
 """The log event that announces that the job can process its first batch."""
@@ -134,7 +143,7 @@ class Sequencer:
         self._watcher: threading.Thread | None = None
         self._refused: set[str] = set()
         self._compacted: set[str] = set()
-        self._ready = False
+        self._ready = self._has_worked = self._sink_timed_out = False
         self._revivals = RetryDeadline(_REVIVALS_S, apart_s=_REVIVALS_S)
         self._broker = BrokerMonitor(self._log)
         self._stall_detector = StallDetector(self._log, settings.standstill_timeout_s)
@@ -452,6 +461,7 @@ class Sequencer:
                 earlier=EarlierOutput(at_start=self._written, settings=self.settings),
                 signatures=self._signatures,
                 checkpoint=self._query_checkpoint(),
+                is_link_slow=self._sink_timed_out,
             )
         self._progress = ProgressReader(self._query, self._mailbox.looks)
         self._await_ready(self._query)
@@ -552,7 +562,9 @@ class Sequencer:
     def _revive_or_raise(self, error: Error, text: str) -> None:
         """Pauses and returns if the query may be restarted, otherwise raises `error`. `text` is Spark's message."""
         self._watchdog.require_movement()
-        if is_passing(text) and self._revivals.bears(time.monotonic()):
+        self._sink_timed_out |= has_timed_out(text)
+        is_transient = is_passing(text) or is_refused_for_now(text, has_worked=self._has_worked)
+        if is_transient and self._revivals.bears(time.monotonic()):
             left_s = round(self._revivals.left_s)
             self._log.warning("starting the query again", reason=error.what, gives_up_in_s=left_s)
             self._stopping.wait(_REVIVAL_PAUSE_S)
@@ -694,6 +706,7 @@ class Sequencer:
             return
         for batch in self._progress.read():
             self._revivals.end()
+            self._has_worked |= batch.figures["is_batch"]
             self._snapshots.note(batch)
             if batch.figures["is_batch"]:
                 self._newest = batch.figures["batch"]

@@ -25,6 +25,7 @@ from totalorder.streaming.source import datasource
 from totalorder.streaming.source.reading.batches import TIME_MS
 from totalorder.streaming.source.settings import SourceSettings
 from totalorder.streaming.spark import session
+from totalorder.streaming.spark.kafka_timeouts import JAVA_DEFAULT_S, java_timeouts
 
 SHARD_KEY = "shard_key"
 
@@ -38,6 +39,7 @@ def start_query(
     earlier: EarlierOutput,
     signatures: Signatures | None,
     checkpoint: str,
+    is_link_slow: bool = False,
 ) -> StreamingQuery:
     """Starts the query on the control topic and the record's event topics. Later topics arrive through the mailbox."""
     session.apply(spark, session.query_conf(settings))
@@ -48,7 +50,7 @@ def start_query(
     return (  # The Kafka sink ignores the statistics column.
         stamped_records.observe(OBSERVED, F.max(FIGURES).alias(FIGURES))
         .writeStream.format("kafka")
-        .options(**sink_options(settings))
+        .options(**sink_options(settings, is_link_slow=is_link_slow))
         .option("checkpointLocation", checkpoint)
         .outputMode("update")
         .trigger(processingTime=f"{settings.trigger_ms} milliseconds")
@@ -100,14 +102,22 @@ def to_shards(rows: DataFrame, keys: Iterable[int]) -> DataFrame:
     return rows.withColumn(SHARD_KEY, F.explode(F.array(first, *others)) if others else first)
 
 
-def sink_options(settings: Settings) -> dict[str, str]:
-    """Returns the Kafka sink's options. Its producer must not lose records or reorder them within a partition."""
+def sink_options(settings: Settings, *, is_link_slow: bool = False) -> dict[str, str]:
+    """Returns the Kafka sink's options. Its producer must not lose records or reorder them within a partition.
+
+    A short request timeout makes it leave a frozen broker. With `is_link_slow`, it keeps Java's longer one.
+    """
+    timeouts = java_timeouts(JAVA_DEFAULT_S if is_link_slow else settings.broker_timeout_s / 2)
     options = spark_options(settings.kafka)
     options.setdefault("kafka.compression.type", "zstd")
     options.setdefault("kafka.linger.ms", "0")
     options.setdefault("kafka.max.request.size", str(OWN_MAX_BYTES))
-    return options | {
-        "kafka.bootstrap.servers": settings.bootstrap_servers,
-        "kafka.acks": "all",
-        "kafka.enable.idempotence": "true",
-    }
+    return (
+        timeouts
+        | options
+        | {
+            "kafka.bootstrap.servers": settings.bootstrap_servers,
+            "kafka.acks": "all",
+            "kafka.enable.idempotence": "true",
+        }
+    )

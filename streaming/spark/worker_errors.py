@@ -15,6 +15,7 @@ from pyspark.errors import PySparkException
 from totalorder import errors
 from totalorder.defects import defect_in
 from totalorder.errors import BrokerUnavailable, Defect, Error, EventsLost, StateError, TopicChanged
+from totalorder.kafka.auth.history import REFUSED_REMEDY, is_transient_refusal
 from totalorder.kafka.auth.java import java_failure
 
 STOPPED = "The current batch is not committed and will run again after a restart"
@@ -49,6 +50,7 @@ _NO_BROKER = re.compile(
     r"TimeoutException|DisconnectException|[Tt]imed out|Failed to update metadata|No resolvable bootstrap urls"
     rf"|{_RETRIABLE.pattern}"
 )
+_REFUSED_LOGIN = re.compile(r"(?:SaslAuthenticationException|refused the login(?: of Spark's client)?): ([^\n]{1,300})")
 STATE_TIMEOUT_S = 120.0
 """The timeout for a call to the state. The JVM's thread can die silently, for example when memory or disk is full."""
 _STATE_SILENT = re.compile(r"stateful_processor_api_client\.py.*\n(?:[ \t].*\n)*TimeoutError")
@@ -83,6 +85,20 @@ def words_of(failure: BaseException) -> str:
     return f"{no_room[0]}\n{failure}" if no_room else str(failure)
 
 
+def is_refused_for_now(message: str, *, has_worked: bool) -> bool:
+    """Returns whether a query failed because Kafka refused a login that may succeed later.
+
+    The JVM and a new worker do not know of earlier logins. `has_worked` is whether the job has completed a batch.
+    """
+    found = _REFUSED_LOGIN.search(message)
+    return found is not None and (has_worked or is_transient_refusal(found[1]))
+
+
+def has_timed_out(message: str) -> bool:
+    """Returns whether a query failed because Spark's Kafka client ran out of retries."""
+    return _RETRIABLE.search(message) is not None
+
+
 def is_passing(message: str) -> bool:
     """Returns whether a query failure is transient, so that a restart may help. `message` comes from `words_of`.
 
@@ -107,6 +123,8 @@ def error_from(message: str, disks: Iterable[str] = ()) -> Error:
         return _ended(first)
     if _NO_ROOM.search(message) or (_UNWRITTEN.search(message) and any(_free(disk) < _FULL_BYTES for disk in disks)):
         return no_room(first, disks)  # Check this first, because a full disk also causes the errors below.
+    if (login := _REFUSED_LOGIN.search(message)) is not None and is_transient_refusal(login[1]):
+        return BrokerUnavailable(f"Kafka refused the login of Spark's client: {login[1]}", remedy=REFUSED_REMEDY)
     if (refusal := java_failure(message)) is not None:
         return refusal
     if _EVENTS_LOST.search(message):

@@ -41,7 +41,7 @@ from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sinks import chunking
+from totalorder.sinks import chunking, source
 from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.events import EventLog
@@ -54,6 +54,7 @@ from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.runner import Sequencer
 from totalorder.streaming.spark.stall_detector import GOES_ON, STANDS
 from totalorder.streaming.spark.watchdog import java_process
+from totalorder.streaming.spark.worker_errors import error_from
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(600)]
 
@@ -211,6 +212,23 @@ def test_an_event_whose_time_spark_cannot_hold_is_on_record_without_one(
     rows = events.selectExpr("unix_millis(event_time) AS ms", "payload").collect()
     assert Counter(row["ms"] for row in rows) == {None: 1, -1: 1, -1_700_000_000_000_000: 1, now_ms: 5}
     assert sorted(bytes(row["payload"]) for row in rows) == sorted(chain(*kafka.world.events.values()))
+
+
+@pytest.mark.long
+def test_the_job_starts_its_query_again_after_a_refused_login(make_world, spark, monkeypatch):
+    refusals, read = ["Too many connects"], source.records
+
+    def records(*arguments):
+        if refusals:
+            raise error_from(f"org.apache.kafka.common.errors.SaslAuthenticationException: {refusals.pop()}")
+        return read(*arguments)
+
+    kafka = make_world()
+    kafka.push()
+    monkeypatch.setattr(source, "records", records)
+    kafka.run(spark)
+    assert not refusals
+    assert_complete(kafka)
 
 
 class Collected:

@@ -13,8 +13,9 @@ from totalorder.errors import Error, SettingsError
 from totalorder.streaming import runner
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.files import LocalStore
+from totalorder.streaming.query.plan import sink_options
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.spark.worker_errors import explained
+from totalorder.streaming.spark.worker_errors import error_from, explained
 
 
 class OfJava(Py4JError):  # type: ignore[misc]
@@ -124,3 +125,24 @@ def test_kafka_settings_that_the_reading_cannot_have_are_told_before_anything_st
     given = make_settings(topics=("a",), checkpoint_dir=str(tmp_path), kafka={"ssl.truststore.location": "/trust.jks"})
     with pytest.raises(SettingsError, match=r"trust\.jks is not marked as PEM or PKCS12"):
         Sequencer(given).start()
+
+
+def test_a_refused_login_restarts_the_query_only_after_a_batch(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner, "_REVIVAL_PAUSE_S", 0)
+    job = Sequencer(make_settings(topics=("a",), checkpoint_dir=str(tmp_path)))
+    text = "org.apache.kafka.common.errors.SaslAuthenticationException: Access denied"
+    with pytest.raises(SettingsError, match="Access denied"):
+        job._revive_or_raise(error_from(text), text)
+    job._has_worked = True
+    with capture_logs() as logs:
+        job._revive_or_raise(error_from(text), text)
+    assert [line["event"] for line in logs] == ["starting the query again"]
+
+
+def test_the_sink_has_a_short_timeout_unless_the_link_is_slow_or_the_user_sets_one(tmp_path):
+    def timeout_ms(is_link_slow=False, **more):
+        settings = make_settings(topics=("a",), checkpoint_dir=str(tmp_path), **more)
+        return sink_options(settings, is_link_slow=is_link_slow)["kafka.request.timeout.ms"]
+
+    assert (timeout_ms(), timeout_ms(is_link_slow=True)) == ("7500", "30000")
+    assert timeout_ms(kafka={"request.timeout.ms": "45000"}) == "45000"

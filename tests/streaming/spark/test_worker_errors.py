@@ -13,13 +13,14 @@ from pyspark.sql.streaming.stateful_processor_api_client import StatefulProcesso
 from pyspark.sql.types import StructType
 from structlog.testing import capture_logs
 
-from totalorder.errors import BrokerUnavailable, Defect, Error, EventsLost, LimitExceeded, StateError
+from totalorder.errors import BrokerUnavailable, Defect, Error, EventsLost, LimitExceeded, SettingsError, StateError
 from totalorder.streaming.spark import worker_errors
 from totalorder.streaming.spark.worker_errors import (
     WorkerFailure,
     error_from,
     explained,
     is_passing,
+    is_refused_for_now,
     say_trace,
     text_of,
     words_of,
@@ -206,3 +207,30 @@ def test_a_state_server_that_does_not_respond_is_named(monkeypatch: pytest.Monke
 def test_a_failed_call_to_java_is_reported_with_its_cause() -> None:
     message = "An error occurred while calling o310.start.\n: java.io.IOException: no such bucket\n\tat a.B(B.java:1)"
     assert error_from(message).what == "The Spark query failed: java.io.IOException: no such bucket"
+
+
+JAVA_REFUSAL = "org.apache.kafka.common.errors.SaslAuthenticationException: "
+
+
+@pytest.mark.parametrize("reason", ["[4b1f]: Too many connects", "Cannot change principals during re-authentication"])
+def test_a_refusal_that_is_not_about_the_credentials_is_transient(reason):
+    text = SPARK.format(JAVA_REFUSAL + reason)
+    assert is_refused_for_now(text, has_worked=False)
+    assert isinstance(error_from(text), BrokerUnavailable)
+    assert reason in error_from(text).what
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [
+        f"{JAVA_REFUSAL}Invalid password",
+        str(WorkerFailure(SettingsError("The Kafka broker at b:1 refused the login: Invalid password", remedy="Fix"))),
+    ],
+)
+def test_a_wrong_password_is_transient_only_after_a_batch(cause):
+    text = SPARK.format(cause)
+    assert not is_refused_for_now(text, has_worked=False)
+    assert not is_passing(text)
+    assert is_refused_for_now(text, has_worked=True)
+    assert isinstance(error_from(text), SettingsError)
+    assert not is_refused_for_now(SPARK.format("something else"), has_worked=True)

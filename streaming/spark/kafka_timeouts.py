@@ -1,0 +1,19 @@
+"""Timeouts with which Spark's Java Kafka clients leave a frozen broker.
+
+The Java client gives up on a connection only when a request times out, by default after 30 s, and it may then wait as
+long for a new connection to the same broker. It extends the timeout by any delay that a quota imposes.
+"""
+
+JAVA_DEFAULT_S = 30.0
+_LEAST_S = 5.0
+_METADATA_AGE_MS = 3_000
+"""By default, a client whose broker is silent would keep its leaders for five minutes."""
+
+
+def java_timeouts(request_timeout_s: float) -> dict[str, str]:
+    """Returns Spark options that limit a request to about this time. The user's settings should override them."""
+    timeout_ms = str(round(1000 * min(JAVA_DEFAULT_S, max(_LEAST_S, request_timeout_s))))
+    return {
+        "kafka.request.timeout.ms": timeout_ms,
+        "kafka.metadata.max.age.ms": str(_METADATA_AGE_MS),
+    }
