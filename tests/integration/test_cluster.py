@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import failover
 import pytest
+from fault_injection import cluster as operations
 from harness.spark_process import SequencerProcess
 from harness.thread_sequencer import ThreadSequencer
 from waiting import wait_until
@@ -15,14 +16,36 @@ from totalorder.kafka.kafka_python import clients
 from totalorder.local_cluster import LocalCluster
 from totalorder.subscriber import Reader, Subscriber
 
-pytestmark = [pytest.mark.broker, pytest.mark.long, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.broker, pytest.mark.timeout(2400)]
 _UNCLEAN = 1
+_LIBRDKAFKA_TIMEOUT_S = 60
+"""A client that waits for a frozen broker until its request times out pauses for longer than this."""
 
 
+@pytest.mark.slow
+@pytest.mark.spark
+def test_the_job_and_all_subscribers_continue_while_a_leader_is_frozen_and_after_one_is_killed():
+    with LocalCluster() as cluster, ExitStack() as stack:
+        failover.start_domain(cluster, stack, spark=True)
+        run = failover.Run(cluster, stack, plain=False, live=True)
+        frozen = run.measure_frozen(cluster.leader(f"{failover.DOMAIN}.slices"))
+        assert max(frozen.values()) < _LIBRDKAFKA_TIMEOUT_S
+        cluster.wait_until_in_sync()
+
+        def kill():
+            number = cluster.leader(f"{failover.DOMAIN}.stamps")
+            cluster.node(number).kill()
+            operations.until_replaced(cluster, number)
+
+        run.measure(kill)  # It fails unless everyone receives every event.
+
+
+@pytest.mark.long
 def test_subscribers_pause_little_longer_than_plain_consumers():
     assert failover.excesses(failover.measure(print)) == []
 
 
+@pytest.mark.long
 def test_with_max_wait_ms_live_subscribers_pass_a_partition_whose_only_broker_is_down():
     with LocalCluster() as cluster, ExitStack() as stack:
         servers, topics = cluster.bootstrap_servers, ["alone", "safe"]
@@ -71,6 +94,7 @@ def publish(cluster, count):
             sent.get(timeout=300)
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_the_job_refuses_a_log_that_an_unclean_election_truncated_and_producers_refilled(tmp_path):
     def saved_end():

@@ -145,9 +145,7 @@ def test_topics_by_key_on_two_shards_with_events_that_name_none(
     assert [n for name, n, _ in sorted(events.values()) if name == "k0"] == list(range(1, 11))
 
 
-@pytest.mark.long
-@pytest.mark.long
-def test_a_restart_of_the_broker_is_borne(spark: SparkSession, domain: str, tmp_path: Path) -> None:
+def test_the_job_continues_after_a_broker_restart(spark: SparkSession, domain: str, tmp_path: Path) -> None:
     with LocalBroker(data_dir=tmp_path / "broker") as own:
         with kafka_clients.admin(own.bootstrap_servers) as admin:
             admin.create_topics({"a": {"num_partitions": 1}})

@@ -33,11 +33,12 @@ from totalorder.subscriber import Subscriber
 CLIENTS = ("kafka-python", "confluent")
 ALLOWED_S = 5.0
 """How much longer than a plain consumer of the same client a subscriber may pause."""
-_TOPIC, _PARTITIONS, _DOMAIN = "orders", 3, "failover"
+TOPIC, _PARTITIONS, DOMAIN = "orders", 3, "failover"
 _RATE, _WARM_UP_S = 20, 10
 _READY = -1
 _DOWN_S = 12.0
 _BOUND_S = 360.0
+_KAFKA_DEFAULTS = {"broker.session.timeout.ms": "9000", "broker.heartbeat.interval.ms": "2000"}
 Pauses = dict[str, dict[str, float]]
 """Seconds by phase and reader."""
 
@@ -49,18 +50,18 @@ class _Connection(NamedTuple):
 
 
 def _publish(connection: _Connection) -> Iterator[int]:
-    producer = confluent_kafka.Producer(connection.librdkafka | {"enable.idempotence": True, "message.timeout.ms": 0})
+    """Uses the product's client, because a plain one would wait for a frozen broker and delay everyone's events."""
+    producer = clients.producer(connection.servers, connection.kafka, connect_timeout_s=_BOUND_S)
     for number in itertools.count():
         yield number
-        producer.produce(_TOPIC, str(number), partition=number % _PARTITIONS)
-        producer.poll(0)
+        producer.send(TOPIC, str(number).encode(), partition=number % _PARTITIONS)
         time.sleep(1 / _RATE)
 
 
 def _plain_python(connection: _Connection) -> Iterator[int]:
     settings = client_settings(connection.kafka, "consumer") | {"auto_offset_reset": "earliest"}
     consumer = kafka.KafkaConsumer(bootstrap_servers=connection.servers.split(","), **settings)
-    consumer.assign([kafka.TopicPartition(_TOPIC, partition) for partition in range(_PARTITIONS)])
+    consumer.assign([kafka.TopicPartition(TOPIC, partition) for partition in range(_PARTITIONS)])
     yield _READY
     while True:
         for records in consumer.poll(timeout_ms=200).values():
@@ -69,20 +70,21 @@ def _plain_python(connection: _Connection) -> Iterator[int]:
 
 def _plain_confluent(connection: _Connection) -> Iterator[int]:
     consumer = confluent_kafka.Consumer(connection.librdkafka | {"group.id": "plain", "enable.auto.commit": False})
-    consumer.assign([confluent_kafka.TopicPartition(_TOPIC, partition, 0) for partition in range(_PARTITIONS)])
+    consumer.assign([confluent_kafka.TopicPartition(TOPIC, partition, 0) for partition in range(_PARTITIONS)])
     yield _READY
     while True:
         if (message := consumer.poll(0.2)) is not None and not message.error():
             yield int(message.value())
 
 
-def _subscriber(client: str, connection: _Connection) -> Iterator[int]:
+def _subscriber(client: str, connection: _Connection, *, live: bool = False) -> Iterator[int]:
     logging.basicConfig(format=f"%(asctime)s {client}: %(message)s", level=logging.CRITICAL)
     logging.getLogger("totalorder").setLevel(logging.WARNING)
     with Subscriber(
-        [_TOPIC],
-        id=client,
-        domain=_DOMAIN,
+        [TOPIC],
+        id=f"{client}-live" if live else client,
+        live=live,
+        domain=DOMAIN,
         bootstrap_servers=connection.servers,
         kafka=connection.kafka,
         client=client,
@@ -130,13 +132,15 @@ class _Participant:
         return times
 
 
-class _Run:
-    """A publisher and four readers."""
+class Run:
+    """A publisher, and for each client a subscriber and optionally a plain consumer and a live subscriber."""
 
-    def __init__(self, cluster: LocalCluster, stack: ExitStack) -> None:
+    def __init__(self, cluster: LocalCluster, stack: ExitStack, *, plain: bool = True, live: bool = False) -> None:
+        self._cluster = cluster
         connection = _Connection(cluster.bootstrap_servers, cluster.kafka, operations.librdkafka_settings(cluster))
-        readers = {"plain kafka-python": _plain_python, "plain confluent": _plain_confluent}
+        readers = {"plain kafka-python": _plain_python, "plain confluent": _plain_confluent} if plain else {}
         readers |= {f"subscriber {client}": partial(_subscriber, client) for client in CLIENTS}
+        readers |= {f"live {client}": partial(_subscriber, client, live=True) for client in CLIENTS if live}
         self._readers = {name: _Participant(read, connection, stack) for name, read in readers.items()}
         for reader in self._readers.values():
             reader.until_it_has([_READY])
@@ -154,17 +158,22 @@ class _Run:
         received = {name: reader.until_it_has(numbers) for name, reader in self._readers.items()}
         return {name: max(times[number] - sent[number] for number in numbers) for name, times in received.items()}
 
+    def measure_frozen(self, number: int) -> dict[str, float]:
+        """Like `measure`, for a node that stays frozen until everyone has events from after its leaders moved."""
+        with ExitStack() as thaw:
 
-def _phases(cluster: LocalCluster, *, freeze: bool) -> Iterator[tuple[str, Callable[[], None]]]:
+            def freeze() -> None:
+                thaw.enter_context(stopped([self._cluster.node(number).pid]))
+                operations.until_replaced(self._cluster, number)
+
+            return self.measure(freeze)
+
+
+def _phases(cluster: LocalCluster) -> Iterator[tuple[str, Callable[[], None]]]:
     def kill(number: int) -> None:
         cluster.node(number).kill()
         time.sleep(_DOWN_S)
         cluster.node(number).start()
-        cluster.wait_until_in_sync(timeout_s=_BOUND_S)
-
-    def suspend(number: int) -> None:
-        with stopped([cluster.node(number).pid]):
-            time.sleep(_DOWN_S)
         cluster.wait_until_in_sync(timeout_s=_BOUND_S)
 
     yield "no fault", lambda: None
@@ -175,21 +184,29 @@ def _phases(cluster: LocalCluster, *, freeze: bool) -> Iterator[tuple[str, Calla
     yield "rolling restart", partial(operations.restart_in_turn, cluster)
     yield "preferred election 4", partial(operations.elect_preferred, cluster)
     yield "reassignment", partial(operations.reassign, cluster)
-    for number in (1, 2, 3) if freeze else ():
-        yield f"freeze node {number}", partial(suspend, number)
-        yield f"preferred election {4 + number}", partial(operations.elect_preferred, cluster)
 
 
-def _start_sequencer(cluster: LocalCluster, stack: ExitStack, *, spark: bool) -> None:
+def _freezes(cluster: LocalCluster, run: Run) -> Iterator[tuple[str, dict[str, float]]]:
+    for number in (1, 2, 3):
+        yield f"freeze node {number}", run.measure_frozen(number)
+        cluster.wait_until_in_sync(timeout_s=_BOUND_S)
+        operations.elect_preferred(cluster)
+
+
+def start_domain(cluster: LocalCluster, stack: ExitStack, *, spark: bool) -> None:
+    """Create the event topic, and run the job or the engine in a thread."""
+    with clients.admin(cluster.plaintext_servers) as admin:
+        admin.create_topics({TOPIC: {"num_partitions": _PARTITIONS}})
+        admin.wait_for_topics([TOPIC], timeout_ms=60_000)
     if not spark:
-        stack.enter_context(ThreadSequencer(cluster.plaintext_servers, _DOMAIN, [_TOPIC]))
+        stack.enter_context(ThreadSequencer(cluster.plaintext_servers, DOMAIN, [TOPIC]))
         return
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="totalorder-failover-")))
     job = SequencerProcess(
         config=operations.settings_file(folder / "kafka.toml", cluster.kafka),
-        domain=_DOMAIN,
+        domain=DOMAIN,
         bootstrap_servers=cluster.bootstrap_servers,
-        topics=_TOPIC,
+        topics=TOPIC,
         checkpoint_dir=folder / "state",
     )
     stack.callback(lambda: sys.stderr.writelines(line for line in job.lines if '"level": "info"' not in line))
@@ -200,14 +217,11 @@ def measure(say: Callable[[str], None], *, spark: bool = False, secure: bool = F
     """Run all phases, and print a table row after each."""
     pauses: Pauses = {}
     with ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(secure=secure))
-        with clients.admin(cluster.plaintext_servers) as admin:
-            admin.create_topics({_TOPIC: {"num_partitions": _PARTITIONS}})
-            admin.wait_for_topics([_TOPIC], timeout_ms=60_000)
-        _start_sequencer(cluster, stack, spark=spark)
-        run = _Run(cluster, stack)
-        for phase, fault in _phases(cluster, freeze=freeze):
-            row = run.measure(fault)
+        cluster = stack.enter_context(LocalCluster(secure=secure, settings=_KAFKA_DEFAULTS if freeze else {}))
+        start_domain(cluster, stack, spark=spark)
+        run = Run(cluster, stack, live=freeze)
+        rows = _freezes(cluster, run) if freeze else ((phase, run.measure(fault)) for phase, fault in _phases(cluster))
+        for phase, row in rows:
             if not pauses:
                 say(f"| Longest pause (s) | {' | '.join(row)} |\n|---|{'---:|' * len(row)}")
             pauses[phase] = row
@@ -230,7 +244,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Measure pauses during broker failures on three local brokers.")
     parser.add_argument("--spark", action="store_true", help="run the real job instead of the engine in a thread")
     parser.add_argument("--secure", action="store_true", help="connect with SASL over TLS")
-    parser.add_argument("--freeze", action="store_true", help="also suspend each broker for a while")
+    parser.add_argument("--freeze", action="store_true", help="suspend each broker instead, and add live subscribers")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     say = partial(print, flush=True)
     found = excesses(measure(say, **vars(parser.parse_args())))

@@ -57,6 +57,18 @@ def _partitions(admin: KafkaAdminClient) -> dict[TopicPartition, dict]:
     }
 
 
+def until_replaced(cluster: LocalCluster, number: int) -> None:
+    """Wait until a node that is down or frozen leads no partition."""
+    other = cluster.node(number % len(cluster.nodes) + 1).bootstrap_servers
+
+    def is_replaced() -> bool:
+        with contextlib.suppress(BrokerUnavailable), clients.kafka_errors(other), clients.admin(other) as admin:
+            return all(found["leader_id"] not in (number, -1) for found in _partitions(admin).values())
+        return False
+
+    wait_until(is_replaced, f"the leaders have left node {number}", bound_s=BOUND_S)
+
+
 def elect_preferred(cluster: LocalCluster) -> None:
     """Make the first replica of every partition its leader."""
 

@@ -205,7 +205,7 @@ class ThreadSequencer:
                 producer.send(
                     self.names.stamps, value=part.value, headers=list(part.headers), partition=stamped.partition
                 )
-        producer.flush(10)
+        producer.flush(60)
         return state
 
     def _row(self, record: Any) -> Row:
