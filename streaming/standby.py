@@ -17,7 +17,7 @@ from totalorder.kafka.librdkafka.shared_log import SharedLog, Stopped
 from totalorder.kafka.raw.client import MetadataClient, TopicGone
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import Layout
-from totalorder.streaming.source.sampling.sampler import LOOK_MS, OffsetSampler
+from totalorder.streaming.source.sampling.sampler import IDLE_LOOK_MS, LOOK_MS, OffsetSampler
 from totalorder.streaming.source.sampling.slice_writer import SliceWriter
 
 READY = "sampler ready"
@@ -37,9 +37,16 @@ class StandbySampler:
     """
 
     def __init__(
-        self, domain: str, bootstrap_servers: str, kafka: Mapping[str, str], *, look_ms: float = LOOK_MS
+        self,
+        domain: str,
+        bootstrap_servers: str,
+        kafka: Mapping[str, str],
+        *,
+        look_ms: float = LOOK_MS,
+        idle_look_ms: float = IDLE_LOOK_MS,
     ) -> None:
-        self._servers, self._kafka, self._look_ms = bootstrap_servers, kafka, look_ms
+        self._servers, self._kafka = bootstrap_servers, kafka
+        self._look_ms, self._idle_look_ms = look_ms, idle_look_ms
         self._topic = DomainTopics(domain=domain).slices
         self._log = structlog.get_logger().bind(domain=domain)
         self._stopping = Event()
@@ -121,7 +128,13 @@ class StandbySampler:
             return
         if self.sampler is None:
             self._log.info("sampling", partitions=len(layout.sources))
-            self.sampler = OffsetSampler(self._servers, self._kafka, look_ms=self._look_ms, on_look=writer.on_sample)
+            self.sampler = OffsetSampler(
+                self._servers,
+                self._kafka,
+                look_ms=self._look_ms,
+                idle_look_ms=self._idle_look_ms,
+                on_look=writer.on_sample,
+            )
             self.sampler.start()
         if layout is not self._watched:
             self._watched = layout

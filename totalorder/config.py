@@ -168,10 +168,13 @@ class Settings(BaseSettings):
     """The minimum interval between offset samples. A sample reads the end offsets of all partitions, and the events
     between two samples form a slice of the order. The job samples less often if the domain is idle or if sampling would
     use too much CPU."""
+    idle_look_ms: float = Field(default=10.0, ge=1, le=10_000)
+    """The interval to which sampling slows after a second without events. A larger value saves requests. But the first
+    events after a pause wait up to this long, and their timestamps decide their order instead of the samples."""
     heartbeat_ms: float = Field(default=200.0, ge=10, le=60_000)
     """How often an idle sampler appends to the slice log."""
     look_warn_ms: float = Field(default=250.0, gt=0)
-    """The job logs a warning if an offset sample, together with the pause before it, takes longer than this."""
+    """The job logs a warning if the time between offset samples exceeds the configured interval by more than this."""
     look_patience_ms: float = Field(default=10_000.0, ge=0, le=600_000)
     """How long offset sampling waits for an unresponsive broker before it continues without its partitions."""
     topic_poll_s: float = Field(default=5.0, gt=0, le=86_400)

@@ -26,6 +26,7 @@ class SourceSettings:
     reading_tasks: int
     shards: int
     look_ms: float
+    idle_look_ms: float
     look_warn_ms: float
     look_patience_ms: float
     heartbeat_ms: int
@@ -47,6 +48,7 @@ class SourceSettings:
             reading_tasks=settings.reading_tasks,
             shards=settings.shards,
             look_ms=settings.look_ms,
+            idle_look_ms=settings.idle_look_ms,
             look_warn_ms=settings.look_warn_ms,
             look_patience_ms=settings.look_patience_ms,
             heartbeat_ms=round(settings.heartbeat_ms),

@@ -44,6 +44,7 @@ class SliceFeed:
             settings.bootstrap_servers,
             settings.kafka,
             look_ms=settings.look_ms,
+            idle_look_ms=settings.idle_look_ms,
             look_warn_ms=settings.look_warn_ms,
             look_patience_ms=settings.look_patience_ms,
             on_look=self.writer.on_sample,

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import typer
 import yaml
+from managed.keys import Keys, MutualTlsBroker
 from operations.domain import free_port, get, publish, scrape
 from operations.programs import program
 from waiting import wait_until
@@ -71,6 +72,11 @@ def test_compose_publishes_ports_on_loopback_only():
     assert all(port.startswith("127.0.0.1:") for port in ports)
 
 
+def test_the_image_has_the_extras_of_its_commands_and_logins():
+    (extras,) = re.findall(r"for e in \((.*?)\)", (ROOT / "docker" / "job.Dockerfile").read_text())
+    assert set(re.findall(r"\w+", extras)) >= {"spark", "relay", "filter", "msk"}
+
+
 def test_the_spark_application_has_valid_arguments():
     spec = yaml.safe_load((ROOT / "docker" / "spark-application.yaml").read_text())["spec"]
     flags = parsed(["sequence", *spec["arguments"]])
@@ -86,9 +92,9 @@ def helm(tmp_path, values, *arguments):
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def rendered(tmp_path):
+def rendered(tmp_path, values=VALUES):
     """Returns the chart's pods and settings files by component."""
-    objects = list(yaml.safe_load_all(helm(tmp_path, VALUES, "template", "shop").stdout))
+    objects = list(yaml.safe_load_all(helm(tmp_path, values, "template", "shop").stdout))
     named = [(each["metadata"]["name"].removeprefix("shop-"), each) for each in objects]
     pods = {name: each["spec"]["template"]["spec"] for name, each in named if "template" in each.get("spec", ())}
     return pods, {name: each["data"]["settings.toml"] for name, each in named if each["kind"] == "ConfigMap"}
@@ -117,6 +123,32 @@ def test_the_chart_is_valid(tmp_path):
         assert {mount["name"] for mount in container["volumeMounts"]} - {"data"} == {v["name"] for v in pod["volumes"]}
     (tmp_path / "settings.toml").write_text(files["sequencer"])
     assert load_settings(tmp_path / "settings.toml").max_events_per_batch == 2_000_000
+
+
+@pytest.mark.long
+def test_the_chart_passes_an_account_and_variables_and_delays_the_stop_of_relays(tmp_path):
+    region, own, secret = {"name": "AWS_REGION", "value": "eu-west-1"}, {"name": "A", "value": "b"}, {"secretRef": {}}
+    account = {"create": True, "annotations": {"eks.amazonaws.com/role-arn": "role"}}
+    values = VALUES | {"serviceAccount": account, "env": [region], "envFrom": [secret]}
+    values["lineage"] = {"enabled": True, "env": [own], "serviceAccountName": "tables"}
+    objects = yaml.safe_load_all(helm(tmp_path, values, "template", "shop").stdout)
+    (created,) = (each["metadata"] for each in objects if each["kind"] == "ServiceAccount")
+    assert created == {"name": "shop-totalorder", "annotations": account["annotations"]}
+    for name, pod in rendered(tmp_path, values)[0].items():
+        (container,) = pod["containers"]
+        assert pod["serviceAccountName"] == ("tables" if name == "lineage" else "shop-totalorder")
+        assert (container["env"], container["envFrom"]) == ([region, own] if name == "lineage" else [region], [secret])
+        pause = {"preStop": {"exec": {"command": ["sleep", "10"]}}}
+        expected = (pause, 70) if name == "relay" else (None, 60)
+        assert (container.get("lifecycle"), pod["terminationGracePeriodSeconds"]) == expected
+
+
+@pytest.mark.long
+def test_rendering_without_a_cluster_leaves_the_immutable_policy_alone(tmp_path):
+    assert "podManagementPolicy" not in helm(tmp_path, VALUES, "template").stdout
+    chosen = helm(tmp_path, VALUES | {"podManagementPolicy": "Parallel"}, "template").stdout
+    assert chosen.count("podManagementPolicy: Parallel") == 2
+    assert "Parallel or OrderedReady" in helm(tmp_path, VALUES | {"podManagementPolicy": "x"}, "template").stderr
 
 
 class Processes(ExitStack):
@@ -168,14 +200,22 @@ class Processes(ExitStack):
 
 
 @pytest.fixture
-def servers():
-    """A broker of its own, because the example settings take every topic."""
-    from totalorder.broker import LocalBroker
+def keys(tmp_path):
+    return Keys(tmp_path)
 
-    with LocalBroker() as broker:
+
+@pytest.fixture
+def own_broker(keys):
+    """A broker of its own, because the example settings take every topic."""
+    with MutualTlsBroker(keys) as broker:
         with clients.admin(broker.bootstrap_servers) as admin:
             admin.create_topics({"orders": {"num_partitions": 1}})
-        yield broker.bootstrap_servers
+        yield broker
+
+
+@pytest.fixture
+def servers(own_broker):
+    return own_broker.bootstrap_servers
 
 
 @pytest.mark.long
@@ -227,15 +267,21 @@ def test_composes_processes_run_and_prometheus_notices_a_killed_job(servers, tmp
 @pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.timeout(2400)
-def test_the_charts_processes_run(servers, tmp_path):
-    pods, files = rendered(tmp_path)
+def test_the_charts_processes_run(own_broker, servers, keys, tmp_path):
+    """They log in with a PKCS#1 key, as from cert-manager. Spark's event log has the queries' options."""
+    (tmp_path / "events").mkdir()
+    spark = {"spark.eventLog.enabled": "true", "spark.eventLog.compress": "false"}
+    spark["spark.eventLog.dir"] = str(tmp_path / "events")
+    values = VALUES | {"lineage": {"enabled": True, "settings": {"spark": spark}}}
+    values["sequencer"] = VALUES["sequencer"] | {"settings": VALUES["sequencer"]["settings"] | {"spark": spark}}
+    pods, files = rendered(tmp_path, values)
     for name, text in files.items():
         (tmp_path / f"{name}.toml").write_text(text.replace('"/data/', f'"{tmp_path}/'))
-    (tmp_path / "client.properties").write_text("# from the Secret\nsecurity.protocol=PLAINTEXT\n")
+    (tmp_path / "client.properties").write_text("".join(f"{k}={v}\n" for k, v in keys.forms["PKCS#1"].items()))
     (tmp_path / "control-keys").write_text("k" * 32)
     generate_keys(tmp_path / "private.pem", tmp_path / "keys.json")
     paths = {"/etc/totalorder/settings/settings": f"{tmp_path}/{{name}}", "/etc/totalorder/kafka": tmp_path}
-    with Processes(tmp_path, servers, paths | {"/etc/totalorder/keys": tmp_path}) as processes:
+    with Processes(tmp_path, own_broker.tls, paths | {"/etc/totalorder/keys": tmp_path}) as processes:
         for names in (["status", "sequencer"], ["sampler", "lineage", "relay"]):
             for name in names:
                 processes.start(name, pods[name]["containers"][0]["args"], {})
@@ -248,3 +294,11 @@ def test_the_charts_processes_run(servers, tmp_path):
         subprocess.run([*end, f"--control-key-file={tmp_path}/control-keys"], check=True)
         port = processes.ports["sequencer"]
         processes.until("the rejection is counted", lambda: scrape(port)["totalorder_sequencer_rejections_total"] == 1)
+        port = processes.ports["lineage"]
+        processes.until("lineage has read Kafka", lambda: "totalorder_lineage_lag_records" in scrape(port))
+        for name in ("sequencer", "lineage"):
+            processes.running[name].terminate()
+            assert processes.running[name].wait(300) == 0
+    logs = "".join(path.read_text() for path in (*tmp_path.glob("*.log"), *tmp_path.glob("events/*/events*")))
+    assert "SparkListenerSQLExecutionStart" in logs
+    assert keys.text("rsa.key").splitlines()[3] not in logs

@@ -15,6 +15,23 @@ bootstrapServers: kafka:9092
 # client settings, one KEY=VALUE per line. Give a component a `kafkaSecret` of its own to use another principal.
 kafkaSecret: ""
 
+# The pods' service account, for example for an AWS role. Without `create` or `name`, they use the namespace's default.
+# Give a component a `serviceAccountName` of its own to use another one.
+serviceAccount:
+  create: false
+  # With `create`, the default is RELEASE-totalorder.
+  name: ""
+  annotations: {}
+
+# Environment variables, as in a container's spec. A component's own `env` and `envFrom` are added to these.
+env: []
+envFrom: []
+
+# For the jobs' StatefulSets: Parallel or OrderedReady. Only with Parallel does an upgrade replace a pod that is not ready.
+# Kubernetes cannot change this field. By default, Helm keeps the value of an existing StatefulSet and gives a new one
+# Parallel. Tools that only render the chart, such as Argo CD, get OrderedReady unless you set this.
+podManagementPolicy: ""
+
 metricsPort: 9464
 # This needs the Prometheus operator.
 podMonitor:
@@ -86,6 +103,8 @@ relay:
   keysSecret: ""
   # Without keysSecret, this must be true, and anyone who reaches the Service can read all events.
   public: false
+  # How long a terminating relay keeps running before SIGTERM, so that load balancers stop sending it clients.
+  preStopSeconds: 10
   args: []
   resources:
     requests: {cpu: 500m, memory: 768Mi}

@@ -11,7 +11,7 @@ WALL_SHARE = 1 / 3
 QUIET_S = 1.0
 """Sampling slows down when no offset has advanced for this long."""
 IDLE_S, IDLE_WALL_SHARE = 0.010, 1 / 10
-"""While idle, the interval grows to at least IDLE_S, and a sample may be in flight for this fraction of the time."""
+"""The default interval while idle, and the fraction of the time that a sample may then be in flight."""
 _GROWTH = 1.25
 _MEMORY = 1 / 16
 _FORGETTING = 1.05
@@ -21,11 +21,16 @@ _MINUTE_S = 60
 class SampleInterval:
     """Adapts the time between the starts of consecutive samples to their cost and to the traffic."""
 
-    def __init__(self, least_s: float) -> None:
-        self._least_s = least_s
+    def __init__(self, least_s: float, idle_s: float = IDLE_S) -> None:
+        self._least_s, self._idle_s = least_s, idle_s
         self._cost_s = self._took_s = 0.0
         self._moved_s = 0.0
         self.period_s = least_s
+
+    @property
+    def requested_s(self) -> float:
+        """How much of the current interval the settings ask for. Only a delay beyond that is worth a warning."""
+        return min(self.period_s, max(self._least_s, self._idle_s))
 
     def after(self, now_s: float, *, moved: bool, cost_s: float, took_s: float) -> float:
         """Returns the interval after a sample that used `cost_s` of CPU time. `moved` is true if an offset advanced.
@@ -40,7 +45,7 @@ class SampleInterval:
         if now_s - self._moved_s < QUIET_S:
             self.period_s = busy_s
         else:
-            idle_s = max(busy_s, IDLE_S, self._cost_s / IDLE_SHARE, self._took_s / IDLE_WALL_SHARE)
+            idle_s = max(busy_s, self._idle_s, self._cost_s / IDLE_SHARE, self._took_s / IDLE_WALL_SHARE)
             self.period_s = min(idle_s, max(busy_s, self.period_s * _GROWTH))
         return self.period_s
 

@@ -34,7 +34,7 @@ from totalorder.streaming.source.sampling.policy import Doubt, Ends, Ints, Mark,
 
 T = TypeVar("T")
 
-LOOK_MS, LOOK_PATIENCE_MS, LOOK_WARN_MS = 5, 1_000, 500
+LOOK_MS, IDLE_LOOK_MS, LOOK_PATIENCE_MS, LOOK_WARN_MS = 5, 10, 1_000, 500
 _CONNECT_S = 5.0
 _ANSWER_S = 10.0
 """The sampler reconnects to a broker that has not responded for this long."""
@@ -127,6 +127,7 @@ class OffsetSampler:
         *,
         on_look: Callable[[OffsetSample], None],
         look_ms: float = LOOK_MS,
+        idle_look_ms: float = IDLE_LOOK_MS,
         look_patience_ms: float = LOOK_PATIENCE_MS,
         look_warn_ms: float = LOOK_WARN_MS,
         quiet: bool = False,
@@ -134,15 +135,16 @@ class OffsetSampler:
         """Creates the sampler, which connects only when it is started. Raises SettingsError for invalid settings.
 
         `on_look` is called with each sample, in order, in the sampler's thread, and should return quickly. `look_ms` is
-        the minimum time between the starts of samples. `look_patience_ms` is how long an unresponsive broker may delay
-        samples. Intervals longer than `look_warn_ms` are logged, at most once every ten seconds. A `quiet` sampler
-        logs neither these nor unresponsive partitions.
+        the minimum time between the starts of samples, and grows to `idle_look_ms` while no partition advances.
+        `look_patience_ms` is how long an unresponsive broker may delay samples. A sample that is more than
+        `look_warn_ms` late is logged, at most once every ten seconds. A `quiet` sampler logs neither these nor
+        unresponsive partitions.
         """
         self._connector = Connector(bootstrap_servers, kafka)
         self._metadata = MetadataClient(bootstrap_servers, kafka, timeout_s=_CONNECT_S)
         self._on_look, self._warn_s = on_look, look_warn_ms / 1000
         self._ends = Ends(patience_s=look_patience_ms / 1000)
-        self._interval, self._minute = SampleInterval(look_ms / 1000), Minute()
+        self._interval, self._minute = SampleInterval(look_ms / 1000, idle_look_ms / 1000), Minute()
         self._stopping, self._lock = Event(), Lock()
         self._watched: tuple[Sequence[Source], Sequence[int] | None, Mapping[Source, Mark] | None] | None = None
         self._quiet = quiet
@@ -270,7 +272,7 @@ class OffsetSampler:
             self._warn("offset samples omit unresponsive partitions", look.ended_s, partitions=len(look.silent))
         elif was_silent and not self._quiet:
             structlog.get_logger().info("offset samples are complete again")
-        elif took_s > self._warn_s:
+        elif took_s > self._warn_s + self._interval.requested_s:
             self._warn("offset samples are far apart", look.ended_s, longest_ms=round(took_s * 1000))
         if self._is_reconnecting and not look.silent:
             self._is_reconnecting = False

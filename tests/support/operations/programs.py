@@ -8,6 +8,9 @@ _PACKAGES = {
     "promtool": "the Debian package prometheus",
     "prometheus": "prometheus from Debian or conda-forge",
     "helm": "kubernetes-helm from conda-forge",
+    "etcd": "etcd from conda-forge",
+    "kube-apiserver": "kubernetes-server from conda-forge",
+    "kube-controller-manager": "kubernetes-server from conda-forge",
     "docker-compose": "docker-compose from conda-forge",
 }
 

@@ -35,6 +35,10 @@ def run(
     look_ms: Annotated[
         float, typer.Option("--look-ms", min=1, max=60_000, help="The least time between two offset samples.")
     ] = 5,
+    idle_look_ms: Annotated[
+        float,
+        typer.Option("--idle-look-ms", min=1, max=10_000, help="The time between offset samples of an idle domain."),
+    ] = 10,
     log_format: Annotated[Literal["text", "json"], typer.Option("--log-format", help="Format of log lines.")] = "text",
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
@@ -50,7 +54,7 @@ def run(
     from totalorder.streaming.standby import StandbySampler
 
     configure_logging(log_format)
-    sampler = StandbySampler(domain, bootstrap_servers, settings, look_ms=look_ms)
+    sampler = StandbySampler(domain, bootstrap_servers, settings, look_ms=look_ms, idle_look_ms=idle_look_ms)
     listen(sampler.request_stop)
     with ExitStack() as stack:
         stack.enter_context(following_clocks(federation, domain, site))

@@ -108,11 +108,14 @@ def run(
     look_ms: Annotated[
         float | None, typer.Option("--look-ms", help="Minimum interval between samples of all partitions' end offsets.")
     ] = None,
+    idle_look_ms: Annotated[
+        float | None, typer.Option("--idle-look-ms", help="Interval between offset samples while no events arrive.")
+    ] = None,
     heartbeat_ms: Annotated[
         float | None, typer.Option("--heartbeat-ms", help="How often an idle sampler appends to the slice log.")
     ] = None,
     look_warn_ms: Annotated[
-        float | None, typer.Option("--look-warn-ms", help="Warn if offset samples are further apart than this.")
+        float | None, typer.Option("--look-warn-ms", help="Warn if an offset sample is later than this.")
     ] = None,
     look_patience_ms: Annotated[
         float | None,

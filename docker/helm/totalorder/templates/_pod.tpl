@@ -18,11 +18,20 @@ labels:
   app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 {{- end }}
 
+{{/* This one takes the chart's context. `helm upgrade --reuse-values` omits values that an older chart did not have. */}}
+{{- define "totalorder.serviceAccount" -}}
+{{- $account := .Values.serviceAccount | default dict }}
+{{- if $account.name }}{{ $account.name }}
+{{- else if $account.create }}{{ include "totalorder.name" (dict "root" . "name" "totalorder") }}
+{{- end }}
+{{- end }}
+
 {{/* The pod of a component, whose command starts with "args". */}}
 {{- define "totalorder.pod" -}}
 {{- $values := .root.Values }}
 {{- $component := index $values .name }}
 {{- $kafkaSecret := $component.kafkaSecret | default $values.kafkaSecret }}
+{{- $preStopSeconds := ternary (dig "preStopSeconds" 10 $component | int) 0 (eq .name "relay") }}
 {{- $isJob := hasKey $component "storage" -}}
 metadata:
   labels:
@@ -34,8 +43,12 @@ metadata:
 spec:
   # Kubernetes would otherwise define TOTALORDER_… variables for Services, which look like settings.
   enableServiceLinks: false
+  {{- with $component.serviceAccountName | default (include "totalorder.serviceAccount" .root) }}
+  serviceAccountName: {{ quote . }}
+  {{- end }}
+  # No component calls the Kubernetes API. A cloud's workload identity mounts a token of its own.
   automountServiceAccountToken: false
-  terminationGracePeriodSeconds: 60
+  terminationGracePeriodSeconds: {{ add 60 $preStopSeconds }}
   securityContext:
     {{- toYaml $values.podSecurityContext | nindent 4 }}
   imagePullSecrets: {{ toJson $values.image.pullSecrets }}
@@ -59,6 +72,17 @@ spec:
         {{- range $component.args }}
         - {{ quote . }}
         {{- end }}
+      {{- range $key := list "env" "envFrom" }}
+      {{- with concat (index $values $key | default list) (index $component $key | default list) }}
+      {{ $key }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
+      {{- if $preStopSeconds }}
+      lifecycle:
+        preStop:
+          exec:
+            command: [sleep, {{ quote $preStopSeconds }}]
+      {{- end }}
       ports:
         - {name: metrics, containerPort: {{ $values.metricsPort }}}
         {{- if eq .name "relay" }}

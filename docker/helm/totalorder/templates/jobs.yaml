@@ -2,6 +2,11 @@
 {{- if not (or .Values.sequencer.settings.topics .Values.sequencer.settings.topic_pattern) }}
 {{- fail "Set sequencer.settings.topics or sequencer.settings.topic_pattern." }}
 {{- end }}
+{{- if not (has (.Values.podManagementPolicy | default "") (list "" "Parallel" "OrderedReady")) }}
+{{- fail "Set podManagementPolicy to Parallel or OrderedReady, or leave it empty." }}
+{{- end }}
+{{- /* The result is empty if Helm renders without a cluster. It cannot then tell whether a StatefulSet is new. */}}
+{{- $existing := lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
 {{- $commands := dict "sequencer" "sequence" "lineage" "lineage" }}
 {{- $defaults := dict "sequencer" (dict "checkpoint_dir" "/data/checkpoint") "lineage" (dict "tables" "/data/tables") }}
 {{- range $name := ternary (list "sequencer" "lineage") (list "sequencer") .Values.lineage.enabled }}
@@ -11,6 +16,12 @@
 {{- $args = append $args "--control-key-file=/etc/totalorder/keys/control-keys" }}
 {{- end }}
 {{- $context := dict "root" $ "name" $name "args" $args }}
+{{- $policy := empty $existing | ternary "" "Parallel" }}
+{{- range $existing.items }}
+{{- if eq .metadata.name (include "totalorder.name" $context) }}
+{{- $policy = .spec.podManagementPolicy }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -29,6 +40,9 @@ metadata:
 spec:
   serviceName: {{ include "totalorder.name" $context }}
   replicas: 1
+  {{- with $.Values.podManagementPolicy | default $policy }}
+  podManagementPolicy: {{ . }}
+  {{- end }}
   selector:
     matchLabels:
       {{- include "totalorder.selector" $context | nindent 6 }}

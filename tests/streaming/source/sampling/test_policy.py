@@ -389,3 +389,18 @@ def test_figures_are_of_the_last_minute() -> None:
     assert figures.longest_period_ms == pytest.approx(1000)
     assert figures.longest_ms == pytest.approx(10)
     assert (figures.looks, figures.silent_looks, figures.silent_places) == (98, 1, 0)
+
+
+def test_a_long_idle_interval_applies_only_while_nothing_arrives() -> None:
+    pace, now_s = SampleInterval(0.005, 1.0), 100.0
+    pace.after(now_s, moved=True, cost_s=1e-4, took_s=1e-3)
+    while now_s < 108:
+        now_s += pace.after(now_s, moved=False, cost_s=1e-4, took_s=1e-3)
+    assert pace.period_s == pace.requested_s == 1.0
+    assert pace.after(now_s, moved=True, cost_s=1e-4, took_s=1e-3) == pace.requested_s == 0.005
+
+
+def test_an_interval_that_slow_brokers_cause_does_not_count_as_requested() -> None:
+    pace = SampleInterval(0.005)
+    assert pace.after(100.0, moved=True, cost_s=1e-4, took_s=0.2) > 0.5
+    assert pace.requested_s == IDLE_S

@@ -71,6 +71,16 @@ def test_each_leader_is_asked_for_its_own(brokers: FakeBrokers) -> None:
     assert {(0, LIST_OFFSETS), (1, LIST_OFFSETS)} <= set(brokers.asked)
 
 
+def test_an_idle_sampler_slows_to_idle_look_ms_and_still_sees_new_records(brokers: FakeBrokers) -> None:
+    with looking(brokers, look_ms=200, idle_look_ms=500) as (sampler, looks):
+        wait_until(lambda: sampler._interval.requested_s == 0.5, "the interval has grown")
+        count = len(looks)
+        wait_until(lambda: len(looks) > count + 1, "two more samples")
+        assert looks[count + 1].began_s - looks[count].began_s >= 0.49
+        advance(brokers, 1, 2, 3, 4)
+        comes(looks, [1, 2, 3, 4])
+
+
 def test_one_that_is_silent_holds_looks_back_and_does_not_hold_the_others_for_ever(brokers: FakeBrokers) -> None:
     patience_s = 4.0
     with looking(brokers, look_patience_ms=1000 * patience_s) as (looker, looks):
