@@ -54,7 +54,8 @@ class TokenSource:
         self._lock = threading.Lock()
         self._token: Token | None = None
         self._failure: Error | None = None
-        self._fetch_at_s = -math.inf
+        self._fetch_at_s = self._monotonic_at_s = -math.inf
+        """When to renew, by both clocks: the wall clock can step back, and the monotonic one stops in a suspend."""
 
     def token(self) -> Token:
         """Returns a valid token. If a renewal fails, that is the previous token, for as long as it lasts.
@@ -64,8 +65,9 @@ class TokenSource:
             SettingsError: The login's credentials or settings are wrong.
         """
         with self._lock:
-            if self._now() >= self._fetch_at_s:
+            if self._now() >= self._fetch_at_s or time.monotonic() >= self._monotonic_at_s:
                 self._renew()
+                self._monotonic_at_s = time.monotonic() + self._fetch_at_s - self._now()
             if self._token is None or (self._failure is not None and self._now() >= self._token.expires_s):
                 assert self._failure is not None
                 raise type(self._failure)(self._failure.what, remedy=self._failure.remedy)

@@ -2,6 +2,7 @@
 
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 from managed.identity import IdentityProvider
@@ -28,8 +29,9 @@ def token_of(kafka):
     return source_of(token_login(plain_names(kafka)), []).token()
 
 
-def test_a_token_is_renewed_early_and_outlasts_an_outage_of_its_source():
+def test_a_token_is_renewed_early_and_outlasts_an_outage_of_its_source(monkeypatch):
     now, fetched, is_down = 0.0, [], False
+    monkeypatch.setattr(tokens, "time", SimpleNamespace(monotonic=lambda: now))
 
     def fetch():
         fetched.append(now)
@@ -46,6 +48,17 @@ def test_a_token_is_renewed_early_and_outlasts_an_outage_of_its_source():
             seen.append(error.what)
     assert seen == ["t0", "t0", "t75", "t75", "t75", "t75", "down", "t176"]
     assert fetched == [0, 75, 150, 174, 175, 176]
+
+
+def test_a_token_is_renewed_in_time_after_the_clock_steps_back(monkeypatch):
+    now, elapsed = 10_000.0, 0.0
+    monkeypatch.setattr(tokens, "time", SimpleNamespace(monotonic=lambda: elapsed))
+    source = TokenSource(lambda: Token(f"t{elapsed:.0f}", now + 100), now=lambda: now)
+    assert source.token().value == "t0"
+    now, elapsed = now - 3_600, 74
+    assert source.token().value == "t0"
+    elapsed = 75
+    assert source.token().value == "t75"
 
 
 def test_clients_share_one_token_from_the_endpoint(endpoint):
