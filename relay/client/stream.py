@@ -204,7 +204,8 @@ async def _connection(
 
 async def _receive_text(ws: aiohttp.ClientWebSocketResponse, timeout_s: float) -> str:
     """Return the next frame's text. The timeout applies to each of its parts."""
-    parts, size = [], 0
+    parts: list[str] = []
+    size = 0
     while (message := await ws.receive(timeout_s)).type is aiohttp.WSMsgType.TEXT:
         parts.append(message.data.removeprefix(PART_PREFIX))
         if not message.data.startswith(PART_PREFIX):

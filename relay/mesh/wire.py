@@ -63,7 +63,8 @@ async def read_frame(reader: asyncio.StreamReader, limit: int, on_progress: Call
     """
     size = int.from_bytes(await reader.readexactly(4), "big")
     _check_size(size, limit)
-    parts, reported_at = [], time.monotonic()
+    parts: list[bytes] = []
+    reported_at = time.monotonic()
     while size:
         parts.append(await reader.read(size))
         if not parts[-1]:

@@ -98,6 +98,11 @@ def test_only_real_nesting_counts_towards_the_depth_limit():
     assert encoding(b"[" * (MAX_VALUE_DEPTH + 1) + b"]" * (MAX_VALUE_DEPTH + 1)) == "text"
 
 
+def test_an_sse_id_follows_its_data():
+    lines = FrameEncoder("shop/log").sse(50, [event(b"1")]).decode().splitlines()
+    assert [line.partition(":")[0] for line in lines] == ["data", "id", ""]
+
+
 def test_an_sse_id_does_not_pass_a_g_until_its_last_loss():
     stream = FrameEncoder("shop/log").sse(50, [event(b"1"), LOSS, LOSS]).decode()
     assert re.findall("^id: (.*)", stream, re.MULTILINE) == ["shop/log/42", "shop/log/42", "shop/log/43"]
