@@ -2,6 +2,7 @@
 
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from unittest.mock import Mock
 from urllib.parse import parse_qs
 
 import pytest
@@ -10,12 +11,14 @@ from totalorder.config import make_settings
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.auth import tokens
 from totalorder.kafka.auth.logins import MskLogin
-from totalorder.streaming.spark.session import static_conf
+from totalorder.streaming.spark import session
 
 pytestmark = pytest.mark.usefixtures("aws")
 ROLE = "arn:aws:iam::123456789012:role/shop"
 SERVER = "b-1.shop.abc123.c2.kafka.eu-north-1.amazonaws.com:9098"
 """Only its text is used."""
+JOB = {"topics": ("a",), "checkpoint_dir": "x", "bootstrap_servers": SERVER}
+IAM = {"security.protocol": "SASL_SSL", "sasl.mechanism": "AWS_MSK_IAM"}
 RESPONSE = (
     "<{0}Response><{0}Result><Credentials><AccessKeyId>key</AccessKeyId><SecretAccessKey>dummy</SecretAccessKey>"
     "<SessionToken>dummy</SessionToken><Expiration>2999-01-01T00:00:00Z</Expiration></Credentials>"
@@ -91,8 +94,15 @@ def test_missing_credentials_are_named(session_names, monkeypatch):
         sign(MskLogin())
 
 
+def test_the_driver_gets_the_region_of_the_brokers(monkeypatch):
+    spark = Mock()
+    monkeypatch.setattr(session, "_launched", lambda *_: spark)
+    session.start_session(make_settings(**JOB))
+    session.start_session(make_settings(**JOB, kafka=IAM))
+    spark.sparkContext._jvm.java.lang.System.setProperty.assert_called_once_with("aws.region", "eu-north-1")
+
+
 def test_executors_get_the_region_of_the_brokers():
-    given = {"topics": ("a",), "checkpoint_dir": "x", "bootstrap_servers": SERVER, "master": "yarn"}
-    iam = {"security.protocol": "SASL_SSL", "sasl.mechanism": "AWS_MSK_IAM"}
-    assert static_conf(make_settings(**given, kafka=iam))["spark.executorEnv.AWS_REGION"] == "eu-north-1"
-    assert "spark.executorEnv.AWS_REGION" not in static_conf(make_settings(**given))
+    name = "spark.executorEnv.AWS_REGION"
+    assert session.static_conf(make_settings(**JOB, master="yarn", kafka=IAM))[name] == "eu-north-1"
+    assert name not in session.static_conf(make_settings(**JOB, master="yarn"))

@@ -22,7 +22,7 @@ from totalorder.broker import HOST, LocalBroker
 from totalorder.kafka.kafka_python import clients
 
 SETTLE_S, COUNT_S = 15, 30
-TYPES = {0: "Produce", 1: "Fetch", 2: "ListOffsets", 3: "Metadata"}
+TYPES = {0: "Produce", 1: "Fetch", 2: "ListOffsets", 3: "Metadata", 32: "DescribeConfigs"}
 COUNTS = Counter()
 
 
@@ -109,7 +109,7 @@ def main():
         before = COUNTS.copy()
         time.sleep(COUNT_S)
         for (name, kind), count in sorted((COUNTS.copy() - before).items(), key=str):
-            print(f"{name:20} {kind:<12} {count / COUNT_S:6.1f} requests/s", flush=True)  # noqa: T201
+            print(f"{name:20} {kind:<16} {count / COUNT_S:6.1f} requests/s", flush=True)  # noqa: T201
 
 
 if __name__ == "__main__":
