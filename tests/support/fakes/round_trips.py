@@ -52,7 +52,7 @@ def _added(brokers):
 
 
 def _transport(make, brokers, kafka, bound_s):
-    return closing(make(brokers.bootstrap_servers, kafka, connect_timeout_s=bound_s, outage_timeout_s=bound_s))
+    return closing(make(brokers.bootstrap_servers, kafka, connect_timeout_s=bound_s))
 
 
 @contextmanager
