@@ -1,5 +1,5 @@
 # Prometheus alert rules. Each has an entry in docs/operations/runbook.md.
-# The first five need `totalorder status --metrics-port`, which keeps reporting while the job is down.
+# The first six need `totalorder status --metrics-port`, which keeps reporting while the job is down.
 groups:
   - name: totalorder
     rules:
@@ -27,6 +27,14 @@ groups:
         annotations:
           summary: An open transaction blocks a partition of domain {{ $labels.domain }}.
           runbook: docs/operations/runbook.md#totalordertransactionopen
+      - alert: TotalorderUnreadEventsDeleted
+        expr: max by (domain) (totalorder_domain_problem{kind="events_lost"}) == 1
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: Kafka has deleted events of domain {{ $labels.domain }} that the job or a subscriber still needs.
+          runbook: docs/operations/runbook.md#totalorderunreadeventsdeleted
       - alert: TotalorderSubscriberSlow
         expr: max by (domain, id) (totalorder_subscription_slow) == 1
         for: 10s
@@ -51,6 +59,31 @@ groups:
         annotations:
           summary: Prometheus cannot scrape {{ $labels.instance }}.
           runbook: docs/operations/runbook.md#totalorderprocessdown
+      # With service discovery, a process that is not running is no target, so it has no `up` series.
+      - alert: TotalorderProcessMissing
+        expr: >-
+          max by (domain, group, component) (max_over_time(totalorder_info[6h]))
+          unless max by (domain, group, component) (totalorder_info)
+          or absent(up{job="totalorder"})
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus finds no {{ or $labels.component "totalorder" }} process.
+          runbook: docs/operations/runbook.md#totalorderprocessmissing
+      # This one needs kube-state-metrics. It matches the names of the Helm chart's pods.
+      - alert: TotalorderPodPending
+        expr: >-
+          max by (namespace, pod) (
+            kube_pod_status_phase{phase="Pending", pod=~".+-(sequencer|lineage|sampler|status|relay)-[-a-z0-9]+"}
+          ) == 1
+          and on (namespace) up{job="totalorder"}
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Pod {{ $labels.pod }} in namespace {{ $labels.namespace }} has been Pending for five minutes.
+          runbook: docs/operations/runbook.md#totalorderpodpending
       - alert: TotalorderNotReady
         expr: totalorder_ready == 0
         for: 5m
@@ -67,10 +100,13 @@ groups:
         annotations:
           summary: No process can read the status of domain {{ $labels.domain }}.
           runbook: docs/operations/runbook.md#totalorderdomainunobserved
+      # increase() misses a loss before the first scrape, so a new counter that is above 0 counts too.
       - alert: TotalorderEventsLost
         expr: >-
           increase(totalorder_sequencer_losses_total[15m]) > 0
           or increase(totalorder_subscriber_losses_total[15m]) > 0
+          or (totalorder_sequencer_losses_total > 0 unless totalorder_sequencer_losses_total offset 15m)
+          or (totalorder_subscriber_losses_total > 0 unless totalorder_subscriber_losses_total offset 15m)
         labels:
           severity: critical
         annotations:
@@ -120,6 +156,14 @@ groups:
         annotations:
           summary: The lineage tables of domain {{ $labels.domain }} are more than 15 minutes behind.
           runbook: docs/operations/runbook.md#totalorderlineagebehind
+      - alert: TotalorderRelayLagging
+        expr: totalorder_relay_lag_seconds > 30
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The relay at {{ $labels.instance }} serves events that are more than 30 s old.
+          runbook: docs/operations/runbook.md#totalorderrelaylagging
       - alert: TotalorderEdgeJournalFilling
         expr: >-
           totalorder_edge_journal_bytes / totalorder_edge_journal_limit_bytes > 0.8

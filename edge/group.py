@@ -15,6 +15,7 @@ from totalorder.edge.node import Node
 from totalorder.edge.port import UplinkRunner
 from totalorder.edge.settings import NodeSettings, check_member, check_name, check_range, format_address, parse_address
 from totalorder.errors import EventsLost, LimitExceeded, SettingsError
+from totalorder.user_input import user_path
 
 _REPLAY_BATCH = 256
 
@@ -72,8 +73,8 @@ class EdgeGroup:
         seeds = [part for text in ([join] if isinstance(join, str) else join) for part in str(text).split(",")]
         settings = NodeSettings(
             group=check_name("group name", name, 64),
-            key=Path(key).absolute() if isinstance(key, os.PathLike) else key,
-            directory=Path(dir).absolute(),
+            key=user_path(Path(key)).absolute() if isinstance(key, os.PathLike) else key,
+            directory=user_path(Path(dir)).absolute(),
             listen=parse_address("listen", listen, lowest_port=0),
             join=[parse_address("join", seed) for seed in seeds],
             member=MemberSettings(
@@ -86,7 +87,7 @@ class EdgeGroup:
                 has_uplink=uplink is not None,
                 forget_uplink=forget_uplink,
             ),
-            faults_file=None if faults_file is None else Path(faults_file).absolute(),
+            faults_file=None if faults_file is None else user_path(Path(faults_file)).absolute(),
         )
         self._node = Node(settings, uplink, self._wake)
         self._loop: asyncio.AbstractEventLoop | None = None

@@ -96,6 +96,7 @@ class Monitor:
         return {
             "version": STATUS_VERSION,
             "time": round(time.time(), 3),
+            "monotonic_s": time.monotonic(),
             "group": self._settings.group,
             "member": member.settings.name,
             "source": f"{member.source:016x}",

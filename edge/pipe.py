@@ -19,10 +19,13 @@ from totalorder.edge.core.messages import ROUND_S
 from totalorder.edge.group import EdgeGroup
 from totalorder.edge.monitor import LOG
 from totalorder.errors import LimitExceeded, PayloadError, SettingsError
+from totalorder.user_input import with_line_feeds
 
 _MAX_LINE_BYTES = 7 * MAX_VALUE_BYTES  # JSON may need six bytes for one.
 _BATCH_LINES = 256
 _FORCED_EXIT_S = 15.0
+_LF_WAIT_S = 1.0
+"""How long the input may pause after a CR before it counts as having no LF."""
 
 
 class _JsonLine(msgspec.Struct, forbid_unknown_fields=True):
@@ -31,13 +34,31 @@ class _JsonLine(msgspec.Struct, forbid_unknown_fields=True):
     value_base64: bytes | None = None
 
 
+def _chunks(descriptor: int) -> Iterator[bytes]:
+    """Yield the bytes of a file as they arrive, with LF in place of CR if that is how its lines end."""
+
+    def read() -> bytes:
+        select.select([descriptor], [], [])
+        return os.read(descriptor, 1 << 16)
+
+    def until_pause() -> Iterator[bytes]:
+        """Stop at a pause after a CR if there was no LF yet, because a device's output never ends."""
+        has_lf = False
+        for chunk in chunks:
+            yield chunk
+            has_lf = has_lf or b"\n" in chunk
+            if not has_lf and chunk.endswith(b"\r") and not select.select([descriptor], [], [], _LF_WAIT_S)[0]:
+                return
+
+    chunks = iter(read, b"")
+    yield from with_line_feeds(until_pause(), _MAX_LINE_BYTES + 1)
+    yield from (chunk.replace(b"\r", b"\n") for chunk in chunks)
+
+
 def _lines(descriptor: int) -> Iterator[list[bytes]]:
     """Yield the lines of a file in batches, as soon as they arrive. A line that is too long is cut off."""
     rest = b""
-    while True:
-        select.select([descriptor], [], [])
-        if not (chunk := os.read(descriptor, 1 << 16)):
-            break
+    for chunk in _chunks(descriptor):
         *lines, rest = (rest + chunk).split(b"\n")
         rest = rest[: _MAX_LINE_BYTES + 2]
         for start in range(0, len(lines), _BATCH_LINES):

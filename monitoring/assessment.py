@@ -1,7 +1,7 @@
 """Turns observations of a domain into its status and a list of problems. It uses no clock and no I/O.
 
-Ages come from timestamps that other machines wrote, and a producer may set any timestamp. An age alone therefore proves
-nothing: if there is a previous observation, a problem also needs a lack of progress since then.
+Ages come from timestamps that other machines wrote, and this machine's clock may be ahead of theirs. An age alone
+therefore proves nothing: if there is a previous observation, a problem also needs a lack of progress since then.
 """
 
 from collections import Counter
@@ -19,7 +19,7 @@ SILENCE_S = 10.0
 _IDLE_SAVE_S = 60.0
 """How often a subscriber that receives no events saves its offsets."""
 
-Kind = Literal["broker_down", "job_down", "job_behind", "transaction_open", "subscriber_slow"]
+Kind = Literal["broker_down", "job_down", "job_behind", "transaction_open", "events_lost", "subscriber_slow"]
 JobState = Literal["running", "down", "unknown"]
 
 
@@ -45,6 +45,7 @@ class JobStatus:
     batch: int | None
     incarnation: int | None
     batch_age_s: float | None
+    lost_events: int | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,7 +76,7 @@ class SubscriptionStatus:
     """A subscription. Its lag counts stamped events only, so a dead job does not make it look slow."""
 
     id: str
-    state: Literal["ok", "slow", "expired"]
+    state: Literal["ok", "slow", "lost", "expired"]
     generation: int
     topics: tuple[str, ...]
     g: int
@@ -83,6 +84,7 @@ class SubscriptionStatus:
     lag_s: float | None
     saved_age_s: float | None
     lease_left_s: float | None
+    lost_events: int | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,12 +116,13 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
     transactions = tuple(_transaction(each, now, before, max_lag_s) for each in now.transactions)
     earlier = {each.id: each.backlog for each in before.subscriptions} if before else {}
     subscriptions = [_subscription(each, earlier.get(each.id), now, max_lag_s) for each in now.subscriptions]
-    subscriptions.sort(key=lambda each: (each.state == "expired", -(each.lag_s or 0), -(each.lag_events or 0), each.id))
+    subscriptions.sort(key=_worst_first)
     is_behind = _is_behind(now.backlog, before.backlog if before else None, now, max_lag_s)
     problems = (
         *_broker_problems(now),
         *_job_problems(job, is_behind=is_behind),
         *_transaction_problems(transactions),
+        *_loss_problems(job, subscriptions),
         *_subscriber_problems(subscriptions),
     )
     return DomainStatus(
@@ -134,6 +137,17 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
         subscriptions=tuple(subscriptions),
         control_records=now.control_records,
     )
+
+
+def _worst_first(each: SubscriptionStatus) -> tuple[bool, int, float, int, str]:
+    return each.state == "expired", -(each.lost_events or 0), -(each.lag_s or 0), -(each.lag_events or 0), each.id
+
+
+def _lost(backlog: Backlog | None, earlier: Backlog | None) -> int | None:
+    """A reader may have fetched events just before their deletion, so a loss counts only if it was there before."""
+    if backlog is None:
+        return None
+    return backlog.lost if earlier is None or earlier.lost else 0
 
 
 def _age_s(now: Observation, time_ms: int | None) -> float | None:
@@ -172,6 +186,7 @@ def _job(now: Observation, before: Observation | None) -> JobStatus:
         batch=frontier.batch if frontier else None,
         incarnation=frontier.incarnation if frontier else None,
         batch_age_s=_age_s(now, frontier.time_ms if frontier else None),
+        lost_events=_lost(now.backlog, before.backlog if before else None),
     )
 
 
@@ -207,9 +222,10 @@ def _subscription(
 ) -> SubscriptionStatus:
     lag_events, lag_s = _lag(found.backlog, now)
     is_slow = _is_behind(found.backlog, earlier, now, max_lag_s + _IDLE_SAVE_S * found.shares_partitions)
+    lost = _lost(found.backlog, earlier)
     return SubscriptionStatus(
         id=found.id,
-        state="expired" if found.is_expired else "slow" if is_slow else "ok",
+        state="expired" if found.is_expired else "lost" if lost else "slow" if is_slow else "ok",
         generation=found.generation,
         topics=found.topics,
         g=found.g,
@@ -217,6 +233,7 @@ def _subscription(
         lag_s=lag_s,
         saved_age_s=_age_s(now, found.saved_ms),
         lease_left_s=None if found.expires_ms is None else max(0, found.expires_ms - now.time_ms) / 1000,
+        lost_events=lost,
     )
 
 
@@ -263,6 +280,24 @@ def _transaction_problems(transactions: tuple[TransactionStatus, ...]) -> Iterat
             what=f"A transaction is stuck open: {producer_of(first)} has blocked {first.topic}[{first.partition}] at "
             f"offset {first.offset} for {duration(first.age_s)}{more}",
             remedy="Restart that producer, or wait for its transaction.timeout.ms",
+        )
+
+
+def _loss_problems(job: JobStatus, subscriptions: list[SubscriptionStatus]) -> Iterator[Problem]:
+    if job.lost_events:
+        yield Problem(
+            kind="events_lost",
+            what=f"Events are lost: Kafka deleted {job.lost_events:,} events before the job stamped them",
+            remedy="Increase the retention. To continue without them, start the job with --on-data-loss record",
+        )
+    if lost := [each for each in subscriptions if each.state == "lost"]:
+        first, more = lost[0], f", and {len(lost) - 1:,} more subscriptions have losses" if lost[1:] else ""
+        yield Problem(
+            kind="events_lost",
+            what=f"Events are lost: Kafka deleted {first.lost_events:,} events or their stamps before {first.id} read "
+            f"them{more}",
+            remedy='Increase the retention. To continue without them, start the subscriber with on_lost="skip". If it '
+            f"is abandoned, run `totalorder subscriptions end {first.id}`",
         )
 
 

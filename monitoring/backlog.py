@@ -10,16 +10,27 @@ MAX_FETCHES = 400
 _LEAST_FETCHES = 4
 
 
-def backlogs(probe: KafkaProbe, readers: Sequence[tuple[Offsets, Offsets]]) -> list[Backlog]:
+def backlogs(probe: KafkaProbe, readers: Sequence[tuple[Offsets, Offsets]], now_ms: int | None = None) -> list[Backlog]:
     """Returns the backlog of each reader, given its offsets and its targets.
 
-    If there is too much to fetch, ages come from the partitions and readers with the most pending offsets.
+    If there is too much to fetch, ages come from the partitions and readers with the most pending offsets. They come
+    from the records' timestamps, except those that are missing or after `now_ms`.
     """
     pending = [_pending(offsets, targets) for offsets, targets in readers]
     each = max(_LEAST_FETCHES, MAX_FETCHES // max(1, sum(map(bool, pending))))
     furthest = sorted(pending, key=lambda spans: -sum(end - begin for _, begin, end in spans))
     times = probe.first_times([span for spans in furthest for span in spans[:each]][:MAX_FETCHES])
-    return [_backlog(*reader, spans, times) for reader, spans in zip(readers, pending, strict=True)]
+    return [_backlog(*reader, spans, times, now_ms) for reader, spans in zip(readers, pending, strict=True)]
+
+
+def plausible(time_ms: int | None, now_ms: int | None) -> int | None:
+    """Returns a producer's timestamp, or None if it is -1, which means that there is none, or in the future."""
+    return None if time_ms is None or time_ms < 0 or (now_ms is not None and time_ms > now_ms) else time_ms
+
+
+def not_before(earliest_ms: int | None, time_ms: int | None) -> int | None:
+    """Returns the later of two times that may be unknown."""
+    return max((each for each in (earliest_ms, time_ms) if each is not None), default=None)
 
 
 def _pending(offsets: Offsets, targets: Offsets) -> list[Span]:
@@ -27,9 +38,11 @@ def _pending(offsets: Offsets, targets: Offsets) -> list[Span]:
     return sorted(spans, key=lambda span: span[1] - span[2])
 
 
-def _backlog(offsets: Offsets, targets: Offsets, spans: list[Span], times: Mapping[Span, int | None]) -> Backlog:
+def _backlog(
+    offsets: Offsets, targets: Offsets, spans: list[Span], times: Mapping[Span, int | None], now_ms: int | None
+) -> Backlog:
     # A span without records holds only transaction markers and aborted records, which nobody waits for.
     real = [span for span in spans if times.get(span, 0) is not None]
-    known = [time_ms for span in real if (time_ms := times.get(span)) is not None and time_ms >= 0]
+    known = [time_ms for span in real if (time_ms := plausible(times.get(span), now_ms)) is not None]
     pending = {at: end - begin for at, begin, end in real}
     return Backlog(offsets=offsets, targets=targets, pending=pending, since_ms=min(known, default=None))

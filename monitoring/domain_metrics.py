@@ -10,7 +10,7 @@ from totalorder.monitoring.families import Families
 from totalorder.monitoring.server import Health
 
 MAX_SUBSCRIPTIONS = 100
-"""Only this many subscriptions get series of their own: those with the most lag."""
+"""Only this many subscriptions get series of their own: those with losses, then those with the most lag."""
 
 
 def domain_metrics(families: Families, status: DomainStatus | None) -> Iterator[Metric]:
@@ -33,7 +33,8 @@ def domain_metrics(families: Families, status: DomainStatus | None) -> Iterator[
         return
     yield gauge("domain_standby_sampling", "1 if a standby sampler writes the slice log.", job.standby_sampling)
     yield gauge("domain_lag_events", "Committed events and requests without a stamp.", job.lag_events)
-    yield gauge("domain_lag_seconds", "The age of the oldest of them, by its timestamp.", job.lag_s)
+    yield gauge("domain_lag_seconds", "The age of the oldest of them.", job.lag_s)
+    yield gauge("domain_lost_events", "Events that Kafka deleted before they were stamped.", job.lost_events)
     yield gauge("domain_position", "The newest global sequence number on the stamps topic.", job.g)
     yield gauge("domain_topics", "Kafka topics that the job reads.", len(status.topics))
     yield gauge("domain_control_records", "Records on the control topic.", status.control_records)
@@ -48,10 +49,14 @@ def _is_complete(status: DomainStatus | None) -> bool:
 
 
 def _subscription_metrics(families: Families, status: DomainStatus) -> Iterator[Metric]:
-    counts = {state: sum(each.state == state for each in status.subscriptions) for state in ("ok", "slow", "expired")}
-    yield families.gauge("domain_subscriptions", "Subscriptions that are ok, slow or expired.", counts, "state")
+    counts = {
+        state: sum(each.state == state for each in status.subscriptions) for state in ("ok", "slow", "lost", "expired")
+    }
+    yield families.gauge("domain_subscriptions", "Subscriptions that are ok, slow, lost or expired.", counts, "state")
     shown = [each for each in status.subscriptions if each.state != "expired"][:MAX_SUBSCRIPTIONS]
-    slow = {each.id: each.state == "slow" for each in shown}
+    slow = {each.id: each.state == "slow" for each in shown if each.state != "lost"}
+    lost = {each.id: each.lost_events for each in shown if each.state == "lost"}
+    yield families.gauge("subscription_lost_events", "Unread events that Kafka has deleted, if any.", lost, "id")
     yield families.gauge("subscription_slow", "1 if `totalorder status` reports it as slow.", slow, "id")
     for name, field, text in (
         ("lag_events", "lag_events", "Stamped events after the saved position."),

@@ -172,7 +172,11 @@ class LineageMetrics:
         offsets = {TopicPartition(*at): offset for at, offset in self._job.offsets.items()}
         with self._probe.session():
             (backlog,) = backlogs(self._probe, [(offsets, self._probe.ends(offsets))])
-        age_s = None if backlog.since_ms is None else max(0.0, time.time() - backlog.since_ms / 1000)
+            newest = self._probe.first_times(
+                (TopicPartition(*at), end - 1, end) for at, end in backlog.targets.items() if at in backlog.pending
+            )
+        now_s = max([time.time(), *((time_ms or 0) / 1000 for time_ms in newest.values())])  # This clock may be behind.
+        age_s = None if backlog.since_ms is None else max(0.0, now_s - backlog.since_ms / 1000)
         return sum(backlog.pending.values()), age_s if backlog.pending else 0.0
 
     def health(self) -> Health:

@@ -55,7 +55,9 @@ class RelayMetrics:
         if self._running is None:
             return Health(state="starting")
         found = self._ask(lambda relay: relay.health())
-        return Health(state="unresponsive", live=False) if found is None else Health(state=found["status"])
+        if found is None:
+            return Health(state="unresponsive", live=False)
+        return Health(state="ok" if found["status"] == "lagging" else found["status"])  # It still serves from memory.
 
     def collect(self) -> Iterator[Metric]:
         """See `Component`."""
@@ -83,21 +85,21 @@ class EdgeMetrics:
 
     def __init__(self, group: str, read_status: Callable[[], Status]) -> None:
         self.families = Families(group=group)
-        self._read_status, self._started_s = read_status, time.time()
+        self._read_status, self._started_s = read_status, time.monotonic()
 
     def _status(self) -> Status | None:
-        """Returns the status, unless it is missing or an earlier process wrote it."""
+        """Returns the status, unless it is missing or an earlier process wrote it, possibly before a reboot."""
         try:
             status = self._read_status()
         except Error:
             return None
-        return status if status["time"] >= self._started_s - 0.001 else None
+        return status if self._started_s <= status.get("monotonic_s", -1) <= time.monotonic() else None
 
     def health(self) -> Health:
         """A member is ready while it can accept events, even if it is alone."""
         if (status := self._status()) is None:
             return Health(state="starting")
-        if time.time() - status["time"] > _STALE_S:
+        if time.monotonic() - status["monotonic_s"] > _STALE_S:
             return Health(state="unresponsive", live=False)
         is_full = any(problem.startswith("Journal is full") for problem in status["problems"])
         return Health(state="journal full" if is_full else "ok")

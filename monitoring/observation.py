@@ -50,13 +50,15 @@ class Backlog:
         offsets: The next offset to process in each partition.
         targets: The offset to reach in each partition.
         pending: The number of offsets left, for each partition that has a record left.
-        since_ms: The time of the oldest such record, or None if there is none or its time is unknown.
+        since_ms: Since when the oldest such record has waited, or None if there is none or that is unknown.
+        lost: The number of offsets with events that Kafka deleted before they were processed.
     """
 
     offsets: Mapping[Place, int]
     targets: Mapping[Place, int]
     pending: Mapping[Place, int]
     since_ms: int | None
+    lost: int = 0
 
     def has_reached(self, earlier: "Backlog") -> bool:
         """Returns whether everything that was pending in an earlier observation has been processed."""

@@ -3,6 +3,8 @@
 The slice log shows whether the job is alive and which topics it reads. The newest stamps and cuts show how far it has
 come. Grants and positions show the subscriptions. Progress is read after the offsets that it is compared with, so that
 the time between two requests never appears as lag.
+
+Ages come from the times in the domain's own topics wherever possible, because producers choose those of their events.
 """
 
 import time
@@ -15,7 +17,7 @@ from kafka import TopicPartition
 
 from totalorder.errors import BrokerUnavailable, SettingsError, WireError
 from totalorder.monitoring.assessment import MAX_LAG_S, SILENCE_S, DomainStatus, assess
-from totalorder.monitoring.backlog import backlogs
+from totalorder.monitoring.backlog import backlogs, not_before, plausible
 from totalorder.monitoring.observation import (
     Backlog,
     Brokers,
@@ -25,14 +27,15 @@ from totalorder.monitoring.observation import (
     OpenTransaction,
     Subscription,
 )
-from totalorder.monitoring.probe import KafkaProbe, Offsets, TopicInfo
+from totalorder.monitoring.probe import KafkaProbe, Offsets, TopicInfo, by_partition
+from totalorder.monitoring.subscription_lag import DomainOffsets, SubscriptionLag
 from totalorder.monitoring.subscriptions import SubscriptionTable
 from totalorder.sequencer.wire.control import claim_in
 from totalorder.sequencer.wire.cuts import KEY_EVERY, Cut, CutsAssembler, is_key_cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Progress
-from totalorder.sequencer.wire.slices.log import find_key
-from totalorder.sequencer.wire.slices.records import Layout, decode_record
+from totalorder.sequencer.wire.slices.log import SliceLog, find_key
+from totalorder.sequencer.wire.slices.records import KeyRecord, Layout, decode_record
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.sequencer.wire.stamps_codec import decode_part
 from totalorder.text import did_you_mean
@@ -43,6 +46,8 @@ MAX_TRANSACTIONS = 100
 """The most partitions with open transactions that are listed: those with the most blocked offsets."""
 _NAMED_TRANSACTIONS = 5
 _TAIL = 16
+_CLOCK_BEHIND_MS = 2_000
+_SLICES_SEARCHED = 4_096
 
 
 class DomainObserver:
@@ -72,6 +77,10 @@ class DomainObserver:
         self._previous: Observation | None = None
         self._own: dict[str, TopicInfo] = {}
         self._starts: Offsets = {}
+        self._lag = SubscriptionLag(probe)
+        self._newest_slice = 0, time.monotonic()
+        """The timestamp of the slice log's newest record, and the monotonic time at which it was first seen."""
+        self._open_since: dict[tuple[TopicPartition, int], int] = {}
 
     def close(self) -> None:
         """Closes the connections."""
@@ -85,12 +94,22 @@ class DomainObserver:
             WireError: One of the domain's topics holds an invalid record.
         """
         now = self.observe()
-        if self._previous is None and now.outage is None and assess(now, None, self._max_lag_s).problems:
-            time.sleep(CONFIRM_S)
-            self._previous, now = now, self.observe()
+        if self._previous is None and now.outage is None:
+            first = now
+            while self._may_hide_dead_job(first, now):
+                time.sleep(CONFIRM_S)
+                self._previous, now = now, self.observe()
+            if assess(now, None, self._max_lag_s).problems and now is first:
+                time.sleep(CONFIRM_S)
+                self._previous, now = now, self.observe()
         status = assess(now, self._previous, self._max_lag_s)
         self._previous = now if now.outage is None else None
         return status
+
+    def _may_hide_dead_job(self, first: Observation, now: Observation) -> bool:
+        """If this machine's clock is behind, a heartbeat's age is unknown until the next one comes or is overdue."""
+        is_behind = self._newest_slice[0] > 1000 * self._wall_clock() + _CLOCK_BEHIND_MS
+        return is_behind and now.heartbeat == first.heartbeat and assess(now).job.state == "running"
 
     def observe(self) -> Observation:
         """Returns the current facts. An outage is one of them and raises no error."""
@@ -103,7 +122,9 @@ class DomainObserver:
         return Observation(domain=self._names.domain, **{"time_ms": self._now_ms()} | facts)
 
     def _now_ms(self) -> int:
-        return round(self._wall_clock() * 1000)
+        """Returns this machine's time, or the domain's if that is later."""
+        time_ms, seen_s = self._newest_slice
+        return round(max(1000 * self._wall_clock(), time_ms + 1000 * (time.monotonic() - seen_s)))
 
     def _gather(self, facts: dict[str, Any]) -> None:
         """Adds facts one by one, so that an outage leaves those that were already known."""
@@ -114,8 +135,9 @@ class DomainObserver:
             raise BrokerUnavailable("Some of the domain's own partitions have no leader")
         self._starts = probe.starts([at for topic in self._own.values() for at in topic.leaders])
         layout = self._layout()
-        facts["time_ms"] = self._now_ms()
-        facts["heartbeat"] = self._heartbeat(layout, facts["time_ms"])
+        asked_ms = self._now_ms()
+        facts["heartbeat"] = self._heartbeat(layout)
+        facts["time_ms"] = max(asked_ms, self._newest_slice[0])
         self._read_new(names.grants, lambda record: self._table.add_response(record.value, record.timestamp))
         topics = self._event_topics(layout)
         facts["brokers"] = _brokers(up, self._own | topics)
@@ -126,13 +148,14 @@ class DomainObserver:
         self._starts |= probe.starts(partitions)
         highs, ends = probe.ends(partitions, committed=False), probe.ends(partitions)
         facts["control_records"] = ends[control] - self._starts[control]
-        facts["frontier"], stamped = self._stamped(partitions, topics)
-        if stamped is not None:
+        cut = self._newest_cut()
+        facts["frontier"], stamped = self._stamped(cut, partitions, topics)
+        if cut is not None and stamped is not None:
             stamped[control] = self._after_claims(control, stamped[control], ends[control])
-            (facts["backlog"],) = backlogs(probe, [(stamped, ends)])
+            facts["backlog"] = self._job_backlog(cut, stamped, ends, topics)
         facts["transactions"] = self._transactions(ends, highs)
         if self._with_subscriptions:
-            facts["subscriptions"] = self._subscriptions(topics, stamped)
+            facts["subscriptions"] = self._subscriptions(topics, stamped, ends)
 
     # --- the domain's own topics --------------------------------------------------------------------------------------
 
@@ -149,6 +172,7 @@ class DomainObserver:
             )
         if own[names.grants].topic_id != self._table_id:
             self._table, self._table_id, self._read_to = SubscriptionTable(), own[names.grants].topic_id, {}
+            self._lag = SubscriptionLag(self._probe)
         return own
 
     def _range(self, topic: str) -> tuple[TopicPartition, int, int]:
@@ -158,6 +182,9 @@ class DomainObserver:
 
     def _records(self, at: TopicPartition, begin: int, end: int) -> Iterator[Any]:
         return self._probe.records({at: (max(begin, self._starts.get(at, 0)), end)})
+
+    def _values(self, at: TopicPartition, begin: int, end: int) -> list[tuple[int, bytes | None]]:
+        return [(each.offset, each.value) for each in self._records(at, begin, end)]
 
     def _read_new(self, topic: str, take: Callable[[Any], None]) -> None:
         ends = self._probe.ends(self._own[topic].online if topic in self._own else [])
@@ -170,17 +197,19 @@ class DomainObserver:
 
     def _layout(self) -> Layout | None:
         at, first, end = self._range(self._names.slices)
-        key = find_key(lambda *span: [(each.offset, each.value) for each in self._records(at, *span)], first, end)
+        key = find_key(lambda *span: self._values(at, *span), first, end)
         return None if key is None else key.layout
 
-    def _heartbeat(self, layout: Layout | None, now_ms: int) -> Heartbeat | None:
+    def _heartbeat(self, layout: Layout | None) -> Heartbeat | None:
         at, first, end = self._range(self._names.slices)
         if first == end:
             return None
         interval_ms = layout.heartbeat_ms if layout else 0
         job, standby_ms = self._writers(at, end - _TAIL, end)
+        if (newest_ms := standby_ms or (job[1] if job else 0)) != self._newest_slice[0]:
+            self._newest_slice = newest_ms, time.monotonic()
         if job is None:
-            begin = self._probe.offset_at(at, now_ms - max(round(1000 * SILENCE_S), 5 * interval_ms))
+            begin = self._probe.offset_at(at, self._now_ms() - max(round(1000 * SILENCE_S), 5 * interval_ms))
             if 0 <= begin < end - _TAIL:
                 job, _ = self._writers(at, begin, end - _TAIL)
         return Heartbeat(job=job, standby_ms=standby_ms, interval_ms=interval_ms)
@@ -224,17 +253,46 @@ class DomainObserver:
         return None, 0
 
     def _stamped(
-        self, partitions: list[TopicPartition], topics: Mapping[str, TopicInfo]
+        self, cut: Cut | None, partitions: list[TopicPartition], topics: Mapping[str, TopicInfo]
     ) -> tuple[Frontier | None, Offsets | None]:
         """Returns the newest batch, and the offsets up to which the partitions are stamped."""
-        cut = self._newest_cut()
         frontier, stamped_cut = self._frontier()
         if cut is None:
             return frontier, None
         # The job publishes a cut before it runs that batch, and after it has finished the previous one.
-        offsets = cut.ends if cut.cut <= stamped_cut else cut.begins
-        known = _by_partition(dict(zip(cut.sources, offsets.tolist(), strict=True)), topics)
+        have_expired = frontier is None and self._starts[TopicPartition(self._names.stamps, 0)] > 0
+        offsets = cut.ends if cut.cut <= stamped_cut or have_expired else cut.begins
+        known = by_partition(dict(zip(cut.sources, offsets.tolist(), strict=True)), topics)
         return frontier, {at: max(known.get(at, 0), self._starts[at]) for at in partitions}
+
+    def _job_backlog(self, cut: Cut, stamped: Offsets, ends: Offsets, topics: Mapping[str, TopicInfo]) -> Backlog:
+        (backlog,) = backlogs(self._probe, [(stamped, ends)], self._now_ms())
+        planned = by_partition(dict(zip(cut.sources, cut.ends.tolist(), strict=True)), topics)
+        lost = sum(max(0, self._starts[at] - end) for at, end in planned.items() if at in ends and at.topic in topics)
+        known = {**self._own, **topics}
+        waiting = {Source(name, known[name].topic_id, n): backlog.offsets[name, n] for name, n in backlog.pending}
+        return replace(backlog, since_ms=self._sampled_ms(waiting, backlog.since_ms) if waiting else None, lost=lost)
+
+    def _sampled_ms(self, waiting: Mapping[Source, int], timestamp_ms: int | None) -> int | None:
+        """Returns when an offset sample first passed one of these offsets.
+
+        If none has, the records arrived after the last sample, and their own timestamp is the best estimate.
+        """
+
+        def is_earlier(key: KeyRecord) -> bool:
+            ends = zip(key.layout.sources, key.ends.tolist(), strict=True)
+            return all(end <= waiting.get(source, end) for source, end in ends)
+
+        at, first, end = self._range(self._names.slices)
+        key = find_key(lambda *span: self._values(at, *span), first, end, is_earlier)
+        if key is None:
+            return timestamp_ms
+        log, last_ms = SliceLog(), None
+        for record in self._records(at, key.at, min(end, key.at + _SLICES_SEARCHED)):
+            piece, last_ms = log.add(record.offset, record.value), record.timestamp
+            if piece is not None and any(each.end > waiting.get(each.source, each.end) for each in piece.ranges):
+                return last_ms
+        return not_before(last_ms, timestamp_ms)
 
     def _after_claims(self, control: TopicPartition, begin: int, end: int) -> int:
         """Skips the job's own claims, which get no stamp and no response."""
@@ -248,8 +306,12 @@ class DomainObserver:
         spans = [(at, end, highs[at]) for at, end in ends.items() if end < highs[at]]
         spans = sorted(spans, key=lambda span: span[1] - span[2])[:MAX_TRANSACTIONS]
         times = self._probe.first_times(spans, committed=False)
+        now_ms = self._now_ms()
+        # A transaction is at least as old as the first observation of it, whatever its records' timestamps are.
+        seen = self._open_since = {span[:2]: self._open_since.get(span[:2], now_ms) for span in spans}
+        since = {span: plausible(times.get(span), seen[span[:2]]) or seen[span[:2]] for span in spans}
         found = []
-        for number, span in enumerate(sorted(spans, key=lambda span: times.get(span) or 0)):
+        for number, span in enumerate(sorted(spans, key=since.__getitem__)):
             at, offset, high = span
             is_named = number < _NAMED_TRANSACTIONS
             producer_id, name, started_ms = self._probe.transaction(at, offset) if is_named else (None, None, None)
@@ -259,7 +321,7 @@ class DomainObserver:
                     partition=at.partition,
                     offset=offset,
                     blocked=high - offset,
-                    since_ms=started_ms or times.get(span),
+                    since_ms=started_ms or since[span],
                     producer_id=producer_id,
                     transactional_id=name,
                 )
@@ -268,45 +330,30 @@ class DomainObserver:
 
     # --- subscriptions ------------------------------------------------------------------------------------------------
 
-    def _subscriptions(self, topics: Mapping[str, TopicInfo], stamped: Offsets | None) -> tuple[Subscription, ...]:
+    def _subscriptions(
+        self, topics: Mapping[str, TopicInfo], stamped: Offsets | None, ends: Offsets
+    ) -> tuple[Subscription, ...]:
         self._read_new(
             self._names.positions, lambda each: self._table.add_position(each.key, each.value, each.timestamp)
         )
         listed = list(self._table.subscriptions())
-        if stamped is None:
-            return tuple(each for each, _ in listed)
         live = {each.id: progress for each, progress in listed if progress is not None and not each.is_expired}
-        found = backlogs(self._probe, [self._reader(progress, topics, stamped) for progress in live.values()])
-        by_id = self._since_stamped(dict(zip(live, found, strict=True)), live)
+        if stamped is None:  # The cuts have expired. Only positions whose stamps have expired too can be judged.
+            live = {id_: progress for id_, progress in live.items() if self._has_expired_stamps(progress)}
+        domain = DomainOffsets(
+            time_ms=self._now_ms(),
+            topics=topics,
+            stamps=self._own[self._names.stamps],
+            starts=self._starts,
+            stamped=ends if stamped is None else stamped,
+            skipped=self._table.skipped,
+        )
+        by_id = self._lag.measure(live, domain)
         return tuple(replace(each, backlog=by_id.get(each.id)) for each, _ in listed)
 
-    def _reader(self, progress: Progress, topics: Mapping[str, TopicInfo], stamped: Offsets) -> tuple[Offsets, Offsets]:
-        names = topics.keys() & progress.topics.values() if progress.topic_by == "topic" else topics.keys()
-        saved = _by_partition(progress.sources, topics)
-        targets = {at: stamped[at] for name in names for at in topics[name].online}
-        return {at: max(saved.get(at, 0), self._starts[at]) for at in targets}, targets
-
-    def _since_stamped(self, found: dict[str, Backlog], live: Mapping[str, Progress]) -> dict[str, Backlog]:
-        """Counts the age of a backlog from the oldest stamps that it needs, if these are newer than its events."""
-        lagging = [id_ for id_, backlog in found.items() if backlog.since_ms is not None]
-        ends = self._probe.ends(self._own[self._names.stamps].online) if lagging else {}
-        readers = []
-        for id_ in lagging:
-            marks = live[id_].stamps
-            targets = {at: end for at, end in ends.items() if at.partition in marks}
-            readers.append(({at: max(marks[at.partition].offset, self._starts[at]) for at in targets}, targets))
-        for id_, stamps in zip(lagging, backlogs(self._probe, readers), strict=True):
-            found[id_] = replace(found[id_], since_ms=max(found[id_].since_ms or 0, stamps.since_ms or 0))
-        return found
-
-
-def _by_partition(offsets: Mapping[Source, int], topics: Mapping[str, TopicInfo]) -> Offsets:
-    """Drops the offsets of deleted topics whose names are in use again."""
-    return {
-        TopicPartition(source.topic, source.partition): offset
-        for source, offset in offsets.items()
-        if source.topic not in topics or topics[source.topic].topic_id == source.topic_id
-    }
+    def _has_expired_stamps(self, progress: Progress) -> bool:
+        stamps, marks = self._names.stamps, progress.stamps.items()
+        return any(mark.offset < self._starts.get(TopicPartition(stamps, number), 0) for number, mark in marks)
 
 
 def _brokers(up: frozenset[int], topics: Mapping[str, TopicInfo]) -> Brokers:

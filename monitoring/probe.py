@@ -14,6 +14,7 @@ from kafka.errors import KafkaError, OffsetOutOfRangeError, TopicAuthorizationFa
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.errors import raise_for_code
 from totalorder.kafka.kafka_python import clients, ranges
+from totalorder.sequencer.wire.stamps import Source
 
 Offsets = dict[TopicPartition, int]
 Span = tuple[TopicPartition, int, int]
@@ -37,6 +38,15 @@ class TopicInfo:
     def online(self) -> list[TopicPartition]:
         """The partitions that have a leader."""
         return [at for at, leader in self.leaders.items() if leader >= 0]
+
+
+def by_partition(offsets: Mapping[Source, int], topics: Mapping[str, TopicInfo]) -> Offsets:
+    """Returns offsets by partition, without those of deleted topics whose names are in use again."""
+    return {
+        TopicPartition(source.topic, source.partition): offset
+        for source, offset in offsets.items()
+        if source.topic not in topics or topics[source.topic].topic_id == source.topic_id
+    }
 
 
 class KafkaProbe:

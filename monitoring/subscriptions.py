@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from totalorder.errors import WireError
 from totalorder.monitoring.observation import Subscription
-from totalorder.sequencer.wire.control import Ended, Grant, Link, Renewed, Retired, decode_answer
+from totalorder.sequencer.wire.control import Ended, Grant, Link, Renewed, Retired, Skipped, decode_answer
 from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved
 from totalorder.sequencer.wire.stamps import KafkaTopic
 
@@ -15,10 +15,12 @@ class SubscriptionTable:
 
     Attributes:
         retired: The Kafka topics that the job no longer stamps.
+        skipped: The position of the last loss that the job has recorded in each Kafka topic.
     """
 
     def __init__(self) -> None:
         self.retired: set[KafkaTopic] = set()
+        self.skipped: dict[KafkaTopic, int] = {}
         self._links: dict[str, tuple[Link, int]] = {}
         self._renewals: dict[str, Renewed] = {}
         self._saves: dict[bytes, tuple[bytes, int]] = {}
@@ -34,6 +36,9 @@ class SubscriptionTable:
                 self._renewals[answer.id] = answer
         elif isinstance(answer, Retired):
             self.retired.add(KafkaTopic(answer.topic, answer.topic_id))
+        elif isinstance(answer, Skipped):
+            topic = KafkaTopic(answer.topic, answer.topic_id)
+            self.skipped[topic] = max(answer.g, self.skipped.get(topic, 0))
 
     def add_position(self, key: bytes | None, value: bytes | None, time_ms: int) -> None:
         """Adds a record of the positions topic. Only the last one of each key is ever decoded."""

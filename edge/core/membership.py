@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from random import Random
 
-from totalorder.edge.core.messages import Address, Gossip, Outbox, Roster, Who, chunks
+from totalorder.edge.core.messages import Address, Gossip, Outbox, Roster, Who, chunks, is_link_local
 from totalorder.edge.core.store import MemberState
 
 SILENT_ROUNDS = 150
@@ -126,19 +126,30 @@ class Membership:
 
     def on_who(self, sender: Peer, who: Who) -> None:
         peers = [peer for source in who.sources if (peer := self._peers.get(source)) and peer.name]
-        rows = [(p.source, p.name, *p.address, self._state.round - p.heard, p.candidacy) for p in peers]
+        now = self._state.round
+        # The name of an interface means nothing on another machine.
+        rows = [
+            (p.source, p.name, p.address[0].partition("%")[0], p.address[1], now - p.heard, p.candidacy) for p in peers
+        ]
         self._outbox.extend((Roster(some), [sender.address]) for some in chunks(rows, _ROSTER_ROWS))
 
     def on_roster(self, sender: Peer, roster: Roster) -> None:
         for source, name, host, port, age, candidacy in roster.rows:
-            # A peer on the sender's loopback interface is on the sender's host.
-            address = (sender.address[0] if _is_loopback(host) and not _is_loopback(sender.address[0]) else host, port)
+            address = (_seen_from_here(host, sender.address[0]), port)
             heard, occupant = self._state.round - age - 2, self._addresses.get(address)
             if source in self._peers:
                 self._peers[source].name = name
             elif source != self._source and address not in self._own and (occupant is None or occupant.heard < heard):
                 self._place(Peer(source, address, heard, name, candidacy), address)
                 self.gossip([address], brief=True)
+
+
+def _seen_from_here(host: str, sender: str) -> str:
+    """Translate a host in a roster. A loopback address is on the sender's machine, and a link-local one on its link."""
+    if _is_loopback(host) and not _is_loopback(sender):
+        return sender
+    _, sign, interface = sender.partition("%")
+    return host + sign + interface if is_link_local(host) else host
 
 
 def _is_loopback(host: str) -> bool:

@@ -139,6 +139,11 @@ Message = Ball | Digest | Page | Query | Holdings | Gossip | Who | Roster | Hell
 Outbox = list[tuple[Message, Sequence[Address]]]
 
 
+def is_link_local(host: str) -> bool:
+    """Return whether a numeric host is in fe80::/10, where an address is valid only together with an interface."""
+    return host.startswith(("fe8", "fe9", "fea", "feb")) and host.find(":") == 4
+
+
 def chunks(items: list[_Item], size: int) -> Iterator[list[_Item]]:
     """Yield consecutive slices of at most `size` items."""
     for start in range(0, len(items), size):

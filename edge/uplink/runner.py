@@ -90,6 +90,7 @@ class _Candidate:
         self._session = self._new_session()
         self._error_ends_on_connect = True
         self._error: str | None = None
+        self._warning: str | None = None
         self._written = self._late = self._missed = 0
 
     def run(self) -> None:
@@ -121,7 +122,10 @@ class _Candidate:
             case Connect():
                 self._session.close()
                 self._session = self._new_session()
-                self._call(self._session.connect)
+                warning = self._call(self._session.connect)
+                if warning not in (None, self._warning):
+                    _LOG.warning("%s", warning)
+                self._warning = warning
                 gateway.connected()
                 if self._error_ends_on_connect:
                     self._error = None
@@ -198,5 +202,6 @@ class _Candidate:
                 "late": self._late,
                 "missed": self._missed,
                 "error": self._error,
+                "warning": self._warning,
             }
         )

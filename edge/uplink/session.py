@@ -1,5 +1,6 @@
 """The gateway's actions on Kafka, with kafka-python's transactional producer."""
 
+import logging
 import threading
 import time
 from collections.abc import Generator, Iterator, Mapping
@@ -8,16 +9,22 @@ from typing import Any
 
 from kafka import TopicPartition
 from kafka.admin import ConfigResource, ConfigResourceType
-from kafka.errors import InvalidProducerEpochError, ProducerFencedError, TopicAlreadyExistsError
+from kafka.errors import InvalidProducerEpochError, InvalidTimestampError, KafkaError, ProducerFencedError
 
 from totalorder.edge.uplink import formats
 from totalorder.edge.uplink.gateway import Checkpoint, Commit
 from totalorder.errors import BrokerUnavailable, Fenced, SettingsError, StateError
-from totalorder.kafka.errors import raise_for_code
 from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, SEGMENT_BYTES, TIMESTAMP_TYPE, NewTopic, create
 
-# Kafka never compacts the newest segment, and a new gateway reads the whole topic, so segments are small.
-_CHECKPOINT_CONFIG = {"cleanup.policy": "compact", "segment.bytes": str(1 << 20), "segment.ms": "600000"}
+_LOG = logging.getLogger("totalorder.edge")
+_POLICY = "cleanup.policy"
+# A device's clock can be far off, so it must not decide which records Kafka accepts or when they expire.
+_EVENTS_CONFIG = {TIMESTAMP_TYPE: APPEND_TIME}
+# Kafka never compacts the newest segment, and a new gateway reads the whole topic, so segments are short.
+_SEGMENTS = {"segment.bytes": str(SEGMENT_BYTES), "segment.ms": "600000"}
+_CHECKPOINT_CONFIG = {_POLICY: "compact", **_EVENTS_CONFIG, **_SEGMENTS}
+_OPTIONAL = (tuple(_SEGMENTS), (TIMESTAMP_TYPE,))
 _POLL_MS = 100
 
 
@@ -35,12 +42,13 @@ class KafkaSession:
         self._servers, self._kafka, self._timeout_s = bootstrap_servers, kafka, timeout_s
         self._clients, self._lock, self._closed = ExitStack(), threading.Lock(), False
 
-    def connect(self) -> None:
-        """Creates the two topics if they are missing, and connects the producer."""
+    def connect(self) -> str | None:
+        """Creates the two topics if they are missing, and connects the producer. Returns any warning about them."""
         timeout_ms = round(self._timeout_s * 1000)
         with self._errors():
             with clients.admin(self._servers, self._kafka, connect_timeout_s=self._timeout_s) as admin:
-                self._prepare_topics(admin)
+                self._create_topics(admin)
+                warning = self._check_topics(admin)
             self._producer = clients.producer(
                 self._servers,
                 self._kafka,
@@ -53,6 +61,7 @@ class KafkaSession:
             self._clients.callback(self._producer.close, timeout=0)
         if self._closed:
             self.close()
+        return warning
 
     def fence(self) -> None:
         """Fences earlier gateways. Kafka responds after their last transaction has been committed or aborted."""
@@ -99,26 +108,42 @@ class KafkaSession:
             self._closed = True
             self._clients.close()
 
-    def _prepare_topics(self, admin: Any) -> None:
-        wanted = {self._topic: {}, self._checkpoint_topic: _CHECKPOINT_CONFIG}
+    def _create_topics(self, admin: Any) -> None:
+        wanted = {self._topic: _EVENTS_CONFIG, self._checkpoint_topic: _CHECKPOINT_CONFIG}
         existing = set(admin.list_topics())
-        missing = {
-            name: {"num_partitions": 1, "replication_factor": -1, "configs": configs}
+        missing = [
+            NewTopic(name=name, partitions=1, configs=configs, optional=_OPTIONAL)
             for name, configs in wanted.items()
             if name not in existing
-        }
-        if missing:
-            for result in admin.create_topics(missing, raise_errors=False)["topics"]:
-                if result["error_code"] != TopicAlreadyExistsError.errno:
-                    raise_for_code(result["error_code"], result["error_message"] or f"topic {result['name']}")
-            admin.wait_for_topics(list(missing))
-        resource = ConfigResource(ConfigResourceType.TOPIC, self._checkpoint_topic, ["cleanup.policy"])
-        configs = admin.describe_configs([resource], config_filter="all")["topic"][self._checkpoint_topic]
-        if "cleanup.policy" in configs and (policy := configs["cleanup.policy"]["value"]) != "compact":
+        ]
+        for found in create(admin, missing):
+            if found.omitted:
+                _LOG.warning(
+                    "Topic configs omitted: the broker refused %s with %s, so its defaults apply",
+                    *(found.topic.name, ", ".join(found.omitted)),
+                )
+
+    def _check_topics(self, admin: Any) -> str | None:
+        names = (self._topic, self._checkpoint_topic)
+        resources = [ConfigResource(ConfigResourceType.TOPIC, name, [_POLICY, TIMESTAMP_TYPE]) for name in names]
+        tables = admin.describe_configs(resources, config_filter="all")["topic"]
+        # A topic has no configs here if this user may not describe them.
+        configs = {name: {key: entry["value"] for key, entry in tables[name].items()} for name in names}
+        if (policy := configs[self._checkpoint_topic].get(_POLICY, "compact")) != "compact":
             raise SettingsError(
                 f"Gateway checkpoint could expire: {self._checkpoint_topic} has cleanup.policy={policy}",
                 remedy="Set cleanup.policy=compact on that topic.",
             )
+        doubtful = [name for name in names if configs[name].get(TIMESTAMP_TYPE) != APPEND_TIME]
+        hidden = [name for name in doubtful if not configs[name]]
+        if not doubtful:
+            return None
+        return (
+            f"Uplink {'may depend' if hidden == doubtful else 'depends'} on this machine's clock: Kafka deletes "
+            f"events early if it is behind, and refuses them if it is ahead. Set {TIMESTAMP_TYPE}={APPEND_TIME} on "
+            f"{' and '.join(doubtful)}."
+            + (f" Grant DescribeConfigs on {' and '.join(hidden)}, so that the gateway can check it." if hidden else "")
+        )
 
     def _stored_checkpoint(self) -> Checkpoint | None:
         records = ((record.key, record.value) for record in self._committed(self._checkpoint_topic))
@@ -163,3 +188,8 @@ class KafkaSession:
                 yield
             except (ProducerFencedError, InvalidProducerEpochError) as error:
                 raise Fenced(f"Gateway was fenced: another member now writes to {self._topic}") from error
+            except KafkaError as error:
+                # After one send has failed, kafka-python wraps its error, which hides the remedy.
+                if isinstance(cause := error.args[-1] if error.args else None, InvalidTimestampError):
+                    raise cause from None
+                raise

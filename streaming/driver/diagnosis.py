@@ -14,6 +14,7 @@ from totalorder.config import Settings
 from totalorder.control_keys import read_signatures
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
 from totalorder.kafka.auth.history import LoginHistory
+from totalorder.kafka.config import spark_options
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.last_error import LastError
 from totalorder.kafka.raw.connection import MIN_KAFKA, Connector
@@ -118,6 +119,7 @@ class _Checks:
         if self._has_failed("connection", "broker version"):
             return
         _connect_librdkafka(settings)
+        spark_options(settings.kafka)  # Spark's client accepts fewer keys than the others.
         count = "1 broker" if len(brokers) == 1 else f"{len(brokers)} brokers"
         protocol = settings.kafka.get("security.protocol", "PLAINTEXT")
         self._add("connection", "ok", f"{count} at {settings.bootstrap_servers} ({protocol})")

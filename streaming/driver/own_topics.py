@@ -1,11 +1,17 @@
 """Defines the domain's own topics, and checks existing ones for all that the protocol relies on. It does no I/O."""
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Protocol
 
 from totalorder.config import Settings
 from totalorder.errors import SettingsError
+from totalorder.kafka.kafka_python.topic_creation import (
+    APPEND_TIME,
+    SEGMENT_BYTES,
+    TIMESTAMP_TYPE,
+    NewTopic as NewTopic,
+)
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.names import DomainTopics
 
@@ -17,12 +23,9 @@ MIN_RECORD_BYTES = MAX_CONTROL_BYTES
 
 Their size does not follow the topic's limit, because a replayed batch must be split as before even if it has changed.
 """
-_SEGMENT_BYTES = 64 << 20
-"""Kafka frees and compacts only whole segments, so small ones help. Confluent Cloud requires at least 50 MiB."""
 _FOREVER = 2**63 - 1
-_POLICY, _TIME, _LAG = "cleanup.policy", "message.timestamp.type", "min.compaction.lag.ms"
+_POLICY, _LAG = "cleanup.policy", "min.compaction.lag.ms"
 _SIZE, _IN_SYNC, _UNCLEAN = "max.message.bytes", "min.insync.replicas", "unclean.leader.election.enable"
-_APPEND_TIME = "LogAppendTime"
 _KEEPS_ALL = {_POLICY: "delete", "retention.ms": "-1"}
 _OPTIONAL = (("segment.ms", "segment.bytes", "min.cleanable.dirty.ratio", "delete.retention.ms"), (_UNCLEAN,), (_SIZE,))
 """Defaults that the protocol does not rely on, in the order in which they are given up if a broker refuses a topic."""
@@ -38,23 +41,6 @@ class Described(Protocol):
     def configs(self) -> Mapping[str, str]: ...
 
 
-@dataclass(frozen=True, kw_only=True)
-class NewTopic:
-    """One of the domain's own topics that has to be created. `replicas` is -1 for the broker's default."""
-
-    name: str
-    partitions: int
-    configs: Mapping[str, str]
-    replicas: int = -1
-
-    @property
-    def command(self) -> str:
-        """The command that creates the topic, without the options that connect it to a cluster."""
-        words = ["kafka-topics.sh --create --topic", self.name, "--partitions", str(self.partitions)]
-        words += ["--replication-factor", str(self.replicas)] if self.replicas > 0 else []
-        return " ".join([*words, *(f"--config {key}={value}" for key, value in self.configs.items())])
-
-
 # --- definitions ------------------------------------------------------------------------------------------------------
 
 
@@ -65,20 +51,21 @@ def own_topics(settings: Settings) -> tuple[NewTopic, ...]:
     common = {_SIZE: str(RECORD_BYTES), _UNCLEAN: "false"} | ({_IN_SYNC: str(in_sync)} if in_sync else {})
     kept = {_POLICY: "delete", "retention.ms": "-1", "retention.bytes": "-1"}
     # Audits compare receipts and cuts with stamps, so they have the same retention and timestamp type.
-    expiring = kept | {"retention.ms": str(retention), _TIME: _APPEND_TIME}
+    expiring = kept | {"retention.ms": str(retention), TIMESTAMP_TYPE: APPEND_TIME}
     positions = {
         _POLICY: "compact",
-        _TIME: _APPEND_TIME,  # Otherwise Kafka 4 refuses the records of a subscriber whose clock is an hour ahead.
+        # Otherwise Kafka 4 refuses the records of a subscriber whose clock is an hour ahead.
+        TIMESTAMP_TYPE: APPEND_TIME,
         "segment.ms": "600000",
-        "segment.bytes": str(_SEGMENT_BYTES),
+        "segment.bytes": str(SEGMENT_BYTES),
         "min.cleanable.dirty.ratio": "0.05",
         "delete.retention.ms": "86400000",
     }
     table = {
         # Requests are ordered by the broker's clock, because a subscriber's clock can be years off.
-        names.control: (1, kept | {_TIME: _APPEND_TIME}),
+        names.control: (1, kept | {TIMESTAMP_TYPE: APPEND_TIME}),
         # The job deletes old snapshots itself.
-        names.state: (1, kept | {"segment.bytes": str(_SEGMENT_BYTES)}),
+        names.state: (1, kept | {"segment.bytes": str(SEGMENT_BYTES)}),
         names.stamps: (settings.stamps_partitions, expiring),
         names.receipts: (settings.stamps_partitions, expiring),
         names.cuts: (1, expiring),
@@ -88,7 +75,12 @@ def own_topics(settings: Settings) -> tuple[NewTopic, ...]:
         names.positions: (settings.stamps_partitions, positions),
     }
     return tuple(
-        NewTopic(name=name, partitions=partitions, configs=_overridden(settings, name, configs | common))
+        NewTopic(
+            name=name,
+            partitions=partitions,
+            configs=_overridden(settings, name, configs | common),
+            optional=_optional(settings, name),
+        )
         for name, (partitions, configs) in table.items()
     )
 
@@ -118,14 +110,10 @@ def _in_sync(replicas: int) -> int:
     return 2 if replicas >= MAX_REPLICAS else 1
 
 
-def fallbacks(settings: Settings, topic: NewTopic) -> Iterator[NewTopic]:
-    """Yields the topic with fewer and fewer of the optional defaults. A config that the user has set always stays."""
-    chosen = _overrides(settings, topic.name)
-    for keys in _OPTIONAL:
-        configs = {key: value for key, value in topic.configs.items() if key not in keys or key in chosen}
-        if configs != topic.configs:
-            topic = replace(topic, configs=configs)
-            yield topic
+def _optional(settings: Settings, name: str) -> tuple[tuple[str, ...], ...]:
+    """Returns the defaults that a topic may give up. A config that the user has set always stays."""
+    chosen = _overrides(settings, name)
+    return tuple(tuple(key for key in keys if key not in chosen) for keys in _OPTIONAL)
 
 
 def replaceable(settings: Settings) -> frozenset[str]:
@@ -168,10 +156,10 @@ def risks(names: DomainTopics, configs: Mapping[str, Mapping[str, str]]) -> Iter
         if (size := _number(configs[name], _SIZE)) is not None and size < MIN_RECORD_BYTES:
             yield f"Record size limit is too low: {name} has {_SIZE}={size}. Set it to at least {MIN_RECORD_BYTES}"
         by_broker = name not in (names.grants, names.state)
-        if by_broker and (kind := configs[name].get(_TIME, _APPEND_TIME)) != _APPEND_TIME:
+        if by_broker and (kind := configs[name].get(TIMESTAMP_TYPE, APPEND_TIME)) != APPEND_TIME:
             yield (
-                f"Wrong timestamp type: {name} has {_TIME}={kind}, so it depends on the clocks of its writers. Set it "
-                f"to {_APPEND_TIME}"
+                f"Wrong timestamp type: {name} has {TIMESTAMP_TYPE}={kind}, so it depends on the clocks of its "
+                f"writers. Set it to {APPEND_TIME}"
             )
     retention = _number(configs.get(names.stamps, {}), "retention.ms")
     for name, key, reason in (

@@ -2,29 +2,21 @@
 
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import structlog
 from kafka import KafkaAdminClient, TopicPartition
 from kafka.admin import ConfigResource, ConfigResourceType, OffsetSpec
-from kafka.errors import (
-    ClusterAuthorizationFailedError,
-    InvalidConfigurationError,
-    InvalidReplicationFactorError,
-    PolicyViolationError,
-    TopicAlreadyExistsError,
-    TopicAuthorizationFailedError,
-    UnknownTopicOrPartitionError,
-)
+from kafka.errors import UnknownTopicOrPartitionError
 
 from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, PreflightFailed
 from totalorder.kafka.errors import raise_for_code
-from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.kafka_python import clients as kafka_clients, topic_creation
+from totalorder.kafka.kafka_python.topic_creation import BAD_CONFIG, BAD_REPLICAS, FORBIDDEN, Creation, NewTopic
 from totalorder.kafka.raw.client import MetadataClient
 from totalorder.kafka.raw.protocol import Address
 from totalorder.streaming.driver import own_topics, permissions
-from totalorder.streaming.driver.own_topics import NewTopic
 from totalorder.streaming.driver.preflight import TopicFacts, refuse
 from totalorder.text import few
 from totalorder.wait_notice import when_long
@@ -33,26 +25,11 @@ _UNKNOWN_TOPIC = 3
 _ATTEMPTS = 5
 _POLICY = "cleanup.policy"
 _NAMED = 10
-_FORBIDDEN = (TopicAuthorizationFailedError.errno, ClusterAuthorizationFailedError.errno)
-_REFUSED = (PolicyViolationError.errno, InvalidConfigurationError.errno)
 _REMEDIES = {
-    **dict.fromkeys(_REFUSED, "Change the value with --topic-config NAME=VALUE or --replication-factor"),
-    InvalidReplicationFactorError.errno: "Start the missing brokers, or set --replication-factor",
+    **dict.fromkeys(BAD_CONFIG, "Change the value with --topic-config NAME=VALUE or --replication-factor"),
+    BAD_REPLICAS: "Start the missing brokers, or set --replication-factor",
 }
 _SEE_CHECK = "`totalorder check` prints all topics and ACLs to create"
-
-
-class Creation(NamedTuple):
-    """The broker's response to a request that only validates a topic. `topic` may have given up optional configs."""
-
-    topic: NewTopic
-    code: int
-    message: str
-
-    @property
-    def is_forbidden(self) -> bool:
-        """Whether this user lacks the permission to create the topic."""
-        return self.code in _FORBIDDEN
 
 
 def creation_problems(creations: Iterable[Creation]) -> list[str]:
@@ -191,7 +168,7 @@ class TopicAdmin:
         omitted.
         """
         return {
-            topic["name"]: frozenset() if topic["error_code"] in _FORBIDDEN else _operations(topic)
+            topic["name"]: frozenset() if topic["error_code"] in FORBIDDEN else _operations(topic)
             for topic in self._metadata(names)
             if topic["error_code"] != _UNKNOWN_TOPIC
         }
@@ -224,60 +201,31 @@ class TopicAdmin:
 
         Raises PreflightFailed, before it creates any of them, if the broker refuses one.
         """
-        wanted = list(topics)
-        planned = self.validate(wanted)
-        refuse(creation_problems(planned))
-        for asked, found in zip(wanted, planned, strict=True):
-            if dropped := sorted(asked.configs.keys() - found.topic.configs.keys()):
+        created = self._call(topic_creation.try_create, self._admin, self._replicated(list(topics)))
+        refuse(creation_problems(created))
+        for found in created:
+            if found.omitted:
                 reason = "the broker refused the topic with them, so its defaults apply"
                 structlog.get_logger().warning(
-                    "topic configs omitted", topic=asked.name, configs=dropped, reason=reason
+                    "topic configs omitted", topic=found.topic.name, configs=list(found.omitted), reason=reason
                 )
-        if planned:
-            created = self._creations([found.topic for found in planned], validate_only=False)
-            refuse(creation_problems(created))
-            self._call(self._admin.wait_for_topics, [topic.name for topic in wanted])
+        if created:
             with self._raw_client() as client:
-                client.await_topics(topic.name for topic in wanted)
+                client.await_topics(found.topic.name for found in created)
 
     def validate(self, topics: Sequence[NewTopic]) -> list[Creation]:
-        """Asks the broker whether it would create the topics, with their replicas. It changes nothing.
+        """Asks the broker whether it would create the topics, with their replicas. See `topic_creation.validate`."""
+        return list(self._call(topic_creation.validate, self._admin, self._replicated(topics)))
 
-        If a policy refuses a topic, the result is the first fallback that it accepts, or else the last refusal.
-        """
-        if not topics:
-            return []
-        brokers = self._cluster_size()
-        wanted = [own_topics.replicated(self._settings, topic, brokers) for topic in topics]
-        return [self._with_fallbacks(found) for found in self._creations(wanted, validate_only=True)]
-
-    def _with_fallbacks(self, found: Creation) -> Creation:
-        for simpler in own_topics.fallbacks(self._settings, found.topic):
-            if found.code not in _REFUSED:
-                break
-            (found,) = self._creations([simpler], validate_only=True)
-        return found
+    def _replicated(self, topics: Sequence[NewTopic]) -> list[NewTopic]:
+        brokers = self._cluster_size() if topics else 0
+        return [own_topics.replicated(self._settings, topic, brokers) for topic in topics]
 
     def _cluster_size(self) -> int:
         """Counts the brokers. One that is down may not be listed, so the replicas of the domain's topics count too."""
         own = self._settings.own_topics.own()
         topics = self._metadata(name for name in self.names() if name in own or self._settings.selects(name))
         return max([len(self.brokers()), *map(_replicas, topics)])
-
-    def _creations(self, topics: Sequence[NewTopic], *, validate_only: bool) -> list[Creation]:
-        wanted = {
-            new.name: {"num_partitions": new.partitions, "replication_factor": new.replicas, "configs": {**new.configs}}
-            for new in topics
-        }
-        response = self._call(self._admin.create_topics, wanted, validate_only=validate_only, raise_errors=False)
-        results = {
-            result["name"]: (result["error_code"], result["error_message"] or "") for result in response["topics"]
-        }
-        found = [Creation(topic, *results[topic.name]) for topic in topics]
-        for creation in found:
-            if creation.code not in (*_FORBIDDEN, *_REMEDIES, TopicAlreadyExistsError.errno):
-                self._call(raise_for_code, creation.code, f"creating topic {creation.topic.name}: {creation.message}")
-        return found
 
     def grow(self, name: str, partitions: int, *, check: bool) -> None:
         """Increases a topic's partition count to `partitions`. With `check`, the broker only validates the request."""
@@ -294,7 +242,7 @@ class TopicAdmin:
     def _described(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
         """Returns the metadata of the topics that exist. Raises PreflightFailed if ACLs hide one."""
         topics = [topic for topic in self._metadata(names) if topic["error_code"] != _UNKNOWN_TOPIC]
-        if hidden := sorted(topic["name"] for topic in topics if topic["error_code"] in _FORBIDDEN):
+        if hidden := sorted(topic["name"] for topic in topics if topic["error_code"] in FORBIDDEN):
             raise self._hidden(hidden)
         for topic in topics:
             self._call(raise_for_code, topic["error_code"], f"describing topic {topic['name']}")

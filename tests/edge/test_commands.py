@@ -1,11 +1,15 @@
 import json
+import os
 import subprocess
 import sys
+import time
+from pathlib import Path
 
 import pytest
 from edge_groups.processes import COMMAND
 
 from totalorder.cli.app import main
+from totalorder.edge import EdgeGroup, pipe
 
 
 def run(folder, text, *options):
@@ -48,6 +52,47 @@ def test_run_reads_json_and_gives_a_receipt_for_each_line(folder):
     ]
     assert sorted(number for number, receipt in receipts.items() if "refused" in receipt) == [3, 4, 5, 6]
     assert (code, "Traceback" in log) == (1, False)
+
+
+@pytest.mark.parametrize(
+    ("text", "lines"),
+    [
+        (b"a\r\rb\rc", [b"a", b"", b"b", b"c"]),
+        (b"event\r" * 100_000 + b"last\r", [b"event"] * 100_000 + [b"last"]),
+        (b"a\rb\nc\rd", [b"a\rb", b"c\rd"]),
+    ],
+    ids=["CR", "longer than a line may be", "CR inside lines"],
+)
+def test_lines_end_with_cr_if_the_input_has_no_lf(tmp_path, text, lines):
+    (tmp_path / "input").write_bytes(text)
+    with (tmp_path / "input").open("rb") as file:
+        assert [line for batch in pipe._lines(file.fileno()) for line in batch] == lines
+
+
+def test_a_device_that_ends_lines_with_cr_is_read_without_waiting_for_the_end():
+    read, write = os.pipe()
+    with open(read, "rb"), open(write, "wb", buffering=0) as device:
+        batches = pipe._lines(read)
+        for text, lines in ((b"a\rb\r", [b"a", b"b"]), (b"c\r", [b"c"])):
+            device.write(text)
+            assert next(batches) == lines
+
+
+def test_paths_may_start_with_a_tilde(folder, monkeypatch):
+    monkeypatch.setenv("HOME", str(folder))
+    settings = EdgeGroup("hall", key=Path("~/key"), dir="~/a", faults_file="~/faults")._node.settings
+    assert (settings.key, settings.directory, settings.faults_file) == (folder / "key", folder / "a", folder / "faults")
+    code, lines, _ = run(folder, b"one\rtwo\r", "--key=~/key", "--dir=~/b")
+    assert (code, [line["value"] for line in lines], (folder / "b").is_dir()) == (0, ["one", "two"], True)
+
+
+def test_status_does_not_call_a_stopped_members_file_new_after_the_clock_stepped_back(folder, monkeypatch, capsys):
+    run(folder, b"")
+    earlier = time.time() - 3_600
+    monkeypatch.setattr(time, "time", lambda: earlier)
+    with pytest.raises(SystemExit, match="1"):
+        main(["edge", "status", "--dir", str(folder / "a")])
+    assert "(not running; the age of this status is unknown" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("content", [None, "{", '{"version": 2}', '{"version": 1}'])

@@ -14,6 +14,8 @@ from harness.small_disk import Full, NotMounted, small_disk
 
 from totalorder import errors
 from totalorder.edge import EdgeGroup, Faults, Missed, Place, generate_key, node
+from totalorder.edge.directory import read_status
+from totalorder.monitoring import nodes
 
 KEY = generate_key()
 
@@ -384,3 +386,21 @@ async def test_a_full_disk_stops_the_member_and_keeps_every_confirmed_event(memb
                         places.append(await a.publish("t", bytes(500)))
         async with member("a", dir=disk / "a") as a:
             assert [event.place for event in await take(a, len(places))] == places
+
+
+@pytest.mark.parametrize("step_s", [-3_600, 3_600])
+@in_loop
+async def test_a_step_of_the_clock_does_not_affect_health_or_metrics(member, tmp_path, monkeypatch, step_s):
+    def metrics():
+        return nodes.EdgeMetrics("hall", lambda: read_status(tmp_path / "a"))
+
+    running, real = metrics(), time.time
+    async with member("a"):
+        monkeypatch.setattr(time, "time", lambda: real() + step_s)
+        assert running.health().state == "ok"
+        await until(lambda: abs(read_status(tmp_path / "a")["time"] - time.time()) < 600)
+        assert (running.health().state, bool(list(running.collect()))) == ("ok", True)
+    monkeypatch.setattr(time, "time", lambda: real() + 2 * step_s)
+    assert metrics().health().state == "starting", "an earlier process wrote this status"
+    monkeypatch.setattr(nodes, "_STALE_S", 0)
+    assert not running.health().live, "the status is no longer written"

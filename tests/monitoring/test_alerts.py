@@ -16,9 +16,21 @@ CASES = {
     "JobDown": {'totalorder_domain_problem{kind="job_down"}': (0, "1x20")},
     "BrokerDown": {'totalorder_domain_problem{kind="broker_down"}': (0, "1x20")},
     "TransactionOpen": {'totalorder_domain_problem{kind="transaction_open"}': (0, "1x20")},
+    "UnreadEventsDeleted": {'totalorder_domain_problem{kind="events_lost"}': (0, "1x20")},
     "SubscriberSlow": {'totalorder_subscription_slow{id="a"}': (0, "1x20")},
     "JobBehind": {'totalorder_domain_problem{kind="job_behind"}': (0, "1x20")},
     "ProcessDown": {'up{job="totalorder"}': (1, "0x20"), 'up{job="other"}': (0, "0x20")},
+    "ProcessMissing": {
+        'totalorder_info{component="lineage"}': (1, "stale"),
+        'totalorder_info{component="relay",pod="replaced"}': (1, "stale"),
+        'totalorder_info{component="relay",pod="new"}': ("_", "1x20"),
+    },
+    "PodPending": {
+        'kube_pod_status_phase{phase="Pending",namespace="shop",pod="shop-sequencer-0"}': ("_", "1x20"),
+        'kube_pod_status_phase{phase="Pending",namespace="shop",pod="shop-lineage-0"}': (0, "0x20"),
+        'kube_pod_status_phase{phase="Pending",namespace="shop",pod="database-0"}': (1, "1x20"),
+        'kube_pod_status_phase{phase="Pending",namespace="other",pod="mail-relay-0"}': (1, "1x20"),
+    },
     "NotReady": {'totalorder_ready{component="relay"}': (1, "0x20")},
     "DomainUnobserved": {
         'totalorder_domain_observed{instance="a"}': (1, "0x20"),
@@ -34,12 +46,19 @@ CASES = {
     },
     "SubscriberNotPolling": {'totalorder_subscriber_poll_age_seconds{id="a"}': (1, "1+60x20")},
     "LineageBehind": {"totalorder_lineage_lag_seconds": (60, "1000x20")},
+    "RelayLagging": {"totalorder_relay_lag_seconds": (5, "60x20")},
     "EdgeJournalFilling": {
         "totalorder_edge_journal_bytes": (90, "90x20"),
         "totalorder_edge_journal_limit_bytes": (100, "100x20"),
         "totalorder_edge_uplink_backlog_events": (0, "500x20"),
     },
 }
+UP = 'up{job="totalorder",namespace="shop"}'
+MORE_CASES = [
+    ("EventsLost", {'totalorder_subscriber_losses_total{id="skipped-before-the-first-scrape"}': ("_", "9x20")}),
+    ("EventsLost", {"totalorder_sequencer_losses_total": ("_", "1x20")}),
+    ("ProcessMissing", {UP: (1, "stale")}),
+]
 
 
 def promtool(*arguments):
@@ -58,7 +77,10 @@ def test_each_alert_fires_for_its_cause_alone(tmp_path):
         {
             "name": name,
             "interval": "1m",
-            "input_series": [{"series": each, "values": f"{well}x19 {then}"} for each, (well, then) in series.items()],
+            "input_series": [
+                {"series": each, "values": f"{f'{well} ' * 20}{then}"}
+                for each, (well, then) in ({UP: (1, "1x20")} | series).items()
+            ],
             "promql_expr_test": [
                 {"expr": firing, "eval_time": "19m", "exp_samples": []},
                 {
@@ -68,7 +90,7 @@ def test_each_alert_fires_for_its_cause_alone(tmp_path):
                 },
             ],
         }
-        for name, series in CASES.items()
+        for name, series in [*CASES.items(), *MORE_CASES]
     ]
     (tmp_path / "tests.yml").write_text(yaml.safe_dump({"rule_files": [str(CONF / "alerts.yml")], "tests": tests}))
     promtool("check", "config", CONF / "prometheus.yml")

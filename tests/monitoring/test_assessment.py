@@ -36,6 +36,15 @@ def test_an_old_timestamp_is_a_problem_only_without_progress(kind, facts, earlie
     assert kinds(now, observation(**earlier)) == []
 
 
+def test_a_loss_counts_if_it_lasts_and_comes_before_any_lag():
+    kept, lost = backlog(5, 5, 0), replace(backlog(5, 5, 0), lost=9)
+    slow = subscription("slow", backlog(1, 5, 100))
+    before, now = (observation(backlog=each, subscriptions=(slow, subscription("a", each))) for each in (kept, lost))
+    assert kinds(now, before) == ["subscriber_slow"], "a running process may have fetched the events"
+    assert kinds(now, now) == ["events_lost", "events_lost", "subscriber_slow"]
+    assert [(each.id, each.state) for each in assess(now).subscriptions] == [("a", "lost"), ("slow", "slow")]
+
+
 def test_progress_that_does_not_catch_up_is_still_slow():
     now, before = (observation(subscriptions=(subscription("a", backlog(at, 900, 100)),)) for at in (6, 5))
     assert kinds(now, before) == ["subscriber_slow"]

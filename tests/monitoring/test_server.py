@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -79,6 +80,16 @@ def test_the_number_of_series_is_bounded():
     assert len(few) == len(many) < 600
     assert many["totalorder_subscription_lag_events:service-4999"] == 5_000, "the most lag is always shown"
     assert many["totalorder_domain_topics"] == 5_000
+
+
+@pytest.mark.parametrize(("status", "ready"), [("lagging", True), ("stopping", False)])
+def test_a_relay_is_ready_while_it_serves_from_memory(status, ready):
+    async def health():
+        metrics = nodes.RelayMetrics("shop")
+        metrics.watch(SimpleNamespace(health=lambda: {"status": status}), "shop")
+        return await asyncio.to_thread(metrics.health)
+
+    assert asyncio.run(health()).ready == ready
 
 
 def test_a_relay_whose_event_loop_hangs_is_not_live(monkeypatch):

@@ -5,9 +5,11 @@ import subprocess
 import sys
 import time
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 from harness.secure_broker import ACLS, LOGIN, PASSWORD, USER, SecureBroker
+from kafka import TopicPartition
 from kafka.admin import ACL, ACLOperation, ACLPermissionType, ResourcePattern, ResourceType
 from operations.domain import CuttingSequencer, free_port, get, publish, scrape
 from waiting import wait_until
@@ -16,7 +18,9 @@ from totalorder import Error, SqlitePositions, Subscriber
 from totalorder.cli.app import main
 from totalorder.kafka.kafka_python import clients
 from totalorder.local_cluster import LocalCluster
-from totalorder.monitoring import observer as observer_module
+from totalorder.monitoring import assessment, observer as observer_module
+from totalorder.monitoring.domain_metrics import StatusMetrics
+from totalorder.monitoring.jobs import LineageMetrics
 from totalorder.monitoring.observer import DomainObserver
 from totalorder.monitoring.probe import KafkaProbe
 from totalorder.monitoring.report import status_lines
@@ -177,6 +181,127 @@ def test_old_timestamps_do_not_make_a_subscriber_slow(job):
         assert (
             until(observer, [], lambda status: status.subscriptions[0].lag_events == 2).subscriptions[0].lag_s < 3_600
         )
+
+
+def delete_all(admin, topic, partitions=1):
+    admin.delete_records({TopicPartition(topic, number): -1 for number in range(partitions)})
+
+
+def metric(status, name):
+    metrics = StatusMetrics(status.domain)
+    metrics.status = status
+    return [sample.value for family in metrics.collect() if family.name == name for sample in family.samples]
+
+
+def test_kafka_deletes_unread_events(job, observer, kafka_admin, capsys):
+    orders, payments = job.event_topics
+    subscribe(job, "stopped").close()
+    subscribe(job, "other", [orders]).close()
+    with subscribe(job, "current") as current, clients.producer(job.servers, transactional_id=payments) as producer:
+        publish(job.servers, payments, 8)
+        producer.init_transactions()
+        producer.begin_transaction()
+        producer.send(payments, b"last")
+        producer.commit_transaction()
+        take(current, 9)
+        wait_until(lambda: observer._probe.ends([at := TopicPartition(payments, 0)])[at] == 10, "the commit marker")
+    publish(job.servers, payments, 1)
+    until(observer, ["subscriber_slow"], lambda status: status.subscriptions[0].lag_events == 11)
+    kafka_admin.delete_records({TopicPartition(payments, 0): 10})
+    status = until(observer, ["events_lost", "subscriber_slow"])
+    found = [(each.id, each.state, each.lost_events) for each in status.subscriptions]
+    assert found == [("stopped", "lost", 10), ("current", "slow", 0), ("other", "ok", 0)], "a marker is no event"
+    assert metric(status, "totalorder_subscription_lost_events") == [10]
+    delete_all(kafka_admin, payments)
+    code, out, _ = command(capsys, "status", "-d", job.domain, "-b", job.servers, "--max-lag-s=3600")
+    assert (code, "Kafka deleted 11 events or their stamps before stopped read them" in out) == (1, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("deleted", ["stamps", "stamps and cuts", "topic", "unstamped events"])
+def test_other_deletions_are_losses_too(job, observer, kafka_admin, deleted):
+    payments = job.event_topics[1]
+    subscribe(job, "stopped").close()
+    publish(job.servers, payments, 3)
+    until(observer, ["subscriber_slow"], lambda status: status.subscriptions[0].lag_events == 3)
+    job.die()
+    if deleted == "topic":
+        kafka_admin.delete_topics([payments])
+    elif deleted == "unstamped events":
+        publish(job.servers, payments, 2)
+        delete_all(kafka_admin, payments)
+    else:
+        delete_all(kafka_admin, job.names.stamps, 2)
+        if "cuts" in deleted:
+            delete_all(kafka_admin, job.names.cuts)
+    with closing(DomainObserver(KafkaProbe(job.servers, {}), job.domain, wall_clock=observer._wall_clock)) as fresh:
+        for each in (observer, fresh):
+            wait_until(lambda each=each: each.status().subscriptions[0].lost_events, "a loss", bound_s=90)
+        status = fresh.status()
+    unstamped = 2 if deleted == "unstamped events" else 0
+    assert (status.subscriptions[0].state, status.subscriptions[0].lost_events) == ("lost", 3 + unstamped)
+    assert (status.job.lost_events or 0) == unstamped
+
+
+@pytest.mark.parametrize("timestamp_ms", [-1, pytest.param(4_000_000_000_000, marks=pytest.mark.slow)])
+def test_ages_do_not_come_from_a_producers_timestamps(broker, new_topic, unique_name, timestamp_ms):
+    topic = new_topic("orders", **{"message.timestamp.after.max.ms": str(2**63 - 1)})
+    with (
+        CuttingSequencer(broker.bootstrap_servers, unique_name("shop"), [topic]) as job,
+        closing(DomainObserver(KafkaProbe(job.servers, {}), job.domain, wall_clock=lambda: time.time() + 60)) as ahead,
+    ):
+        subscribe(job, "stopped").close()
+        job.stamping.clear()
+        start_s = time.time()
+        publish(job.servers, topic, 2, timestamp_ms=timestamp_ms)
+        assert (
+            59
+            < until(ahead, ["job_behind"], lambda status: status.job.lag_events == 2).job.lag_s
+            < 61 + time.time() - start_s
+        )
+        start_s = time.time()
+        job.stamping.set()
+        assert until(ahead, ["subscriber_slow"]).subscriptions[0].lag_s < 61 + time.time() - start_s
+
+
+@pytest.mark.slow
+def test_a_transaction_without_a_known_start_ages_from_its_first_observation(job, monkeypatch):
+    payments, ahead_s = job.event_topics[1], [0]
+    monkeypatch.setattr(KafkaProbe, "transaction", lambda *_: (None, None, None))
+    probe = KafkaProbe(job.servers, {})
+    with (
+        closing(DomainObserver(probe, job.domain, max_lag_s=600, wall_clock=lambda: time.time() + ahead_s[0])) as seen,
+        clients.producer(job.servers, transactional_id=payments, transaction_timeout_ms=600_000) as producer,
+    ):
+        producer.init_transactions()
+        producer.begin_transaction()
+        producer.send(payments, b"open", timestamp_ms=-1).get(60)
+        assert until(seen, [], lambda status: status.transactions).transactions[0].age_s < 600
+        ahead_s[0] = 700
+        until(seen, ["transaction_open"])
+        producer.abort_transaction()
+
+
+@pytest.mark.slow
+def test_a_clock_that_is_behind_hides_neither_lag_nor_a_dead_job(job, monkeypatch):
+    def behind():
+        probe = KafkaProbe(job.servers, {})
+        return closing(DomainObserver(probe, job.domain, max_lag_s=0.1, wall_clock=lambda: time.time() - 3_600))
+
+    subscribe(job, "stopped").close()
+    publish(job.servers, job.event_topics[0], 1)
+    with behind() as observer:
+        until(observer, ["subscriber_slow"])
+    job.die()
+    monkeypatch.setattr(assessment, "SILENCE_S", 1.5)
+    with behind() as observer:
+        assert observer.status().job.state == "down"
+
+    settings = SimpleNamespace(domain=job.domain, bootstrap_servers=job.servers, kafka={})
+    lineage = LineageMetrics(settings, SimpleNamespace(offsets={(job.names.slices, 0): 0}))
+    monkeypatch.setattr("totalorder.monitoring.jobs.time", SimpleNamespace(time=lambda: time.time() - 3_600))
+    with closing(lineage._probe):
+        assert lineage._measure_lag()[1] > 0
 
 
 def test_no_broker_responds():

@@ -163,13 +163,19 @@ def _duration(seconds: float) -> str:
     return f"{seconds:.0f} s"
 
 
-def _describe(status: dict[str, Any]) -> list[tuple[str, str]]:
+def _state(status: dict[str, Any]) -> str:
     import time
 
-    age_s, datagrams = max(0, time.time() - status["time"]), status["datagrams"]
-    state = "running" if status["running"] else "not running"
-    if not status["running"] or age_s > 5:
-        state += f"; this status is {_duration(age_s)} old"
+    state, age_s = "running" if status["running"] else "not running", time.time() - status["time"]
+    if status["running"] and "monotonic_s" in status:  # That clock never steps, but it restarts with the machine.
+        age_s = time.monotonic() - status["monotonic_s"]
+    if age_s < -1:
+        return f"{state}; the age of this status is unknown, because the clock has changed"
+    return state if status["running"] and age_s <= 5 else f"{state}; this status is {_duration(max(0, age_s))} old"
+
+
+def _describe(status: dict[str, Any]) -> list[tuple[str, str]]:
+    state, datagrams = _state(status), status["datagrams"]
     journal = f"{status['journal_bytes'] / 2**20:,.1f} of {status['journal_limit_bytes'] / 2**20:,.0f} MB"
     if status["journal_full_in_s"] is not None:
         journal += f"; without a gateway it lasts at least {_duration(status['journal_full_in_s'])} at this rate"

@@ -53,13 +53,15 @@ def create(
     """Creates a compacted topic with one partition."""
     settings = kafka_settings(kafka)
 
-    from totalorder.kafka.kafka_python import clients as kafka_clients
+    from totalorder.kafka.kafka_python import clients as kafka_clients, topic_creation as creation
 
     with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
         if topic in admin.list_topics():
             raise Error(f"Topic already exists: {topic}", remedy="Check that its cleanup.policy is compact.")
-        admin.create_topics({topic: {"num_partitions": 1, "configs": {"cleanup.policy": "compact"}}})
-        admin.wait_for_topics([topic])
+        # A subscriber whose clock is ahead must still be able to park an event.
+        configs = {"cleanup.policy": "compact", creation.TIMESTAMP_TYPE: creation.APPEND_TIME}
+        optional = ((creation.TIMESTAMP_TYPE,),)
+        creation.create(admin, [creation.NewTopic(name=topic, partitions=1, configs=configs, optional=optional)])
     print(f"Created {topic}.")
 
 

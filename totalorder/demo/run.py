@@ -31,6 +31,7 @@ from totalorder.demo.scenario import (
 from totalorder.demo.screen import BoardRow, Screen
 from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python.clients import admin, kafka_errors
+from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 
 Rows = npt.NDArray[np.void]
 
@@ -121,8 +122,8 @@ class _Run:
             self._admin = admin(self._bootstrap_servers)
             # The events have timestamps from 2013, so time-based retention would delete them.
             settings = {"retention.ms": "-1"}
-            self._admin.create_topics(
-                {name: {"num_partitions": n, "configs": settings} for name, n in KAFKA_TOPICS.items()}
+            create(
+                self._admin, (NewTopic(name=name, partitions=n, configs=settings) for name, n in KAFKA_TOPICS.items())
             )
         arguments = {
             "--domain": DOMAIN,

@@ -2,11 +2,14 @@
 
 import socket
 import threading
+import time
 from contextlib import closing, contextmanager
+from functools import partialmethod
 
 import pytest
 from harness.spark_job import records
 from kafka import TopicPartition
+from kafka.record.default_records import DefaultRecordBatchBuilder
 from waiting import wait_until
 
 from totalorder.broker import LocalBroker
@@ -143,7 +146,43 @@ def test_records_have_the_documented_headers_and_a_successor_continues(servers, 
         ("totalorder.edge.late", b"1"),
     ]
     assert [len(record.headers) for record in written] == [3, 3, 4, 3]
-    assert port.status == {"topic": topic, "state": "active", "written": 2, "late": 1, "missed": 0, "error": None}
+    counts = {"written": 2, "late": 1, "missed": 0}
+    assert port.status == {"topic": topic, "state": "active", **counts, "error": None, "warning": None}
+
+
+def shift_clock(monkeypatch, seconds):
+    """Shifts the wall clock of this process. The broker has its own."""
+    real, append = time.time, DefaultRecordBatchBuilder.append
+    monkeypatch.setattr(time, "time", lambda: real() + seconds)
+    monkeypatch.setattr(DefaultRecordBatchBuilder, "append", partialmethod(append, time_time=time.time))
+
+
+@pytest.mark.broker
+@pytest.mark.parametrize("shift_s", [-30 * 86_400, 2 * 3_600])
+def test_the_gateways_clock_does_not_decide_what_kafka_keeps_or_accepts(servers, topic, monkeypatch, shift_s):
+    start_ms = time.time() * 1000
+    with monkeypatch.context() as patch:
+        shift_clock(patch, shift_s)
+        place = Place(round(time.time() * 1e6), 7, 1)
+        with taken_over(servers, topic) as session:
+            session.commit(Commit([Record(StoredEvent(place, "a", b"", 1), False)], Checkpoint({7: 1}), {7: 1}, []))
+    (record,) = records(servers, topic)
+    assert start_ms - 1000 < record.timestamp < time.time() * 1000 + 1000, "retention goes by this timestamp"
+    assert Place.parse(dict(record.headers)["totalorder.edge.place"].decode()).time == place.time
+
+
+@pytest.mark.broker
+def test_existing_topics_that_use_the_gateways_clock_get_a_warning(servers, new_topic, monkeypatch, caplog):
+    topic, events = new_topic("edge.old"), [event(1)]
+    remedy = f"Set message.timestamp.type=LogAppendTime on {topic}"
+    with running(Port(events), topic, servers) as port:
+        port.until_uplinked()
+        assert remedy in port.status["warning"]
+        shift_clock(monkeypatch, 2 * 3_600)
+        events.append(event(2))
+        port.until_error("Correct this machine's clock")
+    assert all("message.timestamp.type=LogAppendTime" in error for error in port.errors - {None}), port.errors
+    assert caplog.text.count(remedy) == 1
 
 
 @pytest.mark.broker

@@ -74,9 +74,9 @@ def sequencer_metrics():
 
 
 class _Subscriber:
-    _domain, _id, _closed = "shop", "billing", False
+    _closed = False
     _guard = SimpleNamespace(failure=None)
-    _session = SimpleNamespace(reporter=SimpleNamespace(on_look=[]))
+    _source = SimpleNamespace(name="shop", options=SimpleNamespace(id="billing"), on_look=[])
 
     def metrics(self):
         hold = Hold(wait=Wait(kind="stamps"), for_s=1)
@@ -101,11 +101,13 @@ def all_metrics():
     figures = SimpleNamespace(longest_period_ms=1, longest_ms=1, silent_places=0)
     sampler = SamplerMetrics("shop", SimpleNamespace(writer=1, sampler=SimpleNamespace(figures=lambda: figures)))
     member = {"members": [], "problems": [], "datagrams": defaultdict(int)}
-    edge = EdgeMetrics("line", lambda: defaultdict(int, time=time.time(), **member))
+    edge = EdgeMetrics("line", lambda: defaultdict(int, monotonic_s=time.monotonic(), **member))
     collector, registry, subscriber = SubscriberCollector(), CollectorRegistry(), _Subscriber()
     collector.add(subscriber)
     registry.register(collector)
     found = values(generate_latest(registry).decode()) | asyncio.run(_relay())
-    for component in (sequencer_metrics()[0], status_metrics(1), lineage, sampler, edge):
+    lost = StatusMetrics("shop")
+    lost.status = assess(observation(subscriptions=(subscription("late", replace(backlog(5, 5, 0), lost=1)),)))
+    for component in (sequencer_metrics()[0], status_metrics(1), lost, lineage, sampler, edge):
         found |= _scraped(component)
     return found

@@ -78,11 +78,12 @@ def _name_and_partitions(text: str) -> tuple[str, int]:
 
 
 def _create(admin: "KafkaAdminClient", wanted: dict[str, int]) -> None:
+    from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
+
     present = sorted(wanted.keys() & set(admin.list_topics()))
     if present:
         raise Error(f"Topic already exists: {', '.join(present)}", remedy="Remove it from --create.")
-    admin.create_topics({name: {"num_partitions": partitions} for name, partitions in wanted.items()})
-    admin.wait_for_topics(list(wanted))
+    create(admin, (NewTopic(name=name, partitions=partitions) for name, partitions in wanted.items()))
 
 
 def _describe(admin: "KafkaAdminClient", *, internal: bool) -> list[Topic]:

@@ -21,6 +21,7 @@ from totalorder.demo.scenario import DOMAIN, KAFKA_TOPICS, kafka_topic_of
 from totalorder.demo.screen import Screen
 from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 from totalorder.relay.client.status import fetch_status
 from totalorder.subscriber import Event, Position, Reader
 
@@ -82,7 +83,7 @@ class _Run:
         """Create the topics and run `totalorder sequence`."""
         self._screen.phase("sequencer", "Spark")
         with kafka_clients.admin(self._servers) as admin:
-            admin.create_topics({topic: {"num_partitions": KAFKA_TOPICS[topic]} for topic in TOPICS})
+            create(admin, (NewTopic(name=topic, partitions=KAFKA_TOPICS[topic]) for topic in TOPICS))
         arguments = [*self._common, "--checkpoint-dir", str(self._processes.folder / "checkpoint")]
         arguments += ["--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}"]
         sequencer = self._processes.start("sequencer", "sequence", arguments=arguments)

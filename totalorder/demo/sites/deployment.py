@@ -14,6 +14,7 @@ from totalorder.demo.run import SEQUENCER_READY
 from totalorder.demo.sites.proxy import FAR, NEAR, DelayingProxy
 from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 from totalorder.sites.admin import FederationAdmin, create_membership_topic
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.threads import KafkaLinks
@@ -134,7 +135,7 @@ def deployed(clusters: Sequence[Sequence[str]], say: Callable[[str], object]) ->
         for site, broker in by_site.items():
             say(f"starting the Spark job of {site}")
             with clients.kafka_errors(broker.bootstrap_servers), clients.admin(broker.bootstrap_servers) as admin:
-                admin.create_topics({topic_of(site): {"num_partitions": 1}})
+                create(admin, [NewTopic(name=topic_of(site), partitions=1)])
             deployment.start_job(site)
         federation = Federation.load(deployment.direct)
         with closing(KafkaLinks(federation)) as links:
