@@ -28,7 +28,7 @@ import typer
 RECORD = Path(__file__).resolve().parents[1] / "tests" / "surface.json"
 Facts = Iterator[tuple[str, str]]
 
-PACKAGES = ("totalorder", "totalorder.subscriber", "totalorder.relay", "totalorder.edge", "totalorder.sinks.audit")
+PACKAGES = ("totalorder", "totalorder.subscriber", "totalorder.relay", "totalorder.edge")
 """Everything that these export is public."""
 MODULES = ("totalorder.errors", "totalorder.config", "totalorder.broker", "totalorder.subscriber.payloads")
 """Every class and function that these define is public."""
@@ -74,6 +74,8 @@ JSON_SOURCES = {
     "upgrade": ["upgrade.procedure:Report"],
 }
 """The code that builds each command's `--json` output. A benchmark's is its module `command`."""
+NEVER_PRINTED = {"json: topics num_partitions"}
+"""Keys in the records of earlier releases that were arguments of a Kafka request, and never part of any output."""
 FORMER_SOURCES = {
     "cli.jobs.audit:_Lines": "cli.audit:_Lines",
     "cli.admin.broker": "cli.broker",
@@ -280,6 +282,7 @@ def _is_relaxed(name: str, before: str, now: str | None) -> bool:
 
 def breaks(recorded: Mapping[str, str], found: Mapping[str, str]) -> list[str]:
     """Describe each recorded entry that is gone or has changed, and each new requirement of an existing call."""
+    recorded = {name: meaning for name, meaning in recorded.items() if name not in NEVER_PRINTED}
     lines = [
         f"{name} was {meaning!r} and is {repr(found[name]) if name in found else 'gone'}"
         for name, meaning in recorded.items()
