@@ -143,7 +143,7 @@ class KafkaLinks:
         if g == UNKNOWN_G:
             with closing(KafkaSiteClient(site, self._client)) as client:
                 g = client.locate(topics, "earliest")
-        settings = {"on_lost": "skip", "live": self._live, "max_buffered": self._max_buffered}
+        settings: dict[str, Any] = {"on_lost": "skip", "live": self._live, "max_buffered": self._max_buffered}
         last = (0, g)
         reader = TimedReader[Any](topics, start=origin.at(g), **settings, **reader_arguments(site, self._client))
         with reader, closing(AwaitedStamps()) as stamps:

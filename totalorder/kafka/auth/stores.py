@@ -257,7 +257,7 @@ def java_stores(settings: Mapping[str, str]) -> dict[str, str]:
     Java reads a PEM key only as PKCS#8, fails on OpenSSL's encryption of it, and requires the chain in order. A file
     that meets these conditions is passed by name, so that its key is not sent to the executors.
     """
-    pem, java = pem_settings(settings), {}
+    pem, java = pem_settings(settings), dict[str, str]()
     for name, other in ((CA_FILE, "ssl.truststore.location"), (CA, "ssl.truststore.certificates")):
         if name in pem:
             java |= {"ssl.truststore.type": "PEM", other: pem[name]}
