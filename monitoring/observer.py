@@ -291,7 +291,7 @@ class DomainObserver:
         for record in self._records(at, key.at, min(end, key.at + _SLICES_SEARCHED)):
             piece, last_ms = log.add(record.offset, record.value), record.timestamp
             if piece is not None and any(each.end > waiting.get(each.source, each.end) for each in piece.ranges):
-                return last_ms
+                return int(record.timestamp)
         return not_before(last_ms, timestamp_ms)
 
     def _after_claims(self, control: TopicPartition, begin: int, end: int) -> int:
