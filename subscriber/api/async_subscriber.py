@@ -239,7 +239,8 @@ class AsyncSubscriber(Generic[Handed]):
         """Return a buffered event directly, for up to 1 ms after the thread's last one. Then other tasks get to run."""
         if self._taking or self._kept or self._slice is not None or not self._is_free:
             return None
-        return self._started._poll(None)
+        item: Handed | None = self._started._poll(None)
+        return item
 
     async def _take(self, most: int, timeout_s: float) -> EventBatch[Handed]:
         if self._taking:
