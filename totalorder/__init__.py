@@ -56,6 +56,7 @@ if TYPE_CHECKING:
         Event as Event,
         EventBatch as EventBatch,
         LiveEvent as LiveEvent,
+        LivePosition as LivePosition,
         Lost as Lost,
         PassedOver as PassedOver,
         Position as Position,
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
         Subscriber as Subscriber,
         TypedEvent as TypedEvent,
         TypedLiveEvent as TypedLiveEvent,
+        parse_position as parse_position,
         payloads as payloads,
     )
     from totalorder.subscriber.monitoring.tracing import handler_span as handler_span
@@ -110,6 +112,7 @@ _HOMES = {
     "LocalBroker": "totalorder.broker",
     "LocalCluster": "totalorder.local_cluster",
     "LiveEvent": "totalorder.subscriber",
+    "LivePosition": "totalorder.subscriber",
     "Lost": "totalorder.subscriber",
     "PassedOver": "totalorder.subscriber",
     "Position": "totalorder.subscriber",
@@ -125,6 +128,7 @@ _HOMES = {
     "TypedEvent": "totalorder.subscriber",
     "handler_span": "totalorder.subscriber.monitoring.tracing",
     "TypedLiveEvent": "totalorder.subscriber",
+    "parse_position": "totalorder.subscriber",
     "payloads": "totalorder.subscriber",
 } | dict.fromkeys(_ERRORS, "totalorder.errors")
 
