@@ -72,6 +72,7 @@ def _subscriber_writes(make, brokers, kafka, bound_s=BOUND_S):
         assert transport.send(PARTITION, b"key", b"value", timeout_s=bound_s) == brokers.ends[SOURCE] - 1
 
     with _transport(make, brokers, kafka, bound_s) as transport:
+        assert transport.partitions(TOPIC) == 1  # A subscriber looks up its topics before its first write.
         yield use
 
 
