@@ -68,6 +68,8 @@ class ReconnectingProducer:
         self._producer: Any = Producer(dict(settings))
         self._pending: dict[int, _Write] = {}
         self._numbers = count()
+        self._next_false: dict[tuple[str, int], int] = {}
+        """For each partition, the false offset of the next record in a batch that was acknowledged without one."""
 
     def produce(
         self,
@@ -108,13 +110,24 @@ class ReconnectingProducer:
 
         def done(error: Any, record: Any) -> None:
             if self._pending.pop(number, None) is not None:
-                offset = None if error is not None else record.offset()
-                write.on_done(error, -1 if offset is None else int(offset))
+                write.on_done(error, -1 if error is not None else self._true_offset(write, record.offset()))
 
         self._producer.produce(
             write.topic, write.value, write.key, write.partition, on_delivery=done, headers=list(write.headers)
         )
         self._pending[number] = write
+
+    def _true_offset(self, write: _Write, reported: int | None) -> int:
+        """Returns the reported offset, or -1 if it is unknown.
+
+        librdkafka numbers a batch's records from its base offset, even if that is -1. The later ones then get 0, 1 and
+        so on, which cannot be true, because the first record precedes them.
+        """
+        at, offset = (write.topic, write.partition), -1 if reported is None else max(-1, reported)
+        if offset in (-1, self._next_false.pop(at, -1)):
+            self._next_false[at] = offset + 1
+            return -1
+        return offset
 
     def _replace(self) -> None:
         former, self._producer = self._producer, Producer(self._departures.renewed(self._settings))
