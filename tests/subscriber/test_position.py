@@ -73,7 +73,7 @@ def test_an_event_and_a_batch_say_where_to_go_on() -> None:
     assert subscriber.position == second.position
     batch = subscriber.poll_batch(10, 20)
     assert batch.position == list(batch)[-1].position == Position("d", log, int(batch.g[-1]))
-    with pytest.raises(Error, match="an empty batch"):
+    with pytest.raises(Error, match="An empty batch"):
         subscriber.poll_batch(10).position  # noqa: B018
 
 
