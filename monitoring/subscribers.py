@@ -1,4 +1,4 @@
-"""A Prometheus collector for the subscribers of an application."""
+"""A Prometheus collector for the subscribers and readers of an application."""
 
 import threading
 import time
@@ -57,23 +57,25 @@ class SubscriberCollector:
         self._lock = threading.Lock()
         self._snapshots: dict[tuple[str, str], _Snapshot] = {}
 
-    def add(self, subscriber: Any) -> None:
-        """Start to report a subscriber. It replaces an earlier one with the same domain and id.
+    def add(self, subscriber: Any, *, id: str | None = None) -> None:  # noqa: A002
+        """Start to report a subscriber or reader. It replaces an earlier one with the same domain and id.
 
         Call this from the thread or task that uses the subscriber, while no other call to it is in progress.
 
         Args:
-            subscriber: A Subscriber, or an AsyncSubscriber that has started.
+            subscriber: A Subscriber or Reader, or an AsyncSubscriber or AsyncReader that has started. For a federation,
+                the label `domain` is the federation's name.
+            id: The value of the label `id`. It is required for a reader, and replaces a subscriber's own id.
 
         Raises:
-            SettingsError: The argument is something else.
+            SettingsError: The argument is something else, or is a reader without `id`.
         """
         inner = getattr(subscriber, "_started", subscriber)
-        if not (hasattr(inner, "metrics") and hasattr(inner, "_session")):
-            raise SettingsError(
-                f"Not a subscriber of one domain: {subscriber!r}", remedy="Pass a Subscriber or an AsyncSubscriber"
-            )
-        key, reference = (inner._domain, inner._id), weakref.ref(inner)
+        if not (hasattr(inner, "metrics") and hasattr(inner, "_source")):
+            raise SettingsError(f"Not a subscriber or reader: {subscriber!r}", remedy="Pass a Subscriber or a Reader")
+        key, reference = (inner._source.name, id or inner._source.options.id), weakref.ref(inner)
+        if not key[1]:
+            raise SettingsError("Missing argument: a reader has no id", remedy='Name it: add(reader, id="replay")')
 
         def take() -> None:
             if (alive := reference()) is not None:
@@ -82,7 +84,7 @@ class SubscriberCollector:
                     self._snapshots[key] = snapshot
 
         take()
-        inner._session.reporter.on_look.append(take)
+        inner._source.on_look.append(take)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metrics. The registry calls this."""

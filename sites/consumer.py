@@ -1,15 +1,13 @@
-"""What a Reader and a Subscriber of a federation share: their common arguments, polling and metrics."""
+"""What the sources of a federation's Reader and Subscriber share: the merged stream, delivery and metrics."""
 
 import math
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from os import PathLike
-from typing import Any, Literal, TypeVar
+from typing import Any
 
 from totalorder.errors import Error, SettingsError
-from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.sites.core.merge import Delivery, Gap, Lane, Tolerance
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Topics, topic_names
@@ -19,15 +17,16 @@ from totalorder.sites.session.directory import SiteDirectory
 from totalorder.sites.session.links import Links
 from totalorder.sites.session.stream import MergedStream, SiteWait, StreamSettings
 from totalorder.sites.session.threads import KafkaLinks
-from totalorder.subscriber.api.call_guard import CallGuard
-from totalorder.subscriber.api.event_stream import EventStream
+from totalorder.subscriber.api.options import Options
+from totalorder.subscriber.api.source import Source
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.filters import Filter
+from totalorder.subscriber.monitoring.metrics import Metrics
+from totalorder.subscriber.monitoring.monitor import Hold, Wait
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.start import check_start
-from totalorder.subscriber.validation import check_choice, check_count, check_deserializer, check_seconds, check_timeout
+from totalorder.subscriber.validation import check_choice, check_count
 
-T = TypeVar("T")
+_LOOK_S = 1.0
 _MOST_DROPPED = 1_000
 """After a filter has dropped this many events in a row, the timeout is checked."""
 _REMEDIES = {
@@ -37,90 +36,63 @@ _REMEDIES = {
     "pattern": "List the topics",
     "lease_s": "An id of a federation holds nothing at the sequencers, so it needs no lease",
     "control_key": "An id of a federation sends no requests. Restrict writes to <domain>.positions with ACLs",
-    "on_stalled": "Use metrics().waiting_for, or the log",
+    **dict.fromkeys(
+        ("standby", "max_unconfirmed", "transport", "live_transport", "clock", "wall_clock"), "Leave it out"
+    ),
 }
 
 
 @dataclass(frozen=True, kw_only=True)
-class FederationMetrics:
-    """The counters of a Subscriber or Reader of a federation.
+class FederationMetrics(Metrics):
+    """The Metrics of a Subscriber or Reader of a federation.
+
+    `buffered_events` and `lag_events` count the events that wait in the merge. The fields that describe one domain's
+    stamps or brokers are 0: `g`, `ready`, `waiting_stamps`, `unconfirmed`, `compacted`, `silent_s` and the duplicates.
 
     Attributes:
-        delivered: The number of items returned to the application.
-        out_of_order: How many of them were tagged "out_of_order".
-        filtered: The number of events dropped by `where`.
-        buffered_events: The number of events that wait in the merge.
+        out_of_order: The number of delivered items that were tagged "out_of_order".
         frontiers_ms: The slice time through which each site has been read. Their differences are those of the sites'
             clocks plus those of the links' delays.
         waiting_for: The sites that could still send the next event, with the time waited for each.
     """
 
-    delivered: int
     out_of_order: int
-    filtered: int
-    buffered_events: int
     frontiers_ms: Mapping[str, int]
     waiting_for: tuple[SiteWait, ...]
 
 
-class FederationConsumer(EventStream[Any]):
-    """The base class of FederationReader and FederationSubscriber. `links` replaces Kafka, for tests."""
+class FederationSource(Source):
+    """The merged events of several sites. It filters before it numbers them, so dropped events have no receipts."""
 
-    _kind: str
-    _begun = False
-
-    def __init__(
-        self,
-        *,
-        federation: str | PathLike[str] | Federation,
-        wait_for: Literal["own", "all"] = "own",
-        max_wait_ms: int | None = None,
-        max_buffered_events: int | None = None,
-        live: bool = False,
-        where: str | None = None,
-        on_lost: Literal["fail", "skip"] = "fail",
-        start_timeout_s: float = 60.0,
-        outage_timeout_s: float = 60.0,
-        max_buffered: int = 1_000,
-        stalled_after_s: float = 10.0,
-        deserializer: Callable[[Event], Any] | None = None,
-        client: Client = "kafka-python",
-        links: Links | None = None,
-        **unsupported: object,
-    ) -> None:
-        for name in unsupported:
-            raise SettingsError(f"Not available with federation=: {name}", remedy=_REMEDIES.get(name, "Leave it out"))
-        check_choice("wait_for", wait_for, "own", "all")
-        check_choice("on_lost", on_lost, "fail", "skip")
-        check_choice("client", client, *CLIENTS)
-        check_choice("live", live, False, True)  # type: ignore[arg-type]
-        check_count("max_buffered", max_buffered)
-        check_deserializer(deserializer)
-        timeouts = {"start_timeout_s": start_timeout_s, "outage_timeout_s": outage_timeout_s}
-        for name, value in (*timeouts.items(), ("stalled_after_s", stalled_after_s)):
-            check_seconds(name, value)
+    def __init__(self, options: Options) -> None:
+        for name in options.changed(*_REMEDIES):
+            raise SettingsError(f"Not available with federation=: {name}", remedy=_REMEDIES[name])
+        check_choice("wait_for", options.wait_for, "own", "all")
+        check_choice("live", options.live, False, True)  # type: ignore[arg-type]
+        super().__init__(options)
         settings = StreamSettings(
-            waits_for_all=wait_for == "all",
-            tolerance=_tolerance(max_wait_ms, max_buffered_events, max_buffered),
-            max_buffered=max_buffered,
-            stalled_after_s=stalled_after_s,
-            **timeouts,
+            waits_for_all=options.wait_for == "all",
+            tolerance=_tolerance(options.max_wait_ms, options.max_buffered_events, options.max_buffered),
+            max_buffered=options.max_buffered,
+            start_timeout_s=options.start_timeout_s,
+            outage_timeout_s=options.outage_timeout_s,
+            stalled_after_s=options.stalled_after_s,
         )
-        self._federation = Federation.load(federation)
+        self._federation = Federation.load(options.federation)
         self._domains = {site.name: site.domain for site in self._federation.sites}
-        self._filter = None if where is None else Filter.parse(where)
-        self._skips_lost, self._deserializer, self._is_live = on_lost == "skip", deserializer, live
-        self._links = links or KafkaLinks(self._federation, client=client, live=live, max_buffered=max_buffered)
-        self._stream = MergedStream(SiteDirectory(self._federation, self._links), settings)
-        self._guard = CallGuard(self._kind, goes_on="it resumes from the position that was saved or stored")
-        self._handed = self._late = self._filtered = 0
-        self._source = ""
+        self.links: Links = options.links or KafkaLinks(
+            self._federation, client=options.client, live=options.live, max_buffered=options.max_buffered
+        )
+        self.stream = MergedStream(SiteDirectory(self._federation, self.links), settings)
+        self.name, self.clock, self.news, self.on_look = self._federation.name, self.links.now, self.stream.news, []
+        self._skips_lost, self._nonce, self._look_at = options.on_lost == "skip", "", 0.0
+        self._delivered = self._late = self._losses = self._redelivered = 0
         self._deferred: Error | None = None
         """An error in the middle of a batch. The next poll raises it, so that the batch can be acknowledged."""
 
     def _topics_of(self, topics: Iterable[str] | None) -> Topics:
         if topics is None:
-            raise SettingsError(f"A {self._kind} of a federation needs topics", remedy='Pass names such as "eu/orders"')
+            raise SettingsError("Missing argument: a federation needs topics", remedy='Pass names such as "eu/orders"')
         return self._federation.topics_by_site(topics)
 
     def _check_place(self, name: str, place: object, *words: str) -> None:
@@ -137,17 +109,6 @@ class FederationConsumer(EventStream[Any]):
         else:
             check_choice(name, place, *words)
 
-    def __repr__(self) -> str:
-        return self._format_repr(self._kind, stopped=self._stopped)
-
-    def _format_repr(self, kind: str, *, stopped: bool) -> str:
-        if not self._begun:
-            return f"<{kind}: not started>"
-        states = [word for word, holds in (("stopped", stopped), ("closed", self._closed)) if holds]
-        states += [] if self._guard.failure is None else [f"ended by {type(self._guard.failure).__name__}"]
-        where = f"sites {', '.join(self._stream.merge.lanes) or 'none'}"
-        return f"<{kind} of federation {self._federation.name!r}: {', '.join([where, *states])}>"
-
     # --- events -------------------------------------------------------------------------------------------------------
 
     @abstractmethod
@@ -158,40 +119,34 @@ class FederationConsumer(EventStream[Any]):
     def _take(self, lane: Lane) -> tuple[Delivery, bool]:
         """Take that item, and return whether it may be a redelivery."""
 
-    def _delivered(self, delivery: Delivery, *, is_redelivered: bool) -> None:
-        """Note that the application receives an item, as number `_handed`."""
+    def _note(self, delivery: Delivery, *, is_redelivered: bool) -> None:
+        """Record that the application receives an item, as number `_delivered`."""
 
-    def poll(self, timeout_s: float = 0.0) -> SiteItem | None:
-        """Return the next event, or None if there is none within `timeout_s` seconds.
+    def take(self) -> SiteItem | None:
+        """See Source."""
+        return next(iter(self._ready(1)), None)
 
-        Raises:
-            EventsLost: Events that are still needed were deleted or cannot be read; see `on_lost`.
-            Contradiction: An event beyond a seal was delivered, or the sites' records disagree.
-            SettingsError: A site is no longer the domain that joined the federation.
-        """
-        found = self._await(1, timeout_s)
-        return found[0] if found else None
+    def take_batch(self, most: int) -> SiteBatch[Any]:
+        """See Source."""
+        return SiteBatch(self._ready(most))
 
-    def poll_batch(self, max_events: int = 1_000, timeout_s: float = 0.0) -> SiteBatch[Any]:
-        """Return up to `max_events` events as soon as there is one, or an empty batch when `poll` would return None."""
-        check_count("max_events", max_events)
-        return SiteBatch(self._await(max_events, timeout_s))
+    def empty_batch(self) -> SiteBatch[Any]:
+        """See Source."""
+        return SiteBatch([])
 
-    def _await(self, most: int, timeout_s: float) -> list[SiteItem]:
-        check_timeout(timeout_s)
-        self._check()
-        deadline = self._links.now() + timeout_s
-        with self._guard:
-            while True:
-                filtered = self._filtered
-                if found := self._ready(most):
-                    return found
-                if (left_s := deadline - self._links.now()) <= 0 or self._stopped or self.finished:
-                    return []
-                if filtered == self._filtered:
-                    self._stream.wait(left_s)
+    def pump(self, timeout_s: float) -> None:
+        """See Source. The sites' threads do the reading, so it only waits."""
+        if timeout_s > 0:
+            self.stream.wait(timeout_s)
+
+    def _notify_listeners(self) -> None:
+        if self.on_look and self.clock() >= self._look_at:
+            self._look_at = self.clock() + _LOOK_S
+            for listener in self.on_look:
+                listener()
 
     def _ready(self, most: int) -> list[SiteItem]:
+        self._notify_listeners()
         if self._deferred is not None:
             raise self._deferred
         found: list[SiteItem] = []
@@ -204,7 +159,7 @@ class FederationConsumer(EventStream[Any]):
                     raise
                 self._deferred = error
                 break
-            if lane is None:
+            if lane is None or self.news:
                 break
             payload = lane.items[0][0].payload
             is_lost = isinstance(payload, Lost | Gap)
@@ -213,69 +168,61 @@ class FederationConsumer(EventStream[Any]):
             if is_lost and not self._skips_lost:
                 raise loss_error(lane.site, payload)
             delivery, is_redelivered = self._take(lane)
-            if is_lost or self._passes(payload):
-                found.append(self._hand_over(delivery, is_redelivered=is_redelivered))
+            if is_lost or self.selection is None or self.selection.passes(payload):
+                found.append(self._deliver(delivery, is_redelivered=is_redelivered))
             else:
                 dropped += 1
-        self._filtered += dropped
         return found
 
-    def _passes(self, event: Event) -> bool:
-        accepts = self._filter
-        return accepts is None or accepts.matches(
-            topic=event.topic, key=event.key, value=event.value, headers=event.headers
-        )
-
-    def _hand_over(self, delivery: Delivery, *, is_redelivered: bool) -> SiteItem:
-        self._handed += 1
+    def _deliver(self, delivery: Delivery, *, is_redelivered: bool) -> SiteItem:
+        self._delivered += 1
+        self._note(delivery, is_redelivered=is_redelivered)
+        domain = self._domains[delivery.site]
+        item = item_of(delivery, domain, sequence=self._delivered, is_redelivered=is_redelivered, source=self._nonce)
         self._late += delivery.is_late
-        self._delivered(delivery, is_redelivered=is_redelivered)
-        return item_of(
-            delivery,
-            self._domains[delivery.site],
-            sequence=self._handed,
-            is_redelivered=is_redelivered,
-            source=self._source,
-            deserializer=self._deserializer,
-        )
-
-    def _check(self) -> None:
-        if self._guard.failure is not None:
-            raise self._guard.failure
-        if self._closed:
-            raise self._closed_error()
-
-    def _closed_error(self) -> Error:
-        return Error(f"This {self._kind} is closed", remedy="Create a new one that starts at the last position")
+        self._losses += isinstance(item, Lost)
+        self._redelivered += is_redelivered
+        return item
 
     # --- state --------------------------------------------------------------------------------------------------------
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """The topics at the point in the order that delivery has reached, with their sites, such as "eu/orders"."""
-        return topic_names(self._stream.merge.schedule[0].topics)
+        """See Source. The names include their sites, as in "eu/orders"."""
+        return topic_names(self.stream.merge.schedule[0].topics)
 
     @property
     def finished(self) -> bool:
-        """Whether every event has been delivered and no more will follow."""
-        return not self._stream.merge.lanes
-
-    @property
-    def stopped(self) -> bool:
-        """Whether `stop` was called and any requested drain is complete."""
-        return self._stopped
+        """See Source."""
+        return not self.stream.merge.lanes
 
     def metrics(self) -> FederationMetrics:
-        """Return a snapshot of the metrics. Call it from the polling thread."""
-        merge = self._stream.merge
+        """See Source."""
+        merge, waits = self.stream.merge, tuple(self.stream.waits())
+        buffered = sum(len(lane.items) for lane in merge.lanes.values())
+        is_held = buffered or self.stream.is_stalled  # an idle federation always awaits its sites
+        holds = [Hold(wait=Wait(kind="site", topic=wait.site), for_s=wait.waited_s) for wait in waits if is_held]
+        heads = (lane.items[0][0].payload for lane in merge.lanes.values() if lane.items)
+        times_s = (head.timestamp_ms / 1000 for head in heads if isinstance(head, Event) and head.timestamp_ms >= 0)
         return FederationMetrics(
-            delivered=self._handed,
+            delivered=self._delivered,
             out_of_order=self._late,
-            filtered=self._filtered,
-            buffered_events=sum(len(lane.items) for lane in merge.lanes.values()),
+            filtered=self.filtered,
+            losses=self._losses,
+            redelivered=self._redelivered,
+            live=self._delivered - self._losses if self.options.live else 0,
+            buffered_events=buffered,
+            lag_events=buffered,
+            lag_s=max([0.0, *(self.options.wall_clock() - at for at in times_s), *(hold.for_s for hold in holds)]),
+            hold=max(holds, key=lambda hold: hold.for_s, default=None),
+            stalled=self.stream.is_stalled,
             frontiers_ms=merge.watched | {site: lane.frontier_ms for site, lane in merge.lanes.items()},
-            waiting_for=tuple(self._stream.waits()),
+            waiting_for=waits,
         )
+
+    def describe(self) -> str:
+        """See Source."""
+        return f"of federation {self.name!r}: sites {', '.join(self.stream.merge.lanes) or 'none'}"
 
 
 def _tolerance(max_wait_ms: int | None, max_events: int | None, max_buffered: int) -> Tolerance | None:

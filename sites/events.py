@@ -96,7 +96,6 @@ def item_of(
     sequence: int,
     is_redelivered: bool,
     source: str,
-    deserializer: Callable[[Event], object] | None,
 ) -> SiteItem:
     """Return what the application receives for a delivery of the site with this domain."""
     found = delivery.item.payload
@@ -110,8 +109,6 @@ def item_of(
     else:
         kind = LiveSiteEvent if isinstance(found, LiveEvent) else SiteEvent
         made = tuple.__new__(kind, (*found[:12], tag, sequence, *found[14:]))
-        if deserializer is not None:
-            made._deserializer = deserializer  # type: ignore[method-assign,assignment]
     made._delivery, made._source, made.redelivered = delivery, source, is_redelivered
     return made
 

@@ -1,27 +1,25 @@
-"""`FederationReader`: what `Reader(federation=...)` returns."""
+"""The source of `Reader(federation=...)`."""
 
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Any, Literal
 
-from totalorder.errors import SettingsError
-from totalorder.sites.consumer import FederationConsumer
+from totalorder.errors import Error, SettingsError
+from totalorder.sites.consumer import FederationSource
 from totalorder.sites.core.merge import Delivery, Lane
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.sites.session.stream import FederationStart
+from totalorder.subscriber.api.options import Options
+from totalorder.subscriber.api.reader import Reader
+from totalorder.subscriber.api.source import ReadingSource
 from totalorder.subscriber.start import ms_of
 
 Until = FederationPosition | datetime | Literal["now"] | None
 
 
-class FederationReader(FederationConsumer):
-    """Reads the events of several sites in the federation's order. It has no id and writes nothing.
-
-    Create it with `Reader(topics, federation=...)`; docs/guides/sites.md lists the differences from a Reader.
-    """
-
-    _kind = "Reader"
+class FederationReader(Reader[Any]):
+    """Another name for `Reader(topics, federation=...)`, from when that returned a class of its own."""
 
     def __init__(
         self,
@@ -31,26 +29,31 @@ class FederationReader(FederationConsumer):
         until: Until = None,
         **settings: Any,
     ) -> None:
-        super().__init__(**settings)
-        chosen = self._topics_of(topics)
+        self._open(Options.of(locals()))
+
+
+class FederationReadingSource(FederationSource, ReadingSource):
+    """Reads the events of several sites in the federation's order. It has no id and writes nothing."""
+
+    def __init__(self, options: Options) -> None:
+        super().__init__(options)
+        chosen, start, until = self._topics_of(options.topics), options.start, options.until
         self._check_place("start", start, "earliest", "now")
         if until is not None:
             self._check_place("until", until, "now")
         self._last = until.key if isinstance(until, FederationPosition) else None
-        if self._last is not None and (self._is_live or self._stream.settings.tolerance):
+        if self._last is not None and (options.live or self.stream.settings.tolerance):
             raise SettingsError(
                 "Not available with live= or the unreliable service: a position as until", remedy="End at a time"
             )
         self._is_over = False
         try:
-            with self._guard.reporting_defects():
-                stream = self._stream
-                stream.directory.connect({*chosen, *stream.watched}, stream.settings.start_timeout_s)
-                stream.begin(stream.locate(chosen, start), self._schedule(chosen, until))
+            stream = self.stream
+            stream.directory.connect({*chosen, *stream.watched}, stream.settings.start_timeout_s)
+            stream.begin(stream.locate(chosen, start), self._schedule(chosen, until))
         except BaseException:
-            self._stream.close()
+            self.stream.close()
             raise
-        self._begun = True
 
     def _schedule(self, topics: Topics, until: Until) -> Schedule:
         if until is None:
@@ -58,17 +61,17 @@ class FederationReader(FederationConsumer):
         if isinstance(until, FederationPosition):
             end_ms = until.time_ms
         else:
-            end_ms = ms_of(until) - 1 if isinstance(until, datetime) else max(self._stream.newest(topics).values())
+            end_ms = ms_of(until) - 1 if isinstance(until, datetime) else max(self.stream.newest(topics).values())
         return Phase(0, topics), Phase(end_ms, {})
 
     def _peek(self) -> Lane | None:
-        lane = self._stream.peek()
+        lane = self.stream.peek()
         if lane is not None and self._last is not None:
             self._is_over = (lane.next_ms, lane.rank, lane.items[0][0].g or 0) > self._last
         return None if self._is_over else lane
 
     def _take(self, lane: Lane) -> tuple[Delivery, bool]:
-        return self._stream.merge.take(lane), False
+        return self.stream.merge.take(lane), False
 
     @property
     def finished(self) -> bool:
@@ -77,21 +80,14 @@ class FederationReader(FederationConsumer):
 
     @property
     def position(self) -> FederationPosition:
-        """The position through which every event has been delivered. It also advances while the topics are idle.
+        """See Reader. With `live=True` it is at the end of a slice."""
+        return self.stream.merge.position()
 
-        With `live=True` it is at the end of a slice, so a new Reader repeats the delivered part of the next slice.
-        """
-        return self._stream.merge.position()
+    @property
+    def frontier(self) -> FederationPosition:
+        """See Reader."""
+        return self.position
 
-    frontier = position
-
-    def stop(self) -> None:
-        """End iteration after the current event. Safe to call from a signal handler or another thread."""
-        self._stopped = True
-
-    def close(self) -> None:
-        """Disconnect from all sites. It has no effect if the reader is already closed, or in a forked process."""
-        if not self._closed and not self._guard.is_forked:
-            with self._guard:
-                self._closed = True
-                self._stream.close()
+    def close(self, failure: Error | None) -> None:  # noqa: ARG002
+        """See Source."""
+        self.stream.close()

@@ -1,41 +1,44 @@
-"""`FederationSubscriber`: what `Subscriber(federation=...)` returns."""
+"""The source of `Subscriber(federation=...)`."""
 
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any, Literal, NoReturn
+from dataclasses import replace
+from functools import partial
+from typing import Any, Literal
 
-from totalorder.errors import Defect, Error, Fenced, HandlerFailed, SettingsError, StateError, SubscriptionEnded
-from totalorder.sites.consumer import FederationConsumer
+from totalorder.errors import Defect, Error, Fenced, SettingsError, SubscriptionEnded
+from totalorder.sites.consumer import FederationMetrics, FederationSource
 from totalorder.sites.core.merge import Delivery, Lane
 from totalorder.sites.core.position import FederationPosition
-from totalorder.sites.core.schedule import Topics
-from totalorder.sites.events import SiteBatch, SiteEvent, SiteItem, SiteLost
+from totalorder.sites.core.schedule import Topics, topic_names
+from totalorder.sites.events import SiteBatch, SiteEvent, SiteLost
+from totalorder.sites.session.directory import WAIT_S
+from totalorder.sites.session.links import SiteClient
 from totalorder.sites.session.receipts import SiteReceipts
 from totalorder.sites.session.store import StoredPosition
 from totalorder.sites.session.stream import FederationStart
 from totalorder.sites.session.subscription import Subscription, SubscriptionSettings
-from totalorder.subscriber.api.call_guard import Interrupted
-from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
-from totalorder.subscriber.api.handler_loop import run
-from totalorder.subscriber.event import Event, Lost, place
+from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
+from totalorder.subscriber.api.dead_letter import DeadLetterWriter
+from totalorder.subscriber.api.options import Options
+from totalorder.subscriber.api.source import Delivered, SubscriptionSource
+from totalorder.subscriber.api.subscriber import Subscriber
+from totalorder.subscriber.event import Event
+from totalorder.subscriber.monitoring.monitor import Changed, Granted
 from totalorder.subscriber.positions.store import PositionStore
-from totalorder.subscriber.validation import check_name, check_positions, check_seconds, checked_topics
+from totalorder.subscriber.validation import check_name
 
+_STAMP_WAIT_S = 10.0
+"""How long a live event waits for its stamp before it is parked without one."""
 _LIVE_SAVE_S = 0.2
 """With `live`, an acknowledgement returns at once, and is saved in the background within this time."""
 _MOST_ID_CHARS = 80
 """This leaves room for the name that receipts give the id."""
 
 
-class FederationSubscriber(FederationConsumer):
-    """Delivers the events of several sites in the federation's order, at least once.
-
-    Create it with `Subscriber(topics, id=..., federation=...)`. Its methods work as those of a Subscriber, and
-    docs/guides/sites.md lists the differences.
-    """
-
-    _kind = "Subscriber"
+class FederationSubscriber(Subscriber[Any]):
+    """Another name for `Subscriber(topics, id=..., federation=...)`, from when that returned a class of its own."""
 
     def __init__(
         self,
@@ -50,232 +53,194 @@ class FederationSubscriber(FederationConsumer):
         nonce: str | None = None,
         **settings: Any,
     ) -> None:
-        super().__init__(**settings)
-        name, chosen, start = self._federation.name, self._topics_of(topics), "now" if start == "new" else start
-        check_name(id, name)
-        if len(id) > _MOST_ID_CHARS:
+        self._open(Options.of(locals()))
+
+
+class FederationSubscriptionSource(FederationSource, SubscriptionSource):
+    """Delivers the events of several sites to a subscriber id, in the federation's order."""
+
+    def __init__(self, options: Options, guard: CallGuard) -> None:
+        super().__init__(options)
+        chosen, store, self._guard = self._topics_of(options.topics), options.positions, guard
+        check_name(options.id, self.name)
+        if len(options.id) > _MOST_ID_CHARS:
             raise SettingsError(f"Subscriber id too long: the limit is {_MOST_ID_CHARS} characters with federation=")
-        self._check_place("start", start, "saved", "now", "earliest")
-        check_seconds("save_interval_s", save_interval_s, zero=True)
-        check_positions(positions)
-        if positions is not None and (self._is_live or self._stream.settings.tolerance):
+        self._check_place("start", options.start, "saved", "now", "earliest")
+        if store is not None and (options.live or self.stream.settings.tolerance):
             raise SettingsError(
                 "Not available with positions=: live=True, max_wait_ms and max_buffered_events",
                 remedy="A store needs one exact position for each event. Leave out one of them",
             )
-        save_interval_s = save_interval_s or (_LIVE_SAVE_S if self._is_live else 0.0)
-        self._id, self._source = id, nonce or secrets.token_hex(12)
-        home = None if home is None else self._federation.site(home).name
-        own = SubscriptionSettings(id=id, nonce=self._source, start=start, home=home, save_interval_s=save_interval_s)
-        stored = None if positions is None else StoredPosition(positions, name, id)
-        self._subscription = Subscription(self._stream, own, stored)
-        self._is_paused = self._drains = False
+        self._nonce = options.nonce or secrets.token_hex(12)
+        own = SubscriptionSettings(
+            id=options.id,
+            nonce=self._nonce,
+            start=options.start,
+            home=None if options.home is None else self._federation.site(options.home).name,
+            save_interval_s=options.save_interval_s or (_LIVE_SAVE_S if options.live else 0.0),
+        )
+        stored = None if store is None else StoredPosition(store, self.name, options.id)
+        self.subscription = Subscription(self.stream, own, stored)
         self._drain_ms: int | None = None
         try:
-            with self._guard.reporting_defects():
-                self._subscription.start(chosen)
-                self._acknowledged = self._subscription.position
+            self.subscription.start(chosen)
         except BaseException:
-            self._stream.close()
+            self.stream.close()
             raise
-        process = self._subscription.ownership.process, self._subscription.restart
-        self._receipts = SiteReceipts(self._federation, self._links, id, *process) if receipts else None
-        self._begun = True
+        process = self.subscription.ownership.process, self.subscription.restart
+        self._receipts = SiteReceipts(self._federation, self.links, options.id, *process) if options.receipts else None
+        self._in_force = self.stream.merge.schedule[0].topics
+        """The topics that `on_change` was last given."""
+        self._report_grant()
+
+    def _report_grant(self) -> None:
+        generation = self.subscription.ownership.process.generation
+        self.news.append(Granted(g=0, topics=topic_names(self.subscription.topics), generation=generation))
 
     # --- events -------------------------------------------------------------------------------------------------------
 
     def _peek(self) -> Lane | None:
         if self._receipts is not None:
             self._receipts.send()
-        lane, merge = self._subscription.peek(), self._stream.merge
-        if self._drains and not self._stopped:
+        lane, merge = self.subscription.peek(), self.stream.merge
+        if (topics := merge.schedule[0].topics) is not self._in_force:
+            if topics != self._in_force:
+                self.news.append(Changed(g=0, topics=topic_names(topics)))
+            self._in_force = topics
+        if self.is_draining and not self.is_stopped:
             if self._drain_ms is None:
-                self._drain_ms = max(self._stream.newest(merge.lanes).values(), default=0)
+                self._drain_ms = max(self.stream.newest(merge.lanes).values(), default=0)
                 return None
             if self._drain_ms <= merge.complete_ms or (lane is not None and lane.next_ms > self._drain_ms):
-                self._stopped = True
-        return None if self._is_paused or (self._drains and self._stopped) else lane
+                self.is_stopped = True
+        return None if self.is_paused or (self.is_draining and self.is_stopped) else lane
 
     def _take(self, lane: Lane) -> tuple[Delivery, bool]:
-        return self._subscription.take(lane)
+        return self.subscription.take(lane)
 
-    def _delivered(self, delivery: Delivery, *, is_redelivered: bool) -> None:
-        self._subscription.handed = self._handed
+    def _note(self, delivery: Delivery, *, is_redelivered: bool) -> None:
+        self.subscription.handed = self._delivered
         if self._receipts is not None:
             flags = {"is_late": delivery.is_late, "is_redelivered": is_redelivered}
-            self._receipts.note(delivery.site, delivery.item, self._handed, **flags)
+            self._receipts.note(delivery.site, delivery.item, self._delivered, **flags)
 
-    def ack(self, event: Event | Lost | SiteBatch[Any], *, within: Any = None) -> None:
-        """Acknowledge an event or batch, and everything delivered before it. See `Subscriber.ack`."""
-        self._check()
-        if not isinstance(event, Event | Lost) and isinstance(event, Iterable) and hasattr(event, "lost"):
-            if not event:
-                return
-            *_, event = event
-        if not isinstance(event, SiteEvent | SiteLost) or event._source != self._source:
-            raise Error(
-                f"ack() needs an event or batch that this Subscriber returned, not {event!r:.200}",
-                remedy="poll() returns None on timeout; there is nothing to acknowledge in that case",
-            )
-        if (within is None) != (self._subscription.stored is None):
-            raise SettingsError(
-                "within= and positions= must be used together",
-                remedy="With a position store, call ack(event, within=connection) in the event's transaction",
-            )
-        if within is None:
-            with self._guard:
-                self._subscription.acknowledge(event.sequence, event._delivery)
-            self._acknowledged = max(self._acknowledged, event._delivery.position)
-            return
+    def rest(self, timeout_s: float) -> None:
+        """See SubscriptionSource."""
+        self._notify_listeners()
+        self.subscription.peek()
+        self.stream.wait(timeout_s)
+
+    # --- acknowledgements ---------------------------------------------------------------------------------------------
+
+    def has_delivered(self, item: Delivered) -> bool:
+        """See SubscriptionSource."""
+        return isinstance(last := _last(item), SiteEvent | SiteLost) and last._source == self._nonce
+
+    def acknowledge(self, item: Delivered) -> None:
+        """See SubscriptionSource."""
+        self.write_position(None, item)
+
+    def write_position(self, connection: Any, item: Delivered) -> None:
+        """See SubscriptionSource."""
+        self.subscription.acknowledge(item.sequence, _last(item)._delivery, connection)
+
+    def position_after(self, event: Any) -> FederationPosition:
+        """See SubscriptionSource."""
+        delivery: Delivery = event._delivery
+        return delivery.position
+
+    def save(self) -> None:
+        """See SubscriptionSource."""
+        self.subscription.save()
+
+    def open_dead_letters(self, topic: str) -> None:
+        """See SubscriptionSource. Each site holds its own dead letters, so they can be replayed there."""
+        self.stream.directory.gather(
+            self.stream.merge.lanes, partial(self._writer, topic), self.options.start_timeout_s
+        )
+        self._dead_letters = topic
+
+    def _writer(self, topic: str, site: str, client: SiteClient) -> DeadLetterWriter:
+        """Check the dead-letter topic at a site, and return its writer. This runs in the site's thread."""
+        options, read = self.options, self.stream.merge.topics.get(site, frozenset())
+        writer = DeadLetterWriter(
+            client.transport, domain=self._domains[site], id=options.id, wall_clock=options.wall_clock
+        )
         try:
-            with self._guard.reporting_defects():
-                self._subscription.acknowledge(event.sequence, event._delivery, within)
-        except (Fenced, StateError, Defect) as error:
-            self._guard.failure = error
-            raise
+            writer.open(topic, read.__contains__)
+        except SettingsError as error:
+            raise SettingsError(f"{error.what}, at site {site!r}", remedy=error.remedy) from None
+        return writer
 
-    def run(
-        self,
-        handler: Callable[[Any], object],
-        *,
-        retry: Retry | None = None,
-        park: str | None = None,
-        signals: bool = True,
-    ) -> None:
-        """Call `handler` for each event and acknowledge it. See `Subscriber.run`; `park` is not available."""
-        run(self, handler, FailurePolicy(retry=retry, park=park), signals=signals)
+    def park(self, event: Any, error: Exception, attempts: int) -> str:
+        """See SubscriptionSource."""
+        site, stamp, deadline = event.site, event._delivery.item.stamp, self.clock() + _STAMP_WAIT_S
+        while stamp is not None and not stamp.is_settled and self.clock() < deadline:
+            self.rest(WAIT_S)
+        if not event.is_stamped:
+            event = Event._make(event)._replace(g=stamp.g if stamp else 0, n=stamp.n if stamp else 0)
 
-    def _begin_run(self, plan: FailurePolicy) -> None:
-        self._check()
-        if plan.park is not None:
-            raise SettingsError("Not available with federation=: park", remedy="Catch the failure in your handler")
-        if self._subscription.stored is not None:
-            raise SettingsError(
-                "run() cannot be used with positions=: it acknowledges events outside your transactions",
-                remedy="Write the loop yourself, and call ack(event, within=connection) in each transaction",
-            )
+        def write(site: str, client: SiteClient) -> str:
+            return self._writer(self._dead_letters, site, client).park(event, error, attempts)
 
-    def _park(self, event: Event | Lost, error: Exception, attempts: int) -> str:  # noqa: ARG002
-        raise AssertionError("_begin_run refuses a dead-letter topic")
-
-    def _rest(self, timeout_s: float) -> None:
-        self._check()
-        deadline = self._links.now() + timeout_s
-        with self._guard:
-            while not self._stopped and (left_s := deadline - self._links.now()) > 0:
-                self._subscription.peek()
-                self._stream.wait(left_s)
-
-    def _leave(self, event: Event | Lost) -> None:
-        if self._guard.failure is None:
-            self._guard.failure = HandlerFailed(
-                f"run() ended without acknowledging {place(event)}",
-                remedy="Create a new Subscriber with this id; it starts with that event",
-            )
-
-    # --- what AsyncSubscriber and SubscriberCollector use -------------------------------------------------------------
-
-    @property
-    def _domain(self) -> NoReturn:
-        raise SettingsError("Not available with federation=: SubscriberCollector", remedy="Export metrics() yourself")
-
-    def _poll_at_once(self) -> SiteItem | None:
-        return None
-
-    def _read_acknowledged_g(self) -> int:
-        self._acknowledged = self._subscription.position
-        return 0
-
-    def _position_at(self, _: int) -> FederationPosition:
-        return self._acknowledged
+        return f"{site}/{self.stream.directory.gather([site], write, self.options.outage_timeout_s, skips=False)[site]}"
 
     # --- the subscription ---------------------------------------------------------------------------------------------
 
-    def subscribe(self, topics: Iterable[str] | None = None, *, pattern: str | None = None) -> None:
-        """Replace the topics at one time for all sites. Events of the old set before that time are delivered first."""
+    def choose(self, topics: Iterable[str] | None, pattern: str | None) -> Topics:
+        """See SubscriptionSource."""
         if pattern is not None:
             raise SettingsError("Not available with federation=: pattern", remedy="List the topics")
-        self._change(self._topics_of(topics))
-
-    def unsubscribe(self, topics: Iterable[str] | None = None, *, drain: bool = True) -> None:
-        """End the subscription, or remove some of its topics. See `Subscriber.unsubscribe`."""
-        if topics is None:
-            if not drain:
-                self._check()
-                with self._guard:
-                    self._subscription.abandon()
-            elif self._subscription.topics:
-                self._change({})
-            return
-        topics = checked_topics(topics)
-        removed, held = self._topics_of(topics), self._subscription.topics
-        rest = {site: left for site, names in held.items() if (left := names - removed.get(site, frozenset()))}
-        absent = [name for name in topics if not self._holds(self._federation.topics_by_site([name]))]
-        if absent:
-            raise SettingsError(f"Not subscribed to: {', '.join(absent)}", remedy="Check the subscriber's `topics`")
-        if not drain or not rest:
-            raise SettingsError(
-                "Cannot remove these topics: drain=False is not allowed here, and at least one topic must remain",
-                remedy="Call unsubscribe() without topics to end the subscription",
-            )
-        self._change(rest)
-
-    def _holds(self, topics: Topics) -> bool:
-        return any(names & self._subscription.topics.get(site, frozenset()) for site, names in topics.items())
-
-    def _change(self, topics: Topics) -> None:
-        self._check()
-        if not self._subscription.topics:
+        if not self.subscription.topics:
             raise SubscriptionEnded("Subscription ended: this process unsubscribed", remedy="Create a new Subscriber")
-        with self._guard:
-            self._stream.directory.refresh(self._stream.merge.lanes, self._stream.settings.start_timeout_s)
-            with self._guard.sparing():
-                self._subscription.check_change(topics)
-            self._subscription.change(topics)
+        return self._topics_of(topics)
 
-    def pause(self) -> None:
-        """Suspend delivery until `resume`."""
-        self._is_paused = True
+    def subscribe(self, choice: Topics) -> None:
+        """Replace the topics at one time for all sites."""
+        self.stream.directory.refresh(self.stream.merge.lanes, self.options.start_timeout_s)
+        with self._guard.sparing():
+            self.subscription.check_change(choice)
+        self.subscription.change(choice)
+        if choice:
+            self._report_grant()
 
-    def resume(self) -> None:
-        """Resume delivery after `pause`."""
-        self._is_paused = False
+    def unsubscribe(self, *, drain: bool) -> None:
+        """See SubscriptionSource."""
+        if not drain:
+            self.subscription.abandon()
+            self._in_force = {}
+        elif self.subscription.topics:
+            self.subscribe({})
 
-    def save(self) -> None:
-        """Write the acknowledged position to the home site now."""
-        self._check()
-        with self._guard:
-            self._subscription.save()
+    def requested_topics(self) -> set[str]:
+        """See SubscriptionSource."""
+        return set(topic_names(self.subscription.topics))
+
+    def expand(self, topic: str) -> set[str]:
+        """See SubscriptionSource. A name without a site stands for that topic at every site."""
+        return set(topic_names(self._topics_of([topic])))
+
+    # --- state --------------------------------------------------------------------------------------------------------
 
     @property
     def position(self) -> FederationPosition:
-        """The acknowledged position. With `live=True` it is at the end of the last slice that is fully acknowledged."""
-        with self._guard:
-            return self._subscription.position
+        """See Subscriber. With `live=True` it is at the end of the last slice that is fully acknowledged."""
+        return self.subscription.position
 
-    # --- shutdown -----------------------------------------------------------------------------------------------------
+    def metrics(self) -> FederationMetrics:
+        """See Source."""
+        unacknowledged = self._delivered - self.subscription.acknowledged
+        generation = self.subscription.ownership.process.generation
+        return replace(super().metrics(), unacknowledged=unacknowledged, generation=generation)
 
-    def stop(self, *, drain: bool = False) -> None:
-        """End iteration after the current event. Safe to call from a signal handler or another thread.
+    def close(self, failure: Error | None) -> None:
+        """See Source."""
+        if self._receipts is not None:
+            with suppress(Error):
+                self._receipts.finish(waits=failure is None)
+        self.subscription.close(saves=not isinstance(failure, Fenced | Interrupted | Defect))
 
-        Args:
-            drain: First deliver every event that is in a slice by now. This waits for all sites of the subscription.
-        """
-        if drain:
-            self._drains = True
-        else:
-            self._stopped = True
 
-    def close(self) -> None:
-        """Send receipts, save the acknowledged position and disconnect. The next process resumes from there."""
-        if self._closed or self._guard.is_forked:
-            return
-        with self._guard:
-            self._closed = True
-            if self._receipts is not None:
-                with suppress(Error):
-                    self._receipts.finish(waits=self._guard.failure is None)
-            self._subscription.close(saves=not isinstance(self._guard.failure, Fenced | Interrupted | Defect))
-
-    def _closed_error(self) -> Error:
-        return SubscriptionEnded("This Subscriber is closed", remedy="Create a new one; it resumes after the last ack")
+def _last(item: Delivered) -> Any:
+    """Return the last item of a federation's batch, or else the argument."""
+    return (item._events or item.lost)[-1] if isinstance(item, SiteBatch) else item

@@ -24,12 +24,9 @@ _THREAD_NAME = "relay-reader"
 def _is_worth_logging(record: logging.LogRecord) -> bool:
     """Drop the messages from a relay's Readers that any client could otherwise cause at will.
 
-    The relay reports errors itself. A topic without recent events is normal here, and no sign of a misspelled name.
-    Neither is an unread or compacted topic news each time a client requests it.
+    The relay reports errors itself. The warning about a compacted topic would repeat for each client that requests it.
     """
-    return record.threadName != _THREAD_NAME or (
-        record.levelno < logging.ERROR and record.funcName not in ("_warn_of_unseen", "warn_of_unread", "is_compacted")
-    )
+    return record.threadName != _THREAD_NAME or (record.levelno < logging.ERROR and record.funcName != "is_compacted")
 
 
 logging.getLogger("totalorder.subscriber").addFilter(_is_worth_logging)
@@ -105,6 +102,7 @@ class KafkaFeed:
                 domain=self._domain,
                 bootstrap_servers=self._servers,
                 on_lost="skip",
+                warn_unseen=False,  # A topic without recent events is normal here.
                 outage_timeout_s=_OUTAGE_TIMEOUT_S,
                 client=self._client,
                 kafka=self._kafka,

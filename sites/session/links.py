@@ -5,6 +5,7 @@ from concurrent.futures import Future
 from datetime import datetime
 from typing import Literal, NamedTuple, Protocol, TypeVar
 
+from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.sites.core.merge import Item
 
@@ -33,6 +34,9 @@ class Follower(Protocol):
 
 class SiteClient(Protocol):
     """Requests to one site. Each may raise BrokerUnavailable, and may then be repeated."""
+
+    transport: Transport
+    """The site's Kafka client, with which dead letters are written."""
 
     def membership(self) -> tuple[str, list[bytes | None]]:
         """Return the id of the stamps topic, and all records of the membership topic."""

@@ -1,6 +1,7 @@
 """Feeds the merge with the streams of the sites, restarts those that fail, and reports the sites that it waits for."""
 
 import logging
+from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,6 +14,7 @@ from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, Federat
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory
 from totalorder.sites.session.links import Follower
+from totalorder.subscriber.monitoring.monitor import News, Stalled, Wait
 from totalorder.subscriber.start import ms_of
 
 _LOG = logging.getLogger("totalorder.subscriber")
@@ -58,6 +60,7 @@ class _Feed:
     retry_at: float = 0.0
     error: Error | None = None
     warned_s: float = 0.0
+    waited_s: float = 0.0
 
 
 class MergedStream:
@@ -71,6 +74,8 @@ class MergedStream:
         tolerance = settings.tolerance
         self._capacity = settings.max_buffered if tolerance is None else tolerance.max_events + 1
         self._feeds: dict[str, _Feed] = {}
+        self.news: deque[News] = deque()
+        """Notifications for the callbacks."""
         self._tick_at = 0.0
         self._blocked_at: float | None = None
         """Since when an item has been waiting while none could be delivered."""
@@ -219,9 +224,19 @@ class MergedStream:
                     "waiting for site %s for %.0f s: it has been read through slice time %d",
                     *(site, waited_s, waits[site].frontier_ms),
                 )
+                self.news.append(Stalled(wait=Wait(kind="site", topic=site), for_s=waited_s, stamps_s=None))
             elif feed.warned_s and waited_s < self.settings.stalled_after_s:
                 feed.warned_s = 0.0
                 _LOG.info("no longer waiting for site %s", site)
+                self.news.append(
+                    Stalled(wait=Wait(kind="site", topic=site), for_s=feed.waited_s, stamps_s=None, over=True)
+                )
+            feed.waited_s = waited_s
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a reported wait for a site has not ended."""
+        return any(feed.warned_s for feed in self._feeds.values())
 
     def waits(self) -> list[SiteWait]:
         """Return the sites that could still send the next event."""

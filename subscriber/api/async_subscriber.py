@@ -16,8 +16,7 @@ from totalorder.subscriber.api.handler_loop import run_async
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.api.worker_thread import WorkerThread
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Handed, Lost
-from totalorder.subscriber.live.events import LiveEvent
+from totalorder.subscriber.event import Event, Handed, Lost, position_of
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.standby.turn import cancelled_when
@@ -95,8 +94,10 @@ class AsyncSubscriber(Generic[Handed]):
         """The poll that the thread is running, or has finished for a cancelled call."""
         self._kept: deque[EventBatch[Handed]] = deque()
         """Events taken from the Subscriber and not yet returned to the application."""
-        self._acknowledged_g = 0
+        self._position: Position | None = None
         """Cached after each call in the thread. Reading it from the machine mutates it, so no other thread may."""
+        self._acknowledged: Event | None = None
+        """The last event that was acknowledged since then, without the thread."""
 
     def __repr__(self) -> str:
         subscriber: Subscriber[Handed] | None = getattr(self, "_subscriber", None)
@@ -198,7 +199,7 @@ class AsyncSubscriber(Generic[Handed]):
     def _noting(self, work: Callable[[], T]) -> T:
         done = work()
         with self._started._guard:
-            self._acknowledged_g = self._started._read_acknowledged_g()
+            self._position, self._acknowledged = self._started._source.position, None
         return done
 
     async def _do(self, work: Callable[[], T]) -> T:
@@ -238,7 +239,8 @@ class AsyncSubscriber(Generic[Handed]):
         """Return a buffered event directly, for up to 1 ms after the thread's last one. Then other tasks get to run."""
         if self._taking or self._kept or self._slice is not None or not self._is_free:
             return None
-        return self._started._poll_at_once()
+        item: Handed | None = self._started._poll(None)
+        return item
 
     async def _take(self, most: int, timeout_s: float) -> EventBatch[Handed]:
         if self._taking:
@@ -271,7 +273,7 @@ class AsyncSubscriber(Generic[Handed]):
                 await asyncio.sleep(min(remaining, _SLICE_S))  # the thread no longer blocks, so avoid a busy loop
             if remaining <= 0 or self.finished or self.stopped:
                 break
-        return EventBatch((), ())
+        return subscriber._source.empty_batch()
 
     async def _next_slice(self, most: int, timeout_s: float) -> EventBatch[Handed]:
         """Poll once in the thread. If cancelled, leave the result (events or an error) for the next call."""
@@ -284,13 +286,12 @@ class AsyncSubscriber(Generic[Handed]):
 
     async def ack(self, event: Event | Lost | EventBatch[Handed]) -> None:
         """Acknowledge an event or batch and everything delivered before it. See `Subscriber.ack`."""
-        if isinstance(event, LiveEvent) and self._is_free:
+        if isinstance(event, Event) and not (self._saves_each and event.is_stamped) and self._is_free:
             self._started.ack(event)
-        elif self._saves_each or not isinstance(event, Event) or not self._is_free:
-            await self._do(lambda: self._started.ack(event))
+            if self._acknowledged is None or event.sequence > self._acknowledged.sequence:
+                self._acknowledged = event
         else:
-            self._started.ack(event)
-            self._acknowledged_g = max(self._acknowledged_g, event.g)
+            await self._do(lambda: self._started.ack(event))
 
     async def run(
         self,
@@ -372,7 +373,9 @@ class AsyncSubscriber(Generic[Handed]):
     @property
     def position(self) -> Position:
         """The acknowledged position. See `Subscriber.position`."""
-        return self._started._position_at(self._acknowledged_g)
+        source, event = self._started._source, self._acknowledged
+        known = (self._position, None if event is None else source.position_after(event))
+        return position_of(None, 0) if self._position is None else max(each for each in known if each is not None)
 
     @property
     def granted_g(self) -> int:

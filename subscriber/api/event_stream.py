@@ -1,77 +1,154 @@
-"""What Subscriber and Reader share: iteration, the context manager and filtering."""
+"""What Subscriber and Reader share: the polling loop, callbacks, iteration and the context manager."""
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Protocol, Self
+from typing import Any, Generic, Self, TypeVar
 
 from totalorder.errors import Error
-from totalorder.subscriber.api.selection import Selection
+from totalorder.subscriber.api.call_guard import CallGuard
+from totalorder.subscriber.api.options import Options
+from totalorder.subscriber.api.source import Source
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Handed, Lost
+from totalorder.subscriber.event import Handed, with_payload
+from totalorder.subscriber.monitoring.monitor import Changed, Granted, Stalled
+from totalorder.subscriber.validation import check_count, check_timeout
 
+T = TypeVar("T")
 ITERATE_S = 0.5
 """The longest wait before a stop request is noticed."""
 
 
-class EventSource(Protocol):
-    """A stamped session, or a live session above one."""
-
-    @property
-    def available(self) -> int: ...
-    def deliver_next(self) -> Event | Lost | None: ...
-    def deliver_batch(self, most: int) -> EventBatch[Any]: ...
-
-
 class EventStream(ABC, Generic[Handed]):
-    """The base class of Subscriber and Reader."""
+    """The base class of Subscriber and Reader. Their constructors call `_open`."""
 
-    _selection: Selection | None
-    _stopped = _closed = False
+    _kind: str
+    _goes_on: str
+    """See CallGuard."""
+    _source: Source
+    _closed = False
+
+    def _open(self, options: Options) -> None:
+        self._guard, self._deserializer = CallGuard(self._kind, goes_on=self._goes_on), options.deserializer
+        self._callbacks = {Granted: options.on_granted, Changed: options.on_change, Stalled: options.on_stalled}
+        with self._guard.reporting_defects():
+            self._source = self._new_source(options)
+
+    @abstractmethod
+    def _new_source(self, options: Options) -> Source:
+        """Connect to the source that the options select."""
+
+    @abstractmethod
+    def _closed_error(self) -> Error:
+        """Return the error for a call after `close`."""
 
     @abstractmethod
     def poll(self, timeout_s: float = 0.0) -> Handed | None:
         """Return the next event, or None."""
 
-    @property
-    @abstractmethod
-    def finished(self) -> bool:
-        """Whether no more events will follow."""
-
     @abstractmethod
     def close(self) -> None:
         """Disconnect from Kafka."""
 
-    def _next_event(self, source: EventSource) -> Event | Lost | None:
-        if self._selection is None:
-            return source.deliver_next()
-        try:
-            return self._selection.next_event(source.deliver_next, source.available)
-        finally:
-            self._after_filter(self._selection)
+    _session = property(lambda self: self._source.session, doc="A domain's session, for tests.")
+    _transport = property(lambda self: self._source.transport, doc="A domain's Kafka client, for tests.")
 
-    def _next_batch(self, source: EventSource, most: int) -> EventBatch[Any]:
-        if self._selection is None:
-            return source.deliver_batch(most)
+    def __repr__(self) -> str:
+        return self._format_repr(self._kind, stopped=hasattr(self, "_source") and self._source.is_stopped)
+
+    def _format_repr(self, kind: str, *, stopped: bool) -> str:
+        """Format the repr. Safe to call at any time. It omits the settings, which may contain secrets."""
+        if not hasattr(self, "_source"):
+            return f"<{kind}: not started>"
+        source, failure = self._source, self._guard.failure
+        states = {
+            "paused": getattr(source, "is_paused", False),
+            "finished": source.finished,
+            "stopped": stopped,
+            f"ended by {type(failure).__name__}": failure is not None,
+            "closed": self._closed,
+        }
+        return f"<{kind} {', '.join([source.describe(), *(word for word, holds in states.items() if holds)])}>"
+
+    def _check(self) -> None:
+        if self._guard.failure is not None:
+            raise self._guard.failure
+        if self._closed:
+            raise self._closed_error()
+
+    def _poll(self, timeout_s: float | None) -> Any:
+        """Return the next item. With None as the timeout, return it only if that needs no I/O and no callback."""
+        self._check()
+        source, found = self._source, None
+        if source.has_fast_path:
+            with self._guard:
+                found = source.take_at_once()
+        item = self._await(source.take, timeout_s) if found is None and timeout_s is not None else found
+        return item if self._deserializer is None else with_payload(item, self._deserializer)
+
+    def _poll_batch(
+        self, max_events: int, timeout_s: float, progress: Callable[[], object] | None = None
+    ) -> EventBatch[Handed]:
+        check_count("max_events", max_events)
+        check_timeout(timeout_s)
+        source = self._source
+        found = self._await(partial(source.take_batch, max_events), timeout_s, progress) or source.empty_batch()
+        return found if self._deserializer is None else found.with_deserializer(self._deserializer)
+
+    def _await(self, take: Callable[[], T], timeout_s: float, progress: Callable[[], object] | None = None) -> T | None:
+        """Return the first true result of `take`, or None at the timeout, at the end, or when `progress` changes."""
+        source, was_closed, pumped = self._source, self._closed, False
+        deadline, before = source.clock() + timeout_s, progress and progress()
         while True:
-            batch = source.deliver_batch(most)
-            selected = self._selection.of_batch(batch)
-            self._after_filter(self._selection)
-            if selected or not batch or not source.available:
-                return selected
+            if source.news:
+                self._run_callbacks()
+                if self._closed and not was_closed:
+                    return None
+            self._check()
+            with self._guard:
+                while not source.news:
+                    filtered = source.filtered
+                    if found := take():
+                        return found
+                    if source.news:
+                        break
+                    if source.finished or (progress is not None and progress() != before):
+                        return None
+                    left_s = deadline - source.clock()
+                    if (source.is_stopped and (pumped or source.is_draining)) or (pumped and left_s <= 0):
+                        return None
+                    # If the filter dropped what was taken, more may be ready.
+                    source.pump(max(0.0, min(left_s, ITERATE_S)) if source.filtered == filtered else 0.0)
+                    pumped = True
 
-    def _after_filter(self, selection: Selection) -> None:
-        """Do what is due after the filter may have dropped events."""
+    def _run_callbacks(self) -> None:
+        """Run the queued callbacks outside the call guard, so that nothing they do or raise can corrupt the state."""
+        while self._source.news:
+            news = self._source.news.popleft()
+            if (callback := self._callbacks[type(news)]) is not None:
+                try:
+                    callback(news)
+                except (StopIteration, StopAsyncIteration) as error:  # these would end the caller's loop silently
+                    raise RuntimeError(f"a callback raised {type(error).__name__}") from error
+
+    def _close(self) -> None:
+        if self._closed or self._guard.is_forked:
+            return
+        with self._guard:
+            self._closed = True
+            self._source.close(self._guard.failure)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Handed:
         """Wait for the next event without a timeout. Iteration ends after `stop` or `close`, or when `finished`."""
-        while not self._stopped and not self._closed:
+        while not self._source.is_stopped and not self._closed:
             event = self.poll(ITERATE_S)
             if event is not None:
                 return event
-            if self.finished:
+            if self._source.finished:
                 break
         raise StopIteration
 

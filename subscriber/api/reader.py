@@ -2,40 +2,22 @@
 
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Literal, TypeVar
+from importlib import import_module
+from typing import Any, Literal
 
-from totalorder.errors import Error, SettingsError
-from totalorder.kafka.factory import CLIENTS, Client, live_transport_of, transport_of
-from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
+from totalorder.errors import Error
+from totalorder.kafka.factory import Client
 from totalorder.kafka.transport import Transport
-from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.subscriber.api.call_guard import CallGuard
-from totalorder.subscriber.api.display import format_repr
-from totalorder.subscriber.api.event_stream import ITERATE_S, EventStream
-from totalorder.subscriber.api.federated import check_one_domain, dispatching
-from totalorder.subscriber.api.selection import Selection
+from totalorder.subscriber.api.domain_reading import LiveReadingSource, StampedReadingSource
+from totalorder.subscriber.api.event_stream import EventStream
+from totalorder.subscriber.api.options import Options
+from totalorder.subscriber.api.source import ReadingSource
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Handed, with_payload
-from totalorder.subscriber.live.reading import LiveReading, TimedReading
-from totalorder.subscriber.live.session import LiveSettings
-from totalorder.subscriber.monitoring.monitor import Monitor, Wait, named
-from totalorder.subscriber.monitoring.reporter import Reporter
-from totalorder.subscriber.monitoring.topic_checks import UnstampedPartitions, warn_of_unread
+from totalorder.subscriber.event import Event, Handed
+from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.position import Position
-from totalorder.subscriber.session.reader_session import ReaderSession, ReaderSettings
-from totalorder.subscriber.start import Start, Until, check_start, check_until
-from totalorder.subscriber.validation import (
-    check_choice,
-    check_count,
-    check_deserializer,
-    check_late_limits,
-    check_live,
-    check_seconds,
-    check_timeout,
-    checked_choice,
-)
-
-T = TypeVar("T")
+from totalorder.subscriber.start import Start, Until
+from totalorder.subscriber.validation import check_timeout
 
 
 class Reader(EventStream[Handed]):
@@ -83,6 +65,8 @@ class Reader(EventStream[Handed]):
         max_buffered: The approximate maximum number of buffered events per Kafka partition.
         stalled_after_s: Log a warning when published events stay unstamped for this many seconds. An idle topic causes
             no warning.
+        warn_unseen: Whether to warn about a topic that the domain does not read, or that has no event between `start`
+            and now, in case its name is mistyped.
         deserializer: A function from an Event to its `payload`, as for Subscriber.
         client: The Kafka client: "kafka-python", or "confluent" for librdkafka (the extra `fast`).
         kafka: Kafka client settings, by their Java names. "sasl.oauthbearer.token.callback" may be a function.
@@ -109,8 +93,8 @@ class Reader(EventStream[Handed]):
         Error: The domain does not exist.
     """
 
-    _begun = _timed = False
-    _live: LiveReading | None = None
+    _kind, _goes_on = "Reader", "start it from the last position that you stored"
+    _source: ReadingSource
 
     def __init__(
         self,
@@ -128,6 +112,7 @@ class Reader(EventStream[Handed]):
         outage_timeout_s: float = 60.0,
         max_buffered: int = 1_000,
         stalled_after_s: float = 10.0,
+        warn_unseen: bool = True,
         deserializer: Callable[[Event], Any] | None = None,
         client: Client = "kafka-python",
         kafka: Mapping[str, Any] | None = None,
@@ -140,85 +125,16 @@ class Reader(EventStream[Handed]):
         clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
-        check_one_domain(domain, federation, wait_for)
-        check_choice("on_lost", on_lost, "fail", "skip")
-        check_choice("client", client, *CLIENTS)
-        check_seconds("outage_timeout_s", outage_timeout_s)
-        check_deserializer(deserializer)
-        check_count("max_buffered", max_buffered)
-        check_seconds("stalled_after_s", stalled_after_s)
-        check_start(start, "earliest", "now")
-        check_until(until)
-        check_live(live, max_unconfirmed, transport, live_transport)
-        late_limits = {"max_wait_ms": max_wait_ms, "max_buffered_events": max_buffered_events}
-        check_late_limits(live, **late_limits)
-        if until is not None and (live or self._timed):
-            raise SettingsError(
-                "live=True cannot be used with until=: only the stamps show where reading ends",
-                remedy="Leave out one of them",
-            )
-        choice = checked_choice("a Reader", topics, pattern)
-        self._selection = None if where is None else Selection(where)
-        settings = ReaderSettings(
-            domain=domain,
-            choice=choice,
-            start=start,
-            until=until,
-            skips_lost=on_lost == "skip",
-            max_buffered=max_buffered,
-            outage_timeout_s=outage_timeout_s,
-            warns_of_unseen=not self._timed,  # a federation passes a position even when the user starts "now"
-        )
-        own = DomainTopics(domain=domain).own()
-        topic_list = DomainTopicList(domain, bootstrap_servers, kafka or {}) if transport is None else None
-        if transport is None:
-            transport = transport_of(client)(
-                bootstrap_servers, kafka, prompt=own, outage_timeout_s=outage_timeout_s, max_poll_records=max_buffered
-            )
-        self._clock, self._domain, self._choice, self._deserializer = clock, domain, choice, deserializer
-        self._guard = CallGuard("Reader", goes_on="start it from the last position that you stored")
-        self._transport, self._unread = transport, UnstampedPartitions(transport)
-        watch = Monitor(id=None, domain=domain, stalled_after_s=stalled_after_s)
-        self._reporter = Reporter(watch, clock, lambda: transport.silent_s)
-        self._session = ReaderSession(transport, settings, clock=clock, wall_clock=wall_clock, reporter=self._reporter)
-        try:
-            if live or self._timed:
-                limits = {"outage_timeout_s": outage_timeout_s, "max_poll_records": max_buffered}
-                self._live = (TimedReading if self._timed else LiveReading)(
-                    self._session,
-                    live_transport or live_transport_of(client)(bootstrap_servers, kafka, **limits),
-                    LiveSettings(
-                        domain,
-                        None,
-                        max_buffered,
-                        max_unconfirmed,
-                        stalled_after_s,
-                        outage_timeout_s,
-                        live,
-                        **late_limits,
-                    ),
-                    clock,
-                    choice,
-                )
-            self._source = self._live or self._session
-            with self._guard.reporting_defects():
-                self._session.start()
-                if topic_list is not None and (named_topics := self._session.machine.kafka_topics):
-                    warn_of_unread(named_topics, topic_list, transport)
-        except BaseException:
-            self._disconnect()
-            raise
-        self._begun = True
+        self._open(Options.of(locals()))
 
-    __new__ = dispatching(__init__, "totalorder.sites.reader", "FederationReader")
+    def _new_source(self, options: Options) -> ReadingSource:
+        kind = LiveReadingSource if options.live else StampedReadingSource
+        if options.federation is not None:  # that package builds on this one
+            kind = import_module("totalorder.sites.reader").FederationReadingSource
+        return kind(options)
 
-    def __repr__(self) -> str:
-        if not self._begun:
-            return "<Reader: not started>"
-        choice, states = self._choice, {"finished": self.finished, "stopped": self._stopped}
-        chosen = named(tuple(sorted(choice.topics))) if choice.pattern is None else f"pattern {choice.pattern!r}"
-        who = f"Reader of domain {self._domain!r}"
-        return format_repr(who, chosen, self.position.g, self._guard.failure, states, closed=self._closed)
+    def _closed_error(self) -> Error:
+        return Error("this Reader is closed", remedy="Create a new one that starts at the last position")
 
     def poll(self, timeout_s: float = 0.0) -> Handed | None:
         """Return the next event.
@@ -236,10 +152,8 @@ class Reader(EventStream[Handed]):
             WireError: A record in the domain's own topics is malformed.
             Defect: An internal invariant of totalorder failed.
         """
-        self._check(timeout_s)
-        with self._guard:
-            found = self._await(lambda: self._next_event(self._source), timeout_s)
-        return found if self._deserializer is None else with_payload(found, self._deserializer)  # type: ignore[return-value]
+        check_timeout(timeout_s)
+        return self._poll(timeout_s)  # type: ignore[no-any-return]
 
     def poll_batch(
         self, max_events: int = 1_000, timeout_s: float = 0.0, *, progress: bool = False
@@ -254,54 +168,21 @@ class Reader(EventStream[Handed]):
         Returns:
             The events, or an empty batch when `poll` would return None.
         """
-        check_count("max_events", max_events)
-        self._check(timeout_s)
-        with self._guard:
-            frontier = self._session.frontier if progress else None
-            taken = self._await(lambda: self._next_batch(self._source, max_events), timeout_s, frontier)
-        found: EventBatch[Handed] = taken or EventBatch((), (), self._session.ready.origin)
-        return found if self._deserializer is None else found.with_deserializer(self._deserializer)
+        return self._poll_batch(max_events, timeout_s, (lambda: self._source.progress) if progress else None)
 
-    def _check(self, timeout_s: float) -> None:
-        check_timeout(timeout_s)
-        if self._guard.failure is not None:
-            raise self._guard.failure
-        if self._closed:
-            raise Error("this Reader is closed", remedy="Create a new one that starts at the last position")
+    def metrics(self) -> Metrics:
+        """Return a snapshot of the reader's metrics. Those of acknowledgements and of the subscription are 0."""
+        return self._source.metrics()
 
-    def _await(self, take: Callable[[], T], timeout_s: float, frontier: Position | None = None) -> T | None:
-        """Return the first true result of `take`, or None at the timeout, the end, or a move away from `frontier`."""
-        session, source, deadline, is_over = self._session, self._source, self._clock() + timeout_s, False
-        if self._live is not None:
-            self._live.tick()
-        while True:
-            if source.available and (found := take()):
-                return found
-            if is_over or session.finished or (frontier is not None and session.frontier != frontier):
-                return None
-            source.pump(0.0 if source.available else max(0.0, min(deadline - self._clock(), ITERATE_S)))
-            self._look()
-            is_over = self._stopped or self._clock() >= deadline
-
-    def _look(self) -> None:
-        self._reporter.look(self._waits)
-        self._reporter.news.clear()  # a Reader has no callbacks, and these are already logged
-
-    def _waits(self) -> list[Wait]:
-        """Return what delivery is waiting for, including new events in partitions that are not read yet."""
-        machine = self._session.machine
-        if self._session.ready or machine.done:
-            return []
-        if (gap := self._session.gap) is not None:
-            return [gap]
-        topics = frozenset[str]() if self._transport.silent_s else machine.awaited
-        found = self._unread.waits(self._clock(), topics, self._session.event_partitions, machine.partitions)
-        return [*machine.waits(), *found]
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """The names of the topics, sorted. It is empty with `pattern`."""
+        return self._source.topics
 
     @property
     def finished(self) -> bool:
         """Whether every event up to `until` has been delivered."""
-        return self._session.finished
+        return self._source.finished
 
     @property
     def position(self) -> Position:
@@ -309,7 +190,7 @@ class Reader(EventStream[Handed]):
 
         With `live`, it is after the last delivered event whose stamp has arrived.
         """
-        return self._session.position
+        return self._source.position  # type: ignore[no-any-return]
 
     @property
     def frontier(self) -> Position:
@@ -317,38 +198,27 @@ class Reader(EventStream[Handed]):
 
         Unlike `position`, it also advances while the topics are idle. A Reader that starts here misses nothing.
         """
-        return self._session.frontier
+        return self._source.frontier  # type: ignore[no-any-return]
 
     @property
     def compacted(self) -> int:
-        """The number of stamped events that were skipped so far because log compaction had removed them."""
-        return self._session.machine.compacted
+        """The number of stamped events skipped because compaction had removed them. It is 0 in a federation."""
+        return self._source.compacted
 
     @property
     def silent_s(self) -> float:
-        """For how many seconds no broker has responded; 0 while Kafka is reachable."""
-        return self._transport.silent_s
+        """For how many seconds no broker has responded; 0 while Kafka is reachable, and in a federation."""
+        return self._source.silent_s
 
     @property
     def stopped(self) -> bool:
         """Whether `stop` was called."""
-        return self._stopped
+        return self._source.is_stopped
 
     def stop(self) -> None:
         """End iteration after the current event. Safe to call from a signal handler or another thread."""
-        self._stopped = True
+        self._source.is_stopped = True
 
     def close(self) -> None:
         """Disconnect from Kafka. It has no effect if the reader is already closed, or in a forked process."""
-        if self._closed or self._guard.is_forked:
-            return
-        with self._guard:
-            self._closed = True
-            self._disconnect()
-
-    def _disconnect(self) -> None:
-        try:
-            self._session.close()
-        finally:
-            if self._live is not None:
-                self._live.close()
+        self._close()

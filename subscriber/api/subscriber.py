@@ -1,13 +1,11 @@
 """`Subscriber`: a subscription as a context manager and an iterator."""
 
-import secrets
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import partial
-from typing import Any, Literal, TypeVar, cast
+from collections.abc import Callable, Iterable, Mapping
+from importlib import import_module
+from typing import Any, Literal
 
 from totalorder.errors import (
-    BrokerUnavailable,
     Defect,
     Error,
     Fenced,
@@ -17,50 +15,23 @@ from totalorder.errors import (
     StateError,
     SubscriptionEnded,
 )
-from totalorder.kafka.factory import CLIENTS, Client, live_transport_of, transport_of
-from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
+from totalorder.kafka.factory import Client
 from totalorder.kafka.transport import Transport
-from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
-from totalorder.subscriber.api.dead_letter import DeadLetterWriter
-from totalorder.subscriber.api.display import format_repr
+from totalorder.subscriber.api.domain_subscription import LiveSubscriptionSource, StampedSubscriptionSource
 from totalorder.subscriber.api.event_stream import ITERATE_S, EventStream
 from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
-from totalorder.subscriber.api.federated import check_one_domain, dispatching
 from totalorder.subscriber.api.handler_loop import run
-from totalorder.subscriber.api.selection import Selection
+from totalorder.subscriber.api.options import Options
+from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Handed, Lost, is_rebuilt, place, position_of, with_payload
-from totalorder.subscriber.live.events import LiveBatch, LiveEvent
-from totalorder.subscriber.live.session import LiveSettings
-from totalorder.subscriber.live.subscribing import LiveSubscription
+from totalorder.subscriber.event import Event, Handed, Lost, place, position_of
 from totalorder.subscriber.monitoring.metrics import Metrics
-from totalorder.subscriber.monitoring.monitor import Changed, Granted, News, Stalled, named
-from totalorder.subscriber.monitoring.topic_checks import warn_of_unseen
+from totalorder.subscriber.monitoring.monitor import Changed, Granted, Stalled
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.store import PositionStore
-from totalorder.subscriber.positions.store_sync import StoreSync
-from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.subscriber.session.session import Session
-from totalorder.subscriber.session.settings import SessionSettings
-from totalorder.subscriber.standby.election import Candidate
-from totalorder.subscriber.standby.turn import Turn, check_standby
-from totalorder.subscriber.start import Start, check_start
-from totalorder.subscriber.validation import (
-    check_callback,
-    check_choice,
-    check_count,
-    check_deserializer,
-    check_late_limits,
-    check_live,
-    check_positions,
-    check_seconds,
-    check_timeout,
-    checked_choice,
-    checked_topics,
-)
+from totalorder.subscriber.start import Start
+from totalorder.subscriber.validation import check_timeout, checked_topics
 
-T = TypeVar("T")
 _ACKNOWLEDGED = (Event, Lost, EventBatch)
 """A tuple, because `Event | Lost | EventBatch` would be rebuilt and searched for every event."""
 
@@ -177,9 +148,8 @@ class Subscriber(EventStream[Handed]):
         Defect: An internal invariant of totalorder failed.
     """
 
-    _begun = False
-    _live: LiveSubscription | None = None
-    _turn: Turn | None = None
+    _kind, _goes_on = "Subscriber", "it resumes from the saved position"
+    _source: SubscriptionSource
 
     def __init__(
         self,
@@ -221,125 +191,17 @@ class Subscriber(EventStream[Handed]):
         wall_clock: Callable[[], float] = time.time,
         nonce: str | None = None,
     ) -> None:
-        check_one_domain(domain, federation, wait_for, home=home)
-        start = "now" if start == "new" else start
-        check_start(start, "saved", "now", "earliest")
-        check_choice("on_lost", on_lost, "fail", "skip")
-        check_choice("client", client, *CLIENTS)
-        check_seconds("outage_timeout_s", outage_timeout_s)
-        check_deserializer(deserializer)
-        check_positions(positions)
-        check_live(live, max_unconfirmed, transport, live_transport)
-        late_limits = {"max_wait_ms": max_wait_ms, "max_buffered_events": max_buffered_events}
-        check_late_limits(live, **late_limits)
-        if live and positions is not None:
-            raise SettingsError(
-                "live=True cannot be used with positions=: a store needs each event's g within your transaction, and a "
-                "live event has none yet",
-                remedy="Leave out one of them",
-            )
-        check_standby(standby, start, has_transport=transport is not None)
-        for name, callback in (("on_granted", on_granted), ("on_change", on_change), ("on_stalled", on_stalled)):
-            check_callback(name, callback)
-        choice = _choice(topics, pattern, stores=positions is not None)
-        self._selection = None if where is None else Selection(where)
-        self._acknowledged = 0
-        settings = SessionSettings(
-            id=id,
-            domain=domain,
-            lease_s=lease_s,
-            start_timeout_s=start_timeout_s,
-            save_interval_s=save_interval_s,
-            max_buffered=max_buffered,
-            stalled_after_s=stalled_after_s,
-            start=start,
-            skips_lost=on_lost == "skip",
-            receipts=receipts,
-            control_key=control_key,
-        )
-        nonce = nonce or secrets.token_hex(12)
-        self._guard = CallGuard("Subscriber", goes_on="it resumes from the saved position")
-        self._topic_list = DomainTopicList(domain, bootstrap_servers, kafka or {}) if transport is None else None
-        if transport is None:
-            from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
+        self._open(Options.of(locals()))
 
-            connect = partial(
-                transport_of(client),
-                bootstrap_servers,
-                kafka,
-                prompt=DomainTopics(domain=domain).own(),
-                connect_timeout_s=min(CONNECT_TIMEOUT_S, start_timeout_s),
-                outage_timeout_s=outage_timeout_s,
-                max_poll_records=max_buffered,
-            )
-            if standby:
-                me = Candidate.of(nonce, choice.topics, pattern)
-                self._turn = Turn(connect(), me, id=id, domain=domain, is_working=lambda: self._guard.failure is None)
-                self._turn.wait(start_timeout_s)
-            try:
-                transport = connect()
-            except BaseException:
-                self._end_turn()
-                raise
-        self._clock, self._wall_clock, self._deserializer = clock, wall_clock, deserializer
-        stored = None if positions is None else StoreSync(positions, id=id, domain=domain, nonce=nonce)
-        self._session = Session(transport, settings, nonce=nonce, clock=clock, wall_clock=wall_clock, stored=stored)
-        self._callbacks: dict[type[News], Callable[[Any], object] | None] = {
-            Granted: on_granted,
-            Changed: on_change,
-            Stalled: on_stalled,
-        }
-        self._drains = False
-        self._id, self._domain, self._transport = id, domain, transport
-        self._dead_letters = DeadLetterWriter(transport, domain=domain, id=id, wall_clock=wall_clock)
-        self._looked_at: set[str] = set()
-        try:
-            if live:
-                limits = {"outage_timeout_s": outage_timeout_s, "max_poll_records": max_buffered}
-                self._live = LiveSubscription(
-                    self._session,
-                    live_transport or live_transport_of(client)(bootstrap_servers, kafka, **limits),
-                    LiveSettings(
-                        domain,
-                        id,
-                        max_buffered,
-                        max_unconfirmed,
-                        stalled_after_s,
-                        outage_timeout_s,
-                        live,
-                        **late_limits,
-                    ),
-                    clock,
-                    start_timeout_s,
-                )
-            self._source = self._live or self._session
-            self._has_fast_path = self._live is None and self._selection is None
-            with self._guard.reporting_defects():
-                self._session.start(choice)
-                self._warn_of_unseen()
-        except BaseException:
-            self._end_turn()
-            self._close_sessions(save=False)
-            raise
-        self._begun = True
+    def _new_source(self, options: Options) -> SubscriptionSource:
+        kind = LiveSubscriptionSource if options.live else StampedSubscriptionSource
+        if options.federation is not None:  # that package builds on this one
+            kind = import_module("totalorder.sites.subscriber").FederationSubscriptionSource
+        self._id, self._store = options.id, options.positions
+        return kind(options, self._guard)
 
-    __new__ = dispatching(__init__, "totalorder.sites.subscriber", "FederationSubscriber")
-
-    def _end_turn(self) -> None:
-        if self._turn is not None:
-            self._turn.end()
-
-    def __repr__(self) -> str:
-        return self._format_repr("Subscriber", stopped=self._begun and self._stopped)
-
-    def _format_repr(self, kind: str, *, stopped: bool) -> str:
-        """Format the repr. Safe to call at any time. It omits the settings, which may contain secrets."""
-        if not self._begun:
-            return f"<{kind}: not started>"
-        who, session = f"{kind} {self._id!r} of domain {self._domain!r}", self._session
-        states = {"paused": self._source.held, "finished": self.finished, "stopped": stopped}
-        failure = self._guard.failure
-        return format_repr(who, named(self.topics), session.machine.g, failure, states, closed=self._closed)
+    def _closed_error(self) -> Error:
+        return SubscriptionEnded("this Subscriber is closed", remedy="Create a new one; it resumes after the last ack")
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -362,23 +224,7 @@ class Subscriber(EventStream[Handed]):
             Defect: An internal invariant of totalorder failed.
         """
         check_timeout(timeout_s)
-        self._check()
-        found: Event | Lost | None = None
-        if not self._drains and self._has_fast_path:
-            with self._guard:
-                found = self._session.at_once()
-        if found is None:
-            found = self._await(lambda: self._next_event(self._source), None, timeout_s)
-        if self._deserializer is not None:
-            found = with_payload(found, self._deserializer)
-        return cast("Handed | None", found)
-
-    def _poll_at_once(self) -> Handed | None:
-        """Return the next event if that needs no Kafka request and no callback, otherwise None."""
-        self._check()
-        with self._guard:
-            found = self._session.at_once() if self._has_fast_path and not self._drains else None
-        return cast("Handed | None", found if self._deserializer is None else with_payload(found, self._deserializer))
+        return self._poll(timeout_s)  # type: ignore[no-any-return]
 
     def poll_batch(self, max_events: int = 1_000, timeout_s: float = 0.0) -> EventBatch[Handed]:
         """Return the next events as soon as there is at least one.
@@ -392,70 +238,7 @@ class Subscriber(EventStream[Handed]):
         Returns:
             The events, or an empty batch when `poll` would return None.
         """
-        check_count("max_events", max_events)
-        check_timeout(timeout_s)
-        nothing: EventBatch[Handed] = EventBatch((), ())
-        found = self._await(lambda: self._next_batch(self._source, max_events), nothing, timeout_s)
-        return found if self._deserializer is None else found.with_deserializer(self._deserializer)
-
-    def _after_filter(self, selection: Selection) -> None:
-        """Advance the position past filtered events, unless a returned event before them is unacknowledged."""
-        if self._session.stored is None and self._acknowledged >= selection.returned:
-            self._source.acknowledge_filtered()
-
-    def _await(self, deliver_next: Callable[[], Any], nothing: T, timeout_s: float) -> T:
-        """Return the first true result of `deliver_next`, or the false value `nothing` on timeout."""
-        deadline = self._clock() + timeout_s
-        pumped, was_closed = False, self._closed
-        reporter = self._session.reporter
-        while True:
-            if reporter.news:
-                self._run_callbacks()
-                if self._closed and not was_closed:
-                    return nothing
-            self._check()
-            with self._guard:
-                while not reporter.news:
-                    handed = self._source.handed
-                    if found := self._next(deliver_next, nothing):
-                        return found
-                    if reporter.news:
-                        break
-                    over = self.finished or (self._drains and self._stopped)
-                    if over or (pumped and (self._clock() >= deadline or self._stopped)):
-                        return nothing
-                    wait_s = max(0.0, min(deadline - self._clock(), ITERATE_S))
-                    # If a filter dropped what was taken, more may be ready.
-                    self._source.pump(wait_s if self._source.handed == handed else 0.0)
-                    pumped = True
-
-    def _run_callbacks(self) -> None:
-        """Run the queued callbacks outside the call guard, so that nothing they do or raise can corrupt the state."""
-        while self._session.reporter.news:
-            news = self._session.reporter.news.popleft()
-            if (callback := self._callbacks[type(news)]) is not None:
-                try:
-                    callback(news)
-                except (StopIteration, StopAsyncIteration) as error:  # these would end the caller's loop silently
-                    raise RuntimeError(f"a callback raised {type(error).__name__}") from error
-
-    def _next(self, deliver_next: Callable[[], Any], nothing: T) -> T:
-        source = self._source
-        source.tick()
-        if self._drains and self._is_drained():
-            self._stopped = True
-            return nothing
-        if not source.available or source.held:
-            self._check_end()
-            return nothing
-        found: T = deliver_next()
-        return found
-
-    def _is_drained(self) -> bool:
-        try:
-            return self._session.is_drained()
-        except BrokerUnavailable:  # retried later; poll enforces the outage timeout
-            return False
+        return self._poll_batch(max_events, timeout_s)
 
     def ack(self, event: Event | Lost | EventBatch[Handed], *, within: Any = None) -> None:
         """Acknowledge an event or batch, and everything delivered before it.
@@ -486,29 +269,20 @@ class Subscriber(EventStream[Handed]):
             )
         if isinstance(event, EventBatch) and not event:
             return
-        origin = self._session.ready.origin
-        is_of_another = event.origin is not origin and event.origin != origin and not is_rebuilt(event)
-        if isinstance(event, LiveEvent | LiveBatch):
-            is_of_another |= self._live is None
-        elif origin is not None and not is_of_another:
-            is_of_another = (event.position.g if isinstance(event, EventBatch) else event.g) > self._session.handed_g
-        if event.sequence > self._source.handed or is_of_another:
+        if not self._source.has_delivered(event):
             what = event if isinstance(event, EventBatch) else place(event)
             raise ForeignEvent(
                 f"ack() was given {what}, which subscriber {self._id!r} has not delivered",
                 remedy="Acknowledge an event with the Subscriber that returned it, in the same process",
             )
-        if (stored := self._session.stored) is None:
+        if self._store is None:
             if within is not None:
                 raise SettingsError(
                     "within= requires a Subscriber with positions=",
                     remedy="Pass a position store to the Subscriber, or call ack(event)",
                 )
             with self._guard:
-                self._source.acknowledge(event.sequence)
-                if self._selection is not None:
-                    self._acknowledged = max(self._acknowledged, event.sequence)
-                    self._after_filter(self._selection)
+                self._source.acknowledge(event)
             return
         if within is None:
             raise SettingsError(
@@ -517,7 +291,7 @@ class Subscriber(EventStream[Handed]):
             )
         try:
             with self._guard.reporting_defects():
-                stored.write(within, event.sequence, event.position)
+                self._source.write_position(within, event)
         except (Fenced, StateError, Defect) as error:
             self._guard.failure = error
             raise
@@ -560,15 +334,14 @@ class Subscriber(EventStream[Handed]):
     def _rest(self, timeout_s: float) -> None:
         """Do the background work of `poll` without delivering events, until the timeout or `stop`."""
         self._check()
-        deadline = self._clock() + timeout_s
+        source, deadline = self._source, self._source.clock() + timeout_s
         with self._guard:
-            while not self._stopped and (remaining := deadline - self._clock()) > 0:
-                self._session.follow()
-                self._source.pump(min(remaining, ITERATE_S))
+            while not source.is_stopped and (remaining := deadline - source.clock()) > 0:
+                source.rest(min(remaining, ITERATE_S))
 
     def _begin_run(self, plan: FailurePolicy) -> None:
         self._check()
-        if self._session.stored is not None:
+        if self._store is not None:
             raise SettingsError(
                 "run() cannot be used with positions=: it acknowledges events outside your transactions",
                 remedy="Write the loop yourself: for event in subscriber, call ack(event, within=connection) in "
@@ -576,15 +349,14 @@ class Subscriber(EventStream[Handed]):
             )
         if plan.park is not None:
             with self._guard, self._guard.sparing():
-                self._dead_letters.open(plan.park, self._session.may_read)
+                self._source.open_dead_letters(plan.park)
 
     def _park(self, event: Event | Lost, error: Exception, attempts: int) -> str:
         """Park the event. Returns the record's location once it is durable."""
+        assert isinstance(event, Event), "a loss notice cannot be parked"
         self._check()
         with self._guard:
-            if self._live is not None and isinstance(event, LiveEvent):
-                event = self._live.stamped_copy(event)
-            return self._dead_letters.park(event, error, attempts)
+            return self._source.park(event, error, attempts)
 
     def _leave(self, event: Event | Lost) -> None:
         """Stop delivering, because acknowledging any later event would also acknowledge this one."""
@@ -612,26 +384,10 @@ class Subscriber(EventStream[Handed]):
             SequencerUnavailable: The sequencer did not respond within `start_timeout_s`.
             Rejected: The sequencer rejected the request.
         """
-        choice = _choice(topics, pattern, stores=self._session.stored is not None)
+        choice = self._source.choose(topics, pattern)
         self._check()
         with self._guard:
-            with self._guard.sparing():
-                chosen = self._session.choose(choice)
-            self._settle()
-            self._session.subscription.change(chosen)
-            self._warn_of_unseen()
-
-    def _settle(self) -> None:
-        if self._live is not None:
-            self._live.settle()
-
-    def _warn_of_unseen(self) -> None:
-        """Warn once about each granted topic that the domain has not seen. A pattern matches only known topics."""
-        grant = self._session.subscription.grant
-        if grant is not None and self._session.subscription.selector.pattern is None:
-            news = set(grant.topics) - self._looked_at
-            self._looked_at |= news
-            warn_of_unseen(grant, news, domain=self._domain, transport=self._transport, listed=self._topic_list)
+            self._source.subscribe(choice)
 
     def unsubscribe(self, topics: Iterable[str] | None = None, *, drain: bool = True) -> None:
         """End the subscription permanently, or remove some of its topics, at one point in the order.
@@ -648,8 +404,7 @@ class Subscriber(EventStream[Handed]):
         if topics is None:
             self._check()
             with self._guard:
-                self._settle()
-                self._session.end(drain=drain)
+                self._source.unsubscribe(drain=drain)
         elif drain:
             self.subscribe(self._without(checked_topics(topics)))
         else:
@@ -658,19 +413,13 @@ class Subscriber(EventStream[Handed]):
                 remedy="Omit drain, and ignore events from the removed topics until the change takes effect",
             )
 
-    def _without(self, topics: Collection[str]) -> set[str]:
-        """Return the most recently granted set, which delivery may not have reached yet, minus `topics`."""
+    def _without(self, topics: tuple[str, ...]) -> set[str]:
+        """Return the newest set of topics, which delivery may not have reached yet, minus `topics`."""
         self._check()
-        if (pattern := self._session.subscription.selector.pattern) is not None:
-            raise SettingsError(
-                f"Cannot remove topics by name: this Subscriber uses the pattern {pattern!r}",
-                remedy="Call subscribe() with another pattern or with a list of topics",
-            )
-        assert self._session.subscription.grant is not None
-        held = set(self._session.subscription.grant.topics)
-        if absent := sorted(set(topics) - held):
+        held, expand = self._source.requested_topics(), self._source.expand
+        if absent := [topic for topic in topics if not expand(topic) & held]:
             raise SettingsError(f"Not subscribed to: {', '.join(absent)}", remedy="Check the subscriber's `topics`")
-        if rest := held - set(topics):
+        if rest := held.difference(*map(expand, topics)):
             return rest
         raise SettingsError(
             "Cannot unsubscribe: no topic would be left",
@@ -679,23 +428,22 @@ class Subscriber(EventStream[Handed]):
 
     def pause(self) -> None:
         """Suspend delivery until `resume`. Keep calling `poll`, because it renews the lease."""
-        self._source.held = True
+        self._source.pause(is_paused=True)
 
     def resume(self) -> None:
         """Resume delivery after `pause`."""
-        self._source.held = False
+        self._source.pause(is_paused=False)
 
     def save(self) -> None:
         """Write the acknowledged position to Kafka now. With `live`, it ends at the last stamp that has arrived."""
         self._check()
         with self._guard:
-            self._pass_acknowledgements()
-            self._session.save()
+            self._source.save()
 
     @property
     def topics(self) -> tuple[str, ...]:
         """The subscribed topics at the point in the order that delivery has reached."""
-        return self._session.machine.topics
+        return self._source.topics
 
     @property
     def position(self) -> Position:
@@ -709,66 +457,32 @@ class Subscriber(EventStream[Handed]):
                 thread.
         """
         with self._guard:  # reading it applies pending acknowledgements, so no other call may be running
-            g = self._read_acknowledged_g()
-        return position_of(self._session.ready.origin, g)
-
-    def _position_at(self, g: int) -> Position:
-        return position_of(self._session.ready.origin, g)
-
-    def _read_acknowledged_g(self) -> int:
-        self._pass_acknowledgements()
-        return self._session.machine.acknowledged_g
-
-    def _pass_acknowledgements(self) -> None:
-        if self._live is not None:
-            self._live.pass_acknowledgements()
+            position: Position | None = self._source.position
+        return position_of(None, 0) if position is None else position
 
     @property
     def granted_g(self) -> int:
-        """The global sequence number of this process's latest grant, from which its set of topics applies."""
-        grant = self._session.subscription.grant
-        return grant.g if grant is not None else 0
+        """The global sequence number of this process's latest grant, from which its set of topics applies.
+
+        It is 0 in a federation, where no sequencer grants the subscription.
+        """
+        return self._source.granted_g
 
     @property
     def finished(self) -> bool:
         """Whether the subscription has ended and all its events have been delivered."""
-        return self._session.subscription.finished is not None and not self._session.ready
+        return self._source.finished
 
     def metrics(self) -> Metrics:
-        """Return a snapshot of the subscriber's metrics."""
-        machine = self._session.machine
-        held = machine.buffered()
-        lag_events, lag_s = self._session.lag()
-        filtered = self._selection.dropped if self._selection else 0
-        metrics = Metrics(
-            delivered=self._session.handed - self._session.already_done - filtered - self._session.compacted,
-            compacted=self._session.compacted,
-            filtered=filtered,
-            redelivered=self._session.reporter.redelivered,
-            losses=self._session.reporter.losses,
-            unacknowledged=held.unacknowledged - len(self._session.ready),
-            ready=len(self._session.ready),
-            buffered_events=held.events,
-            waiting_stamps=held.stamps,
-            repeated_batches=held.repeated_batches,
-            repeated_records=machine.repeated_records,
-            already_done=self._session.already_done,
-            generation=self._session.subscription.generation,
-            g=machine.g,
-            hold=self._session.reporter.hold,
-            stalled=self._session.reporter.stalled,
-            lag_events=lag_events,
-            lag_s=lag_s,
-            silent_s=self._transport.silent_s,
-        )
-        return metrics if self._live is None else self._live.adjusted(metrics, self._wall_clock())
+        """Return a snapshot of the subscriber's metrics. In a federation it also describes the sites."""
+        return self._source.metrics()
 
     # --- shutdown -----------------------------------------------------------------------------------------------------
 
     @property
     def stopped(self) -> bool:
         """Whether `stop` was called and any requested drain is complete."""
-        return self._stopped
+        return self._source.is_stopped
 
     def stop(self, *, drain: bool = False) -> None:
         """End iteration after the current event. Safe to call from a signal handler or another thread.
@@ -780,11 +494,9 @@ class Subscriber(EventStream[Handed]):
                 forever; call `stop()` without `drain` to end it.
         """
         if drain:
-            self._drains = True
-            if self._live is not None:
-                self._live.is_draining = True
+            self._source.drain()
         else:
-            self._stopped = True
+            self._source.is_stopped = True
 
     def close(self) -> None:
         """Send receipts, save the acknowledged position and disconnect from Kafka.
@@ -794,47 +506,4 @@ class Subscriber(EventStream[Handed]):
         subscriber is already closed, or in a forked process. With `live`, it first waits up to ten seconds for the
         stamps of the last delivered events.
         """
-        if self._closed or self._guard.is_forked:
-            return
-        with self._guard:
-            self._closed = True
-            try:
-                if isinstance(self._guard.failure, Interrupted | Defect):
-                    self._transport.close()  # the last saved position remains valid
-                    if self._live is not None:
-                        self._live.close()
-                else:
-                    self._close_sessions(save=not isinstance(self._guard.failure, Fenced))
-            finally:
-                self._end_turn()
-
-    def _close_sessions(self, *, save: bool) -> None:
-        if self._live is None:
-            self._session.close(save=save)
-        else:
-            # A failed handler leaves the sessions intact.
-            self._live.finish(save=save, wait=save and isinstance(self._guard.failure, HandlerFailed | None))
-
-    def _check(self) -> None:
-        if self._guard.failure is not None:
-            raise self._guard.failure
-        if self._closed:
-            raise SubscriptionEnded(
-                "this Subscriber is closed", remedy="Create a new one; it resumes after the last ack"
-            )
-
-    def _check_end(self) -> None:
-        finished = self._session.subscription.finished
-        if finished is None or (finished.reason == "unsubscribed" and self._session.subscription.ending):
-            return
-        raise self._session.subscription.ended()
-
-
-def _choice(topics: Iterable[str] | None, pattern: str | None, *, stores: bool) -> TopicFilter:
-    if pattern is not None and stores:
-        raise SettingsError(
-            "pattern= cannot be used with positions=: a topic can join at any time, and that change locks the "
-            "stored position, so it would wait for the application's own open transaction",
-            remedy="List the topics, and call subscribe() between transactions to change them",
-        )
-    return checked_choice("a Subscriber", topics, pattern)
+        self._close()

@@ -1,14 +1,33 @@
 """`TimedReader`: a Reader that also gives the slice time of each event, for a merge of several sites."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import cast
 
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.api.event_stream import ITERATE_S
+from totalorder.subscriber.api.domain_reading import LiveReadingSource
+from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.reader import Reader
 from totalorder.subscriber.event import Event, Handed, Lost, with_payload
 from totalorder.subscriber.live.reading import TimedReading
-from totalorder.subscriber.validation import check_count
+from totalorder.subscriber.validation import check_count, check_timeout
+
+
+class _TimedSource(LiveReadingSource):
+    _live_class = TimedReading
+    _expects_events = False  # a federation passes a position even when the user starts "now"
+    live: TimedReading
+
+    def take_timed(self, most: int) -> list[tuple[int, Event | Lost]]:
+        """Return up to `most` items that pass the filter, each after its slice time."""
+        found: list[tuple[int, Event | Lost]] = []
+        ready, selection = self.session.ready, self.selection
+        while len(found) < most and (time_ms := self.live.next_time()) is not None:
+            if found and ready and isinstance(ready.front, Lost):
+                break  # it may raise
+            if (item := self.live.deliver_next()) is not None and (selection is None or selection.passes(item)):
+                found.append((time_ms, item))
+        return found
 
 
 class TimedReader(Reader[Handed]):
@@ -17,11 +36,14 @@ class TimedReader(Reader[Handed]):
     It has no `until`. Its constructor raises Error if the domain has no slice log.
     """
 
-    _timed = True
+    _source: _TimedSource
+
+    def _new_source(self, options: Options) -> _TimedSource:
+        return _TimedSource(options)
 
     def report_stamps(self, callback: Callable[[Source, int, int, int], None]) -> None:
         """With `live`, have `callback` called with each event's stamp. See LiveSession.on_stamp."""
-        cast("TimedReading", self._live).on_stamp = callback
+        self._source.live.on_stamp = callback
 
     def poll_timed(self, timeout_s: float = 0.0, max_events: int = 1_000) -> list[tuple[int, Handed]]:
         """Return the next items with their slice times, as soon as there is one or `frontier_ms` has advanced.
@@ -37,36 +59,13 @@ class TimedReader(Reader[Handed]):
             Pairs of a time in milliseconds and an item.
         """
         check_count("max_events", max_events)
-        self._check(timeout_s)
-        timed, deadline = cast("TimedReading", self._live), self._clock() + timeout_s
-        frontier_ms, is_over = self.frontier_ms, False
-        with self._guard:
-            while not (found := self._take_timed(timed, max_events)):
-                if is_over or self.frontier_ms != frontier_ms:
-                    break
-                timed.pump(max(0.0, min(deadline - self._clock(), ITERATE_S)))
-                self._look()
-                is_over = self._stopped or self._clock() >= deadline
+        check_timeout(timeout_s)
+        found = self._await(partial(self._source.take_timed, max_events), timeout_s, lambda: self.frontier_ms) or []
         if self._deserializer is not None:
             found = [(at, with_payload(item, self._deserializer) or item) for at, item in found]
         return cast("list[tuple[int, Handed]]", found)
 
-    def _take_timed(self, timed: TimedReading, most: int) -> list[tuple[int, Event | Lost]]:
-        found: list[tuple[int, Event | Lost]] = []
-        ready = self._session.ready
-        while len(found) < most and (time_ms := timed.next_time()) is not None:
-            if found and ready and isinstance(ready.front, Lost):
-                break  # it may raise
-            if (item := self._next_one(timed)) is not None:
-                found.append((time_ms, item))
-        return found
-
-    def _next_one(self, timed: TimedReading) -> Event | Lost | None:
-        if self._selection is None:
-            return timed.deliver_next()
-        return self._selection.next_event(timed.deliver_next, 1)
-
     @property
     def frontier_ms(self) -> int:
         """Every event with a slice time up to this has been returned. Heartbeats advance it. It starts at 0."""
-        return cast("TimedReading", self._live).machine.frontier_ms
+        return self._source.live.machine.frontier_ms

@@ -9,7 +9,7 @@ from totalorder.subscriber.delivery.order import Order
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
-Kind = Literal["grant", "answers", "stamps", "event", "renewal", "broker", "topic", "log", "history", "cuts"]
+Kind = Literal["grant", "answers", "stamps", "event", "renewal", "broker", "topic", "log", "history", "cuts", "site"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,6 +28,7 @@ class Wait:
     - "topic" (at start-up): the creation of a domain topic.
     - "history" (at start-up): the records being searched for the start position.
     - "cuts" (at start-up): a record on `<domain>.cuts` that lists all topics, to resolve a pattern.
+    - "site": the next slices of a federation's site, which `topic` names.
 
     Attributes:
         kind: The kind of wait. Fields that do not apply to it are None.
@@ -62,6 +63,7 @@ _DESCRIPTIONS = {
     "renewal": "the sequencer's response to the lease renewal",
     "broker": "a response from a Kafka broker",
     "topic": "the topic {topic}, which the sequencer creates when it first runs",
+    "site": "site {topic}",
     "log": "the end of {topic}",
     "history": "the search of {topic} to finish",
     "cuts": "a record on {topic} that lists all topics, which the domain's next batch writes",

@@ -1,7 +1,7 @@
 """Carries out a machine's read effects on a Transport, and decodes the fetched records for the machine."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import groupby
 from operator import itemgetter
 from typing import Protocol
@@ -26,6 +26,7 @@ from totalorder.subscriber.delivery.effects import (
 )
 from totalorder.subscriber.delivery.events import GONE, MissingEvent
 from totalorder.subscriber.fetch.removed_records import RemovedRecords
+from totalorder.subscriber.fetch.shared import FetchedEvents, SharedReader
 from totalorder.subscriber.fetch.stamps_scanner import first_offset, headers_of
 
 _PLACE = itemgetter(*map(Record._fields.index, ("topic", "partition", "topic_id")))
@@ -91,7 +92,22 @@ class Fetcher:
         self._moved: set[Partition] = set()
         """Partitions that were repositioned since the last poll. Their remaining records from it are stale."""
         self._holding = False
-        self._removed = RemovedRecords(transport)
+        self._removed = RemovedRecords(transport, self.position)
+        self._events: Transport | SharedReader = transport
+        """Reads the event partitions."""
+
+    def share_events(self, fetched: FetchedEvents) -> None:
+        """Take events from those that live delivery has fetched, where possible. Call it before reading any."""
+        self._events = SharedReader(self._transport, fetched)
+
+    def need(self, ends: Mapping[Source, int]) -> None:
+        """Make sure that those of these event partitions that are being read get as far as these offsets."""
+        if isinstance(self._events, SharedReader):
+            self._events.need(ends)
+
+    def position(self, partition: Partition) -> int:
+        """Return the next offset to read from an event partition, past any trailing gap."""
+        return self._events.position(partition)
 
     @property
     def stamps(self) -> list[Partition]:
@@ -104,7 +120,7 @@ class Fetcher:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
         self._moved.clear()
         records = self.poll(timeout_s)
-        gone = [at for at in self._transport.vanished() if self.event_partitions.pop(at.source, None) is not None]
+        gone = [at for at in self._events.vanished() if self.event_partitions.pop(at.source, None) is not None]
         self.give(records)
         count = len(records)
         # A timeout in kafka-python leaves all calling frames in a reference cycle, which would keep these alive.
@@ -146,7 +162,7 @@ class Fetcher:
         none. Later cuts repeat the information in deleted ones.
         """
         try:
-            return self._transport.poll(timeout_s)
+            return self._events.poll(timeout_s)
         except EventsLost as error:
             if not error.gone or error.gone.keys() - self.event_partitions.keys() - {self._cuts.source}:
                 raise
@@ -155,7 +171,7 @@ class Fetcher:
                 if source == self._cuts.source:
                     self._transport.read(self._cuts, offset)
                 elif source in self.event_partitions:  # an earlier loss may have completed a change that drops it
-                    self._transport.read(Partition.of(source), offset)
+                    self._events.read(Partition.of(source), offset)
                     self._let_flow(source)
                     self._fed.take_gone(source, offset)
             return []
@@ -197,6 +213,7 @@ class Fetcher:
             return
         batch = assembler.add(record.value, headers_of(record), offset=record.offset)
         if batch is not None:
+            self.need(batch.next_offsets)
             self._fed.take_stamps(batch, range(assembler.began_at, record.offset + 1))
 
     # --- read effects -------------------------------------------------------------------------------------------------
@@ -224,10 +241,10 @@ class Fetcher:
         source, partition = effect.source, Partition.of(effect.source)
         if isinstance(effect, StopEvents):
             if self.event_partitions.pop(source, None) is not None:
-                self._transport.stop(partition)
+                self._events.stop(partition)
             return
         if isinstance(effect, ReadEvents):
-            self._transport.read(partition, effect.offset)
+            self._events.read(partition, effect.offset)
             self._moved.add(partition)
         elif source not in self.event_partitions:
             return  # its topic was deleted
@@ -250,6 +267,6 @@ class Fetcher:
 
     def _let_flow(self, source: Source) -> None:
         if self._holding or self.event_partitions[source]:
-            self._transport.pause(Partition.of(source))
+            self._events.pause(Partition.of(source))
         else:
-            self._transport.resume(Partition.of(source))
+            self._events.resume(Partition.of(source))

@@ -1,6 +1,7 @@
 """Decides why a stamped record is missing from within its log: compaction removed it, or it is lost."""
 
 import logging
+from collections.abc import Callable
 
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
@@ -17,8 +18,8 @@ class RemovedRecords:
     a gap counts as compaction only if the topic's policy allows that.
     """
 
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
+    def __init__(self, transport: Transport, position: Callable[[Partition], int]) -> None:
+        self._transport, self._position = transport, position
         self._compacted: set[KafkaTopic] = set()
 
     def passed_to(self, missing: MissingEvent) -> int | None:
@@ -26,7 +27,7 @@ class RemovedRecords:
 
         The partition must be assigned. No record follows a gap at the end of the log, so only the position shows it.
         """
-        end = self._transport.position(Partition.of(missing.source))
+        end = self._position(Partition.of(missing.source))
         return end if end > missing.offset and self._exists(missing.source) else None
 
     def is_compacted(self, source: Source) -> bool:

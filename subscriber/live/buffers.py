@@ -1,7 +1,7 @@
 """Buffers the records that the live machine has fetched, and decides which partitions to read from where."""
 
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import takewhile
 
 from totalorder.kafka.transport import Record
@@ -31,10 +31,14 @@ class Buffers:
     """The buffers of all partitions being read. A partition is paused while it holds `most` records."""
 
     def __init__(self, most: int) -> None:
-        self._most = most
+        self.most = most
         self._buffers: dict[Source, PartitionBuffer] = {}
         self._deleted: set[Source] = set()
         self._reads: list[Read] = []
+
+    def __iter__(self) -> Iterator[Source]:
+        """Iterate over the partitions being read."""
+        return iter(self._buffers)
 
     def age_s(self, now_s: float) -> float:
         """Return the age of the oldest buffered record by its timestamp, or 0 if there is none."""
@@ -76,7 +80,7 @@ class Buffers:
         is_new = records[0].offset >= buffer.position
         buffer.records.extend(records if is_new else (at for at in records if at.offset >= buffer.position))
         buffer.position = records[-1].offset + 1
-        if len(buffer.records) >= self._most and buffer.position >= needed and not buffer.is_paused:
+        if len(buffer.records) >= self.most and buffer.position >= needed and not buffer.is_paused:
             buffer.is_paused = True
             self._reads.append(PauseEvents(source=source))
 
@@ -97,13 +101,13 @@ class Buffers:
         buffer = self._buffers.get(source)
         if buffer is None or offset <= buffer.start:
             return
-        if offset > buffer.position + self._most:
+        if offset > buffer.position + self.most:
             self._seek(source, offset)
             return
         while buffer.records and buffer.records[0].offset < offset:
             buffer.records.popleft()
         buffer.start, buffer.position = offset, max(buffer.position, offset)
-        if len(buffer.records) <= self._most // 2:
+        if len(buffer.records) <= self.most // 2:
             self.resume(source)
 
     def gone(self, source: Source, offset: int) -> None:

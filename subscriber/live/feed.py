@@ -7,6 +7,7 @@ from operator import attrgetter
 
 from totalorder.errors import Error, EventsLost
 from totalorder.kafka.compacted import unread_yet
+from totalorder.kafka.live import truncated_by
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import find_key
@@ -14,6 +15,7 @@ from totalorder.sequencer.wire.slices.records import KeyRecord
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ResumeEvents
 from totalorder.subscriber.delivery.events import GONE
+from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.live.checkpoints import CONTROL
 from totalorder.subscriber.live.machine import LiveMachine
 
@@ -38,6 +40,8 @@ class LiveFeed:
         self._open_at = 0.0
         self._invalid = 0
         self._warned = ""
+        self.fetched = FetchedEvents(clock, machine.buffers.most)
+        """The fetched events, for the stamped session."""
         self.restarts = 0
         """How often the machine was restarted."""
         self.is_from_start = False
@@ -144,7 +148,8 @@ class LiveFeed:
                 slices += run
             else:
                 source = CONTROL if topic == self._names.control else Source(topic, topic_id, number)
-                self._machine.records(source, list(run))
+                self.fetched.add(source, part := list(run))
+                self._machine.records(source, part)
         records.clear()  # see Fetcher.pump
         if slices:
             self._machine.log_records(slices)
@@ -155,6 +160,9 @@ class LiveFeed:
             else:
                 self._machine.gone(partition.source, GONE)
         self._apply_reads()
+        while self.fetched.awaited:
+            source = self.fetched.awaited.pop()
+            self.fetched.reach(source, self._transport.position(self._at(source)))
         self._pass_gaps()
         while (doubted := self._machine.doubted) is not None:
             self._machine.set_compacted(doubted, is_compacted=self._may_have_holes(doubted))
@@ -177,6 +185,8 @@ class LiveFeed:
         try:
             return self._transport.poll(timeout_s)
         except EventsLost as lost:
+            if any(self.fetched.is_used(source) for source in self._truncated(lost)):
+                raise  # the stamped session has records that the log no longer holds, and cannot find that out
             if not lost.gone or any(source.topic == self._names.slices for source in lost.gone):
                 self._lose(lost.what)
             else:
@@ -192,6 +202,10 @@ class LiveFeed:
             self._machine.without_control()
         return []
 
+    def _truncated(self, lost: EventsLost) -> list[Source]:
+        places = truncated_by(lost)
+        return [source for source in self._machine.buffers if (source.topic, source.partition) in places]
+
     def _denied(self, error: Error) -> Error:
         return Error(
             f"Live delivery is not permitted: {error.what}",
@@ -206,11 +220,14 @@ class LiveFeed:
             partition = self._at(effect.source)
             if isinstance(effect, ReadEvents):
                 self._transport.read(partition, effect.offset)
+                if effect.source != CONTROL:
+                    self.fetched.begin(effect.source, effect.offset)
             elif isinstance(effect, PauseEvents | ResumeEvents):
                 if self._machine.buffers.get(effect.source) is not None:
                     (self._transport.pause if isinstance(effect, PauseEvents) else self._transport.resume)(partition)
             else:
                 self._transport.stop(partition)
+                self.fetched.drop(effect.source)
 
     def _lose(self, why: str) -> None:
         self._warn(why)

@@ -16,6 +16,7 @@ from totalorder.subscriber.delivery.effects import Tag
 from totalorder.subscriber.delivery.events import GONE, place as place_at
 from totalorder.subscriber.event import Event, Lost, place
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
+from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.live.checkpoints import CheckpointQueue
 from totalorder.subscriber.live.events import LiveBatch, LiveEvent
 from totalorder.subscriber.live.feed import LiveFeed
@@ -45,6 +46,7 @@ class StampedSession(Protocol):
 
     @property
     def frontier_g(self) -> int: ...
+    def share_events(self, fetched: FetchedEvents) -> None: ...
     def pump(self, timeout_s: float) -> int: ...
     def deliver_next(self) -> Event | Lost | None: ...
     def confirm_next(self) -> Event | Lost: ...
@@ -93,6 +95,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._feed = LiveFeed(
             transport, settings.domain, self.machine, clock=clock, timeout_s=settings.outage_timeout_s
         )
+        stamped.share_events(self._feed.fetched)
         self.held = False
         """Whether delivery is paused."""
         self.delivered_live = 0

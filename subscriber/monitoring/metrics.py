@@ -1,4 +1,4 @@
-"""The metrics of a Subscriber."""
+"""The metrics of a Subscriber or Reader."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from totalorder.subscriber.monitoring.monitor import Hold
 
 @dataclass(frozen=True, kw_only=True)
 class Metrics:
-    """A Subscriber's counters since it started, and its current buffer sizes.
+    """The counters of a Subscriber or Reader since it started, and its current buffer sizes.
 
     Attributes:
         delivered: The number of events returned to the application.
@@ -33,21 +33,21 @@ class Metrics:
         unconfirmed: The number of those whose stamps have not arrived yet.
     """
 
-    delivered: int
-    unacknowledged: int
-    ready: int
-    buffered_events: int
-    waiting_stamps: int
-    repeated_batches: int
-    repeated_records: int
-    already_done: int
-    generation: int
-    g: int
-    hold: Hold | None
-    stalled: bool
-    lag_events: int
-    lag_s: float
-    silent_s: float
+    delivered: int = 0
+    unacknowledged: int = 0
+    ready: int = 0
+    buffered_events: int = 0
+    waiting_stamps: int = 0
+    repeated_batches: int = 0
+    repeated_records: int = 0
+    already_done: int = 0
+    generation: int = 0
+    g: int = 0
+    hold: Hold | None = None
+    stalled: bool = False
+    lag_events: int = 0
+    lag_s: float = 0.0
+    silent_s: float = 0.0
     filtered: int = 0
     compacted: int = 0
     redelivered: int = 0

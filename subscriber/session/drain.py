@@ -50,10 +50,10 @@ class DrainTracker:
                 return False
             self._last_g = self._known_g()
             self._event_ends = self._ends_of([Partition.of(source) for source in self._feed.event_partitions])
+            self._feed.need({at.source: end for at, end in self._event_ends.items()})
         is_paused = self._feed.event_partitions
         return all(
-            is_paused.get(at.source, True) or self._transport.position(at) >= end
-            for at, end in self._event_ends.items()
+            is_paused.get(at.source, True) or self._feed.position(at) >= end for at, end in self._event_ends.items()
         )
 
     def _ends_of(self, partitions: list[Partition]) -> dict[Partition, int]:

@@ -21,6 +21,7 @@ from totalorder.subscriber.fetch.fetcher import Fetcher
 from totalorder.subscriber.fetch.losses import READ_ON_WITHOUT
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
 from totalorder.subscriber.fetch.seek import StartLocator
+from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.fetch.stamps_scanner import StampsScanner
 from totalorder.subscriber.fetch.topic_names import block_of
 from totalorder.subscriber.monitoring.reporter import Reporter
@@ -220,6 +221,10 @@ class ReaderSession:
         came = self._feed.pump(timeout_s)
         self._look_for_end()
         return came
+
+    def share_events(self, fetched: FetchedEvents) -> None:
+        """See Fetcher."""
+        self._feed.share_events(fetched)
 
     def _look_for_end(self) -> None:
         """Detect when all stamps that existed at the start have been read."""

@@ -32,6 +32,7 @@ from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.fetch.fetcher import Fetcher
 from totalorder.subscriber.fetch.losses import GO_ON_WITHOUT, without_order
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue, lag_s
+from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.fetch.topic_names import block_of
 from totalorder.subscriber.monitoring.monitor import Monitor
 from totalorder.subscriber.monitoring.reporter import Reporter
@@ -433,6 +434,10 @@ class Session:
     def allowed_g(self) -> int:
         """The g up to which a confirmed reservation allows delivery."""
         return self._reservations.allowed_g
+
+    def share_events(self, fetched: FetchedEvents) -> None:
+        """See Fetcher."""
+        self._feed.share_events(fetched)
 
     def reserve(self, through: int) -> None:
         """Try to raise `allowed_g` to `through`. Raises Fenced."""

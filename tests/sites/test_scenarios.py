@@ -67,7 +67,7 @@ def test_subscribers_of_different_sites_agree(shop, live):
     shop.publish("us/a", "eu/a", "eu/b", "us/a")
     assert names(drain(both)) == ["us1", "eu1", "us2"]
     assert names(drain(one)) == ["us1", "us2"]
-    assert one._links.used == {"us"}
+    assert one._source.links.used == {"us"}
 
 
 def test_only_the_subscribers_of_an_unreachable_site_wait_and_they_name_it(shop, caplog):
@@ -145,9 +145,9 @@ def test_an_added_topic_starts_after_what_a_predecessor_may_still_deliver(shop):
     shop.publish("us/a")
     assert first.poll(5) is not None
     shop.rest(1, first)
-    reserved_ms, _ = first._subscription._allowed["us"]
+    reserved_ms, _ = first._source.subscription._allowed["us"]
     assert shop.eu.time_ms < reserved_ms
-    assert shop.subscriber()._stream.merge.schedule[-1].after_ms >= reserved_ms
+    assert shop.subscriber()._source.stream.merge.schedule[-1].after_ms >= reserved_ms
 
 
 def test_an_id_with_separate_histories_is_refused(shop):

@@ -36,7 +36,7 @@ def site_batch(events):
     def at_site(item):
         g = item.g if isinstance(item, Lost) or item.is_stamped else None
         delivery = Delivery("eu", Item(7, g, "a", item), 7, False, FederationPosition("world", 7, 0, 0, 0, ()))
-        return item_of(delivery, "shop", sequence=item.sequence, is_redelivered=False, source="", deserializer=None)
+        return item_of(delivery, "shop", sequence=item.sequence, is_redelivered=False, source="")
 
     return SiteBatch([at_site(item) for item in (LOST, *events)])
 

@@ -1,6 +1,9 @@
 """What the live transports of both clients share."""
 
 import math
+from collections.abc import Collection
+
+from totalorder.errors import EventsLost
 
 AT_ONCE = {"fetch.min.bytes": "1", "fetch.max.wait.ms": "200"}
 """The broker responds as soon as there is a record. The wait only delays partitions that were just assigned."""
@@ -10,6 +13,16 @@ TRUST_S = 0.05
 Checking it after every fetch would double the requests. A fetch by name returns records of a recreated topic only if
 the topic was deleted, created and filled beyond the consumer's offset, which takes much longer than this.
 """
+
+
+def truncated_by(lost: EventsLost) -> Collection[tuple[str, int]]:
+    """Returns the topic and number of each partition whose log was truncated, if that is what a poll's error means."""
+    from kafka.errors import LogTruncationError, OffsetOutOfRangeError  # importing the library must not import a client
+
+    cause = None if lost.gone else lost.__cause__
+    if isinstance(cause, LogTruncationError):
+        return set(cause.divergent_offsets)
+    return set(cause.args[0]) if isinstance(cause, OffsetOutOfRangeError) and cause.args else ()
 
 
 class IdChecks:

@@ -17,7 +17,7 @@ from totalorder.defects import defect_in
 from totalorder.errors import Defect, Error, HandlerFailed, PayloadError
 from totalorder.sequencer.wire import invariants
 from totalorder.subscriber import Event, Reader, Retry, SqlitePositions, Subscriber
-from totalorder.subscriber.api import reader as readers
+from totalorder.subscriber.api import domain_reading
 from totalorder.subscriber.reading.stamps import Batches
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.session import Session
@@ -210,7 +210,7 @@ def test_a_command_shows_it_with_the_traceback_that_is_to_be_reported(
 ) -> None:
     lose_count(monkeypatch)
     world = world_to_read()
-    monkeypatch.setattr(readers, "transport_of", lambda _: lambda *_, **__: world.transport())
+    monkeypatch.setattr(domain_reading, "transport_of", lambda _: lambda *_, **__: world.transport())
     with pytest.raises(SystemExit) as end:
         main(["read", "a", "--domain", "d"])
     told = capsys.readouterr().err

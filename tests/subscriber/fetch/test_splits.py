@@ -109,7 +109,9 @@ def test_a_partition_that_goes_on_at_a_split_holds_back_no_other_that_is_before_
         assert rest(first) == expected
     split(world, 2)
     world.tick(2_000)
-    monkeypatch.setattr("totalorder.subscriber.api.subscriber.SessionSettings", partial(SessionSettings, max_waiting=2))
+    monkeypatch.setattr(
+        "totalorder.subscriber.api.domain_subscription.SessionSettings", partial(SessionSettings, max_waiting=2)
+    )
     assert rest(world.subscriber("ab")) == expected
 
 
@@ -127,7 +129,9 @@ def test_whatever_is_done_around_splits_each_event_comes_once_and_in_order(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Buffers are so small that each partition waits for the others, and leases expire so that frontiers decide."""
-    monkeypatch.setattr("totalorder.subscriber.api.subscriber.SessionSettings", partial(SessionSettings, max_waiting=2))
+    monkeypatch.setattr(
+        "totalorder.subscriber.api.domain_subscription.SessionSettings", partial(SessionSettings, max_waiting=2)
+    )
     rng, world, topics = random.Random(seed), World(stamps_partitions=3 + seed % 3), "abc"
     begin = partial(world.subscriber, max_buffered=1, lease_s=1_000)
     subscriber, expected, got = begin(topics), list[bytes](), list[Event]()

@@ -117,7 +117,7 @@ class Application:
         process.subscriber = self._request(
             topics, lambda names: FederationSubscriber(names, **common, **timeouts, **self.settings)
         )
-        process.generation = process.subscriber._subscription.ownership.process
+        process.generation = process.subscriber._source.subscription.ownership.process
         self.history.starts[process.generation] = begun
         self.run.seen["overlap"] += len(self.processes) > 1
 
@@ -149,7 +149,7 @@ class Application:
 
     def _poll(self, process, *, acks=0.6):
         subscriber, seen = process.subscriber, self.run.seen
-        membership = subscriber._stream.directory.membership
+        membership = subscriber._source.stream.directory.membership
         known = {site: len(membership.absences(site)) for site in self.network.sites}
         batch = list(subscriber.poll_batch(self.rng.choice((1, 2, 100))))
         assert subscriber.metrics().buffered_events <= 3 * (10 * self.settings["max_buffered"] + 51)
@@ -185,7 +185,7 @@ class Application:
                 continue
             process = self.processes[-1]
             process.links.cut, process.links.is_doomed = set(), False
-            if process.subscriber._stream.merge.complete_ms >= end_ms:
+            if process.subscriber._source.stream.merge.complete_ms >= end_ms:
                 return
             self.network.step()
             self._attempt(process, self._poll)

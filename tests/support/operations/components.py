@@ -74,9 +74,9 @@ def sequencer_metrics():
 
 
 class _Subscriber:
-    _domain, _id, _closed = "shop", "billing", False
+    _closed = False
     _guard = SimpleNamespace(failure=None)
-    _session = SimpleNamespace(reporter=SimpleNamespace(on_look=[]))
+    _source = SimpleNamespace(name="shop", options=SimpleNamespace(id="billing"), on_look=[])
 
     def metrics(self):
         hold = Hold(wait=Wait(kind="stamps"), for_s=1)

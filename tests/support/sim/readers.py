@@ -20,7 +20,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Grant, decode_answer
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost, Position, Reader, Subscriber
-from totalorder.subscriber.api import reader
+from totalorder.subscriber.api import domain_reading
 from totalorder.subscriber.fetch import stamps_scanner
 from totalorder.subscriber.session.reader_session import ReaderSettings
 
@@ -33,7 +33,7 @@ def check_readers(world: World, truth: Truth) -> int:
     rng = random.Random(f"{world.seed} readers")
     most = rng.choice([1, 5, 50_000])
     smaller = partial(ReaderSettings, max_waiting=most)
-    with patch.object(reader, "ReaderSettings", smaller), patch.object(stamps_scanner, "_MOST_WAITING", most):
+    with patch.object(domain_reading, "ReaderSettings", smaller), patch.object(stamps_scanner, "_MOST_WAITING", most):
         given = sum(_ReaderCheck(world, truth, rng).check() for _ in range(READERS))
         return given + (_LateCheck(world, truth, rng).check_late() if world.domain.min_subscriptions == 1 else 0)
 

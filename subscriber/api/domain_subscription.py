@@ -1,0 +1,386 @@
+"""The sources of a Subscriber of one domain: by stamps, and live."""
+
+import secrets
+from collections.abc import Iterable
+from typing import Any
+
+from totalorder.errors import BrokerUnavailable, Defect, Error, Fenced, HandlerFailed, SettingsError
+from totalorder.kafka.factory import transport_of
+from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
+from totalorder.kafka.transport import Transport
+from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
+from totalorder.subscriber.api.dead_letter import DeadLetterWriter
+from totalorder.subscriber.api.domain_reading import live_arguments
+from totalorder.subscriber.api.options import Options
+from totalorder.subscriber.api.selection import next_batch, next_event
+from totalorder.subscriber.api.source import Delivered, SubscriptionSource
+from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.event import Event, Lost, is_rebuilt
+from totalorder.subscriber.live.events import LiveBatch, LiveEvent
+from totalorder.subscriber.live.subscribing import LiveSubscription
+from totalorder.subscriber.monitoring.metrics import Metrics
+from totalorder.subscriber.monitoring.monitor import named
+from totalorder.subscriber.monitoring.topic_checks import warn_of_unseen
+from totalorder.subscriber.position import Position
+from totalorder.subscriber.positions.store_sync import StoreSync
+from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.session.session import Session
+from totalorder.subscriber.session.settings import SessionSettings
+from totalorder.subscriber.standby.election import Candidate
+from totalorder.subscriber.standby.turn import Turn, check_standby
+from totalorder.subscriber.start import check_start
+from totalorder.subscriber.validation import checked_choice
+
+_LIVE = (LiveEvent, LiveBatch)
+
+
+class StampedSubscriptionSource(SubscriptionSource):
+    """A subscription at a domain's sequencer, delivered by its stamps."""
+
+    _turn: Turn | None = None
+
+    def __init__(self, options: Options, guard: CallGuard) -> None:
+        self._check(options)
+        super().__init__(options)
+        self.name, self._guard = options.domain, guard
+        choice, nonce = self.choose(options.topics, options.pattern), options.nonce or secrets.token_hex(12)
+        settings = SessionSettings(
+            id=options.id,
+            domain=self.name,
+            lease_s=options.lease_s,
+            start_timeout_s=options.start_timeout_s,
+            save_interval_s=options.save_interval_s,
+            max_buffered=options.max_buffered,
+            stalled_after_s=options.stalled_after_s,
+            start=options.start,
+            skips_lost=options.on_lost == "skip",
+            receipts=options.receipts,
+            control_key=options.control_key,
+        )
+        self._topic_list = (
+            None if options.transport else DomainTopicList(self.name, options.bootstrap_servers, options.kafka or {})
+        )
+        self._checked_topics: set[str] = set()
+        self._acknowledged = 0
+        """With a filter, the number of the last delivery that the application has acknowledged."""
+        if options.standby:
+            me = Candidate.of(nonce, choice.topics, options.pattern)
+            self._turn = Turn(
+                self._connect(), me, id=options.id, domain=self.name, is_working=lambda: not guard.failure
+            )
+            self._turn.wait(options.start_timeout_s)
+        try:
+            self._start(settings, choice, nonce)
+        except BaseException:
+            self._end_turn()
+            raise
+
+    def _check(self, options: Options) -> None:
+        options.check_one_domain()
+        check_start(options.start, "saved", "now", "earliest")
+        check_standby(options.standby, options.start, has_transport=options.transport is not None)
+
+    def _connect(self) -> Transport:
+        from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
+
+        options = self.options
+        return transport_of(options.client)(
+            options.bootstrap_servers,
+            options.kafka,
+            prompt=DomainTopics(domain=self.name).own(),
+            connect_timeout_s=min(CONNECT_TIMEOUT_S, options.start_timeout_s),
+            outage_timeout_s=options.outage_timeout_s,
+            max_poll_records=options.max_buffered,
+        )
+
+    def _start(self, settings: SessionSettings, choice: TopicFilter, nonce: str) -> None:
+        store, wall_clock = self.options.positions, self.options.wall_clock
+        transport = self.transport = self.options.transport or self._connect()
+        stored = None if store is None else StoreSync(store, id=settings.id, domain=self.name, nonce=nonce)
+        self.session = Session(transport, settings, nonce=nonce, clock=self.clock, wall_clock=wall_clock, stored=stored)
+        self.news, self.on_look = self.session.reporter.news, self.session.reporter.on_look
+        self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=settings.id, wall_clock=wall_clock)
+        self._feed: Session | LiveSubscription = self.session
+        try:
+            self._feed = self._open_feed()
+            self.has_fast_path = self._feed is self.session and self.selection is None
+            self.take_at_once = self.session.at_once  # type: ignore[method-assign]
+            self.session.start(choice)
+            self._warn_of_unseen()
+        except BaseException:
+            self._end_turn()
+            self._close_sessions(save=False, failure=None)
+            raise
+
+    def _open_feed(self) -> Session | LiveSubscription:
+        return self.session
+
+    def _end_turn(self) -> None:
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            turn.end()
+
+    # --- events -------------------------------------------------------------------------------------------------------
+
+    def _is_ready(self) -> bool:
+        """Do the work that is due, and return whether an item may be taken. Raises if the subscription has ended."""
+        self._feed.tick()
+        if self.is_draining and self._is_drained():
+            self.is_stopped = True
+            return False
+        if self._feed.available and not self.is_paused:
+            return True
+        subscription = self.session.subscription
+        if (end := subscription.finished) is not None and not (end.reason == "unsubscribed" and subscription.ending):
+            raise subscription.ended()
+        return False
+
+    def _is_drained(self) -> bool:
+        try:
+            return self.session.is_drained()
+        except BrokerUnavailable:  # retried later; poll enforces the outage timeout
+            return False
+
+    def take(self) -> Event | Lost | None:
+        """See Source."""
+        return next_event(self._feed, self.selection, self._after_filter) if self._is_ready() else None
+
+    def take_batch(self, most: int) -> EventBatch[Any] | None:
+        """See Source."""
+        return next_batch(self._feed, self.selection, most, self._after_filter) if self._is_ready() else None
+
+    def _after_filter(self) -> None:
+        """Advance the position past filtered events, unless a returned event before them is unacknowledged."""
+        if self.selection and self.session.stored is None and self._acknowledged >= self.selection.returned:
+            self._feed.acknowledge_filtered()
+
+    def pump(self, timeout_s: float) -> None:
+        """See Source."""
+        self._feed.pump(timeout_s)
+
+    def rest(self, timeout_s: float) -> None:
+        """See SubscriptionSource."""
+        self.session.follow()
+        self._feed.pump(timeout_s)
+
+    def pause(self, *, is_paused: bool) -> None:
+        """See SubscriptionSource."""
+        self.is_paused = self._feed.held = is_paused
+
+    # --- acknowledgements ---------------------------------------------------------------------------------------------
+
+    def has_delivered(self, item: Delivered) -> bool:
+        """See SubscriptionSource."""
+        origin = self.session.ready.origin
+        if item.origin is not origin and item.origin != origin and not is_rebuilt(item):
+            return False
+        if item.sequence > self._feed.handed:
+            return False
+        if isinstance(item, _LIVE):
+            return self.options.live
+        return origin is None or (item.position.g if isinstance(item, EventBatch) else item.g) <= self.session.handed_g
+
+    def acknowledge(self, item: Delivered) -> None:
+        """See SubscriptionSource."""
+        self._feed.acknowledge(item.sequence)
+        if self.selection is not None:
+            self._acknowledged = max(self._acknowledged, item.sequence)
+            self._after_filter()
+
+    def write_position(self, connection: Any, item: Delivered) -> None:
+        """See SubscriptionSource."""
+        assert self.session.stored is not None
+        self.session.stored.write(connection, item.sequence, item.position)
+
+    def save(self) -> None:
+        """See SubscriptionSource."""
+        self.session.save()
+
+    def open_dead_letters(self, topic: str) -> None:
+        """See SubscriptionSource."""
+        self._dead_letters.open(topic, self.session.may_read)
+
+    def park(self, event: Event, error: Exception, attempts: int) -> str:
+        """See SubscriptionSource."""
+        return self._dead_letters.park(event, error, attempts)
+
+    # --- the subscription ---------------------------------------------------------------------------------------------
+
+    def choose(self, topics: Iterable[str] | None, pattern: str | None) -> TopicFilter:
+        """See SubscriptionSource."""
+        if pattern is not None and self.options.positions is not None:
+            raise SettingsError(
+                "pattern= cannot be used with positions=: a topic can join at any time, and that change locks the "
+                "stored position, so it would wait for the application's own open transaction",
+                remedy="List the topics, and call subscribe() between transactions to change them",
+            )
+        return checked_choice("a Subscriber", topics, pattern)
+
+    def subscribe(self, choice: TopicFilter) -> None:
+        """See SubscriptionSource."""
+        with self._guard.sparing():
+            chosen = self.session.choose(choice)
+        self._before_request()
+        self.session.subscription.change(chosen)
+        self._warn_of_unseen()
+
+    def unsubscribe(self, *, drain: bool) -> None:
+        """See SubscriptionSource."""
+        self._before_request()
+        self.session.end(drain=drain)
+
+    def _before_request(self) -> None:
+        """Wait until a request cannot take effect before an event that was already delivered."""
+
+    def _warn_of_unseen(self) -> None:
+        """Warn once about each granted topic that the domain has not seen. A pattern matches only known topics."""
+        grant = self.session.subscription.grant
+        if grant is not None and self.session.subscription.selector.pattern is None:
+            added = set(grant.topics) - self._checked_topics
+            self._checked_topics |= added
+            warn_of_unseen(grant, added, domain=self.name, transport=self.transport, listed=self._topic_list)
+
+    def requested_topics(self) -> set[str]:
+        """See SubscriptionSource."""
+        subscription = self.session.subscription
+        if (pattern := subscription.selector.pattern) is not None:
+            raise SettingsError(
+                f"Cannot remove topics by name: this Subscriber uses the pattern {pattern!r}",
+                remedy="Call subscribe() with another pattern or with a list of topics",
+            )
+        assert subscription.grant is not None
+        return set(subscription.grant.topics)
+
+    # --- state --------------------------------------------------------------------------------------------------------
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """See Source."""
+        return self.session.machine.topics
+
+    @property
+    def position(self) -> Position | None:
+        """See Source."""
+        origin, g = self.session.ready.origin, self.session.machine.acknowledged_g
+        return None if origin is None else origin.at(g)
+
+    @property
+    def granted_g(self) -> int:
+        """See Subscriber."""
+        grant = self.session.subscription.grant
+        return grant.g if grant is not None else 0
+
+    @property
+    def finished(self) -> bool:
+        """See Source."""
+        return self.session.subscription.finished is not None and not self.session.ready
+
+    def metrics(self) -> Metrics:
+        """See Source."""
+        session, machine, reporter = self.session, self.session.machine, self.session.reporter
+        held, (lag_events, lag_s) = machine.buffered(), session.lag()
+        return Metrics(
+            delivered=session.handed - session.already_done - self.filtered - session.compacted,
+            compacted=session.compacted,
+            filtered=self.filtered,
+            redelivered=reporter.redelivered,
+            losses=reporter.losses,
+            unacknowledged=held.unacknowledged - len(session.ready),
+            ready=len(session.ready),
+            buffered_events=held.events,
+            waiting_stamps=held.stamps,
+            repeated_batches=held.repeated_batches,
+            repeated_records=machine.repeated_records,
+            already_done=session.already_done,
+            generation=session.subscription.generation,
+            g=machine.g,
+            hold=reporter.hold,
+            stalled=reporter.stalled,
+            lag_events=lag_events,
+            lag_s=lag_s,
+            silent_s=self.transport.silent_s,
+        )
+
+    def describe(self) -> str:
+        """See Source."""
+        return f"{self.options.id!r} of domain {self.name!r}, {named(self.topics)}: at g {self.session.machine.g}"
+
+    # --- shutdown -----------------------------------------------------------------------------------------------------
+
+    def close(self, failure: Error | None) -> None:
+        """See Source."""
+        try:
+            if isinstance(failure, Interrupted | Defect):
+                self._disconnect()  # the last saved position remains valid
+            else:
+                self._close_sessions(save=not isinstance(failure, Fenced), failure=failure)
+        finally:
+            self._end_turn()
+
+    def _disconnect(self) -> None:
+        self.transport.close()
+
+    def _close_sessions(self, *, save: bool, failure: Error | None) -> None:  # noqa: ARG002
+        self.session.close(save=save)
+
+
+class LiveSubscriptionSource(StampedSubscriptionSource):
+    """Delivers the events of the stamped session before their stamps arrive."""
+
+    live: LiveSubscription
+
+    def _check(self, options: Options) -> None:
+        super()._check(options)
+        if options.positions is not None:
+            raise SettingsError(
+                "live=True cannot be used with positions=: a store needs each event's g within your transaction, and a "
+                "live event has none yet",
+                remedy="Leave out one of them",
+            )
+
+    def _open_feed(self) -> LiveSubscription:
+        options = self.options
+        self.live = LiveSubscription(self.session, *live_arguments(options), self.clock, options.start_timeout_s)
+        return self.live
+
+    def drain(self) -> None:
+        """See SubscriptionSource."""
+        super().drain()
+        self.live.is_draining = True
+
+    def _before_request(self) -> None:
+        self.live.settle()
+
+    def position_after(self, event: Event) -> None:  # noqa: ARG002
+        """See SubscriptionSource. The position waits for the event's stamp."""
+        return
+
+    def save(self) -> None:
+        """See SubscriptionSource."""
+        self.live.pass_acknowledgements()
+        super().save()
+
+    def park(self, event: Event, error: Exception, attempts: int) -> str:
+        """See SubscriptionSource."""
+        return super().park(self.live.stamped_copy(event), error, attempts)
+
+    @property
+    def position(self) -> Position | None:
+        """See Source."""
+        self.live.pass_acknowledgements()
+        return super().position
+
+    def metrics(self) -> Metrics:
+        """See Source."""
+        return self.live.adjusted(super().metrics(), self.options.wall_clock())
+
+    def _disconnect(self) -> None:
+        super()._disconnect()
+        self.live.close()
+
+    def _close_sessions(self, *, save: bool, failure: Error | None) -> None:
+        if self._feed is self.session:  # the live client could not connect
+            self.session.close(save=save)
+        else:  # a failed handler leaves the sessions intact
+            self.live.finish(save=save, wait=save and isinstance(failure, HandlerFailed | None))

@@ -1,0 +1,186 @@
+"""The interface between the front end (Subscriber and Reader) and whatever supplies the events (docs/adr/0045).
+
+The front end has the polling loop, the call guard, callbacks, payloads and `run`. A source has the order and the
+connections. It is ready when its constructor returns, and releases everything if the constructor raises.
+"""
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from totalorder.errors import Error
+from totalorder.subscriber.api.options import Options
+from totalorder.subscriber.api.selection import Selection
+from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.monitoring.metrics import Metrics
+from totalorder.subscriber.monitoring.monitor import News
+
+Delivered = Event | Lost | EventBatch[Any]
+
+
+class Source(ABC):
+    """Supplies events in their order. After an error, only `close` may be called."""
+
+    name: str
+    """The name of the domain or federation."""
+    news: deque[News]
+    """Notifications for the callbacks. No event is taken until the front end has removed them."""
+    on_look: list[Callable[[], None]]
+    """Functions that the polling thread calls about once a second."""
+    has_fast_path = False
+    """Whether `take_at_once` can return an event."""
+    is_stopped = is_draining = False
+    """`stop` sets these, from any thread. A draining source sets `is_stopped` when it has drained."""
+
+    def __init__(self, options: Options) -> None:
+        self.options, self.clock = options, options.clock
+        self.selection = None if options.where is None else Selection(options.where)
+
+    def take_at_once(self) -> Event | None:
+        """Return the next event if that needs no I/O, callback or filter. None does not mean that there is none."""
+        return None
+
+    @abstractmethod
+    def take(self) -> Event | Lost | None:
+        """Do the work that is due, and return the next item that passes the filter, without waiting for one."""
+
+    @abstractmethod
+    def take_batch(self, most: int) -> EventBatch[Any] | None:
+        """Like `take`, for up to `most` items. Without any, the result is None or an empty batch."""
+
+    def empty_batch(self) -> EventBatch[Any]:
+        """Return the result of a `poll_batch` that found nothing."""
+        return EventBatch((), ())
+
+    @abstractmethod
+    def pump(self, timeout_s: float) -> None:
+        """Process new input, waiting up to `timeout_s` if there is none."""
+
+    @property
+    def filtered(self) -> int:
+        """The number of events that the filter has dropped."""
+        return 0 if self.selection is None else self.selection.dropped
+
+    @property
+    @abstractmethod
+    def topics(self) -> tuple[str, ...]:
+        """The topics at the point in the order that delivery has reached."""
+
+    @property
+    @abstractmethod
+    def position(self) -> Any:
+        """See Reader and Subscriber. It is None if the order has no positions."""
+
+    @property
+    @abstractmethod
+    def finished(self) -> bool:
+        """Whether every event has been taken and no more will follow."""
+
+    @abstractmethod
+    def metrics(self) -> Metrics:
+        """Return the counters, and what delivery is waiting for."""
+
+    @abstractmethod
+    def describe(self) -> str:
+        """Return the text that follows the class name in a repr."""
+
+    @abstractmethod
+    def close(self, failure: Error | None) -> None:
+        """Disconnect. `failure` is the error that ended delivery, which decides whether a position may be saved."""
+
+
+class ReadingSource(Source):
+    """The source of a Reader."""
+
+    @property
+    @abstractmethod
+    def frontier(self) -> Any:
+        """See Reader."""
+
+    @property
+    def progress(self) -> object:
+        """A value that changes when `poll_batch(progress=True)` should return."""
+        return self.frontier
+
+    @property
+    def compacted(self) -> int:
+        """See Reader."""
+        return 0
+
+    @property
+    def silent_s(self) -> float:
+        """See Reader."""
+        return 0.0
+
+
+class SubscriptionSource(Source):
+    """The source of a Subscriber: it also acknowledges, saves and changes its topics."""
+
+    is_paused = False
+
+    def pause(self, *, is_paused: bool) -> None:
+        """Suspend or resume delivery."""
+        self.is_paused = is_paused
+
+    def drain(self) -> None:
+        """Stop once the events that exist by now are delivered. Safe in any thread."""
+        self.is_draining, self.has_fast_path = True, False
+
+    @abstractmethod
+    def rest(self, timeout_s: float) -> None:
+        """Like `pump`, with the periodic work of `take`, for a caller that takes no events."""
+
+    @abstractmethod
+    def has_delivered(self, item: Delivered) -> bool:
+        """Return whether this source can have returned the event or non-empty batch."""
+
+    @abstractmethod
+    def acknowledge(self, item: Delivered) -> None:
+        """Acknowledge the item and all earlier ones, if there is no position store."""
+
+    @abstractmethod
+    def write_position(self, connection: Any, item: Delivered) -> None:
+        """Acknowledge likewise in the application's transaction. After most errors, the source remains usable."""
+
+    def position_after(self, event: Event) -> Any:
+        """Return a position that `position` reaches when the event is acknowledged, or None. Safe in any thread."""
+        return None if event.origin is None else event.position
+
+    @abstractmethod
+    def save(self) -> None:
+        """Write the acknowledged position to Kafka."""
+
+    @abstractmethod
+    def choose(self, topics: Iterable[str] | None, pattern: str | None) -> Any:
+        """Validate a change of topics without changing anything, and return the argument for `subscribe`."""
+
+    @abstractmethod
+    def subscribe(self, choice: Any) -> None:
+        """Replace the topics."""
+
+    @abstractmethod
+    def unsubscribe(self, *, drain: bool) -> None:
+        """End the subscription."""
+
+    @abstractmethod
+    def requested_topics(self) -> set[str]:
+        """Return the newest set of topics. Raises SettingsError if topics cannot be removed from it by name."""
+
+    def expand(self, topic: str) -> set[str]:
+        """Return the names, as in `requested_topics`, that a name given by the application stands for."""
+        return {topic}
+
+    @property
+    def granted_g(self) -> int:
+        """See Subscriber."""
+        return 0
+
+    @abstractmethod
+    def open_dead_letters(self, topic: str) -> None:
+        """Select the dead-letter topic. Raises SettingsError, and changes nothing, if it is unsuitable."""
+
+    @abstractmethod
+    def park(self, event: Event, error: Exception, attempts: int) -> str:
+        """Write an event to the dead-letter topic. Returns the record's location once it is durable."""

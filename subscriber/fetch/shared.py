@@ -1,0 +1,248 @@
+"""Lets a stamped session use the records that live delivery has fetched, so that each is fetched once (ADR 47)."""
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from itertools import chain
+from operator import attrgetter, itemgetter
+from typing import NamedTuple
+
+from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.sequencer.wire.stamps import Source
+
+KEPT_RECORDS, KEPT_BYTES = 30_000, 6 << 20
+"""The most that is kept across all partitions. It equals the buffer of the consumer that is idle instead."""
+GRACE_S = 0.5
+"""How long stamped events may wait for the live side to fetch them."""
+_FAR = 5_000
+"""If the live side lacks more stamped offsets than this in a partition, they are a backlog and do not wait for it."""
+_YIELD_S = 0.005
+"""The longest poll while stamped events wait for the live side, which runs in the same thread."""
+_OFFSET, _HEADERS = attrgetter("offset"), attrgetter("headers")
+_PAYLOAD = itemgetter(*map(Record._fields.index, ("key", "value")))
+
+
+class _Chunk(NamedTuple):
+    records: list[Record]
+    size: int
+
+
+class _Run:
+    """All committed records of one partition from offset `start` up to `end`."""
+
+    __slots__ = ("chunks", "end", "is_used", "start", "weight")
+
+    def __init__(self, offset: int) -> None:
+        self.start = self.end = offset
+        self.chunks: deque[_Chunk] = deque()
+        self.weight = 0.0
+        """The share of the limits that the chunks take."""
+        self.is_used = False
+
+
+class FetchedEvents:
+    """The records that the live side has fetched and the stamped session has not taken.
+
+    Beyond the limits, the oldest records of the fullest partitions are dropped. `clock` returns seconds, and `most` is
+    about the number of records that `take` returns at a time.
+    """
+
+    def __init__(self, clock: Callable[[], float], most: int) -> None:
+        self.clock, self._most = clock, most
+        self._runs: dict[Source, _Run] = {}
+        self._records = self._bytes = 0
+        self.awaited: set[Source] = set()
+        """The partitions that lack stamped offsets. Those may be a gap, so the live side reports them with `reach`."""
+
+    # --- the live side ------------------------------------------------------------------------------------------------
+
+    def begin(self, source: Source, offset: int) -> None:
+        """Note that a partition is read from `offset` now."""
+        self.drop(source)
+        self._runs[source] = _Run(offset)
+
+    def drop(self, source: Source) -> None:
+        """Note that a partition is no longer read."""
+        self.awaited.discard(source)
+        if (run := self._runs.pop(source, None)) is not None:
+            while run.chunks:
+                self._pop(run)
+
+    def add(self, source: Source, records: list[Record]) -> None:
+        """Add all records that a poll returned for a partition. The caller must not change the list afterwards."""
+        if (run := self._runs.get(source)) is None:
+            return
+        if records[0].offset < run.end and not (records := records[bisect_left(records, run.end, key=_OFFSET) :]):
+            return
+        chunk = _Chunk(records, _size_of(records))
+        run.chunks.append(chunk)
+        run.end = records[-1].offset + 1
+        self._count(run, len(records), chunk.size)
+        if self._records > KEPT_RECORDS or self._bytes > KEPT_BYTES:
+            self._evict()
+
+    def reach(self, source: Source, position: int) -> None:
+        """Note that a partition has no further records before `position`, as after a transaction marker."""
+        if (run := self._runs.get(source)) is not None:
+            run.end = max(run.end, position)
+
+    def is_used(self, source: Source) -> bool:
+        """Return whether the stamped session has taken records of a partition since its last `begin`."""
+        return source in self._runs and self._runs[source].is_used
+
+    # --- the stamped side ---------------------------------------------------------------------------------------------
+
+    def end_from(self, source: Source, offset: int) -> int | None:
+        """Return the offset up to which all records from `offset` on are here, or None if some may be missing."""
+        run = self._runs.get(source)
+        return run.end if run is not None and run.start <= offset <= run.end else None
+
+    def take(self, source: Source, offset: int) -> tuple[list[Record], int]:
+        """Remove and return the next records from `offset`, which `end_from` must accept, and the next offset."""
+        run, found = self._runs[source], list[Record]()
+        while run.chunks and len(found) < self._most:
+            records = self._pop(run)
+            found += records if records[0].offset >= offset else records[bisect_left(records, offset, key=_OFFSET) :]
+        if not run.chunks:
+            run.start = run.end
+        run.is_used |= bool(found)
+        return found, run.start
+
+    # --- the limits ---------------------------------------------------------------------------------------------------
+
+    def _count(self, run: _Run, records: int, size: int) -> None:
+        self._records, self._bytes = self._records + records, self._bytes + size
+        run.weight += records / KEPT_RECORDS + size / KEPT_BYTES
+
+    def _pop(self, run: _Run) -> list[Record]:
+        records, size = run.chunks.popleft()
+        run.start = records[-1].offset + 1
+        self._count(run, -len(records), -size)
+        return records
+
+    def _evict(self) -> None:
+        """Free a quarter of the space, so that the partitions are not sorted for every poll."""
+        for run in sorted(self._runs.values(), key=attrgetter("weight"), reverse=True):
+            while run.chunks and (4 * self._records > 3 * KEPT_RECORDS or 4 * self._bytes > 3 * KEPT_BYTES):
+                self._pop(run)
+
+
+def _size_of(records: list[Record]) -> int:
+    headers = chain.from_iterable(chain.from_iterable(map(_HEADERS, records)))
+    return sum(map(len, filter(None, chain(chain.from_iterable(map(_PAYLOAD, records)), headers))))
+
+
+@dataclass(slots=True)
+class _Cursor:
+    """Where the stamped session reads an event partition."""
+
+    source: Source
+    offset: int | None
+    """The next offset to take from the live side, or None while the session's own transport reads the partition."""
+    is_paused: bool = False
+    deadline: tuple[int, float] | None = None
+    """A stamped end offset that the live side has not reached, and the time by which it must."""
+
+
+class SharedReader:
+    """The reading methods of a Transport, for a session's event partitions.
+
+    Each partition is served from `fetched` while that has the next offset and keeps up with the stamps. Otherwise
+    `transport` reads it, until the live side is ahead again. Either way, the session gets each record once and in
+    order, as from a consumer with a longer read-ahead.
+    """
+
+    def __init__(self, transport: Transport, fetched: FetchedEvents) -> None:
+        self._transport, self._fetched = transport, fetched
+        self._cursors: dict[Partition, _Cursor] = {}
+        self._needed: dict[Source, int] = {}
+        self._vanished: list[Partition] = []
+
+    def need(self, ends: Mapping[Source, int]) -> None:
+        """Note that these partitions exist up to these offsets, and that the session cannot do without them."""
+        for source, end in ends.items():
+            self._needed[source] = max(end, self._needed.get(source, 0))
+
+    def read(self, partition: Partition, offset: int) -> None:
+        """See Transport."""
+        if self._fetched.end_from(partition.source, offset) is None:
+            self._cursors[partition] = _Cursor(partition.source, None)
+            self._transport.read(partition, offset)
+        else:
+            self.stop(partition)
+            self._cursors[partition] = _Cursor(partition.source, offset)
+
+    def stop(self, partition: Partition) -> None:
+        """See Transport."""
+        if (cursor := self._cursors.pop(partition, None)) is not None and cursor.offset is None:
+            self._transport.stop(partition)
+
+    def pause(self, partition: Partition) -> None:
+        """See Transport."""
+        if (cursor := self._cursors.get(partition)) is not None:
+            cursor.is_paused, cursor.deadline = True, None
+            if cursor.offset is None:
+                self._transport.pause(partition)
+
+    def resume(self, partition: Partition) -> None:
+        """See Transport."""
+        if (cursor := self._cursors.get(partition)) is not None:
+            cursor.is_paused = False
+            if cursor.offset is None:
+                self._transport.resume(partition)
+
+    def position(self, partition: Partition) -> int:
+        """See Transport."""
+        cursor = self._cursors.get(partition)
+        return self._transport.position(partition) if cursor is None or cursor.offset is None else cursor.offset
+
+    def vanished(self) -> list[Partition]:
+        """See Transport. The live side stops reading a deleted topic, so `transport` then finds the deletion too."""
+        self._note_vanished()
+        found, self._vanished = self._vanished, []
+        return found
+
+    def poll(self, timeout_s: float) -> list[Record]:
+        """See Transport. It also returns the records of the other partitions that `transport` reads."""
+        self._note_vanished()
+        self._fetched.awaited.clear()
+        ready = [cursor for at, cursor in self._cursors.items() if not cursor.is_paused and self._route(at, cursor)]
+        if ready or any(cursor.deadline for cursor in self._cursors.values()):
+            timeout_s = 0.0 if ready else min(timeout_s, _YIELD_S)
+        records = self._transport.poll(timeout_s)  # first, because it may raise
+        for cursor in ready:
+            assert cursor.offset is not None
+            taken, cursor.offset = self._fetched.take(cursor.source, cursor.offset)
+            records += taken
+        return records
+
+    def _note_vanished(self) -> None:
+        for partition in self._transport.vanished():
+            self._cursors.pop(partition, None)
+            self._vanished.append(partition)
+
+    def _route(self, partition: Partition, cursor: _Cursor) -> bool:
+        """Decide which side reads a partition. Return whether the live side has more of it."""
+        offset = self._transport.position(partition) if cursor.offset is None else cursor.offset
+        end, needed = self._fetched.end_from(cursor.source, offset), self._needed.get(cursor.source, 0)
+        if end is not None and end >= needed:
+            if cursor.offset is None:
+                self._transport.stop(partition)
+            cursor.offset, cursor.deadline = offset, None
+            return end > offset
+        if end is not None:
+            self._fetched.awaited.add(cursor.source)
+        if cursor.offset is None:
+            return False
+        if end is not None and (self._may_wait(cursor, end, needed) or end > offset):
+            return end > offset
+        cursor.offset = cursor.deadline = None
+        self._transport.read(partition, offset)
+        return False
+
+    def _may_wait(self, cursor: _Cursor, end: int, needed: int) -> bool:
+        now = self._fetched.clock()
+        if cursor.deadline is None or end >= cursor.deadline[0]:
+            cursor.deadline = needed, now + GRACE_S
+        return needed - end <= _FAR and now < cursor.deadline[1]

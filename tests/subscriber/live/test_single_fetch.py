@@ -1,0 +1,175 @@
+"""The stamped session confirms events with the records that live delivery has fetched, or fetches what is missing."""
+
+from collections import Counter
+
+import pytest
+from kafka.errors import OffsetOutOfRangeError
+from live_delivery.domain import LiveWorld, drain, values
+from sim.kafka import SimTransport
+
+from totalorder.errors import Contradiction, EventsLost
+from totalorder.kafka.transport import Partition, Record
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.api.timed_reader import TimedReader
+from totalorder.subscriber.fetch import shared
+from totalorder.subscriber.fetch.shared import FetchedEvents
+
+A0 = Partition("a", 0)
+
+
+class CountingTransport(SimTransport):
+    """Counts the events that it returns. It returns none of the topics in `hidden`, and passes them through `edit`."""
+
+    def __init__(self, world):
+        super().__init__(world.kafka, world.rng, world.tick, most=50, fair=True)
+        self.fetches, self.hidden, self.edit = world.fetches, set(), lambda record: record
+
+    def _take(self, partition):
+        if partition.topic not in "abc":
+            return super()._take(partition)
+        records = [] if partition.topic in self.hidden else list(map(self.edit, super()._take(partition)))
+        self.fetches.update(record.value.decode() for record in records)
+        return records
+
+
+class CountingWorld(LiveWorld):
+    def __init__(self):
+        super().__init__()
+        self.fetches = Counter()
+
+    def transport(self):
+        return CountingTransport(self)
+
+    def warm_up(self, receive):
+        """Send an event through each partition, so that both sides know their place."""
+        self.write("a", "first")
+        self.write("b", "second")
+        assert len(receive()) == 2
+        self.fetches.clear()
+
+
+@pytest.fixture
+def world():
+    return CountingWorld()
+
+
+def drain_timed(reader):
+    return [event for _ in range(40) for _, event in reader.poll_timed(0.1)]
+
+
+@pytest.mark.parametrize("is_job_ahead", [False, True])
+@pytest.mark.parametrize("kind", ["subscriber", "reader", "site", "live site"])
+def test_each_event_is_fetched_once(world, kind, is_job_ahead):
+    if kind.endswith("site"):
+        stream, receive = world.reader(kind=TimedReader, live=kind == "live site"), drain_timed
+    else:
+        stream, receive = world.live() if kind == "subscriber" else world.reader(), drain
+    world.warm_up(lambda: receive(stream))
+    world.running, sent = is_job_ahead, [str(number) for number in range(20)]
+    for number, value in enumerate(sent):
+        world.write("ab"[number % 2], value, time_ms=number)
+    events = receive(stream)
+    world.running = True
+    assert values(events + receive(stream)) == sent
+    assert world.fetches == Counter(sent)
+
+
+def test_transaction_marker_at_the_end_of_a_batch_causes_no_second_fetch(world):
+    stamped = world.transport()
+    subscriber = world.live(transport=stamped)
+    world.warm_up(lambda: drain(subscriber))
+    world.write("a", "x")
+    world.kafka.skip(A0)
+    assert values(drain(subscriber) + drain(subscriber)) == ["x"]
+    assert not [at for at in stamped.positions if at.topic == "a"]
+
+
+def test_stamps_deliver_what_the_live_side_cannot_fetch_and_sharing_resumes(world):
+    live = world.transport()
+    subscriber = world.live(live_transport=live)
+    world.warm_up(lambda: drain(subscriber))
+    live.hidden = {"a"}
+    world.write("a", "by its stamp")
+    assert subscriber.poll(5).value == b"by its stamp"
+    live.hidden = set()
+    assert drain(subscriber) == []
+    world.write("a", "once")
+    assert (values(drain(subscriber)), world.fetches["once"]) == (["once"], 1)
+
+
+def test_events_beyond_the_limit_are_fetched_again_when_their_stamps_come(world, monkeypatch):
+    monkeypatch.setattr(shared, "KEPT_RECORDS", 8)
+    subscriber = world.live(max_buffered=4)
+    world.warm_up(lambda: drain(subscriber))
+    world.running, sent = False, [str(number) for number in range(40)]
+    for value in sent:
+        world.write("a", value)
+        assert values(drain(subscriber, ack=True)) == [value]
+    world.running = True
+    assert (drain(subscriber), subscriber.metrics().unconfirmed) == ([], 0)
+    assert (world.fetches["0"], world.fetches["20"]) == (1, 2)
+
+
+def test_value_that_differs_from_its_stamp_is_a_contradiction(world):
+    live = world.transport()
+    subscriber = world.live(live_transport=live)
+    world.warm_up(lambda: drain(subscriber))
+    world.running, live.edit = False, lambda record: record._replace(value=b"another")
+    world.write("a", "x")
+    assert values(drain(subscriber)) == ["another"]
+    world.running = True
+    with pytest.raises(Contradiction, match=r"a\[0\]@1 has a value with crc32 \w+, but its stamp has"):
+        drain(subscriber)
+
+
+@pytest.mark.parametrize("topic", ["a", "d.slices"])
+def test_truncation_is_an_error_only_below_records_that_the_stamped_session_has_taken(world, topic):
+    live = world.transport()
+    subscriber = world.live(live_transport=live)
+    world.warm_up(lambda: drain(subscriber))
+    world.write("a", "x")
+    drain(subscriber)
+
+    def fail_once(_):
+        del live.poll
+        raise EventsLost("The log was truncated") from OffsetOutOfRangeError({(topic, 0): 2})
+
+    live.poll = fail_once
+    world.write("a", "y")
+    if topic == "a":
+        with pytest.raises(EventsLost, match="truncated"):
+            drain(subscriber)
+    else:
+        assert values(drain(subscriber)) == ["y"]
+
+
+def test_draining_ends_although_the_live_side_lacks_unstamped_events(world):
+    live = world.transport()
+    subscriber = world.live(live_transport=live)
+    world.warm_up(lambda: drain(subscriber))
+    world.running, live.hidden = False, {"a"}
+    world.write("a", "not stamped")
+    subscriber.stop(drain=True)
+    deadline, tick = world.now + 60, live.on_poll
+
+    def bounded(timeout_s):
+        assert world.now < deadline, "draining does not end"
+        tick(timeout_s)
+
+    live.on_poll = bounded
+    assert list(subscriber) == []
+
+
+@pytest.mark.parametrize("field", ["key", "value", "headers"])
+def test_the_fullest_partition_loses_its_oldest_records_at_the_byte_limit(field):
+    fetched, large, small = FetchedEvents(lambda: 0.0, 1_000), Source("a", "1", 0), Source("b", "2", 0)
+    fetched.begin(small, 0)
+    fetched.begin(large, 0)
+    fetched.add(small, [record := Record("b", 0, 0, None, b"x", (), 0, "2")])
+    payload = bytes(shared.KEPT_BYTES // 4)
+    for offset in range(10):
+        fetched.add(
+            large, [record._replace(offset=offset, **{field: (("h", payload),) if field == "headers" else payload})]
+        )
+    assert [fetched.end_from(large, offset) for offset in (6, 9)] == [None, 10]
+    assert fetched.take(small, 0) == ([record], 1)
