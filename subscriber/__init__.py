@@ -5,15 +5,16 @@
             handle(event)
             subscriber.ack(event)
 
-`api` has the classes that applications call. Each drives a `session`, which uses `fetch` to read stamps and events from
-Kafka and passes them to a pure state machine: `delivery` for a Subscriber, `reading` for a Reader. The machine decides
-which event comes next. `live` delivers events before their stamps, `positions` saves progress,
-and `monitoring` produces logs, callbacks and metrics.
+`api` has the classes that applications call. Each polls a source. That of a domain drives a `session`, which uses
+`fetch` to read stamps and events from Kafka and passes them to a pure state machine: `delivery` for a Subscriber,
+`reading` for a Reader. The machine decides which event comes next. `live` delivers events before their stamps,
+`positions` saves progress, and `monitoring` produces logs, callbacks and metrics.
 
-All work happens in the caller's thread. `AsyncSubscriber` runs a Subscriber in a dedicated thread for asyncio.
+All work happens in the caller's thread. `AsyncSubscriber` and `AsyncReader` use a dedicated thread for asyncio.
 """
 
 from totalorder.subscriber import payloads
+from totalorder.subscriber.api.async_reader import AsyncReader
 from totalorder.subscriber.api.async_subscriber import AsyncSubscriber
 from totalorder.subscriber.api.failure_policy import Retry
 from totalorder.subscriber.api.reader import Reader
@@ -29,6 +30,7 @@ from totalorder.subscriber.positions.sqlite import SqlitePositions
 from totalorder.subscriber.positions.store import PositionStore
 
 __all__ = [
+    "AsyncReader",
     "AsyncSubscriber",
     "Changed",
     "Event",

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from totalorder.sites.events import SiteEvent as SiteEvent, SiteLost as SiteLost
     from totalorder.sites.federation import Federation as Federation
     from totalorder.subscriber import (
+        AsyncReader as AsyncReader,
         AsyncSubscriber as AsyncSubscriber,
         Event as Event,
         EventBatch as EventBatch,
@@ -104,6 +105,7 @@ _OF_EXTRAS = {
 """Names that need an extra. `from totalorder import *` leaves them out."""
 _HOMES = {
     **_OF_EXTRAS,
+    "AsyncReader": "totalorder.subscriber",
     "AsyncSubscriber": "totalorder.subscriber",
     "Event": "totalorder.subscriber",
     "EventBatch": "totalorder.subscriber",

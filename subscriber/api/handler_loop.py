@@ -1,140 +1,148 @@
-"""The synchronous and asyncio loops that implement `run`. `failure_policy` decides how failures are handled."""
+"""The loop that implements `run`. `failure_policy` decides how failures are handled.
+
+It is written once, as a coroutine. With a Subscriber nothing in it suspends, so it runs without an event loop.
+"""
 
 import asyncio
 import inspect
 import logging
 import signal
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext
-from typing import Any, Protocol, TypeVar
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from typing import Any
 
-from totalorder.errors import Error
+from totalorder.errors import AlreadyDone, Error, SettingsError, StoreUnavailable
 from totalorder.subscriber.api.failure_policy import FailurePolicy
-from totalorder.subscriber.event import Event, Handed, Lost, describe_error, place
+from totalorder.subscriber.event import Event, Lost, describe_error, place
 from totalorder.subscriber.monitoring.tracing import handler_span
+from totalorder.subscriber.positions.store import PositionStore
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _WAKE_S = 0.2
-_Item_co = TypeVar("_Item_co", covariant=True)
 
 
-class _Stoppable(Protocol):
-    """What both loops need from a subscriber."""
-
-    _id: str
-
-    @property
-    def stopped(self) -> bool: ...
-    def stop(self) -> None: ...
-    def _leave(self, event: Event | Lost) -> None: ...
-
-
-class _Source(_Stoppable, Protocol[_Item_co]):
-    """What `run` needs from a Subscriber."""
-
-    def __iter__(self) -> Iterator[_Item_co]: ...
-    def ack(self, event: Event | Lost) -> None: ...
-    def _begin_run(self, plan: FailurePolicy) -> None: ...
-    def _park(self, event: Event | Lost, error: Exception, attempts: int) -> str: ...
-    def _rest(self, timeout_s: float) -> None: ...
-
-
-class _AsyncSource(_Stoppable, Protocol[_Item_co]):
-    """What `run_async` needs from an AsyncSubscriber."""
-
-    def __aiter__(self) -> AsyncIterator[_Item_co]: ...
-    async def ack(self, event: Event | Lost) -> None: ...
-    async def _begin_run(self, plan: FailurePolicy) -> None: ...
-    async def _park(self, event: Event | Lost, error: Exception, attempts: int) -> str: ...
-    async def _rest(self, timeout_s: float) -> None: ...
-
-
-def run(
-    subscriber: _Source[Handed], handler: Callable[[Handed], object], plan: FailurePolicy, *, signals: bool
-) -> None:
+def run(subscriber: Any, handler: Callable[..., object], plan: FailurePolicy, *, signals: bool) -> None:
     """See Subscriber.run."""
-    subscriber._begin_run(plan)
-    hand: list[Event | Lost] = []
-    with _ended_by_signals(subscriber.stop if signals else None, hand):
-        for event in subscriber:
-            with _in_progress(subscriber, event, hand) as done:
-                if not _handled(subscriber, event, handler, plan):
-                    return
-                subscriber.ack(event)
-                done()
+    with suppress(StopIteration):
+        HandlerLoop(subscriber, handler, plan, is_async=False).run(signals=signals).send(None)
+        raise AssertionError("the loop of a Subscriber was suspended")
 
 
-def _handled(
-    subscriber: _Source[Handed], event: Handed, handler: Callable[[Handed], object], plan: FailurePolicy
-) -> bool:
-    """Handle or park one event. Returns False if the subscriber was stopped before either succeeded."""
-    attempts = 0
-    while True:
-        attempts += 1
+class HandlerLoop:
+    """One call of `run`, on a Subscriber or an AsyncSubscriber."""
+
+    def __init__(self, subscriber: Any, handler: Callable[..., object], plan: FailurePolicy, *, is_async: bool) -> None:
+        self._subscriber, self._handler, self._plan, self._is_async = subscriber, handler, plan, is_async
+        self._store: PositionStore | None = subscriber._store
+        self._uncertain: Event | Lost | None = None
+        """The last event whose commit was tried. The database may have committed it although the call failed."""
+
+    async def run(self, *, signals: bool) -> None:
+        """Handle events until the subscriber stops. Ending with an unacknowledged event makes it unusable."""
+        subscriber, current = self._subscriber, list[Event | Lost]()
+        await self._result(subscriber._begin_run(self._plan))
+        if self._store is not None:
+            _require_connection_argument(self._handler)
+        waking = _waking() if signals and self._is_async else nullcontext()
+        with _ended_by_signals(subscriber.stop if signals else None, current), waking:
+            try:
+                while event := await anext(subscriber, None) if self._is_async else next(subscriber, None):
+                    current.append(event)
+                    if not await self._handle(event):
+                        return
+                    current.clear()
+            finally:
+                for event in current:
+                    subscriber._leave(event)
+
+    async def _result(self, given: Any) -> Any:
+        return await given if self._is_async and inspect.isawaitable(given) else given
+
+    async def _handle(self, event: Event | Lost) -> bool:
+        """Handle or park one event, and acknowledge it. Returns False if the subscriber was stopped before that."""
+        attempts, retry = 0, self._plan.retry
+        while True:
+            attempts += 1
+            try:
+                if (failure := await self._attempt(event, attempts)) is None:
+                    return True
+            except StoreUnavailable as error:  # the event is not at fault, so it is never parked
+                if retry is None or retry.wait_s(attempts) is None:
+                    raise
+                failure = error
+            if (wait_s := _after(event, failure, attempts, self._plan)) is None:
+                where = await self._result(self._subscriber._park(event, failure, attempts))
+                _LOG.warning(
+                    "parked %s as %s after attempt %d: %s", place(event), where, attempts, describe_error(failure)
+                )
+                await self._attempt(event, None)
+                return True
+            await self._result(self._subscriber._rest(wait_s))
+            if self._subscriber.stopped:
+                return False
+
+    async def _attempt(self, event: Event | Lost, attempt: int | None) -> Exception | None:
+        """Call the handler, unless `attempt` is None. Return its exception, or else acknowledge the event."""
+        if self._store is not None:
+            return await self._attempt_in_transaction(self._store, event, attempt)
+        if attempt is not None and (failure := await self._call(attempt, event)) is not None:
+            return failure
+        await self._result(self._subscriber.ack(event))
+        return None
+
+    async def _attempt_in_transaction(
+        self, store: PositionStore, event: Event | Lost, attempt: int | None
+    ) -> Exception | None:
+        with store._wrapping_errors("start a transaction"):
+            connection, is_open = await self._result(store._transaction(is_async=self._is_async))
         try:
-            with handler_span(event, id=subscriber._id, attempt=attempts):
-                given = handler(event)
-        except Exception as error:
-            wait_s = _after(event, error, attempts, plan)
-            failed = error
-        else:
-            _refuse_awaitable(given)
-            return True
-        if wait_s is None:
-            _log_parked(event, subscriber._park(event, failed, attempts), failed, attempts)
-            return True
-        subscriber._rest(wait_s)
-        if subscriber.stopped:
-            return False
+            if attempt is not None and (failure := await self._call(attempt, event, connection)) is not None:
+                return failure
+            if not is_open():
+                raise SettingsError(
+                    f"The handler ended the transaction of {place(event)}, so its position was not saved with it",
+                    remedy="Do not commit, roll back or close the connection: run() does that. To roll back, raise. "
+                    "The event will be redelivered, so undo what the handler has committed",
+                )
+            await self._result(self._subscriber.ack(event, within=connection))
+            self._uncertain = event
+            with store._wrapping_errors("commit"):
+                await self._result(connection.commit())
+        except AlreadyDone:
+            if self._uncertain is not event:
+                raise
+        finally:
+            with suppress(*store._failures):
+                await self._result(connection.close())  # this rolls back whatever is not committed
+        return None
 
-
-async def run_async(
-    subscriber: _AsyncSource[Handed],
-    handler: Callable[[Handed], Awaitable[object]],
-    plan: FailurePolicy,
-    *,
-    signals: bool,
-) -> None:
-    """See AsyncSubscriber.run."""
-    await subscriber._begin_run(plan)
-    hand: list[Event | Lost] = []
-    with _ended_by_signals(subscriber.stop if signals else None, hand), _waking() if signals else nullcontext():
-        async for event in subscriber:
-            with _in_progress(subscriber, event, hand) as done:
-                if not await _handled_async(subscriber, event, handler, plan):
-                    return
-                await subscriber.ack(event)
-                done()
-
-
-async def _handled_async(
-    subscriber: _AsyncSource[Handed],
-    event: Handed,
-    handler: Callable[[Handed], Awaitable[object]],
-    plan: FailurePolicy,
-) -> bool:
-    attempts = 0
-    while True:
-        attempts += 1
+    async def _call(self, attempt: int, event: Event | Lost, *connection: object) -> Exception | None:
         try:
-            with handler_span(event, id=subscriber._id, attempt=attempts):
-                given = handler(event)
-                if inspect.isawaitable(given):
+            with handler_span(event, id=self._subscriber._id, attempt=attempt):
+                given = self._handler(event, *connection)
+                if self._is_async and inspect.isawaitable(given):
                     await given
         except Exception as error:
-            wait_s = _after(event, error, attempts, plan)
-            failed = error
-        else:
+            return error
+        if self._is_async:
             _require_awaitable(given)
-            return True
-        if wait_s is None:
-            _log_parked(event, await subscriber._park(event, failed, attempts), failed, attempts)
-            return True
-        await subscriber._rest(wait_s)
-        if subscriber.stopped:
-            return False
+        else:
+            _refuse_awaitable(given)
+        return None
+
+
+def _require_connection_argument(handler: Callable[..., object]) -> None:
+    """Reject a handler with one parameter, because its TypeError would count as a failure of every event."""
+    try:
+        with suppress(ValueError):  # some built-in functions have no signature
+            inspect.signature(handler).bind(None, None)
+    except TypeError:
+        raise SettingsError(
+            "With positions=, the handler needs two parameters: the event, and the connection of its transaction",
+            remedy="Define handler(event, connection), and write the event's effects through that connection",
+        ) from None
 
 
 def _after(event: Event | Lost, error: Exception, attempts: int, plan: FailurePolicy) -> float | None:
@@ -149,10 +157,6 @@ def _after(event: Event | Lost, error: Exception, attempts: int, plan: FailurePo
             wait_s,
         )
     return wait_s
-
-
-def _log_parked(event: Event | Lost, where: str, error: Exception, attempts: int) -> None:
-    _LOG.warning("parked %s as %s after attempt %d: %s", place(event), where, attempts, describe_error(error))
 
 
 def _refuse_awaitable(given: object) -> None:
@@ -172,17 +176,6 @@ def _require_awaitable(given: object) -> None:
             "the handler did not return an awaitable, so it blocks the event loop",
             remedy="Define it with `async def`. For a blocking handler, use Subscriber or asyncio.to_thread",
         )
-
-
-@contextmanager
-def _in_progress(subscriber: _Stoppable, event: Event | Lost, hand: list[Event | Lost]) -> Iterator[Callable[[], None]]:
-    """Track the event as in progress until the yielded function is called. Exiting before that is fatal."""
-    hand.append(event)
-    try:
-        yield hand.clear
-    finally:
-        for left in hand:
-            subscriber._leave(left)
 
 
 @contextmanager
@@ -207,22 +200,22 @@ def _waking() -> Iterator[None]:
 
 
 @contextmanager
-def _ended_by_signals(stop: Callable[[], None] | None, hand: list[Event | Lost]) -> Iterator[None]:
+def _ended_by_signals(stop: Callable[[], None] | None, current: list[Event | Lost]) -> Iterator[None]:
     """On the first SIGTERM or SIGINT, call `stop`, log the current event and restore the previous handlers.
 
     Python allows handlers only in the main thread. Ignored signals stay ignored.
     """
     former: dict[signal.Signals, Any] = {}
 
-    def give_back() -> None:
+    def restore() -> None:
         while former:
             signal.signal(*former.popitem())
 
-    def heard(number: int, _: object) -> None:
-        give_back()
+    def on_signal(number: int, _: object) -> None:
+        restore()
         if stop is not None:
             stop()
-        for event in hand:
+        for event in current:
             _LOG.warning(
                 "%s: run() will return after %s is handled and acknowledged; a second signal ends it immediately",
                 signal.Signals(number).name,
@@ -234,8 +227,8 @@ def _ended_by_signals(stop: Callable[[], None] | None, hand: list[Event | Lost])
             handler = signal.getsignal(number)
             if handler is not None and handler is not signal.SIG_IGN:
                 former[number] = handler
-                signal.signal(number, heard)
+                signal.signal(number, on_signal)
     try:
         yield
     finally:
-        give_back()
+        restore()

@@ -298,7 +298,7 @@ class Subscriber(EventStream[Handed]):
 
     def run(
         self,
-        handler: Callable[[Handed], object],
+        handler: Callable[[Handed], object] | Callable[[Handed, Any], object],
         *,
         retry: Retry | None = None,
         park: str | None = None,
@@ -314,7 +314,9 @@ class Subscriber(EventStream[Handed]):
         may be called afterwards. The next Subscriber with this id starts with that event.
 
         Args:
-            handler: A function that takes an event. Any Exception that it raises counts as a failure.
+            handler: A function that takes an event. Any Exception that it raises counts as a failure. With
+                `positions`, its second argument is a database connection. `run` saves the position in that connection's
+                transaction and commits it, or rolls it back after a failure. The handler must not end the transaction.
             retry: How to retry a failed event; None disables retries. Between attempts no other event is delivered, and
                 the lease is renewed. Attempts are counted per process.
             park: A dead-letter topic. An event with no retries left is written there in full, with its location and the
@@ -326,8 +328,8 @@ class Subscriber(EventStream[Handed]):
 
         Raises:
             HandlerFailed: The handler failed, no retries are left, and the event cannot be parked.
-            SettingsError: The `park` topic is unsuitable, or the Subscriber has `positions`, which needs a transaction
-                for each event.
+            SettingsError: The `park` topic is unsuitable, or the handler does not take or has ended its transaction.
+            StoreUnavailable: The position store failed, and no retries are left.
         """
         run(self, handler, FailurePolicy(retry=retry, park=park), signals=signals)
 
@@ -341,12 +343,6 @@ class Subscriber(EventStream[Handed]):
 
     def _begin_run(self, plan: FailurePolicy) -> None:
         self._check()
-        if self._store is not None:
-            raise SettingsError(
-                "run() cannot be used with positions=: it acknowledges events outside your transactions",
-                remedy="Write the loop yourself: for event in subscriber, call ack(event, within=connection) in "
-                "each transaction",
-            )
         if plan.park is not None:
             with self._guard, self._guard.sparing():
                 self._source.open_dead_letters(plan.park)

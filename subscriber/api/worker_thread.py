@@ -2,8 +2,8 @@
 
 import asyncio
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
@@ -27,6 +27,19 @@ class WorkerThread:
     def is_idle(self) -> bool:
         """Whether all submitted calls are done. Until the next one, the loop's thread may use the worker's objects."""
         return self._last is None or (self._last.done() and not self._last.cancelled())
+
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Wait for the calls submitted so far, and hold back later ones, so that the block may use their objects."""
+        resume = threading.Event()
+        reached = None if self.is_idle else self.submit(lambda: None)
+        self.submit(resume.wait)
+        try:
+            if reached is not None:
+                await asyncio.shield(reached)
+            yield
+        finally:
+            resume.set()
 
     def finish(self) -> None:
         """End the thread after the calls submitted so far."""

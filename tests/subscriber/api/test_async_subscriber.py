@@ -573,11 +573,6 @@ async def _first(subscriber: Any, count: int) -> Any:
             return
 
 
-def test_positions_in_a_database_are_for_threads() -> None:
-    with pytest.raises(SettingsError, match="belong to another thread"):
-        World().async_subscriber("a", positions=object())
-
-
 def test_who_asks_for_the_position_changes_nothing_under_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two threads that settle one acknowledgement at once would move the position past unacknowledged events."""
     world, settle, callers = World(), AckTracker.settle, set[str]()

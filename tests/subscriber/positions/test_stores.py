@@ -909,13 +909,12 @@ def test_an_application_may_have_its_rows_made_into_anything(tmp_path: Path) -> 
     assert polled(mine).value == b"a2"
 
 
-def test_handlers_are_not_run_where_each_event_needs_a_transaction(shop: Shop) -> None:
-    """Otherwise the handler's effects would happen before the acknowledgement fails."""
+def test_run_refuses_a_handler_that_takes_no_connection(shop: Shop) -> None:
     world = World()
     mine = subscriber(world, shop)
     publish(world, "a1")
     given: list[Event | Lost] = []
-    with pytest.raises(SettingsError, match="outside your transactions"):
+    with pytest.raises(SettingsError, match="needs two parameters"):
         mine.run(given.append)
     assert given == []
     handle(shop, mine, 1)

@@ -1,0 +1,84 @@
+"""`AsyncReader`: a Reader for asyncio."""
+
+from contextlib import suppress
+from typing import Any
+
+from totalorder.errors import Error
+from totalorder.subscriber.api.async_stream import AsyncStream, with_arguments_of
+from totalorder.subscriber.api.reader import Reader
+from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.event import Handed
+from totalorder.subscriber.position import Position
+from totalorder.subscriber.validation import check_count, check_timeout
+
+
+class AsyncReader(AsyncStream[Reader[Handed], Handed]):
+    """A Reader for asyncio, with the same arguments, order and errors.
+
+        async with AsyncReader(["orders", "payments"], domain="shop", until="now") as reader:
+            async for event in reader:
+                await handle(event)
+
+    Like an AsyncSubscriber, it works in a dedicated thread, never blocks the event loop, and lets one task wait for
+    events at a time. If a poll is cancelled, the next poll returns its events, and `position` and `frontier` do not
+    pass them before that.
+
+    Args:
+        *arguments: As for Reader.
+        **settings: As for Reader. `start` validates them.
+    """
+
+    _kind = "AsyncReader"
+    _returned: dict[str, Position]
+    """The positions that the application has reached. They apply while the Reader may be ahead of it."""
+
+    @with_arguments_of(Reader)
+    def __init__(self, *arguments: Any, **settings: Any) -> None:
+        super().__init__(Reader, arguments, settings)
+
+    def _closed_error(self) -> Error:
+        return Error("this AsyncReader is closed", remedy="Create a new one that starts at the last position")
+
+    async def poll_batch(
+        self, max_events: int = 1_000, timeout_s: float = 0.0, *, progress: bool = False
+    ) -> EventBatch[Handed]:
+        """Return the next events as soon as there is one. See `Reader.poll_batch`."""
+        check_count("max_events", max_events)
+        check_timeout(timeout_s)
+        before = self.frontier if progress else None
+        return await self._take(max_events, timeout_s, (lambda: self.frontier != before) if progress else None)
+
+    def _before_slice(self) -> None:
+        self._returned = {"position": self.position, "frontier": self.frontier}
+
+    def _note_split(self, returned: EventBatch[Handed]) -> None:
+        with suppress(Error):  # without a position of their own, the events are repeated from the earlier one
+            self._returned = dict.fromkeys(self._returned, returned.position)
+
+    @property
+    def _is_ahead(self) -> bool:
+        return bool(self._kept) or self._slice is not None
+
+    @property
+    def position(self) -> Position:
+        """The position after the last event that was returned. See `Reader.position`."""
+        return self._returned["position"] if self._is_ahead else self._started.position
+
+    @property
+    def frontier(self) -> Position:
+        """The position through which every event has been returned. See `Reader.frontier`."""
+        return self._returned["frontier"] if self._is_ahead else self._started.frontier
+
+    @property
+    def compacted(self) -> int:
+        """See `Reader.compacted`."""
+        return self._started.compacted
+
+    @property
+    def silent_s(self) -> float:
+        """See `Reader.silent_s`."""
+        return self._started.silent_s
+
+    def stop(self) -> None:
+        """End `async for` after the current event. Safe to call from a signal handler or another thread."""
+        self._stopped = True

@@ -1,0 +1,189 @@
+"""`run` and AsyncSubscriber with a position store: an event's effects and its position commit together."""
+
+import asyncio
+import sqlite3
+from contextlib import closing
+
+import pytest
+import sqlalchemy
+from harness.postgres import postgres
+from sim.small_domain import World
+from sqlalchemy.ext.asyncio import create_async_engine
+
+import totalorder as to
+from totalorder.kafka.transport import Partition
+from totalorder.subscriber.positions.store import Transaction
+
+CREATE = "CREATE TABLE effects (value TEXT)"
+
+
+class Application:
+    """Has the events 1, 2 and 3 pending, and inserts each into a SQLite table."""
+
+    def __init__(self, path, kind, *, is_async):
+        self.path, self.world, self.is_async = path, World(), is_async
+        self.engine = sqlalchemy.create_engine(f"sqlite:///{path}")
+        self.store = to.SqlitePositions(path) if kind == "sqlite" else to.SqlAlchemyPositions(self.engine)
+        self.query(CREATE)
+        self.world.kafka.create("parked", 1)
+        self.world.kafka.policies["parked"] = "compact"
+        self.world.subscriber("a", positions=self.store).close()
+        for value in "123":
+            self.world.publish("a", value)
+
+    def query(self, statement):
+        with closing(sqlite3.connect(self.path)) as connection, connection:
+            return [row[0] for row in connection.execute(statement)]
+
+    @property
+    def effects(self):
+        return "".join(self.query("SELECT value FROM effects ORDER BY rowid"))
+
+    @property
+    def parked(self):
+        return [record.value for record in self.world.kafka.ever(Partition("parked", 0))]
+
+    def run(self, after=lambda event, connection: None, **options):
+        """Handle all pending events. `after` runs when an event's effect is written."""
+
+        def handle(event, connection):
+            execute = getattr(connection, "exec_driver_sql", connection.execute)
+            execute("INSERT INTO effects VALUES (?)", (event.value.decode(),))
+            after(event, connection)
+
+        async def handle_async(event, connection):
+            await asyncio.sleep(0)
+            handle(event, connection)
+
+        async def main():
+            async with self.world.async_subscriber("a", positions=self.store) as subscriber:
+                self.subscriber = subscriber._started
+                subscriber.stop(drain=True)
+                await subscriber.run(handle_async, **options)
+
+        if self.is_async:
+            asyncio.run(main())
+            return
+        with self.world.subscriber("a", positions=self.store) as self.subscriber:
+            self.subscriber.stop(drain=True)
+            self.subscriber.run(handle, **options)
+
+
+@pytest.fixture(params=["sqlite", "sqlalchemy", "async sqlite", "async sqlalchemy"])
+def application(request, tmp_path):
+    made = Application(tmp_path / "shop.db", request.param.split()[-1], is_async="async" in request.param)
+    yield made
+    made.engine.dispose()
+
+
+def failing(value, times):
+    failures = iter(range(times))
+
+    def after(event, _):
+        if event.value == value and next(failures, None) is not None:
+            raise ValueError("no such customer")
+
+    return after
+
+
+def test_a_failure_rolls_back_and_the_next_process_starts_with_that_event(application):
+    with pytest.raises(to.HandlerFailed):
+        application.run(failing(b"2", 1))
+    assert application.effects == "1"
+    application.run(failing(b"3", 2), retry=to.Retry(times=2))
+    application.run()
+    assert application.effects == "123"
+
+
+def test_a_parked_event_has_no_effects_and_is_not_redelivered(application):
+    application.run(failing(b"3", 9), park="parked")
+    application.run()
+    assert (application.effects, application.parked) == ("12", [b"3"])
+
+
+def test_a_handler_must_not_end_its_transaction(application):
+    with pytest.raises(to.SettingsError, match="The handler ended the transaction"):
+        application.run(lambda _, connection: connection.rollback(), park="parked")
+    application.run()
+    assert (application.effects, application.parked) == ("123", [])
+
+
+def test_a_handler_that_acknowledges_gets_an_error(application):
+    with pytest.raises(to.AlreadyDone):
+        application.run(lambda event, connection: application.subscriber.ack(event, within=connection))
+    assert application.effects == ""
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_failed_commit_is_retried_and_never_parked(tmp_path, monkeypatch, is_committed):
+    class Unreliable(sqlite3.Connection):
+        def commit(self):
+            fails = next(failures, False)
+            if is_committed or not fails:
+                super().commit()
+            if fails:
+                raise sqlite3.OperationalError("connection lost")
+
+    def transaction(*, is_async):
+        connection = sqlite3.connect(application.path, factory=Unreliable)
+        return Transaction(connection, lambda: True)
+
+    application = Application(tmp_path / "shop.db", "sqlite", is_async=False)
+    monkeypatch.setattr(application.store, "_transaction", transaction)
+    failures = iter([True])
+    with pytest.raises(to.StoreUnavailable, match="cannot commit: connection lost"):
+        application.run(park="parked")
+    failures = iter([True])
+    application.run(retry=to.Retry(times=1), park="parked")
+    assert (application.effects, application.parked) == ("123", [])
+
+
+def test_an_async_subscriber_acknowledges_in_the_loops_connection_while_another_task_polls(tmp_path):
+    async def main():
+        async with application.world.async_subscriber("a", positions=application.store) as subscriber:
+            events = [await subscriber.poll(60) for _ in range(3)]
+            waiting = asyncio.create_task(anext(subscriber))
+            await asyncio.sleep(0)
+            with closing(sqlite3.connect(application.path)) as connection:
+                for event, end in zip(events, (connection.commit, connection.rollback), strict=False):
+                    await subscriber.ack(event, within=connection)
+                    end()
+                with pytest.raises(to.NotCommitted):
+                    await subscriber.ack(events[2], within=connection)
+            with pytest.raises(to.SettingsError, match="needs a connection"):
+                await subscriber.ack(events[1])
+            waiting.cancel()
+
+    application = Application(tmp_path / "shop.db", "sqlite", is_async=True)
+    asyncio.run(main())
+    application.run()
+    assert application.effects == "23"
+
+
+@pytest.mark.slow
+def test_an_async_engine_gives_the_handler_an_async_connection():
+    async def handle(event, connection):
+        await connection.execute(sqlalchemy.text("INSERT INTO effects VALUES (:v)"), {"v": event.value.decode()})
+        fail(event, connection)
+
+    async def main(url):
+        world, async_engine = World(), create_async_engine(url)
+        store = to.SqlAlchemyPositions(engine, async_engine=async_engine)
+        for values in ("12", "3"):
+            async with world.async_subscriber("a", positions=store) as subscriber:
+                for value in values:
+                    world.publish("a", value)
+                world.tick(0)
+                subscriber.stop(drain=True)
+                await subscriber.run(handle, retry=to.Retry(times=1))
+        await async_engine.dispose()
+
+    fail = failing(b"2", 1)
+    with postgres() as folder:
+        engine = sqlalchemy.create_engine(url := f"postgresql+psycopg://test@/postgres?host={folder}")
+        with engine.begin() as connection:
+            connection.exec_driver_sql(CREATE)
+        asyncio.run(main(url))
+        with engine.begin() as connection:
+            assert sorted(connection.exec_driver_sql("SELECT value FROM effects").scalars()) == ["1", "2", "3"]
+        engine.dispose()
