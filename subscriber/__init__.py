@@ -23,6 +23,7 @@ from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import PassedOver
 from totalorder.subscriber.event import Event, Lost, TypedEvent
 from totalorder.subscriber.live.events import LiveEvent, TypedLiveEvent
+from totalorder.subscriber.live_position import LivePosition, parse_position
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Changed, Granted, Hold, Stalled, Wait
 from totalorder.subscriber.position import Position
@@ -38,6 +39,7 @@ __all__ = [
     "Granted",
     "Hold",
     "LiveEvent",
+    "LivePosition",
     "Lost",
     "Metrics",
     "PassedOver",
@@ -51,5 +53,6 @@ __all__ = [
     "TypedEvent",
     "TypedLiveEvent",
     "Wait",
+    "parse_position",
     "payloads",
 ]

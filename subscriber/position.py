@@ -10,6 +10,7 @@ from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.names import DomainTopics
 
 _FORM = re.compile(r"([^/]+)/([A-Za-z0-9_-]{1,64})/(0|[1-9][0-9]{0,18})", re.ASCII)
+_LIVE_TEXT = "This is the position of a live event. totalorder.parse_position reads positions of both kinds"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -54,7 +55,9 @@ class Position:
         """
         found = _FORM.fullmatch(text) if isinstance(text, str) else None
         if found is None:
-            raise SettingsError(f"Invalid position: {text!r}", remedy="Use the text of event.position: DOMAIN/LOG/G")
+            is_live = isinstance(text, str) and _FORM.fullmatch(text.partition("~")[0]) is not None
+            remedy = _LIVE_TEXT if is_live else "Use the text of event.position: DOMAIN/LOG/G"
+            raise SettingsError(f"Invalid position: {text!r}", remedy=remedy)
         domain, log, g = found.groups()
         return cls(domain, log, int(g))
 

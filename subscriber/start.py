@@ -4,21 +4,22 @@ from datetime import datetime
 from typing import Literal
 
 from totalorder.errors import SettingsError
+from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.position import Position
 
-Start = Position | datetime | Literal["earliest", "now"]
+Start = AnyPosition | datetime | Literal["earliest", "now"]
 """Where reading starts; see Reader."""
-Until = Position | datetime | Literal["now"] | None
+Until = AnyPosition | datetime | Literal["now"] | None
 """Where reading ends; see Reader. None means never."""
 
 
 def check_start(value: object, *words: str) -> None:
-    """Raise SettingsError unless the value is a Position, a datetime with a time zone, or one of `words`."""
+    """Raise SettingsError unless the value is a position, a datetime with a time zone, or one of `words`."""
     _check("start", value, words)
 
 
 def check_until(value: object) -> None:
-    """Raise SettingsError unless the value is None, "now", a Position or a datetime with a time zone."""
+    """Raise SettingsError unless the value is None, "now", a position or a datetime with a time zone."""
     if value is not None:
         _check("until", value, ("now",))
 
@@ -30,16 +31,16 @@ def _check(name: str, value: object, words: tuple[str, ...]) -> None:
                 f"{name} = {value!r} has no time zone",
                 remedy="Use a timezone-aware datetime, such as datetime.now(timezone.utc)",
             )
-    elif not isinstance(value, Position) and not (isinstance(value, str) and value in words):
+    elif not isinstance(value, AnyPosition) and not (isinstance(value, str) and value in words):
         raise SettingsError(
             f"{name} = {value!r} is unknown",
-            remedy=f"Use {', '.join(map(repr, words))}, a Position (see Position.parse) or a datetime",
+            remedy=f"Use {', '.join(map(repr, words))}, a position (see parse_position) or a datetime",
         )
 
 
 def check_place(start: object, origin: Position, *, now_ms: int) -> None:
     """Raise SettingsError if `start` is a position in another order than `origin`, or a time in the future."""
-    if isinstance(start, Position):
+    if isinstance(start, AnyPosition):
         start.check_order(origin)
     if isinstance(start, datetime) and ms_of(start) > now_ms:
         raise SettingsError(f"start = {start} is in the future", remedy='Use start="now" to start with new events')

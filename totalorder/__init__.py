@@ -57,6 +57,7 @@ if TYPE_CHECKING:
         Event as Event,
         EventBatch as EventBatch,
         LiveEvent as LiveEvent,
+        LivePosition as LivePosition,
         Lost as Lost,
         PassedOver as PassedOver,
         Position as Position,
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
         Subscriber as Subscriber,
         TypedEvent as TypedEvent,
         TypedLiveEvent as TypedLiveEvent,
+        parse_position as parse_position,
         payloads as payloads,
     )
     from totalorder.subscriber.monitoring.tracing import handler_span as handler_span
@@ -112,6 +114,7 @@ _HOMES = {
     "LocalBroker": "totalorder.broker",
     "LocalCluster": "totalorder.local_cluster",
     "LiveEvent": "totalorder.subscriber",
+    "LivePosition": "totalorder.subscriber",
     "Lost": "totalorder.subscriber",
     "PassedOver": "totalorder.subscriber",
     "Position": "totalorder.subscriber",
@@ -127,6 +130,7 @@ _HOMES = {
     "TypedEvent": "totalorder.subscriber",
     "handler_span": "totalorder.subscriber.monitoring.tracing",
     "TypedLiveEvent": "totalorder.subscriber",
+    "parse_position": "totalorder.subscriber",
     "payloads": "totalorder.subscriber",
 } | dict.fromkeys(_ERRORS, "totalorder.errors")
 

@@ -3,8 +3,9 @@
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from datetime import datetime
 from itertools import chain
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import numpy as np
 
@@ -22,7 +23,7 @@ from totalorder.subscriber.reading.machine import losses_in
 from totalorder.subscriber.reading.search import Search, StampsProbe
 from totalorder.subscriber.reading.stamps import UNKNOWN, CompleteBatch
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.subscriber.start import Start, ms_of
+from totalorder.subscriber.start import ms_of
 
 T = TypeVar("T")
 _MOST_WALKS = 5
@@ -52,7 +53,9 @@ class StartLocator:
         """The partition count at the point that was found. Reading from there follows any later splits."""
         self.log.searched = self._choice.partitions(partitions)
 
-    def find(self, start: Start, answers: Sequence[Answer]) -> tuple[Mapping[int, StampsMark], int]:
+    def find(
+        self, start: Position | datetime | Literal["earliest", "now"], answers: Sequence[Answer]
+    ) -> tuple[Mapping[int, StampsMark], int]:
         """Return where to read each stamps partition, and the g after which the chosen topics' events are wanted.
 
         `answers` are all records of the grants topic. Raises EventsLost if the stamps do not reach back to `start`.

@@ -1,51 +1,63 @@
-"""The items that an application receives with `live=True`: LiveEvent and LiveBatch."""
+"""The items that an application receives with `live=True`: LiveEvent, LateLost and LiveBatch."""
 
 from collections.abc import Callable
-from typing import NoReturn, TypeVar
+from typing import NoReturn, TypeVar, cast
 
 from totalorder.errors import Error
 from totalorder.kafka.transport import Record
 from totalorder.subscriber.batch import RowBatch
 from totalorder.subscriber.delivery.effects import Tag
-from totalorder.subscriber.event import Event, Handed, TypedEvent, with_payload as with_payload
+from totalorder.subscriber.event import Event, Handed, Lost, TypedEvent, with_payload as with_payload
+from totalorder.subscriber.live.places import Place
+from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.position import Position
 
 P = TypeVar("P")
 _STAMP_FIELDS = ("n", "g", "entries")
+_PLACE = Event._fields.index("entries")
+"""The field in which a LiveEvent keeps its Place."""
 
 
 def _no_stamp(name: str) -> Error:
     return Error(
         f"A live event has no {name}: it is delivered before the job stamps it",
-        remedy="Identify it by kafka_topic, partition and offset, or leave out live=True. The `position` of the "
-        "Subscriber or Reader follows the stamps",
+        remedy="Use its `position`, or identify it by kafka_topic, partition and offset, or leave out live=True",
     )
 
 
 class LiveEvent(Event):
     """An event that is delivered in its final order without waiting for its stamp.
 
-    It has the attributes of an Event, except that `g`, `n`, `entries` and `position` raise Error. With `live=True`
-    every event is a LiveEvent, even if its stamp happened to arrive first, so that no program depends on that race.
+    It has the attributes of an Event, except that `g`, `n` and `entries` raise Error, and `position` is a LivePosition.
+    With `live=True` every event is a LiveEvent, even if its stamp happened to arrive first, so that no program depends
+    on that race.
     """
 
     __slots__ = ()
 
     @classmethod
-    def at(cls, record: Record, topic: str, tag: Tag | None, sequence: int, origin: Position | None) -> "LiveEvent":
+    def at(
+        cls,
+        record: Record,
+        topic: str,
+        tag: Tag | None,
+        sequence: int,
+        origin: Position | None,
+        place: Place | None = None,
+    ) -> "LiveEvent":
         """Create the event for a Kafka record."""
         name, partition, offset, key, value, headers, time_ms, topic_id = record
-        place = (topic, name, topic_id, partition, offset)
-        return tuple.__new__(cls, (*place, key, value, headers, time_ms, None, None, None, tag, sequence, origin))
+        where = (topic, name, topic_id, partition, offset)
+        return tuple.__new__(cls, (*where, key, value, headers, time_ms, None, None, place, tag, sequence, origin))
 
     @classmethod
-    def without_stamp(cls, event: Event, sequence: int) -> "LiveEvent":
+    def without_stamp(cls, event: Event, sequence: int, place: Place | None = None) -> "LiveEvent":
         """Create the event for a stamped one, with another delivery number."""
-        return tuple.__new__(cls, (*event[:9], None, None, None, event.tag, sequence, event.origin))
+        return tuple.__new__(cls, (*event[:9], None, None, place, event.tag, sequence, event.origin))
 
     @property
     def is_stamped(self) -> bool:
-        """False, because the event has no `g`, `n`, `entries` or `position`."""
+        """False, because the event has no `g`, `n` or `entries`."""
         return False
 
     @property
@@ -64,9 +76,20 @@ class LiveEvent(Event):
         raise _no_stamp("entries")
 
     @property
-    def position(self) -> NoReturn:
-        """Raises Error."""
-        raise _no_stamp("position")
+    def position(self) -> LivePosition:  # type: ignore[override]
+        """The position just after this event. Store it with your results to resume from there.
+
+        Raises:
+            Error: The reader has `max_wait_ms` or `max_buffered_events`, or the domain's name is too long.
+        """
+        place = cast("Place | None", self[_PLACE])
+        if place is None or self.origin is None:
+            raise Error(
+                "This live event has no position: with max_wait_ms or max_buffered_events, an earlier event may still "
+                "follow, and resuming here would skip it",
+                remedy="Leave out both limits, or use the `position` of the Subscriber or Reader",
+            )
+        return place.position(self.origin)
 
     def _with_payload(self, deserializer: Callable[[Event], object]) -> Event:
         return TypedLiveEvent.of(self, deserializer)
@@ -80,10 +103,19 @@ class TypedLiveEvent(LiveEvent, TypedEvent[P]):  # type: ignore[misc]
     """A LiveEvent with a `payload`, delivered by a Subscriber or Reader that has a deserializer."""
 
 
+class LateLost(Lost):
+    """A loss notice that comes after live events which follow it in the order."""
+
+    place: Place
+
+    @property
+    def position(self) -> LivePosition:  # type: ignore[override]
+        """The position of the last live event. The notice's own would repeat those events."""
+        assert self.origin is not None
+        return self.place.position(self.origin)
+
+
 class LiveBatch(RowBatch[Handed]):
-    """An EventBatch of LiveEvents. Its `g`, `n` and `position` raise Error, and `to_arrow` leaves out `g` and `n`."""
+    """An EventBatch of LiveEvents. Its `g` and `n` raise Error, and `to_arrow` leaves them out."""
 
     _is_stamped = False
-
-    def _last_position(self) -> NoReturn:
-        raise _no_stamp("position")

@@ -47,6 +47,8 @@ class Ledger:
         self.handed = 0
         """The number of the last delivery to the application."""
         self.acknowledged = 0
+        self.acknowledged_g = 0
+        """The g of the last delivery that `take_acknowledged` has covered."""
         self.unconfirmed: deque[Unconfirmed] = deque()
         """The live deliveries that await their stamps, in the order in which those must come."""
         self.late: dict[tuple[Source, int], int] = {}
@@ -97,7 +99,7 @@ class Ledger:
         """Return the stamped session's number through which everything is newly acknowledged, or 0."""
         through = 0
         while self._confirmed and self._confirmed[0].sequence <= self.acknowledged:
-            through = self._confirmed.popleft().stamped_sequence
+            _, through, self.acknowledged_g, _ = self._confirmed.popleft()
         return through
 
     def stamp_of(self, sequence: int) -> Confirmed | None:

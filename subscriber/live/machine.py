@@ -1,5 +1,6 @@
 """The live machine: orders a subscriber's events by the slice log, as far as that is certain without stamps."""
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -8,13 +9,14 @@ from typing import NamedTuple
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.control import BadRequest, Renew, Retire, Skip, claim_in, parse_request
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.slices.log import Slice, SliceLog, slice_order
+from totalorder.sequencer.wire.slices.log import Slice, SliceLog, slice_order_with_tau
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.fetch.topic_names import topic_of
 from totalorder.subscriber.live.buffers import Buffers
 from totalorder.subscriber.live.checkpoints import CONTROL, Checkpoint
 from totalorder.subscriber.live.late import LateRanges
+from totalorder.subscriber.live_position import Key
 
 MOST_ORDERED = 20_000
 """A slice with more offsets than this in the partitions being read is delivered by its stamps, to bound the memory."""
@@ -27,6 +29,8 @@ class OrderedEvent(NamedTuple):
     record: Record
     topic: str
     is_late: bool = False
+    key: Key = ()
+    """Its sort key, unless it is late."""
 
 
 class _QueuedSlice(NamedTuple):
@@ -110,6 +114,13 @@ class LiveMachine:
         self._ahead = dict(self.landmarks)
         """The landmarks that the log has not reached yet."""
         self._g_bound, self.doubted = 0, None
+        self._passed_ms: int | None = None
+        self._unstamped: _QueuedSlice | None = None
+        """The last slice with events that has left the queue, until a checkpoint covers it."""
+        self._keyed_at = 0
+        """The log offset of the slice in which `key_of` last found an event."""
+        self._taus: dict[Source, tuple[int, int]] = {}
+        """For each partition, the offset after that slice's last event with a known τ, and that τ."""
         self.awaited: list[Source] = []
         """The partitions whose records the first slice is waiting for."""
         self.buffers.read_only(())
@@ -132,6 +143,8 @@ class LiveMachine:
         for source, end in checkpoint.ends.items():
             self._floors[source] = max(self._floors.get(source, 0), end)
         self.late.forget(self._floors)
+        if self._unstamped is not None and _is_covered(self._unstamped, checkpoint.ends):
+            self._unstamped = None
         if not checkpoint.retired <= self._retired:
             self._retired |= checkpoint.retired
             self._is_reading = False
@@ -172,6 +185,43 @@ class LiveMachine:
             return None
         self.frontier_ms = max(self.frontier_ms, self._slices[0].piece.time_ms - 1)
         return self._slices[0].piece.time_ms
+
+    def has_read(self, source: Source, offset: int) -> bool:
+        """Return whether the log has been read as far as this offset."""
+        return offset < self._ends.get(source, 0)
+
+    def key_of(self, source: Source, offset: int, timestamp_ms: int) -> Key | None:
+        """Return the sort key of the event that the stamps deliver next.
+
+        Returns only the slice time in a backlog or if τ is unknown, and None if the slice is not in the queue.
+        """
+        if not self._passed.get(source, 0) <= offset < self._ends.get(source, 0):
+            return None
+        slices = self._slices
+        at = bisect_left(slices, self._keyed_at, key=lambda queued: queued.piece.offset)
+        while at < len(slices) and offset >= slices[at].ranges.get(source, (0, 0))[1]:
+            at += 1
+        if at == len(slices) or offset < (begin := slices[at].ranges[source][0]):
+            return None
+        piece = slices[at].piece
+        if piece.offset != self._keyed_at:
+            self._keyed_at, self._taus = piece.offset, {}
+        begin, tau = self._taus.get(source, (begin, timestamp_ms))
+        if piece.is_backlog or (times := self._timestamps(source, begin, offset)) is None:
+            return (piece.time_ms,)
+        tau = max(tau, timestamp_ms, *times)
+        self._taus[source] = offset + 1, tau
+        return piece.time_ms, tau, piece.layout.ranks[source.topic_id], source.partition, offset
+
+    def _timestamps(self, source: Source, begin: int, end: int) -> list[int] | None:
+        """Return the timestamps of all records in a range, or None unless it is certain that they are all buffered."""
+        if begin == end:
+            return []
+        buffer = self.buffers.get(source)
+        if buffer is None or buffer.start > begin or buffer.position < end:
+            return None
+        found = [record.timestamp_ms for record in buffer.between(begin, end)]
+        return found if len(found) == end - begin or not self._is_compacted.get(source.kafka_topic, True) else None
 
     # --- inputs from Kafka --------------------------------------------------------------------------------------------
 
@@ -242,6 +292,17 @@ class LiveMachine:
         return self._g_bound + (self._slices[0].positions if self._slices else 0)
 
     @property
+    def progress(self) -> tuple[int | None, tuple[str, int, int] | None, int]:
+        """The arguments of `Places.progress`, except that the bound on g does not count lease expiries."""
+        queued = self._unstamped
+        if not self.is_following or (queued is not None and queued.piece.is_backlog):
+            return None, None, 0
+        if queued is None:
+            return self._passed_ms, None, self._g_bound
+        source, (begin, _) = next(each for each in queued.ranges.items() if each[0] != CONTROL)
+        return self._passed_ms, (source.topic_id, source.partition, begin), self._g_bound
+
+    @property
     def is_following(self) -> bool:
         """Whether the machine knows the stamps' place in the log, so that it can get ahead of them."""
         return self._is_located and not self._ahead and self._selects is not None
@@ -309,9 +370,13 @@ class LiveMachine:
         self._is_located = True
         for _ in range(count - self._slices[count - 1].piece.is_backlog):
             self._pop()
+        self._unstamped = None
 
     def _pop(self) -> None:
         queued = self._slices.popleft()
+        self._passed_ms = queued.piece.time_ms
+        if len(queued.ranges) > (CONTROL in queued.ranges):
+            self._unstamped = queued
         for source, (_, end) in queued.ranges.items():
             self._passed[source] = end
             if source not in self.late.unfetched:
@@ -460,8 +525,12 @@ class LiveMachine:
 
     def _events(self, piece: Slice, records: Mapping[Source, list[Record]]) -> list[OrderedEvent]:
         """Order the records. Those of other topics take part, because their timestamps count too."""
-        topics = ((record, self._topic(record)) for record in slice_order(piece, records))
-        return [OrderedEvent(record, topic) for record, topic in topics if topic is not None]
+        time_ms, ranks = piece.time_ms, piece.layout.ranks
+        return [
+            OrderedEvent(record, topic, False, (time_ms, tau, ranks[record.topic_id], record.partition, record.offset))
+            for tau, record in slice_order_with_tau(piece, records)
+            if (topic := self._topic(record)) is not None
+        ]
 
     def _drop_delivered(self, events: deque[OrderedEvent]) -> None:
         while events:
@@ -469,6 +538,13 @@ class LiveMachine:
             if not self.has_stamped(Source(record.topic, record.topic_id, record.partition), record.offset):
                 return
             events.popleft()
+
+
+def _is_covered(queued: _QueuedSlice, ends: Mapping[Source, int]) -> bool:
+    """Return whether batches with these end offsets have stamped a whole slice."""
+    if queued.piece.is_backlog:
+        return all(end <= ends.get(source, 0) for source, (_, end) in queued.ranges.items())
+    return any(begin < ends.get(source, 0) for source, (begin, _) in queued.ranges.items())
 
 
 def _weight(source: Source) -> int:

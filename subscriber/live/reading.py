@@ -11,6 +11,7 @@ from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.subscriber.fetch.stamps_scanner import headers_of
 from totalorder.subscriber.live.ledger import place_of
 from totalorder.subscriber.live.session import LiveSession, LiveSettings
+from totalorder.subscriber.live_position import scope_of
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.reader_session import ReaderSession
 
@@ -35,6 +36,8 @@ class LiveReading(LiveSession[ReaderSession]):
         """Prepare live delivery once the start position is known. Raises Error if the domain has no slice log."""
         self._feed.check()
         self._from_g = self._stamped.handed_g
+        self._places.scope = scope_of(self._choice.topics, self._choice.pattern)
+        self._places.start_at(self._from_g, self._stamped.resumed)
         stamps = Partition(DomainTopics(domain=self._settings.domain).stamps, 0)
         if not (end := self._transport.end_offsets([stamps])[stamps]):
             if not self._from_g:
@@ -51,6 +54,9 @@ class LiveReading(LiveSession[ReaderSession]):
             batches = [assembler.add(record.value, headers_of(record), offset=record.offset) for record in records]
             return max(filter(None, batches), key=lambda batch: batch.g, default=None)
         return None
+
+    def _is_suspended(self) -> bool:
+        return self._stamped.has_end  # only the stamps show where reading ends
 
     def _select(self) -> None:
         if self.machine.landmarks_g >= self._from_g:

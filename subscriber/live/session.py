@@ -18,10 +18,12 @@ from totalorder.subscriber.event import Event, Lost, place
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
 from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.live.checkpoints import CheckpointQueue
-from totalorder.subscriber.live.events import LiveBatch, LiveEvent
+from totalorder.subscriber.live.events import LateLost, LiveBatch, LiveEvent
 from totalorder.subscriber.live.feed import LiveFeed
 from totalorder.subscriber.live.ledger import Ledger, place_of
 from totalorder.subscriber.live.machine import LiveMachine
+from totalorder.subscriber.live.places import Place, Places
+from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.session.observer import Observer
 
 LOG = logging.getLogger("totalorder.subscriber")
@@ -34,6 +36,8 @@ _STAMPS_WAIT_S = 0.05
 _STAMPS_LEAD_S = 1.0
 """After an event whose stamp came first, stamps are awaited for this long unless live delivery takes over."""
 _MOST_POLLS = 50
+_LOG_WAIT_S, _LOG_PAUSE_S = 2.0, 30.0
+"""How long a stamped event waits for its slice, and how long none waits after that has failed."""
 _REACH = 8_192
 """How many records back the log is searched for the stamps' place. Otherwise the next batch shows that place."""
 
@@ -91,6 +95,7 @@ class LiveSession(Observer, ABC, Generic[S]):
             max_buffered=max(settings.max_buffered, (settings.max_buffered_events or 0) + 1),
         )
         self.ledger = Ledger(has_acks=settings.id is not None)
+        self._places = Places(self.ledger)
         self._checkpoints = CheckpointQueue()
         self._feed = LiveFeed(
             transport, settings.domain, self.machine, clock=clock, timeout_s=settings.outage_timeout_s
@@ -108,11 +113,14 @@ class LiveSession(Observer, ABC, Generic[S]):
         """The feed's restarts when all deliveries were last confirmed. A restarted machine would repeat the others."""
         self._unordered_through = 0
         """The stamps of deliveries up to this number may have expired."""
-        self._confirm_at = self._stamps_lead_until = -math.inf
+        self._confirm_at = self._stamps_lead_until = self._seek_slices_at = -math.inf
         self._waiting: tuple[int | None, float] = None, math.inf
         """The slice whose records are awaited, and when to warn about it."""
         self._is_bound_reported = False
         self._is_tolerant = settings.max_wait_ms is not None or settings.max_buffered_events is not None
+        self._has_places = settings.is_live and not self._is_tolerant
+        self._is_strict = False
+        """Whether the stamps must have exactly the delivered events, even if Kafka has removed records."""
         self._patience: tuple[int | None, float] = None, math.inf
         """The slice that holds events back, and when to stop waiting for its missing partitions."""
 
@@ -133,6 +141,10 @@ class LiveSession(Observer, ABC, Generic[S]):
     def _tag(self) -> Tag | None:
         """Return the tag of a live event."""
         return None
+
+    def _was_compacted(self, source: Source, offset: int) -> bool:  # noqa: ARG002
+        """Return whether an unconfirmed event has a stamp, which the stamped session skipped because of compaction."""
+        return False
 
     def _after_stamps(self) -> None:
         """Do the periodic work that follows reading the stamps."""
@@ -158,6 +170,17 @@ class LiveSession(Observer, ABC, Generic[S]):
     def available(self) -> int:
         """The number of items that can be delivered without waiting, or a lower bound if that is not 0."""
         return len(self._stamped.ready) or (len(self.machine) if self._is_live() else 0)
+
+    @property
+    def frontier(self) -> LivePosition | None:
+        """The position through which everything is delivered, or None if events have no positions.
+
+        It follows the slice log, so it also advances while the topics are idle.
+        """
+        if not self._has_places or (origin := self._stamped.ready.origin) is None:
+            return None
+        time_ms, unstamped, bound = self.machine.progress if self._is_live() else (None, None, 0)
+        return self._places.progress(time_ms, unstamped, bound + self._checkpoints.leases).position(origin)
 
     def _is_live(self) -> bool:
         unconfirmed = self.ledger.pending
@@ -280,14 +303,16 @@ class LiveSession(Observer, ABC, Generic[S]):
                 self._stamped.confirm_next()
                 ledger.confirm(item)
                 self.machine.delivered(head.source, head.offset, item.g)
+                self._places.passed(item.g)
                 if self.on_stamp is not None:
                     self.on_stamp(head.source, head.offset, item.n or 0, item.g)
-            elif place_of(item) is None:
+            elif place_of(item) is None and not self._is_strict:
                 return  # a loss notice, which the application must take first
             else:
                 self._drop_unstamped(removed, f"the stamps have {place(item)} in its place")
         if (checkpoint := self._checkpoints.take(self._stamped.frontier_g)) is not None:
             self.machine.checkpoint(checkpoint)
+            self._places.passed(checkpoint.g)
             self._select()
             for at in [at for at in ledger.late if self.machine.has_stamped(*at)]:
                 del ledger.late[at]  # Kafka removed it before the job read it
@@ -300,7 +325,10 @@ class LiveSession(Observer, ABC, Generic[S]):
     def _drop_unstamped(self, removed: dict[Source, int], instead: str) -> None:
         """Forget the oldest unconfirmed delivery if Kafka removed it before the job read it. Otherwise raise."""
         head = self.ledger.unconfirmed[0]
-        if head.sequence > self._unordered_through:
+        if self._is_strict:
+            if not self._was_compacted(head.source, head.offset):
+                raise self._contradiction(f"{place_at(head.source, head.offset)} was delivered live, but {instead}")
+        elif head.sequence > self._unordered_through:
             is_first = head.source not in removed
             if is_first:
                 is_retired = self._checkpoints.is_retired(head.source)
@@ -321,10 +349,13 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def _contradiction(self, what: str) -> Contradiction:
         who = "a reader" if self._settings.id is None else f"subscriber {self._settings.id!r}"
+        go_on = "start again from the last position to receive the events in their order"
+        if self._is_strict:
+            go_on = "if the store has committed this event, the next process stops too, and says how to continue"
         return Contradiction(
             f"Live delivery differs from the stamps: for {who} of domain {self._settings.domain!r}, {what}",
             remedy="Check whether the slices topic was deleted, or Kafka removed records, before the job had read "
-            "them. The stamps decide: start again from the last position to receive the events in their order",
+            f"them. The stamps decide: {go_on}",
         )
 
     # --- delivery -----------------------------------------------------------------------------------------------------
@@ -340,7 +371,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         return self._deliver_live(self._tag())
 
     def _deliver_live(self, tag: Tag | None) -> LiveEvent:
-        record, topic, is_late = self.machine.take()
+        last_g = self.machine.g_bound + self._checkpoints.leases
+        record, topic, is_late, key = self.machine.take()
         source = Source(record.topic, record.topic_id, record.partition)
         if is_late:
             sequence, tag = self.ledger.deliver_late(source, record.offset), tag or "out_of_order"
@@ -348,7 +380,32 @@ class LiveSession(Observer, ABC, Generic[S]):
             sequence = self.ledger.deliver_live(source, record.offset, record.value)
         self._reached[source], self._stamps_lead_until = record.offset + 1, -math.inf
         self.delivered_live += 1
-        return LiveEvent.at(record, topic, tag, sequence, self._stamped.ready.origin)
+        where = self._places.live(key, last_g) if self._has_places else None
+        return LiveEvent.at(record, topic, tag, sequence, self._stamped.ready.origin, where)
+
+    def _lacks_slice(self) -> bool:
+        """Return whether the next stamped event should wait until the log has been read as far as its slice."""
+        if not self._has_places or (at := place_of(self._stamped.ready.front)) is None:
+            return False
+        return not self.machine.has_read(*at) and self._clock() >= self._seek_slices_at
+
+    def _seek_slice(self, source: Source, offset: int) -> None:
+        """Read the log as far as a stamped event. Its record was written before the stamp, so this takes one fetch."""
+        deadline, idle = self._clock() + _LOG_WAIT_S, 0
+        if not self._feed.is_open:
+            self._feed.open({source: offset + 1}, self.reach)
+        while self._feed.is_open and not self.machine.has_read(source, offset):
+            idle += not self._feed.pump(_STAMPS_WAIT_S, is_searching=True)
+            if idle >= _MOST_POLLS or self._clock() >= deadline:
+                break
+        if not self.machine.has_read(source, offset):
+            self._seek_slices_at = self._clock() + _LOG_PAUSE_S
+
+    def _place_of(self, event: Event, source: Source) -> Place | None:
+        if not self._has_places:
+            return None
+        key = self.machine.key_of(source, event.offset, event.timestamp_ms)
+        return self._places.stamped(event.g, (source.topic_id, source.partition, event.offset), key)
 
     def _deliver_stamped(self) -> Event | Lost | None:
         front = self._stamped.ready.front
@@ -356,9 +413,13 @@ class LiveSession(Observer, ABC, Generic[S]):
         is_late = at is not None and self._is_late(at)
         if at is not None and at[1] < self._reached.get(at[0], 0) and not is_late:
             raise self._contradiction(f"the stamps have {place(front)} later than live delivery had it")
+        if at is not None and self._lacks_slice():
+            self._seek_slice(*at)
         if (item := self._stamped.deliver_next()) is None:
             return None
-        sequence = self.ledger.deliver_stamped(item)
+        sequence, is_overtaken = self.ledger.deliver_stamped(item), bool(self.ledger.unconfirmed)
+        where = self._place_of(item, at[0]) if at is not None and isinstance(item, Event) else None
+        self._places.passed(item.g)
         if is_late:
             item = item._replace(tag=item.tag or "out_of_order")
         if at is not None:
@@ -374,7 +435,11 @@ class LiveSession(Observer, ABC, Generic[S]):
         if isinstance(item, Event) and self._settings.is_live:
             if self.on_stamp is not None and at is not None:
                 self.on_stamp(*at, item.n, item.g)
-            return LiveEvent.without_stamp(item, sequence)
+            return LiveEvent.without_stamp(item, sequence, where)
+        if is_overtaken and self._has_places:
+            late = LateLost._make(item._replace(sequence=sequence))
+            late.place = self._places.last
+            return late
         return item._replace(sequence=sequence)
 
     def deliver_batch(self, most: int) -> EventBatch[Any]:
@@ -386,7 +451,7 @@ class LiveSession(Observer, ABC, Generic[S]):
             if ready and isinstance(ready.front, Lost) and (events or (lost and not ready.skips_lost)):
                 break
             # Anything that polls could raise, or bring a callback or a loss, and the items taken so far would be lost.
-            is_free = self._is_next_free()
+            is_free = self._is_next_free() and not (ready and self._lacks_slice())
             if (lost or events) and not is_free:
                 break
             checked = self.machine.offered_slice if is_free and not ready else None

@@ -8,9 +8,11 @@ from dataclasses import replace
 from totalorder.errors import BrokerUnavailable, Fenced, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.limits import MAX_COUNT
-from totalorder.subscriber.delivery.effects import Tag
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery.effects import DeliverCompacted, Tag
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.live.session import LOG, LiveSession, LiveSettings
+from totalorder.subscriber.live_position import check_domain, scope_of
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.session.deadline import WAIT_S
 from totalorder.subscriber.session.session import Session
@@ -26,11 +28,25 @@ _FOLLOW_S = 5.0
 """How long live delivery waits for a pattern to request new topics."""
 
 
+def check_store(domain: str, *, has_late_limit: bool) -> None:
+    """Raise SettingsError if live events would have no positions to store."""
+    check_domain(domain)
+    if has_late_limit:
+        raise SettingsError(
+            "positions= cannot be used with max_wait_ms or max_buffered_events: an event may overtake earlier ones, "
+            "and its position would skip them",
+            remedy="Leave out the limits or the store",
+        )
+
+
 class LiveSubscription(LiveSession[Session]):
     """A Subscriber's live delivery.
 
     A live event has no g yet, but the slice log gives an upper bound for it. Reservations cover that bound, so fencing
     and the "redelivered" tag work as they do with stamps, whichever release the next process has.
+
+    With a position store, the application commits events before their stamps. Any difference between the two is then
+    a Contradiction, because the next process could not tell a removed event from a different order.
     """
 
     def __init__(
@@ -51,6 +67,10 @@ class LiveSubscription(LiveSession[Session]):
         self._active_until, self._follow_until = clock() + _ACTIVE_S, -math.inf
         self._may_repeat = False
         """Whether a previous process may have delivered events after this process's grant."""
+        self._compacted: set[tuple[Source, int]] = set()
+        """With a store, the unconfirmed events whose stamps were skipped because of compaction."""
+        if stamped.stored is not None:
+            self._is_strict, stamped.stored.confirm = True, self._confirm_committed
 
     def started(self) -> None:
         """Prepare live delivery after the first grant. Raises Error if the domain does not support it."""
@@ -61,6 +81,7 @@ class LiveSubscription(LiveSession[Session]):
                 remedy="Leave out live=True (--live)",
             )
         self._feed.check()
+        self._places.start_at(0, self._stamped.resumed)
         self._active_until = self._clock() + _ACTIVE_S
 
     # --- LiveSession --------------------------------------------------------------------------------------------------
@@ -70,13 +91,25 @@ class LiveSubscription(LiveSession[Session]):
         self._may_repeat |= grant is not None and self._checkpoints.is_irregular(grant.batch)
         super()._confirm()
 
+    def take_compacted(self, skipped: DeliverCompacted, /) -> None:
+        """See Observer."""
+        if self._is_strict and self.ledger.pending:
+            sources = map(skipped.sources.__getitem__, skipped.rows.source.tolist())
+            places = zip(sources, skipped.rows.offset.tolist(), strict=True)
+            self._compacted |= {(at, offset) for at, offset in places if offset < self._reached.get(at, 0)}
+
+    def _was_compacted(self, source: Source, offset: int) -> bool:
+        found = (source, offset) in self._compacted
+        self._compacted.discard((source, offset))
+        return found
+
     def _select(self) -> None:
         grant, topics = self._stamped.subscription.grant, self._stamped.machine.topics
         if grant is None or self.machine.landmarks_g < grant.g or topics == self._topics:
             return
         if self._topics is not None:
             self._feed.restart()
-        self._topics = topics
+        self._topics, self._places.scope = topics, scope_of(frozenset(topics), None)
         self.machine.select(frozenset(topics).__contains__)
 
     def _open(self) -> None:
@@ -160,8 +193,15 @@ class LiveSubscription(LiveSession[Session]):
 
     def pass_acknowledgements(self) -> None:
         """Pass the acknowledgements of confirmed deliveries to the stamped session, which saves them when due."""
-        if sequence := self.ledger.take_acknowledged():
+        if self._stamped.stored is None and (sequence := self.ledger.take_acknowledged()):
             self._stamped.acknowledge_soon(sequence)
+
+    def _confirm_committed(self, sequence: int) -> tuple[int, int | None]:
+        """See StoreSync.confirm."""
+        ledger = self.ledger
+        ledger.acknowledge(sequence)
+        is_confirmed = not ledger.unconfirmed or ledger.unconfirmed[0].sequence > sequence
+        return ledger.take_acknowledged(), ledger.acknowledged_g if is_confirmed else None
 
     # --- requests -----------------------------------------------------------------------------------------------------
 

@@ -12,11 +12,12 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, Self
 
 from totalorder.errors import AlreadyDone, Fenced, NotCommitted, SettingsError, StateError, StoreUnavailable
+from totalorder.subscriber.live_position import AnyPosition, compare, confirmed_of, parse_position
 from totalorder.subscriber.position import Position
 
 
 class Storable(Protocol):
-    """A position of any kind. The row holds its `str`, and `parse` must read every text that the row can hold."""
+    """A position of any kind. The row holds its `str`, which `parse` reads."""
 
     @classmethod
     def parse(cls, text: str) -> Self: ...
@@ -247,14 +248,9 @@ class PositionStore(ABC):
         if (not forward or before < position) and execute(_MOVE, values)[0] == 1:
             return
         row = check_held(holder, _row(execute, values))
-        done = position.parse(row.position)
-        if position <= done:
-            raise AlreadyDone(
-                f"Event already processed: {self} has subscriber {holder.id!r} at {done}, which includes {position} "
-                "and its effects",
-                remedy="Roll back this transaction and continue with the next event. If this same transaction "
-                "already acknowledged the event, just continue",
-            )
+        done = row.position
+        if _includes(done, position):
+            raise already_done(self, holder.id, done, position)
         raise NotCommitted(
             f"Earlier acknowledgement not committed: {self} has {done} for subscriber {holder.id!r}, not {before}, "
             f"which was acknowledged before {position}. That transaction was rolled back or is open on another "
@@ -263,7 +259,7 @@ class PositionStore(ABC):
             "redelivers them",
         )
 
-    def repair(self, connection: Any, *, id: str, before: Position, position: Position) -> None:  # noqa: A002
+    def repair(self, connection: Any, *, id: str, before: AnyPosition, position: AnyPosition) -> None:  # noqa: A002
         """Advance the position of an id that no process holds, inside the application's transaction.
 
         Use it after restoring a database from a backup, while you replay the missing events with a Reader.
@@ -277,7 +273,7 @@ class PositionStore(ABC):
         Raises:
             NotCommitted: The stored position is not `before`.
         """
-        before.check_order(position)
+        before.check_order(confirmed_of(position))
         values = {"domain": position.domain, "id": id, "place": str(position), "before": str(before)}
         with self._wrapping_errors("write a position"):
             if self._within(connection)(_REPAIR, values)[0] != 1:
@@ -285,6 +281,22 @@ class PositionStore(ABC):
                     f"Cannot repair: {self} does not have {before} for subscriber {id!r}",
                     remedy="Read the stored position again",
                 )
+
+
+def already_done(store: PositionStore, id: str, done: str, position: Storable) -> AlreadyDone:  # noqa: A002
+    """Return the error for a repeated acknowledgement. `done` is the text in the id's row."""
+    return AlreadyDone(
+        f"Event already processed: {store} has subscriber {id!r} at {done}, which includes {position} and its effects",
+        remedy="Roll back this transaction and continue with the next event. If this same transaction already "
+        "acknowledged the event, just continue",
+    )
+
+
+def _includes(text: str, position: Storable) -> bool:
+    """Return whether the position in a row is certainly at or after `position`."""
+    if isinstance(position, AnyPosition):
+        return compare(position, parse_position(text)) in (-1, 0)
+    return position <= position.parse(text)
 
 
 def _row(execute: Execute, values: Mapping[str, object]) -> PositionRow | None:

@@ -2,17 +2,19 @@
 
 The position in Kafka is still needed for the lease, for retention and for the delivery reservation that identifies
 redeliveries. It follows what the store has committed and is never ahead of it (docs/adr/0023).
+The row may hold a LivePosition. It is replaced by a Position once its stamp is known (docs/adr/0046).
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from totalorder.errors import AlreadyDone, NotCommitted, SettingsError, StateError, StoreUnavailable
+from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare, confirmed_of, parse_position
 from totalorder.subscriber.position import Position
-from totalorder.subscriber.positions.store import Holder, PositionRow, PositionStore, check_held
+from totalorder.subscriber.positions.store import Holder, PositionRow, PositionStore, already_done, check_held
 
 
 def place_to_go_on(
@@ -24,10 +26,12 @@ def place_to_go_on(
     handed_g: int,
     granted_g: int,
     adopt: bool,
+    resolved: Mapping[str, Position] | None = None,
 ) -> Position | None:
     """Return the position up to which events are dropped as already processed, or None to start from Kafka's.
 
     `kafka` is the position saved in Kafka. Previous processes may have delivered events up to `handed_g` (0 for none).
+    `resolved` has the stamped position for the text of a live one.
     Raises StateError if the store does not match the id's history, because events would be silently missing. Raises
     Fenced if a later process holds the id, whatever its position.
     """
@@ -41,7 +45,8 @@ def place_to_go_on(
                 f"had no store before, adopt=True resumes after its acknowledged position, {kafka}",
             )
         return None
-    place = Position.parse(row.position)
+    stored = (resolved or {}).get(row.position) or parse_position(row.position)
+    place = confirmed_of(stored)
     try:
         place.check_order(kafka)
     except SettingsError as error:
@@ -53,6 +58,11 @@ def place_to_go_on(
             f"Stored position is ahead of the domain: {store} has {who} at {place}, but the domain's order ends at g "
             f"{granted_g}",
             remedy=f"Check whether Kafka or the database was restored from a backup. {_START_NOW}",
+        )
+    if isinstance(stored, LivePosition):
+        raise StoreUnavailable(
+            f"{store} has changed: a previous process of {who} wrote its first position while this one started",
+            remedy="Create a new Subscriber; nothing is lost",
         )
     if place < kafka:
         raise StateError(
@@ -73,7 +83,7 @@ def without_store(id: str) -> SettingsError:  # noqa: A002
         f"Position store required: subscriber {id!r} keeps its position in a store (positions=), but none was given. "
         "Events committed there and not yet saved to Kafka would be redelivered",
         remedy="Pass the store, or use another id to observe the events. To stop using the store, pass "
-        f"start=Position.parse(place), with the place from the id's row in totalorder_positions. {_START_NOW}",
+        f"start=parse_position(place), with the place from the id's row in totalorder_positions. {_START_NOW}",
     )
 
 
@@ -84,9 +94,30 @@ class StoreSync:
         self._store, self._id, self._domain, self._nonce = store, id, domain, nonce
         self._holder: Holder | None = None
         self.done: Position | None = None
-        """The last position known to be committed."""
-        self._acked: deque[tuple[int, Position]] = deque()
+        """The last position known to be committed. While `_is_unconfirmed`, it is a lower bound."""
+        self._live_row: LivePosition | None = None
+        """What the row has instead of `done`, if that is a live position."""
+        self._is_unconfirmed = False
+        self._sequence = 0
+        """The last delivery number known to be committed."""
+        self.resolved: Mapping[str, Position] = {}
+        """For the result of `claim_live`, its text and its stamped position. Set it before `begin`."""
+        self.confirm: Callable[[int], tuple[int, int | None]] | None = None
+        """With live delivery, takes the last committed delivery number. It returns the stamped session's number through
+        which deliveries are newly committed and confirmed, or 0, and their last g if that covers all committed ones.
+        """
+        self._acked: deque[tuple[int, AnyPosition]] = deque()
         """Later acknowledgements, made in the application's transactions, as pairs of delivery number and position."""
+
+    def claim_live(self, generation: int, granted: Position) -> LivePosition | None:
+        """Claim the row, and return its position if that is a live one. `begin` reports anything wrong with the row."""
+        holder = Holder(id=self._id, domain=self._domain, generation=generation, nonce=self._nonce)
+        row = self._store.claim(holder, granted)
+        if row is None or (row.generation, row.nonce) != (generation, self._nonce):
+            return None
+        place = parse_position(row.position)
+        is_usable = isinstance(place, LivePosition) and place.log == granted.log and place.confirmed.g <= granted.g
+        return place if is_usable and isinstance(place, LivePosition) else None
 
     def begin(self, *, generation: int, kafka: Position, handed_g: int, granted_g: int, anew: bool) -> None:
         """Claim the id for a generation of this process, and determine where it resumes."""
@@ -106,6 +137,7 @@ class StoreSync:
                 handed_g=handed_g,
                 granted_g=granted_g,
                 adopt=self._store.adopt,
+                resolved=self.resolved,
             )
             self.done = self._claimed(holder, kafka, place)
         self._holder = holder
@@ -124,19 +156,23 @@ class StoreSync:
                 return kafka
             row = self._store.claim(holder, kafka)
             found = place(row)
-        check_held(holder, row)
+        text = check_held(holder, row).position
+        if found is not None and text in self.resolved:
+            self._store.move(holder, parse_position(text), found, waits=True, forward=False)
         return kafka if found is None else found
 
-    def write(self, connection: Any, sequence: int, position: Position) -> None:
+    def write(self, connection: Any, sequence: int, position: AnyPosition) -> None:
         """Acknowledge a delivery and all earlier ones inside the application's transaction."""
         assert self._holder is not None
         assert self.done is not None
-        before = self.done
+        if self.confirm is not None and sequence <= self._sequence:  # live positions do not show every repeat
+            raise already_done(self._store, self._id, str(self._live_row or self.done), position)
+        before: AnyPosition = self._live_row or self.done
         acked = list(self._acked)
         for number, place in acked:
             if number < sequence:
                 before = place
-        self._store.write(connection, self._holder, before, position)
+        self._store.write(connection, self._holder, before, position, forward=self.confirm is None)
         while self._acked and self._acked[-1][0] >= sequence:
             self._acked.pop()  # that transaction was rolled back, and its events are being processed again
         self._acked.append((sequence, position))
@@ -147,22 +183,31 @@ class StoreSync:
         return bool(self._acked)
 
     def committed(self) -> int:
-        """Return the last delivery number that is newly known to be committed, or 0.
+        """Return the session's last delivery number that is newly known to be committed (and confirmed), or 0.
 
         Raises Fenced if another process has claimed the id, and StateError if the row is missing.
         """
-        if self._holder is None or not self._acked:
-            return 0
-        with suppress(StoreUnavailable):  # a later call finds out
-            row = check_held(self._holder, self._store.read(self._holder))
-            return self._committed(Position.parse(row.position))
-        return 0
+        before = self._sequence
+        if self._holder is not None and self._acked:
+            with suppress(StoreUnavailable):  # a later call finds out
+                self._note(parse_position(check_held(self._holder, self._store.read(self._holder)).position))
+        if self.confirm is None or self.done is None:
+            return self._sequence if self._sequence > before else 0
+        sequence, g = self.confirm(self._sequence)
+        if g is not None:
+            self.done, self._is_unconfirmed = self.done.at(max(self.done.g, g)), False
+        return sequence
 
-    def _committed(self, place: Position) -> int:
-        found = 0
-        while self._acked and self._acked[0][1] <= place:
-            found, self.done = self._acked.popleft()
-        return found
+    def _note(self, place: AnyPosition) -> None:
+        """Note that the row has `place`."""
+        assert self.done is not None
+        acked = self._acked
+        count = next((at for at in range(len(acked), 0, -1) if compare(acked[at - 1][1], place) in (-1, 0)), 0)
+        if count:
+            self._sequence, last = [acked.popleft() for _ in range(count)][-1]
+            self._live_row = last if isinstance(last, LivePosition) else None
+            self._is_unconfirmed = self._live_row is not None and self._live_row.window is not None
+            self.done = max(self.done, confirmed_of(last))
 
     def give_up(self) -> None:
         """Forget uncommitted acknowledgements, so that a rolled-back transaction need not be repeated.
@@ -178,13 +223,15 @@ class StoreSync:
         """
         assert self._holder is not None
         assert self.done is not None
-        if position <= self.done:
-            return True
-        if self._acked:
-            return False  # an application transaction is open or was rolled back
+        if self._is_unconfirmed:
+            return True  # the session cannot have acknowledged an event whose stamp it has not seen
+        is_covered = position <= self.done
+        if self._acked or (is_covered and self._live_row is None):
+            return is_covered  # in the first case, an application transaction is open or was rolled back
+        position, waits = max(position, self.done), waits and not is_covered
         later = (NotCommitted, AlreadyDone) if waits else (StoreUnavailable, NotCommitted, AlreadyDone)
         with suppress(*later):
-            self._store.move(self._holder, self.done, position, waits=waits)
-            self.done = position
+            self._store.move(self._holder, self._live_row or self.done, position, waits=waits, forward=False)
+            self.done, self._live_row = position, None
             return True
-        return False
+        return is_covered

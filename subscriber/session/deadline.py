@@ -1,6 +1,6 @@
 """Limits each wait during start-up or a request to `start_timeout_s`, and builds the timeout errors."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from totalorder.errors import (
     BrokerUnavailable,
@@ -8,9 +8,11 @@ from totalorder.errors import (
 )
 from totalorder.kafka.compacted import read_compacted_to_end, unread_yet
 from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.subscriber.delivery.waits import Kind, Wait
 from totalorder.subscriber.fetch.fetcher import Fetcher
+from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.session.settings import SessionSettings
 
@@ -56,6 +58,22 @@ class RequestDeadline:
         kind: Kind = "log" if self._idle_s >= _IDLE_S else "history"
         self._reporter.look(lambda: [Wait(kind=kind, topic=self._names.stamps)])
         self._feed.give(others)
+
+    def resolver(self, answers: Sequence[Answer]) -> PositionResolver:
+        """Return a resolver of live positions with the same time limit. `answers` must grow as grants are read."""
+
+        def read_grants() -> None:
+            self.restart()
+            self.read_through(Partition(self._names.grants, 0))
+
+        return PositionResolver(
+            self._transport,
+            answers,
+            others=self.meanwhile,
+            read_grants=read_grants,
+            clock=self._clock,
+            timeout_s=self._settings.start_timeout_s,
+        )
 
     def partition_of_id(self, topic: str, remedy: str = "") -> Partition:
         """Return the partition of a domain topic that holds this id's records."""

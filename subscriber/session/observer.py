@@ -2,6 +2,7 @@
 
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.stamps import StampedBatch
+from totalorder.subscriber.delivery.effects import DeliverCompacted
 
 
 class Observer:
@@ -12,6 +13,9 @@ class Observer:
 
     def take_stamps(self, batch: StampedBatch, /) -> None:
         """Note a batch of any stamps partition."""
+
+    def take_compacted(self, skipped: DeliverCompacted, /) -> None:
+        """Note stamped events that a subscription skips because compaction has removed them."""
 
     def started(self) -> None:
         """Note that the session knows where it starts. An error fails the start."""

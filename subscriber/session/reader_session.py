@@ -20,10 +20,12 @@ from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.fetch.fetcher import Fetcher
 from totalorder.subscriber.fetch.losses import READ_ON_WITHOUT
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
+from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.fetch.stamps_scanner import StampsScanner
 from totalorder.subscriber.fetch.topic_names import block_of
+from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
 from totalorder.subscriber.position import Position
@@ -76,6 +78,7 @@ class ReaderSession:
         """During start-up, when a needed record last arrived."""
         self._names = DomainTopics(domain=settings.domain)
         self._grants = Partition(self._names.grants, 0)
+        self._reads_grants = False
         self._answers: list[Answer] = []
         """Responses that arrived before the machine was created."""
         self._machine: ReaderMachine | None = None
@@ -97,16 +100,23 @@ class ReaderSession:
         self.ready.origin = Position(settings.domain, self._transport.topic_id(self._names.stamps), 0)
         self._check_bounds()
         self._came_at = self._clock()
+        start, until = settings.start, settings.until
+        if has_live := isinstance(start, LivePosition) or isinstance(until, LivePosition):
+            self._read_grants()
+        start = self._resolve(start) if isinstance(start, LivePosition) else start
+        until = self._resolve(until) if isinstance(until, LivePosition) else until
+        if has_live:
+            _check_range(start, until)
+            partitions = self._transport.partitions(self._names.stamps)
         beginning = StartLocator(self._transport, settings.domain, choice, partitions, self._meanwhile)
         log = beginning.log
         self._read_grants()
-        marks, after = beginning.find(settings.start, self._answers)
-        if isinstance(settings.start, Position):
-            self._check_there(settings.start, log)
+        marks, after = beginning.find(start, self._answers)
+        if isinstance(start, Position):
+            self._check_there(start, log)
         self._ends = {Partition(self._names.stamps, number): end for number, end in log.ends.items()}
         self._ends |= self._transport.end_offsets([self._grants])
         self.handed_g = after
-        until = settings.until
         self._machine = ReaderMachine(
             domain=settings.domain,
             partitions=beginning.partitions,
@@ -129,10 +139,31 @@ class ReaderSession:
         """Raise SettingsError if `start` or `until` belongs to another order or is impossible."""
         start, until = self._settings.start, self._settings.until
         check_place(start, self._origin, now_ms=self._now_ms)
-        if isinstance(until, Position):
+        if isinstance(until, AnyPosition):
             until.check_order(self._origin)
-        if isinstance(start, Position) and isinstance(until, Position) and until < start:
-            raise SettingsError(f"until = {until} is before start = {start}", remedy="Swap them")
+        _check_range(start, until)
+
+    def _resolve(self, position: LivePosition) -> Position:
+        """Return the stamped position of a live one, waiting for its stamp."""
+        resolver = PositionResolver(
+            self._transport,
+            self._answers,
+            others=self._meanwhile,
+            read_grants=self._read_grants,
+            clock=self._clock,
+            timeout_s=self._settings.outage_timeout_s,
+        )
+        return resolver.resolve(position, [self._settings.choice])
+
+    @property
+    def has_end(self) -> bool:
+        """Whether `until` was given."""
+        return self._settings.until is not None
+
+    @property
+    def resumed(self) -> LivePosition | None:
+        """The live position at which reading started, if it did."""
+        return start if isinstance(start := self._settings.start, LivePosition) else None
 
     def _check_there(self, start: Position, log: StampsScanner) -> None:
         """Raise SettingsError if `start` is after the last stamp, because events in between would be skipped."""
@@ -146,7 +177,9 @@ class ReaderSession:
     def _read_grants(self) -> None:
         """Read grants to the current end, and leave the partition assigned."""
         grants = self._grants
-        self._transport.read(grants, self._transport.beginning_offsets([grants])[grants])
+        if not self._reads_grants:
+            self._reads_grants = True
+            self._transport.read(grants, self._transport.beginning_offsets([grants])[grants])
         for _ in read_compacted_to_end(self._transport, grants, lambda: self._feed.given[grants]):
             records = self._transport.poll(_WAIT_S)
             self._note(self._names.grants, came=bool(records))
@@ -330,3 +363,8 @@ class ReaderSession:
     def close(self) -> None:
         """Close the transport."""
         self._transport.close()
+
+
+def _check_range(start: Start, until: Until) -> None:
+    if isinstance(start, AnyPosition) and isinstance(until, AnyPosition) and compare(until, start) == -1:
+        raise SettingsError(f"until = {until} is before start = {start}", remedy="Swap them")

@@ -34,6 +34,7 @@ from totalorder.subscriber.fetch.losses import GO_ON_WITHOUT, without_order
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue, lag_s
 from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.fetch.topic_names import block_of
+from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.monitoring.monitor import Monitor
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.monitoring.topic_checks import UnstampedPartitions, warn_of_retired
@@ -81,6 +82,8 @@ class Session:
     ) -> None:
         self.stored = stored
         """The application's position store, if it has one."""
+        self.resumed: LivePosition | None = None
+        """The live position that this process started from, if it did."""
         self.already_done = 0
         """The number of deliveries dropped because the store had already committed them."""
         self.compacted = 0
@@ -135,7 +138,7 @@ class Session:
         assert self._takeover is not None
         self._origin, self._positions = self._takeover.prepare(self._wall_clock)
         try:
-            self._begin(self._takeover.take_over(choice, self._positions))
+            self._begin(self._takeover.take_over(choice, self._origin, self._positions))
             self.observer.started()
             while not self._reservations.still_holds() or self._feed.has_gap:
                 self._await(Wait(kind="log", topic=self._names.grants))
@@ -151,6 +154,7 @@ class Session:
     def _begin(self, taken: StartupState) -> None:
         """Switch to this process's own machine, and replay the responses that arrived before it existed."""
         self._takeover, self._machine, self._committer = None, taken.machine, taken.committer
+        self.resumed = taken.resumed
         self._reservations = Reservations(
             self.ready,
             self._positions,
@@ -545,6 +549,7 @@ class Session:
             if isinstance(effect, Deliveries | DeliverLost):
                 self._delivered(effect)
             elif isinstance(effect, DeliverCompacted):
+                self.observer.take_compacted(effect)
                 self._compacted.append(effect)
                 self._skip_compacted()
             elif isinstance(effect, Granted):

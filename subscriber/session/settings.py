@@ -6,7 +6,7 @@ from typing import Literal, cast
 
 from totalorder.control_keys import keys_in
 from totalorder.sequencer.wire.signing import Signer
-from totalorder.subscriber.position import Position
+from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.start import Start
 from totalorder.subscriber.validation import check_count, check_lease, check_name, check_seconds
 
@@ -39,9 +39,11 @@ class SessionSettings:
         self.signer()
 
     @property
-    def place(self) -> Position | datetime | Literal["earliest"] | None:
+    def place(self) -> AnyPosition | datetime | Literal["earliest"] | None:
         """The explicit start position, or None for "saved" and "now"."""
-        return None if self.start in ("saved", "now") else cast("Position | datetime | Literal['earliest']", self.start)
+        return (
+            None if self.start in ("saved", "now") else cast("AnyPosition | datetime | Literal['earliest']", self.start)
+        )
 
     @property
     def begin_anew(self) -> bool:

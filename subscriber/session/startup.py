@@ -11,6 +11,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Progress, SavedPosition, before_subscription
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.fetch.seek import StartLocator
+from totalorder.subscriber.live_position import AnyPosition, LivePosition
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.carried_receipts import carried_in
 from totalorder.subscriber.positions.committer import PositionCommitter, PreviousProgress
@@ -36,6 +37,8 @@ class StartupState(NamedTuple):
     machine: DeliveryMachine
     committer: PositionCommitter
     answers: list[Answer]
+    resumed: LivePosition | None
+    """The live position in `start` or in the store, if there was one."""
 
 
 class Takeover:
@@ -98,7 +101,7 @@ class Takeover:
             self._receipt_log.open(self._waiting.partition_of_id(names.receipts, _RECEIPTS_REMEDY))
         return origin, positions
 
-    def take_over(self, choice: TopicFilter, positions: KafkaPositionLog) -> StartupState:
+    def take_over(self, choice: TopicFilter, origin: Position, positions: KafkaPositionLog) -> StartupState:
         """Subscribe to the chosen topics and find where previous processes stopped."""
         history = self._history
         topics = self._subscription.selector.chosen(choice, () if self._settings.begin_anew else history.held())
@@ -115,6 +118,9 @@ class Takeover:
                 anew = saved.anew
             elif granted is not None:
                 position = Progress.at(granted)
+        resumed = self._settings.start if isinstance(self._settings.start, LivePosition) else None
+        if self._stored is not None and not anew and grant.min_subscriptions == 1:
+            resumed = self._resolve_stored(self._stored, origin.at(grant.g), grant, position)
         self._receipt_log.after_g = before_subscription(position, grant)
         machine = DeliveryMachine(
             id=self._settings.id,
@@ -128,7 +134,19 @@ class Takeover:
         former = PreviousProgress(g=None if position is None else position.g, promised=promised)
         committer = PositionCommitter(machine, positions, self._receipt_log, self._stored, former, anew=anew)
         # Sort them, because they may have arrived out of order during a gap that is now closed.
-        return StartupState(machine, committer, sorted(answers, key=lambda answer: answer.g))
+        return StartupState(machine, committer, sorted(answers, key=lambda answer: answer.g), resumed)
+
+    def _resolve_stored(
+        self, stored: StoreSync, granted: Position, grant: Grant, saved: Progress | None
+    ) -> LivePosition | None:
+        """Claim the store's row. If it has a live position, find its stamp before the machine starts to read stamps."""
+        if (live := stored.claim_live(grant.generation, granted)) is not None:
+            own = [one for one in self._history.answers if isinstance(one, Grant) and one.id == grant.id]
+            sets = [grant.topics, *(one.topics for one in own), *([tuple(saved.topics.values())] if saved else [])]
+            resolver = self._waiting.resolver(self._history.answers)
+            stored.resolved = {str(live): resolver.resolve(live, [TopicFilter(topics) for topics in sets])}
+            self._waiting.restart()
+        return live
 
     def _saved_before(self, generation: int, positions: KafkaPositionLog) -> tuple[SavedPosition | None, int]:
         """Return the newest position and the furthest delivery reservation of previous processes.
@@ -152,7 +170,7 @@ class Takeover:
             raise without_store(self._settings.id)
         return saved, promised
 
-    def _begin_at(self, place: Position | datetime | Literal["earliest"], grant: Grant) -> Progress | None:
+    def _begin_at(self, place: AnyPosition | datetime | Literal["earliest"], grant: Grant) -> Progress | None:
         """Return the progress from which events between `place` and the grant are delivered too, using stored stamps.
 
         Returns None if `place` is the current end of the order. Responses that arrive during the search are added to
@@ -164,6 +182,8 @@ class Takeover:
                 "subscribers received events before a subscription",
                 remedy='Use start="now" to start with new events',
             )
+        if isinstance(place, LivePosition):
+            place = self._waiting.resolver(self._history.answers).resolve(place, [TopicFilter(grant.topics)])
         beginning = StartLocator(
             self._transport,
             self._settings.domain,

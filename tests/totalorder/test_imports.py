@@ -30,7 +30,7 @@ LAYERS = {
         "fetch validation",
         "positions",
         "monitoring",
-        "batch event filters payloads position start",
+        "batch event filters live_position payloads position start",
         "reading",
         "delivery",
     ],

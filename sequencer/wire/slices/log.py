@@ -159,6 +159,11 @@ def slice_order(piece: Slice, records: Mapping[Source, Sequence[R]]) -> list[R]:
     key is (τ, precedence, topic name, topic id, partition, offset), where τ is the highest timestamp in the range up to
     the record. No sampler's clock affects it.
     """
+    return [record for _, record in slice_order_with_tau(piece, records)]
+
+
+def slice_order_with_tau(piece: Slice, records: Mapping[Source, Sequence[R]]) -> list[tuple[int, R]]:
+    """Returns the same as `slice_order`, with the τ of each record."""
     listed = piece.layout.topic_order
     keyed = []
     for source in sorted(records, key=lambda at: (listed.index(at.topic) if at.topic in listed else len(listed), at)):
@@ -166,7 +171,7 @@ def slice_order(piece: Slice, records: Mapping[Source, Sequence[R]]) -> list[R]:
         for record in records[source]:
             tau = max(tau, record.timestamp_ms)
             keyed.append((tau, record))
-    return [record for _, record in sorted(keyed, key=itemgetter(0))]
+    return sorted(keyed, key=itemgetter(0))
 
 
 ReadRange = Callable[[int, int], Iterable[tuple[int, bytes | None]]]

@@ -10,7 +10,7 @@ import json
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any
 
 import numpy as np
@@ -46,6 +46,12 @@ _UNREADABLE = (zstandard.ZstdError, struct.error, ValueError, KeyError, TypeErro
 def topic_hash(topic_id: str) -> int:
     """Returns the eight bytes that stand for a Kafka topic's id in sample records, as a signed number."""
     return int.from_bytes(hashlib.blake2b(topic_id.encode(), digest_size=8).digest(), "little", signed=True)
+
+
+@lru_cache(maxsize=4_096)
+def topic_ref(topic_id: str) -> int:
+    """Returns `topic_hash` as an unsigned number, as live positions have it."""
+    return topic_hash(topic_id) % (1 << 64)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,6 +101,13 @@ class Layout:
     def place_of(self) -> Mapping[Source, int]:
         """The place of each partition."""
         return {source: place for place, source in enumerate(self.sources)}
+
+    @cached_property
+    def ranks(self) -> Mapping[str, int]:
+        """For each topic id, its rank among equal timestamps: by `topic_order`, then by name and id."""
+        listed = {name: number for number, name in enumerate(self.topic_order)}
+        ordered = sorted((listed.get(topic.name, len(listed)), topic) for topic, _ in self.topics)
+        return {topic.topic_id: rank for rank, (_, topic) in enumerate(ordered)}
 
     @cached_property
     def _names(self) -> npt.NDArray[np.void]:
