@@ -86,5 +86,10 @@ def test_commands_print_live_events(broker, new_topic, unique_name, capsys):
             producer.send(topic, value=b"one").get(60)
             assert run("read", "--max", "1") == (0, f"    live  {topic}  {topic}[0]@0  one\n")
         event = json.loads(run("subscribe", "--id", "s", "--max", "1", "--json")[1])
-        assert [event[name] for name in ("value", "offset", "g", "n", "position")] == ["one", 0, None, None, None]
-        assert run("read", "--until", "now")[0] == 2
+        assert [event[name] for name in ("value", "offset", "g", "n")] == ["one", 0, None, None]
+        with without_stamps(job):
+            for value in (b"two", b"three"):
+                producer.send(topic, value=value).get(60)
+            lines = run("read", "--start", event["position"], "--max", "2", "--json")[1].splitlines()
+        two, three = (json.loads(line)["position"] for line in lines)
+        assert run("read", "--start", two, "--until", three) == (0, f"    live  {topic}  {topic}[0]@2  three\n")

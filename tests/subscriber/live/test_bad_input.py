@@ -152,7 +152,7 @@ def test_loss_that_the_job_finds_later_is_reported_late_and_must_be_acknowledged
     world.kafka.trim(A0, 1)
     world.running = True
     (notice,) = drain(subscriber)
-    assert (type(notice), notice.sequence, notice.first_offset) == (Lost, 3, 0)
+    assert (isinstance(notice, Lost), notice.sequence, notice.first_offset) == (True, 3, 0)
     assert (subscriber.metrics().unconfirmed, subscriber.position.g < notice.g) == (0, True)
     subscriber.ack(notice)
     assert subscriber.position.g > notice.g

@@ -9,7 +9,7 @@ from sim.receipts import receipts_of
 
 from totalorder.errors import Error, Fenced, SequencerUnavailable, SettingsError, SubscriptionEnded
 from totalorder.kafka.transport import Partition
-from totalorder.subscriber import LiveEvent, SqlitePositions, Subscriber
+from totalorder.subscriber import LiveEvent, Subscriber
 from totalorder.subscriber.api.dead_letter import ParkedEvent
 
 
@@ -42,7 +42,7 @@ def test_live_event_says_that_it_has_no_stamp(world):
     assert isinstance(event, LiveEvent)
     assert (event.payload, event.topic, event.offset, event.is_stamped) == ([1], "a", 0, False)
     assert "entries" not in repr(event)
-    for name in ("g", "n", "entries", "position"):
+    for name in ("g", "n", "entries"):
         with pytest.raises(Error, match=f"A live event has no {name}"):
             getattr(event, name)
 
@@ -275,13 +275,9 @@ def test_expired_lease_ends_live_delivery_and_the_next_process_gets_the_events_t
     assert [(event.value, event.tag) for event in drain(world.subscriber("ab"))] == [(b"x", "redelivered")]
 
 
-def test_unsupported_combinations_are_refused_by_name(world, tmp_path):
-    with pytest.raises(SettingsError, match="live=True cannot be used with positions="):
-        world.live(positions=SqlitePositions(tmp_path / "db"))
+def test_unsupported_combinations_are_refused_by_name(world):
     with pytest.raises(SettingsError, match="live=True needs min_subscriptions = 1"):
         LiveWorld(min_subscriptions=2).live()
-    with pytest.raises(SettingsError, match="live=True cannot be used with until="):
-        world.reader(until="now")
     with pytest.raises(SettingsError, match="live is 'yes'"):
         world.subscriber("a", live="yes")
     without_log = world.transport()

@@ -117,7 +117,7 @@ class Lives:
             transport=transport,
         )
         slot.must_begin_anew = False
-        may_be_live = "live" in world.faults and not world.has("two") and not slot.stores
+        may_be_live = "live" in world.faults and not world.has("two")
         process.is_live = may_be_live and random.Random(f"{world.seed} {process.nonce}").random() < 0.7
         if world.loses_events:
             process.skips = slot.must_skip or not world.has("fails") or rng.random() < 0.5
@@ -147,6 +147,7 @@ class Lives:
             if "Live delivery differs" not in str(error):
                 raise
             process.ended = "Contradiction"  # sim/live.py checks the cause
+            slot.must_begin_anew |= not process.started_at  # as an operator would, after the stored position failed
         except SettingsError as error:
             if "No topic matches the pattern" not in str(error):
                 raise
@@ -154,6 +155,8 @@ class Lives:
         except EventsLost as error:
             if "have no order that all subscribers share" in str(error):
                 process.ended, slot.must_begin_anew = "unordered", True
+            elif self._world.has("trims") and not process.started_at and self._world.stores.is_live(slot):
+                process.ended, slot.must_begin_anew = "unverified", True  # the stamps of its window have expired
             elif self._world.has("outruns") and self._world.names.stamps in error.what:
                 if process.skips and "cannot skip the gap" not in error.what:
                     raise

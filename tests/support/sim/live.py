@@ -5,17 +5,17 @@ its events their true stamps, so that sim/checker.py judges it like any other.
 """
 
 import random
-from itertools import takewhile
+from itertools import combinations, takewhile
 
 from sim.kafka import SimTransport
 from sim.process import Handed, passed_over
 from sim.receipts import receipts_of
 
-from totalorder.errors import Contradiction, EventsLost
+from totalorder.errors import Contradiction, EventsLost, SequencerUnavailable
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.position import decode_saved
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber import Event, LiveEvent, Lost, Reader
+from totalorder.subscriber import Event, LiveEvent, Lost, Reader, parse_position
 from totalorder.subscriber.api.timed_reader import TimedReader
 
 
@@ -98,9 +98,67 @@ def restate(checker):
             chain = checker.truth.chain(slot.id)
             owed = checker.truth.owed(chain, checker._is_vague, forgets=checker.world.compacts_grants)
             owed = checker._unless_removed(owed)
+            if slot.stores:
+                _check_contradictions(checker.world, checker.truth, slot)
+            kept = {}
             for process in (process for process in slot.processes if process.is_live):
                 granted_g = min((told.g for told in chain if told.nonce == process.nonce), default=0)
-                _restate(checker.world, checker.truth, process, owed, granted_g)
+                _check_order(checker.world, checker.truth, [process.events])
+                kept[process.nonce] = _restate(checker.world, checker.truth, process, owed, granted_g, slot.stores)
+            if slot.stores:
+                _restate_effects(checker.world, slot, kept)
+
+
+def _may_differ(world, truth, events):
+    """Return whether Kafka removed something, so that the stamps may differ from these live deliveries."""
+    is_unstamped = any(_place(event) not in truth.by_place for event in events if isinstance(event, Event))
+    return bool(is_unstamped or truth.losses or _compacted_unread(world))
+
+
+def _check_contradictions(world, truth, slot):
+    """Check that a position store makes a process stop only if the stamps can differ from what was delivered."""
+    if any(process.ended == "Contradiction" for process in slot.processes):
+        events = [event for process in slot.processes for event in process.events]
+        assert world.has("outruns") or _may_differ(world, truth, events), f"{slot.id}: a contradiction without a loss"
+
+
+def _restate_effects(world, slot, kept):
+    """Give effects their true stamps. After one that the stamps contradict, only a new start may let the id continue.
+
+    `kept` has, for each live process, the new index of each delivery that agrees with the stamps.
+    """
+    restated, contradicted = [], None
+    for effect in world.stores.effects(slot.id):
+        process = world.by_nonce[effect.nonce]
+        if contradicted is not None and process is not contradicted:
+            assert _has_new_start(slot, contradicted), f"{process.nonce} continues after {contradicted.nonce}"
+            contradicted = None
+        if not process.is_live:
+            restated.append(effect)
+        elif (index := kept[process.nonce].get(effect.delivery)) is not None:
+            restated.append(effect._replace(delivery=index, g=process.events[index].g))
+        else:
+            contradicted = process
+    assert contradicted is None or _has_new_start(slot, contradicted), f"{contradicted.nonce} is never contradicted"
+    world.stores.restated[slot.id] = restated
+
+
+def _has_new_start(slot, process):
+    return any(other.anew and other is not process for other in slot.processes)
+
+
+def _check_order(world, truth, streams):
+    """Check that positions compare as the stamps do, and always decide within one stream."""
+    events = [(number, event) for number, stream in enumerate(streams) for event in stream if isinstance(event, Event)]
+    if _may_differ(world, truth, [event for _, event in events]):
+        return
+    placed = [(number, truth.by_place[_place(one)].g, parse_position(str(one.position))) for number, one in events]
+    sample = random.Random(world.seed).sample(placed, min(len(placed), 40))
+    for (stream, g, position), (other_stream, other_g, other) in combinations(sample, 2):
+        expected = (g > other_g) - (g < other_g)
+        is_certain = stream == other_stream or position.kind == other.kind == "e"
+        assert position.compare(other) in (expected, expected if is_certain else None), f"{position} and {other}"
+        assert position.compare(other.confirmed.at(other_g)) in (expected, None), f"{position} and g {other_g}"
 
 
 def _check_tags(slot, truth):
@@ -118,7 +176,7 @@ def _check_tags(slot, truth):
                     untagged.add(_place(event))
 
 
-def _restate(world, truth, process, owed, granted_g):
+def _restate(world, truth, process, owed, granted_g, stores):
     events = process.events
     assert all(isinstance(event, LiveEvent | Lost) for event in events)
     found = _stamped(world, truth, events)
@@ -128,12 +186,14 @@ def _restate(world, truth, process, owed, granted_g):
         assert any(_was_overtaken(truth, events, index, granted_g) for index in (first, found[count][0])), (
             f"{process.nonce}: {found[count][1]} is not next in the stamped order"
         )
-    if process.ended == "Contradiction" and not _compacted_unread(world):
+    if process.ended == "Contradiction" and not stores and not _compacted_unread(world):
         assert any(loss.g > granted_g for loss in truth.losses), f"{process.nonce}: a contradiction without a loss"
     own = [one for one in receipts_of(world.kafka, process.id) if one.nonce == process.nonce]
     compacted = {one.g for one in own if one.compacted}
     found = [(index, event) for index, event in found[:count] if event.g not in compacted]
-    receipts, handed, sequence = iter(one for one in own if not one.compacted), [], 0
+    done = [one for one in own if stores and found and one.g < found[0][1].g]  # committed by earlier processes
+    receipts, handed = iter(one for one in own[len(done) :] if not one.compacted), []
+    sequence = max((one.sequence for one in done), default=0)
     for index, event in found:
         was, receipt = process.handed[index], next(receipts, None)
         sequence = receipt.sequence if receipt and compacted else sequence + 1
@@ -147,6 +207,7 @@ def _restate(world, truth, process, owed, granted_g):
     process.durable = [(moment, covered(count)) for moment, count in process.durable]
     saves = (decode_saved(record.value) for record in world.kafka.ever(world.positions_of(process.id)) if record.value)
     process.seen_g = max([process.seen_g, *(one.delivered_through for one in saves if one.nonce == process.nonce)])
+    return {index: new for new, (index, _) in enumerate(found)}
 
 
 def _as_receipt(world, event, sequence, receipt):
@@ -167,14 +228,17 @@ class _Reading:
         self.world, self.rng, self.now = world, rng, 0.0
         self.topics = set(rng.sample(world.topics, rng.randint(1, len(world.topics))))
         self.is_timed = rng.random() < 0.5
+        self.is_live = not self.is_timed or rng.random() < 0.5
         self.given, self.times, self.ended = [], [], ""
+        self.frontiers = {}
+        """The live frontiers between events, each with the number of items before it."""
         self.transports = [SimTransport(world.kafka, rng, self._tick, most=rng.choice([2, 20])) for _ in range(2)]
         self.reader = (TimedReader if self.is_timed else Reader)(
             sorted(self.topics),
             domain=world.domain.name,
             start=rng.choice(["earliest", "now"]),
             on_lost="skip",
-            live=not self.is_timed or rng.random() < 0.5,
+            live=self.is_live,
             max_buffered=rng.choice([1, 3, 100]),
             outage_timeout_s=1e6,
             transport=self.transports[0],
@@ -199,6 +263,9 @@ class _Reading:
                     self.times.append(time_ms)
             else:
                 self.given += self.reader.poll_batch(self.rng.randint(1, 9), timeout_s)
+                frontier = self.reader.live_frontier
+                if frontier.kind in "pf":
+                    self.frontiers[str(frontier)] = len(self.given)
         except (EventsLost, Contradiction) as error:
             self.ended = type(error).__name__
         return before != (len(self.given), [transport.positions for transport in self.transports])
@@ -229,6 +296,58 @@ class _Reading:
         for time_ms, event in zip(self.times, self.given, strict=False):
             if isinstance(event, Event) and _place(event) in times:
                 assert time_ms == times[_place(event)], f"{event} has the slice time {time_ms}"
+        if self.is_live:
+            self._check_resuming(truth, times)
+
+    def _check_resuming(self, truth, times):
+        """Start Readers at some of the positions, with these topics and with others."""
+        rng, world = self.rng, self.world
+        events = [(str(one.position), at) for at, one in enumerate(self.given, 1) if isinstance(one, Event)]
+        unstamped = [pair for pair in events if "~1e" in pair[0]]
+        kinds = [events, unstamped, unstamped, list(self.frontiers.items())]
+        kinds.append([pair for pair in self.frontiers.items() if "~1p" in pair[0]])
+        for text, count in (rng.choice(kind) for kind in kinds if kind):
+            position, topics = parse_position(text), rng.choice([self.topics, set(world.some_topics())])
+            try:
+                got = list(self._resumed(position, topics))
+            except EventsLost:
+                assert world.has("trims"), f"from {text} nothing is lost"
+            except (Contradiction, SequencerUnavailable) as error:
+                is_idle = isinstance(error, SequencerUnavailable) and position.kind == "p" and topics != self.topics
+                is_idle &= world.has("gaps") or world.has("open") or world.has("deletes")  # its slice has no event
+                assert is_idle or _may_differ(world, truth, self.given[:count]), f"from {text}: {error}"
+            else:
+                after = self._after(truth, position, self.given[:count], topics, times)
+                got = [_place(event) for event in got if event.n is not None] if after is not None else []
+                owed = [item for item in truth.items if after is not None and item.topic in topics and item.g > after]
+                expected = [item.place for item in owed if item.place in got or item.place not in world.cleaner.removed]
+                assert got == expected, f"from {text}"
+
+    def _after(self, truth, position, before, topics, times):
+        """Return the g after which a Reader of `topics` must resume, or None if that is not known."""
+        if position.kind not in "pf":
+            return truth.by_place[_place(before[-1])].g
+        if _may_differ(self.world, truth, before) or self.world.has("trims"):
+            return None
+        if topics == self.topics:
+            return truth.by_place[_place(before[-1])].g if before else self.begin_g
+        if position.kind == "f":
+            return position.confirmed.g
+        earlier = (item.g for item in truth.items if times.get(item.place, 0) < position.key[0])
+        return max(earlier, default=0)
+
+    def _resumed(self, position, topics):
+        return Reader(
+            sorted(topics),
+            domain=self.world.domain.name,
+            start=position,
+            until="now",
+            on_lost="skip",
+            outage_timeout_s=300,
+            transport=SimTransport(self.world.kafka, self.rng, self._tick, most=50, fair=True),
+            clock=lambda: self.now,
+            wall_clock=lambda: 2e9,
+        )
 
 
 class LiveReaders:
@@ -259,3 +378,4 @@ class LiveReaders:
             while quiet < 4 and not reading.ended:
                 quiet = 0 if reading.poll(0.5) else quiet + 1
             reading.check(truth)
+        _check_order(self.world, truth, [reading.given for reading in self.all if reading.is_live])

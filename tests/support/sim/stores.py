@@ -12,10 +12,11 @@ from sim.kafka import SimCrash
 
 from totalorder.errors import StoreUnavailable
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber import Event, Lost, SqlitePositions
+from totalorder.subscriber import Event, LiveEvent, Lost, SqlitePositions
 from totalorder.subscriber.positions import sqlite
 
 if TYPE_CHECKING:
+    from sim.lifecycles import Slot
     from sim.process import Process
     from sim.world import World
 
@@ -46,6 +47,8 @@ class Stores:
         """Waiting for a lock is pointless, because its holder runs in the same thread."""
         self._made: set[str] = set()
         self._open: list[sqlite3.Connection] = []
+        self.restated: dict[str, list[Effect]] = {}
+        """By id, the effects with the true stamps of live events; see sim/live.py."""
 
     def __enter__(self) -> "Stores":
         self._patch.__enter__()
@@ -67,12 +70,22 @@ class Stores:
 
     def effects(self, id: str) -> list[Effect]:  # noqa: A002
         """Return all committed effects in order."""
+        if id in self.restated:
+            return self.restated[id]
         with closing(self._connect(id)) as connection:
             rows = connection.execute(_READ).fetchall()
         return [
             Effect(nonce, delivery, Source(name, topic_id, partition), offset, g)
             for nonce, delivery, name, topic_id, partition, offset, g in rows
         ]
+
+    def is_live(self, slot: "Slot") -> bool:
+        """Return whether an id's stored position is a live one."""
+        if not slot.stores:
+            return False
+        with closing(self._connect(slot.id)) as connection, suppress(sqlite3.OperationalError):
+            return any("~" in place for (place,) in connection.execute("SELECT place FROM totalorder_positions"))
+        return False
 
     def work(self, process: "Process", count: int) -> None:
         """Try to apply the effects of the first `count` events that the process received, a few per transaction.
@@ -100,7 +113,8 @@ class Stores:
         with suppress(StoreUnavailable, sqlite3.OperationalError):
             for at in range(process.committed, upto):
                 event = process.handed[at].event
-                connection.execute(_INSERT, (process.nonce, at, *_place(event), event.g))
+                g = 0 if isinstance(event, LiveEvent) else event.g
+                connection.execute(_INSERT, (process.nonce, at, *_place(event), g))
                 # After a rollback, each event is acknowledged again, in order.
                 if at == upto - 1 or process.undone or rng.random() < 0.5:
                     process.subscriber.ack(event, within=connection)

@@ -1,0 +1,425 @@
+"""Positions of live events on in-memory Kafka: their order, resuming from them, and position stores."""
+
+import pickle
+import sqlite3
+from contextlib import closing
+from dataclasses import replace
+from itertools import combinations
+
+import pytest
+from live_delivery.domain import LiveWorld, drain, values
+
+from totalorder.errors import (
+    AlreadyDone,
+    Contradiction,
+    Error,
+    EventsLost,
+    NotCommitted,
+    SequencerUnavailable,
+    SettingsError,
+    StateError,
+)
+from totalorder.kafka.transport import Partition
+from totalorder.subscriber import LivePosition, Lost, Position, SqlitePositions, parse_position
+from totalorder.subscriber.fetch.shared import FetchedEvents
+
+DIFFERS = "Live delivery differs from the stamps"
+
+
+@pytest.fixture
+def world():
+    return LiveWorld()
+
+
+def publish(world, slices=3):
+    """Write slices of six events, whose timestamps fall and tie within and across partitions."""
+    for _ in range(slices):
+        for topic, partition, time_ms in zip("abcaba", (0, 0, 1, 0, 1, 1), (7, 3, 5, 2, 7, 5), strict=True):
+            world.count += 1
+            world.write(topic, f"{topic}{world.count}", partition=partition, time_ms=time_ms, key=topic.encode())
+        world.sequencer.look()
+
+
+def ahead(world, *topic_sets):
+    """Return live Readers that have found their place, with the job stopped."""
+    world.write("c", "first", key=b"c")
+    world.tick(0.1)
+    readers = [world.reader(topics, start="now") for topics in topic_sets]
+    assert not any(map(drain, readers))
+    world.running = False
+    return readers
+
+
+def delivered_live(world, topics="ab"):
+    (reader,) = ahead(world, topics)
+    publish(world)
+    return drain(reader)
+
+
+def after(order, value, topics):
+    return [each for each in order[order.index(value) + 1 :] if each[0] in topics]
+
+
+def replace_log(world):
+    world.kafka.delete("d.slices")
+    world.kafka.create("d.slices", 1)
+    world.sequencer.restart()
+    world.running = True
+
+
+# --- order ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("topic_order", [(), ("c", "b")])
+def test_positions_compare_in_stamped_order_whatever_the_topics_and_however_delivered(world, topic_order):
+    world.sequencer.topic_order = topic_order
+    readers = ahead(world, "ab", "bc")
+    publish(world)
+    events = [event for reader in readers for event in drain(reader)]
+    order = world.stamped_values("abc")
+    events += drain(world.reader("abc"))
+    assert {event.position.kind for event in events} == {"e", "k"}
+    placed = [(order.index(event.value.decode()), parse_position(str(event.position))) for event in events]
+    for (number, position), (other_number, other) in combinations(placed, 2):
+        assert (position < other, position == other) == (number < other_number, number == other_number)
+
+
+def test_positions_of_one_reader_rise_through_a_backlog_and_a_new_log(world):
+    world.sequencer.backlog_above = 7
+    (reader,) = ahead(world, "abc")
+    publish(world, 1)
+    events = drain(reader)
+    for _ in range(9):
+        world.publish("a")
+    world.running = True
+    events += drain(reader)
+    world.write("b", "only the old log has its slice")
+    world.tick(0.1)
+    replace_log(world)
+    events += drain(reader) + drain(reader)
+    assert {event.position.kind for event in events} == {"e", "s", "b"}
+    assert all(one.position < other.position for one, other in combinations(events, 2))
+
+
+def test_comparison_with_stamped_positions_is_exact_or_undecided(world):
+    events = delivered_live(world)
+    publish(world)
+    world.stamped_values()
+    stamped = {event.value: event.position for event in world.reader("abc", live=False, until="now")}
+    results = set()
+    for event in events:
+        for other in stamped.values():
+            results.add(result := event.position.compare(other))
+            assert result in (None, (stamped[event.value] > other) - (stamped[event.value] < other))
+    assert results == {-1, None, 1}
+
+
+def test_batch_and_pickled_event_have_the_position(world):
+    (reader,) = ahead(world, "ab")
+    publish(world, 1)
+    batch = reader.poll_batch(3, 1)
+    last = list(batch)[-1]
+    assert str(batch.position) == str(last.position) == str(pickle.loads(pickle.dumps(last)).position)
+
+
+def test_events_that_may_overtake_others_have_no_position(world, tmp_path):
+    subscriber = world.live(max_wait_ms=100)
+    world.write("a", "x")
+    with pytest.raises(Error, match="resuming here would skip it"):
+        _ = subscriber.poll(1).position
+    with pytest.raises(SettingsError, match="positions="):
+        world.live(max_wait_ms=100, positions=SqlitePositions(tmp_path / "db"))
+
+
+# --- resuming ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("topic_by", ["topic", "key"])
+@pytest.mark.parametrize(("topics", "live"), [("ab", True), ("ab", False), ("bc", True), ("c", False)])
+def test_reader_resumes_exactly_after_each_event(topic_by, topics, live):
+    world = LiveWorld(topic_by=topic_by)
+    events = delivered_live(world)
+    order = world.stamped_values("abc")
+    for event in events[::2]:
+        resumed = drain(world.reader(topics, live=live, start=parse_position(str(event.position))))
+        assert values(resumed) == after(order, event.value.decode(), topics)
+        assert not live or all(event.position < later.position for later in resumed)
+
+
+@pytest.mark.parametrize("live", [False, True])
+def test_reader_waits_for_the_stamps_of_start_and_until(world, live):
+    events = delivered_live(world)
+    world.running = True
+    assert values(world.reader(live=live, start=events[2].position, until=events[8].position)) == values(events[3:9])
+    with pytest.raises(SettingsError, match="is before start"):
+        world.reader(live=live, start=events[8].position, until=events[2].position)
+
+
+@pytest.mark.parametrize(("topics", "live"), [("ab", True), ("bc", False)])
+def test_subscriber_starts_at_a_live_position(world, topics, live):
+    event = delivered_live(world)[6]
+    world.running = True
+    settings = {"live": True, "live_transport": world.transport()} if live else {}
+    resumed = drain(world.subscriber(topics, start=event.position, **settings))
+    assert values(resumed) == after(world.stamped_values("abc"), event.value.decode(), topics)
+
+
+def test_frontier_advances_between_events_and_resumes_for_any_topics(world):
+    quiet, busy = ahead(world, "b", "a")
+    frontiers, counts = [quiet.live_frontier], [0]
+    for topic in "aba":
+        world.write(topic, f"{topic}{len(counts)}")
+        events = drain(quiet) + drain(busy)
+        assert frontiers[-1] < events[0].position < quiet.live_frontier
+        frontiers.append(quiet.live_frontier)
+        counts.append(len(counts))
+    order = world.stamped_values("ab")
+    for frontier, count in zip(frontiers, counts, strict=True):
+        for topics in ("b", "ab"):
+            resumed = world.reader(topics, start=parse_position(str(frontier)), until="now")
+            assert values(resumed) == [value for value in order[count:] if value[0] in topics]
+    drain(quiet)
+    assert quiet.live_frontier > frontiers[-1]
+    assert quiet.live_frontier.compare(quiet.frontier) == 0
+
+
+# --- bad input --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ["start", "until"])
+@pytest.mark.parametrize(
+    ("domain", "log", "message"), [("e", "", "another domain"), ("d", "old", "another incarnation")]
+)
+def test_position_of_another_order_is_refused(world, name, domain, log, message):
+    position = delivered_live(world)[0].position
+    foreign = replace(position, confirmed=Position(domain, log or position.log, 1))
+    with pytest.raises(SettingsError, match=message):
+        world.reader(**{name: foreign})
+    with pytest.raises(SettingsError, match=message):
+        world.subscriber("ab", start=foreign)
+
+
+def test_position_from_the_future_is_refused(world):
+    position = delivered_live(world)[-1].position
+    world.stamped_values()
+    with pytest.raises(SettingsError, match="in the future: the latest stamp"):
+        world.reader(start=replace(position, confirmed=position.confirmed.at(1_000)))
+    with pytest.raises(SettingsError, match="in the future: the slice log ends"):
+        world.reader("c", start=replace(position, key=(position.key[0] + 10**9, *position.key[1:])))
+
+
+def test_position_that_the_job_does_not_stamp_in_time(world):
+    position = delivered_live(world)[0].position
+    with pytest.raises(SequencerUnavailable, match="is not stamped yet"):
+        world.reader(start=position, outage_timeout_s=5)
+
+
+@pytest.mark.parametrize("how", ["trimmed", "replaced"])
+def test_position_outlives_the_slice_log_only_for_its_own_topics(world, how):
+    events = delivered_live(world)
+    world.stamped_values()
+    if how == "trimmed":
+        world.kafka.trim(world.slices, world.kafka.end(world.slices))
+        world.sequencer.restart()
+    else:
+        replace_log(world)
+    assert values(drain(world.reader(start=events[6].position))) == values(events[7:])
+    with pytest.raises(EventsLost, match="Slice deleted"):
+        world.reader("bc", start=events[6].position)
+
+
+def test_position_whose_slices_the_job_never_read(world):
+    events = delivered_live(world)
+    replace_log(world)
+    with pytest.raises(Contradiction, match=DIFFERS):
+        world.reader(start=events[-1].position)
+    with pytest.raises(EventsLost, match="has other slices"):
+        world.reader("bc", start=events[-1].position)
+
+
+def test_position_whose_stamps_were_deleted(world):
+    position = delivered_live(world)[0].position
+    world.stamped_values()
+    publish(world, 1)
+    world.stamped_values()
+    for at in (Partition("d.stamps", 0), Partition("d.stamps", 1)):
+        world.kafka.trim(at, world.kafka.end(at) - 1)
+    with pytest.raises(EventsLost, match="Stamps deleted"):
+        world.reader(start=position)
+
+
+@pytest.mark.parametrize("topics", ["a", "b"])
+@pytest.mark.parametrize("how", ["retention", "deleted topic", "compaction"])
+def test_position_of_an_event_that_was_deleted_before_its_stamp(world, how, topics):
+    world.subscriber("c")  # its grant shows that topics are Kafka topics
+    (reader,) = ahead(world, "a")
+    world.write("a", "deleted", key=b"k")
+    (event,) = drain(reader)
+    if how == "retention":
+        world.kafka.trim(Partition("a", 0), 1)
+    elif how == "compaction":
+        world.write("a", "replaces it", key=b"k")
+        world.kafka.compact(Partition("a", 0))
+    else:
+        world.kafka.delete("a")
+        world.sequencer.ids["a"] = event.topic_id
+        world.sequencer.retire()
+    world.running = True
+    with pytest.raises(Contradiction, match=DIFFERS):
+        world.reader(topics, start=event.position, on_lost="skip")
+
+
+def test_loss_notice_is_neither_skipped_nor_a_way_back(world):
+    subscriber = world.live(on_lost="skip")
+    world.running = False
+    world.write("a", "stays")
+    (event,) = drain(subscriber)
+    world.write("b", "expires")
+    world.kafka.trim(Partition("b", 0), 1)
+    world.running = True
+    (notice,) = drain(subscriber)
+    assert isinstance(notice, Lost)
+    assert notice.position == event.position
+    with pytest.raises(Contradiction, match="removed records of 'b'"):
+        world.reader(start=event.position)
+
+
+# --- position stores --------------------------------------------------------------------------------------------------
+
+
+class Shop:
+    """An application that stores the value of each event, with its position."""
+
+    def __init__(self, world, path):
+        self.world, self.store, self.connection = world, SqlitePositions(path), sqlite3.connect(path)
+        self.connection.execute("CREATE TABLE effects (value)")
+
+    def start(self, topics="ab", *, live=True, **settings):
+        self.world.running = True
+        settings |= {"live": True, "live_transport": self.world.transport()} if live else {}
+        return self.world.subscriber(topics, positions=self.store, **settings)
+
+    def ahead(self):
+        subscriber = self.start()
+        assert drain(subscriber) == []
+        self.world.running = False
+        return subscriber
+
+    def commit(self, subscriber, events):
+        for event in events:
+            with self.connection:
+                self.connection.execute("INSERT INTO effects VALUES (?)", (event.value.decode(),))
+                subscriber.ack(event, within=self.connection)
+
+    @property
+    def effects(self):
+        return [value for (value,) in self.connection.execute("SELECT value FROM effects ORDER BY rowid")]
+
+    @property
+    def row(self):
+        return parse_position(self.connection.execute("SELECT place FROM totalorder_positions").fetchone()[0])
+
+
+@pytest.fixture
+def shop(world, tmp_path):
+    made = Shop(world, tmp_path / "shop.db")
+    with closing(made.connection):
+        yield made
+
+
+@pytest.mark.parametrize(("topics", "live"), [("ab", True), ("ab", False), ("c", True)])
+def test_next_process_resumes_from_an_unconfirmed_commit(world, shop, topics, live):
+    first = shop.ahead()
+    publish(world)
+    shop.commit(first, drain(first)[:7])
+    assert first.poll(5) is None  # the position in Kafka is saved meanwhile
+    assert isinstance(shop.row, LivePosition)
+    second = shop.start(topics, live=live)
+    assert isinstance(shop.row, Position)
+    shop.commit(second, drain(second))
+    assert shop.effects == world.stamped_values()
+
+
+def test_row_becomes_a_stamped_position_and_kafka_follows(world, shop):
+    subscriber = shop.ahead()
+    publish(world)
+    events = drain(subscriber)
+    shop.commit(subscriber, events[:7])
+    world.stamped_values()
+    assert subscriber.poll(5) is None
+    stamped = list(world.reader(live=False, until="now"))
+    assert stamped[6].position <= subscriber.position == shop.row < stamped[7].position
+    shop.commit(subscriber, events[7:])
+    subscriber.close()
+    assert isinstance(shop.row, Position)
+    assert drain(shop.start(live=False)) == []
+
+
+def test_repeated_and_rolled_back_acknowledgements_are_detected(world, shop):
+    subscriber = shop.ahead()
+    publish(world)
+    events = drain(subscriber)
+    shop.commit(subscriber, events[:2])
+    for is_stamped in (False, True):
+        with pytest.raises(AlreadyDone):
+            shop.commit(subscriber, events[1:2])
+        world.running = not is_stamped
+        subscriber.poll(5)
+    subscriber.ack(events[2], within=shop.connection)
+    shop.connection.rollback()
+    with pytest.raises(NotCommitted):
+        shop.commit(subscriber, events[3:])
+    shop.commit(subscriber, events[2:])
+    assert shop.effects == world.stamped_values()
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("fault", ["log replaced", "event removed"])
+def test_after_a_contradiction_every_next_process_stops_until_it_is_given_a_start(world, shop, fault, is_killed):
+    first = shop.ahead()
+    publish(world)
+    shop.commit(first, drain(first))
+    if fault == "log replaced":
+        replace_log(world)
+    else:
+        world.kafka.trim(Partition("b", 0), 1)
+        world.running = True
+    if not is_killed:
+        with pytest.raises(Contradiction, match=DIFFERS), first:
+            drain(first)
+    for live in (True, False):
+        with pytest.raises(Contradiction, match=DIFFERS) as raised:
+            shop.start(live=live, on_lost="skip")
+    assert f"--start {shop.row.confirmed}" in str(raised.value)
+    again = drain(shop.start(start=shop.row.confirmed, on_lost="skip"))
+    assert sum(not isinstance(item, Lost) for item in again) == len(shop.effects) - (fault == "event removed")
+
+
+def test_compaction_after_the_stamp_is_no_contradiction(world, shop, monkeypatch):
+    monkeypatch.setattr(FetchedEvents, "end_from", lambda *_: None)  # as when the live side's copy was evicted
+    world.kafka.policies["a"] = "compact"
+    subscriber = shop.ahead()
+    world.write("a", "old", key=b"k")
+    subscriber._session._transport.paused.add(Partition("a", 0, world.kafka.ids["a"]))
+    events = drain(subscriber)
+    world.write("a", "new", key=b"k")
+    shop.commit(subscriber, events + drain(subscriber))
+    world.stamped_values()
+    world.kafka.compact(Partition("a", 0))
+    subscriber._session._transport.paused.clear()
+    assert drain(subscriber) == []
+    assert (shop.effects, subscriber.metrics().unconfirmed, subscriber.metrics().compacted) == (["old", "new"], 0, 1)
+
+
+@pytest.mark.parametrize(
+    ("log", "g", "message"), [("old", 1, "does not match the domain"), ("", 1_000, "ahead of the domain")]
+)
+def test_stored_live_position_of_another_order_or_from_the_future(world, shop, log, g, message):
+    first = shop.ahead()
+    publish(world)
+    shop.commit(first, drain(first))
+    wrong = replace(shop.row, confirmed=Position("d", log or shop.row.log, g))
+    with shop.connection:
+        shop.connection.execute("UPDATE totalorder_positions SET place = ?", (str(wrong),))
+    with pytest.raises(StateError, match=message):
+        shop.start()
