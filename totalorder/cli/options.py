@@ -103,7 +103,7 @@ def spark_settings(given: list[str] | None) -> dict[str, str]:
 
 def place_of(option: str, given: str, *words: str) -> Any:
     """Parses one of `words`, a position or a time. Raises SettingsError for anything else."""
-    from totalorder.subscriber import Position
+    from totalorder.subscriber import parse_position
 
     given = given.strip()
     if given.lower() in words:
@@ -117,7 +117,7 @@ def place_of(option: str, given: str, *words: str) -> Any:
             remedy="Give a time such as 2026-11-30T18:00Z, or milliseconds since 1970 (13 digits)",
         )
     if "/" in given:
-        return Position.parse(given)
+        return parse_position(given)
     try:
         return datetime.fromisoformat(given.upper()).astimezone()
     except (ValueError, OverflowError):

@@ -274,8 +274,10 @@ def lost_json_line(lost: "Lost") -> str:
 
 
 def _position(event: "Event | Lost") -> str | None:
-    """Returns the position for resuming after the event, or None with min_subscriptions = 2."""
-    return None if event.origin is None else str(event.position)
+    """Returns the position for resuming after the event, or None if it has none, as with min_subscriptions = 2."""
+    with suppress(Error):
+        return None if event.origin is None else str(event.position)
+    return None
 
 
 def text_line(event: "Event") -> str:
@@ -301,7 +303,7 @@ def json_line(event: "Event") -> str:
         "timestamp_ms": event.timestamp_ms,
         "entries": dict(event.entries) if event.is_stamped else None,
         "tag": event.tag,
-        "position": _position(event) if event.is_stamped else None,
+        "position": _position(event),
         **bytes_field("key", event.key),
         **bytes_field("value", event.value),
         "headers": [{"name": name, **bytes_field("value", value)} for name, value in event.headers],

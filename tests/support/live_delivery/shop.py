@@ -22,7 +22,7 @@ def main(url, servers, domain, topics, prefix, count, step):
 
     store, where = SqlAlchemyPositions(engine), {"domain": domain, "bootstrap_servers": servers}
     with Subscriber(topics.split(","), id="shop", live=True, positions=store, **where) as subscriber:
-        print("ready", flush=True)
+        os.write(1, b"ready\n")
         for event in subscriber:
             value = event.value.decode()
             left -= value.startswith(prefix)

@@ -315,7 +315,8 @@ class _Reading:
             except (Contradiction, SequencerUnavailable) as error:
                 is_idle = isinstance(error, SequencerUnavailable) and position.kind == "p" and topics != self.topics
                 is_idle &= world.has("gaps") or world.has("open") or world.has("deletes")  # its slice has no event
-                assert is_idle or _may_differ(world, truth, self.given[:count]), f"from {text}: {error}"
+                if not is_idle and not _may_differ(world, truth, self.given[:count]):
+                    raise
             else:
                 after = self._after(truth, position, self.given[:count], topics, times)
                 got = [_place(event) for event in got if event.n is not None] if after is not None else []
