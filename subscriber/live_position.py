@@ -9,6 +9,7 @@ from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.subscriber.position import Position
 
+VERSION = 1
 MAX_DOMAIN_CHARS = 100
 """With a longer domain name, the text might not fit into `MAX_TEXT_CHARS`."""
 MAX_TEXT_CHARS = 300
@@ -99,9 +100,9 @@ class LivePosition:
             SettingsError: The text is not a live position, or a later release wrote it.
         """
         is_text = isinstance(text, str) and len(text) <= MAX_TEXT_CHARS
-        if is_text and (version := _VERSION.fullmatch(text)) is not None and int(version[1]) > 1:
+        if is_text and (version := _VERSION.fullmatch(text)) is not None and int(version[1]) > VERSION:
             raise SettingsError(
-                f"Unsupported position: {text!r} has version {version[1]}, but this release reads version 1",
+                f"Unsupported position: {text!r} has version {version[1]}, but this release reads version {VERSION}",
                 remedy="Upgrade totalorder",
             )
         if is_text and (found := _FORM.fullmatch(text)) is not None:
@@ -115,7 +116,7 @@ class LivePosition:
         raise SettingsError(f"Invalid live position: {text!r:.400}", remedy="Use the whole text of event.position")
 
     def __str__(self) -> str:
-        parts = [str(self.confirmed), f"1{self.kind}", ".".join(f"{number:x}" for number in self.key)]
+        parts = [str(self.confirmed), f"{VERSION}{self.kind}", ".".join(f"{number:x}" for number in self.key)]
         if self.record is not None:
             parts.append("{:016x}.{:x}.{:x}".format(*self.record))
         if self.window is not None:

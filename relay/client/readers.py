@@ -14,7 +14,7 @@ from typing import Any, Generic, Literal, Self, cast
 from totalorder.errors import Error, SettingsError
 from totalorder.relay.client.inbox import Inbox
 from totalorder.relay.client.stream import Connector, Update, endpoint, follow
-from totalorder.subscriber import Event, EventBatch, Position
+from totalorder.subscriber import Event, EventBatch, LivePosition, Position
 from totalorder.subscriber.event import Handed
 from totalorder.subscriber.start import Start, Until, check_start, check_until
 from totalorder.subscriber.validation import (
@@ -51,6 +51,11 @@ class _ReaderBase(Generic[Handed]):
     ) -> None:
         check_start(start, "earliest", "now")
         check_until(until)
+        if isinstance(start, LivePosition) or isinstance(until, LivePosition):
+            raise SettingsError(
+                "A relay does not accept the position of a live event",
+                remedy="Start a Reader there, and pass its `position`, which is the same point",
+            )
         check_choice("on_lost", on_lost, "fail", "skip")
         check_seconds("outage_timeout_s", outage_timeout_s)
         check_deserializer(deserializer)

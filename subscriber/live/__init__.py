@@ -7,6 +7,7 @@ produce the same sequence of events, and the application gets each event from wh
   the stamps can order, and continues once `checkpoints` shows that the stamps have passed that slice.
 - `ledger` is pure. It compares each stamped event with what was delivered live, and holds an acknowledgement back until
   its event is confirmed.
+- `places` is pure. It gives each delivery its LivePosition.
 - `feed` reads the slice log, the control topic and the event partitions through a second transport.
 - `session` joins these to the stamped session; `subscribing` and `reading` add what a Subscriber or a Reader needs.
 """
