@@ -20,9 +20,9 @@ from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.source import Source
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Hold, Wait
-from totalorder.subscriber.position import Position
 from totalorder.subscriber.start import check_start
 from totalorder.subscriber.validation import check_choice, check_count
 
@@ -99,7 +99,7 @@ class FederationSource(Source):
         """Raise SettingsError unless the value is one of `words`, a time or a position of this federation."""
         if isinstance(place, FederationPosition):
             place.check_federation(self._federation.name)
-        elif isinstance(place, Position):
+        elif isinstance(place, AnyPosition):
             raise SettingsError(
                 f"Position belongs to one domain: {name} = {place}",
                 remedy="Use a FederationPosition, such as event.position of a reader of this federation",

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Any
 
-from totalorder.errors import Error, SettingsError
+from totalorder.errors import Error
 from totalorder.kafka.factory import live_transport_of, transport_of
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 from totalorder.kafka.transport import Transport
@@ -15,6 +15,7 @@ from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.reading import LiveReading
 from totalorder.subscriber.live.session import LiveSettings
+from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Monitor, Wait, named
 from totalorder.subscriber.monitoring.reporter import Reporter
@@ -215,14 +216,6 @@ class LiveReadingSource(StampedReadingSource):
     _live_class = LiveReading
     live: LiveReading
 
-    def _check(self, options: Options) -> None:
-        super()._check(options)
-        if options.until is not None:
-            raise SettingsError(
-                "live=True cannot be used with until=: only the stamps show where reading ends",
-                remedy="Leave out one of them",
-            )
-
     def _open_feed(self) -> Feed:
         self.live = self._live_class(self.session, *live_arguments(self.options), self.clock, self._choice)
         return self.live
@@ -230,6 +223,11 @@ class LiveReadingSource(StampedReadingSource):
     def _is_ready(self) -> bool:
         self.live.tick()
         return bool(self.live.available)
+
+    @property
+    def live_frontier(self) -> LivePosition | None:
+        """See Reader."""
+        return self.live.frontier
 
     def metrics(self) -> Metrics:
         """See Source."""

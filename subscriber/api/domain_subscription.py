@@ -18,7 +18,7 @@ from totalorder.subscriber.api.source import Delivered, SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost, is_rebuilt
 from totalorder.subscriber.live.events import LiveBatch, LiveEvent
-from totalorder.subscriber.live.subscribing import LiveSubscription
+from totalorder.subscriber.live.subscribing import LiveSubscription, check_store
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import named
 from totalorder.subscriber.monitoring.topic_checks import warn_of_unseen
@@ -333,11 +333,7 @@ class LiveSubscriptionSource(StampedSubscriptionSource):
     def _check(self, options: Options) -> None:
         super()._check(options)
         if options.positions is not None:
-            raise SettingsError(
-                "live=True cannot be used with positions=: a store needs each event's g within your transaction, and a "
-                "live event has none yet",
-                remedy="Leave out one of them",
-            )
+            check_store(options.domain, has_late_limit=bool(options.max_wait_ms or options.max_buffered_events))
 
     def _open_feed(self) -> LiveSubscription:
         options = self.options

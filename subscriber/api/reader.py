@@ -14,6 +14,7 @@ from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.source import ReadingSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed
+from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.start import Start, Until
@@ -34,7 +35,7 @@ class Reader(EventStream[Handed]):
     `start` and `until` each name one point in the order, the same for all topics:
 
     - A Position: reading starts after it, or ends with it. Starting at `event.position` returns exactly the events that
-      follow `event`.
+      follow `event`. For a LivePosition, the constructor first waits up to `outage_timeout_s` for its stamp.
     - A datetime with a time zone: reading starts with, or ends before, the first batch stamped at or after that time.
       Starting there includes every event published after that time, and may include older events that were stamped
       late. If the job's clock was set back, any of the points where it passed that time may be chosen; use an earlier
@@ -59,7 +60,7 @@ class Reader(EventStream[Handed]):
             always raise EventsLost, because the order is unknown without them.
         live: Whether to deliver each event as soon as the slice log fixes its place, without waiting for its stamp
             (docs/guides/live.md). The events and their order are the same, but each is a LiveEvent, which has no `g`,
-            `n`, `entries` or `position`. `position` follows the stamps. Not available with `until`.
+            `n` or `entries`, and whose `position` is a LivePosition. With `until`, events wait for their stamps.
         max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
         outage_timeout_s: How many seconds to retry while no broker responds.
         max_buffered: The approximate maximum number of buffered events per Kafka partition.
@@ -199,6 +200,14 @@ class Reader(EventStream[Handed]):
         Unlike `position`, it also advances while the topics are idle. A Reader that starts here misses nothing.
         """
         return self._source.frontier  # type: ignore[no-any-return]
+
+    @property
+    def live_frontier(self) -> LivePosition | None:
+        """Like `frontier`, but it follows live delivery and the slice log instead of the stamps.
+
+        It is None without `live`, in a federation, and with `max_wait_ms` or `max_buffered_events`.
+        """
+        return self._source.live_frontier
 
     @property
     def compacted(self) -> int:

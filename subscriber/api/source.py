@@ -14,6 +14,7 @@ from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import News
 
@@ -103,6 +104,11 @@ class ReadingSource(Source):
     def progress(self) -> object:
         """A value that changes when `poll_batch(progress=True)` should return."""
         return self.frontier
+
+    @property
+    def live_frontier(self) -> LivePosition | None:
+        """See Reader."""
+        return None
 
     @property
     def compacted(self) -> int:

@@ -85,8 +85,9 @@ class Subscriber(EventStream[Handed]):
             needs a new grant from the sequencer, and one `poll` reads all remaining stamps.
         live: Whether to deliver each event as soon as the slice log fixes its place, without waiting for its stamp
             (docs/guides/live.md). The events and their order are the same, but each is a LiveEvent, which has no `g`,
-            `n`, `entries` or `position`. `ack` returns at once, and is saved when the event's stamp has arrived. Not
-            available with `positions` or with `min_subscriptions = 2`.
+            `n` or `entries`, and whose `position` is a LivePosition. Kafka's position follows an `ack` when the event's
+            stamp has arrived. With `positions`, your transaction commits before that stamp. Not available with
+            `min_subscriptions = 2`.
         max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
         standby: Whether to wait while another process with this id and `standby=True` is active, instead of taking
             over. The constructor then returns only after that process has closed, failed or been silent for 6 s. All
