@@ -75,9 +75,9 @@ def test_live_order_is_the_stamped_order_with_transactions_and_a_recreated_topic
 def test_commands_print_live_events(broker, new_topic, unique_name, capsys):
     servers, domain, topic = broker.bootstrap_servers, unique_name("live"), new_topic()
 
-    def run(*args):
+    def run(*args, live=("--live",)):
         with pytest.raises(SystemExit) as done:
-            main((*args, topic, "--live", "--domain", domain, "--bootstrap-servers", servers))
+            main((*args, topic, *live, "--domain", domain, "--bootstrap-servers", servers))
         return done.value.code or 0, capsys.readouterr().out
 
     with ThreadSequencer(servers, domain, [topic]) as job, kafka_clients.producer(servers) as producer:
@@ -92,4 +92,5 @@ def test_commands_print_live_events(broker, new_topic, unique_name, capsys):
                 producer.send(topic, value=value).get(60)
             lines = run("read", "--start", event["position"], "--max", "2", "--json")[1].splitlines()
         two, three = (json.loads(line)["position"] for line in lines)
-        assert run("read", "--start", two, "--until", three) == (0, f"    live  {topic}  {topic}[0]@2  three\n")
+        assert json.loads(run("read", "--start", two, "--until", three, "--json", live=())[1])["value"] == "three"
+        assert run("read", "--until", "now")[0] == 2
