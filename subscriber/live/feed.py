@@ -190,6 +190,8 @@ class LiveFeed:
             if not lost.gone or any(source.topic == self._names.slices for source in lost.gone):
                 self._lose(lost.what)
             else:
+                if not all(self._machine.has_stamped(source, offset - 1) for source, offset in lost.gone.items()):
+                    self._warn(f"Kafka deleted records before they were fetched: {lost.what}")
                 for source, offset in lost.gone.items():
                     self._machine.gone(CONTROL if source.topic == self._names.control else source, offset)
         except Error as error:

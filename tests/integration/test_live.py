@@ -1,6 +1,7 @@
 """Live delivery on a real broker. The job's stamps are held back, so only the slice log can bring an event."""
 
 import json
+import time
 from contextlib import contextmanager
 
 import pytest
@@ -39,6 +40,7 @@ def test_live_order_is_the_stamped_order_with_transactions_and_a_recreated_topic
 ):
     servers, domain, topics = broker.bootstrap_servers, unique_name("live"), [new_topic(partitions=2), new_topic()]
     where = {"domain": domain, "bootstrap_servers": servers, "client": client}
+    now_ms = time.time_ns() // 1_000_000  # retention counts from the timestamp, and would delete older events at once
     with (
         ThreadSequencer(servers, domain, topics) as job,
         kafka_clients.producer(servers, transactional_id=domain) as producer,
@@ -51,7 +53,7 @@ def test_live_order_is_the_stamped_order_with_transactions_and_a_recreated_topic
                 producer.begin_transaction()
                 for at in range(10):
                     value = b"aborted" if number == 1 else b"%d.%d" % (number, at)
-                    producer.send(topics[at % 2], value=value, timestamp_ms=1_000 + at * 7 % 10)
+                    producer.send(topics[at % 2], value=value, timestamp_ms=now_ms + at * 7 % 10)
                 producer.flush()
                 (producer.abort_transaction if number == 1 else producer.commit_transaction)()
             live, read = take(subscriber, 20), take(reader, 20)
@@ -75,9 +77,9 @@ def test_live_order_is_the_stamped_order_with_transactions_and_a_recreated_topic
 def test_commands_print_live_events(broker, new_topic, unique_name, capsys):
     servers, domain, topic = broker.bootstrap_servers, unique_name("live"), new_topic()
 
-    def run(*args, live=("--live",)):
+    def run(*args):
         with pytest.raises(SystemExit) as done:
-            main((*args, topic, *live, "--domain", domain, "--bootstrap-servers", servers))
+            main((*args, topic, "--live", "--domain", domain, "--bootstrap-servers", servers))
         return done.value.code or 0, capsys.readouterr().out
 
     with ThreadSequencer(servers, domain, [topic]) as job, kafka_clients.producer(servers) as producer:
@@ -92,5 +94,5 @@ def test_commands_print_live_events(broker, new_topic, unique_name, capsys):
                 producer.send(topic, value=value).get(60)
             lines = run("read", "--start", event["position"], "--max", "2", "--json")[1].splitlines()
         two, three = (json.loads(line)["position"] for line in lines)
-        assert json.loads(run("read", "--start", two, "--until", three, "--json", live=())[1])["value"] == "three"
-        assert run("read", "--until", "now")[0] == 2
+        assert json.loads(run("read", "--start", two, "--until", three, "--json")[1])["value"] == "three"
+        assert len(run("read", "--until", "now")[1].splitlines()) == 3

@@ -4,6 +4,7 @@ import random
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 import sqlalchemy
@@ -48,6 +49,7 @@ def column(database, query):
 def test_table_has_every_event_once_in_stamped_order(broker, new_topic, unique_name, database, kills):
     servers, domain, topics = broker.bootstrap_servers, unique_name("live"), [new_topic(partitions=2), new_topic()]
     url, rng = database.url.render_as_string(hide_password=False), random.Random(kills)
+    now_ms = time.time_ns() // 1_000_000
     with ThreadSequencer(servers, domain, topics) as job, kafka_clients.producer(servers) as producer:
         for life in range(kills):
             count, step = (rng.randint(2, EVENTS), shop.STEPS[life % 3]) if life < kills - 1 else (EVENTS, "commit")
@@ -57,7 +59,7 @@ def test_table_has_every_event_once_in_stamped_order(broker, new_topic, unique_n
                     assert process.stdout.readline() == b"ready\n"
                     job.stamping.clear()
                     for number in range(EVENTS):
-                        value, time_ms = f"{life}.{number}".encode(), rng.randint(1_000, 1_005)
+                        value, time_ms = f"{life}.{number}".encode(), now_ms + rng.randint(0, 5)
                         sent = producer.send(rng.choice(topics), value=value, timestamp_ms=time_ms)
                         if rng.random() < 0.2:
                             sent.get(60)  # divides the events among several slices

@@ -114,8 +114,8 @@ def run(
     settings = kafka_settings(kafka)
     if follow and until is not None:
         raise SettingsError("--follow and --until exclude each other", remedy="Use one of them")
-    if live and (relays or until is not None):
-        raise SettingsError("--live cannot be used with --relay or --until", remedy="Leave out one of them")
+    if live and relays:
+        raise SettingsError("--live cannot be used with --relay", remedy="Leave out one of them")
     if relays and pattern is not None:
         raise SettingsError("--relay and --pattern exclude each other", remedy="Name the topics, or none for all")
     if relays and (federation is not None or max_wait_ms is not None):
@@ -127,7 +127,8 @@ def run(
 
     from totalorder.subscriber import Reader
 
-    end = None if follow or live else place_of("--until", "now" if until is None else until, "now")
+    is_endless = until is None and (follow or live)
+    end = None if is_endless else place_of("--until", "now" if until is None else until, "now")
     with saying(as_json=as_json) as log:
         log.setLevel(logging.INFO)
         first = place_of("--start", start, "earliest", "now")

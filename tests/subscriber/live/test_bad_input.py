@@ -158,6 +158,24 @@ def test_loss_that_the_job_finds_later_is_reported_late_and_must_be_acknowledged
     assert subscriber.position.g > notice.g
 
 
+def test_records_that_expire_before_they_are_fetched_hold_delivery_back_with_a_warning(world, caplog):
+    reader = world.reader(on_lost="skip")
+    assert drain(reader) == []
+    world.running = False
+    world.write("a", "expires")
+    world.write("b", "stays", time_ms=1)
+    world.tick(0.1)
+    world.kafka.trim(A0, 1)
+    assert drain(reader) == []
+    assert "events wait for their stamps for now: Kafka deleted records before they were fetched" in caplog.text
+    world.running = True
+    notice, event = sorted(drain(reader), key=lambda item: not isinstance(item, Lost))
+    assert (notice.first_offset, event.value) == (0, b"stays")
+    world.running = False
+    world.write("a", "live again")
+    assert values(drain(reader)) == ["live again"]
+
+
 def denying(world, topic):
     transport = world.transport()
     poll = transport.poll
