@@ -73,7 +73,7 @@ if TYPE_CHECKING:
     from totalorder.subscriber.monitoring.tracing import handler_span as handler_span
     from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions as SqlAlchemyPositions
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 _ERRORS = (
     "AlreadyDone",

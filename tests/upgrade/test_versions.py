@@ -32,7 +32,6 @@ RELEASED = {
         "streaming/checkpoint/domain_record.py": 5,
         "streaming/checkpoint/offset_log.py": 2,
         "subscriber/api/dead_letter.py": 1,
-        "subscriber/live_position.py": 1,
         "subscriber/positions/carried_receipts.py": 1,
         "subscriber/positions/sql_version.py": 1,
         "subscriber/standby/election.py": 1,
@@ -40,6 +39,7 @@ RELEASED = {
     },
 }
 """The format versions of each package version. Add an entry for a new one, and never change an existing entry."""
+RELEASED["0.3.0"] = RELEASED["0.2.0"] | {"subscriber/live_position.py": 1}
 
 
 def in_code():
