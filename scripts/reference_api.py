@@ -17,8 +17,17 @@ import totalorder
 import totalorder.subscriber
 
 SECTIONS = {
-    "Receiving events": ("Subscriber", "AsyncSubscriber", "Reader"),
-    "Events and positions": ("Event", "TypedEvent", "Lost", "PassedOver", "EventBatch", "Position"),
+    "Receiving events": ("Subscriber", "AsyncSubscriber", "Reader", "AsyncReader"),
+    "Events and positions": (
+        "Event",
+        "TypedEvent",
+        "Lost",
+        "PassedOver",
+        "EventBatch",
+        "Position",
+        "LivePosition",
+        "parse_position",
+    ),
     "Handlers and payloads": ("Retry", "payloads"),
     "Position stores": ("SqlitePositions", "SqlAlchemyPositions", "PositionStore"),
     "Callbacks and metrics": ("Granted", "Changed", "Stalled", "Wait", "Hold", "Metrics"),
@@ -32,7 +41,7 @@ TOP = """# Python API
 [cookbook](../cookbook/README.md). The [glossary](glossary.md) defines the terms.
 
 Import these names from `totalorder`, except for `PositionStore` and the callback and metrics classes, which are in
-`totalorder.subscriber`. `Subscriber`, `AsyncSubscriber` and `Reader` are context managers and iterators.
+`totalorder.subscriber`. Subscribers and readers are context managers and iterators.
 
 The signatures use these type names:
 

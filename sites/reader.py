@@ -19,7 +19,7 @@ Until = FederationPosition | datetime | Literal["now"] | None
 
 
 class FederationReader(Reader[Any]):
-    """Another name for `Reader(topics, federation=...)`, from when that returned a class of its own."""
+    """The class of `Reader(topics, federation=...)`. It adds nothing to Reader."""
 
     def __init__(
         self,

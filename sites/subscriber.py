@@ -38,7 +38,7 @@ _MOST_ID_CHARS = 80
 
 
 class FederationSubscriber(Subscriber[Any]):
-    """Another name for `Subscriber(topics, id=..., federation=...)`, from when that returned a class of its own."""
+    """The class of `Subscriber(topics, id=..., federation=...)`. It adds nothing to Subscriber."""
 
     def __init__(
         self,

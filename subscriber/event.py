@@ -64,7 +64,7 @@ class Event(NamedTuple):
 
     @property
     def is_stamped(self) -> bool:
-        """Whether the event has `g`, `n`, `entries` and `position`. A LiveEvent does not."""
+        """Whether the event has `g`, `n` and `entries`. A LiveEvent does not."""
         return True
 
     @property

@@ -58,8 +58,8 @@ class KafkaSiteClient:
 
     def locate(self, topics: frozenset[str], start: datetime | Literal["earliest", "now"]) -> int:
         """See SiteClient. Events from before the slice log have no place in the order, so "earliest" skips them."""
+        from totalorder.sites.session.timed_reader import TimedReader
         from totalorder.subscriber.api.reader import Reader
-        from totalorder.subscriber.api.timed_reader import TimedReader
 
         if start != "earliest":
             with Reader[Any](topics, start=start, **self.reader_arguments()) as reader:

@@ -138,7 +138,7 @@ class KafkaLinks:
                 last_ms = time_ms
 
     def _events(self, site: Site, origin: Position, topics: frozenset[str], g: int) -> Iterator[Update | None]:
-        from totalorder.subscriber.api.timed_reader import TimedReader
+        from totalorder.sites.session.timed_reader import TimedReader
 
         if g == UNKNOWN_G:
             with closing(KafkaSiteClient(site, self._client)) as client:

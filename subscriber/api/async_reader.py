@@ -1,15 +1,22 @@
 """`AsyncReader`: a Reader for asyncio."""
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from totalorder.errors import Error
 from totalorder.subscriber.api.async_stream import AsyncStream, with_arguments_of
 from totalorder.subscriber.api.reader import Reader
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Handed
+from totalorder.subscriber.live_position import LivePosition, confirmed_of
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.validation import check_count, check_timeout
+
+
+class _Reached(NamedTuple):
+    position: Position
+    frontier: Position
+    live_frontier: LivePosition | None
 
 
 class AsyncReader(AsyncStream[Reader[Handed], Handed]):
@@ -20,8 +27,8 @@ class AsyncReader(AsyncStream[Reader[Handed], Handed]):
                 await handle(event)
 
     Like an AsyncSubscriber, it works in a dedicated thread, never blocks the event loop, and lets one task wait for
-    events at a time. If a poll is cancelled, the next poll returns its events, and `position` and `frontier` do not
-    pass them before that.
+    events at a time. If a poll is cancelled, the next poll returns its events, and no position or frontier
+    passes them before that.
 
     Args:
         *arguments: As for Reader.
@@ -29,8 +36,8 @@ class AsyncReader(AsyncStream[Reader[Handed], Handed]):
     """
 
     _kind = "AsyncReader"
-    _returned: dict[str, Position]
-    """The positions that the application has reached. They apply while the Reader may be ahead of it."""
+    _returned: _Reached
+    """What the application has reached. It applies while the Reader may be ahead of the application."""
 
     @with_arguments_of(Reader)
     def __init__(self, *arguments: Any, **settings: Any) -> None:
@@ -45,29 +52,39 @@ class AsyncReader(AsyncStream[Reader[Handed], Handed]):
         """Return the next events as soon as there is one. See `Reader.poll_batch`."""
         check_count("max_events", max_events)
         check_timeout(timeout_s)
-        before = self.frontier if progress else None
-        return await self._take(max_events, timeout_s, (lambda: self.frontier != before) if progress else None)
+        before = self._reached if progress else None
+        return await self._take(max_events, timeout_s, (lambda: self._reached != before) if progress else None)
 
     def _before_slice(self) -> None:
-        self._returned = {"position": self.position, "frontier": self.frontier}
+        self._returned = self._reached
 
     def _note_split(self, returned: EventBatch[Handed]) -> None:
         with suppress(Error):  # without a position of their own, the events are repeated from the earlier one
-            self._returned = dict.fromkeys(self._returned, returned.position)
+            last, before = returned.position, self._returned
+            stamped, live = confirmed_of(last), last if isinstance(last, LivePosition) else before.live_frontier
+            self._returned = _Reached(max(before.position, stamped), max(before.frontier, stamped), live)
 
     @property
-    def _is_ahead(self) -> bool:
-        return bool(self._kept) or self._slice is not None
+    def _reached(self) -> _Reached:
+        if self._kept or self._slice is not None:
+            return self._returned
+        reader = self._started
+        return _Reached(reader.position, reader.frontier, reader.live_frontier)
 
     @property
     def position(self) -> Position:
         """The position after the last event that was returned. See `Reader.position`."""
-        return self._returned["position"] if self._is_ahead else self._started.position
+        return self._reached.position
 
     @property
     def frontier(self) -> Position:
         """The position through which every event has been returned. See `Reader.frontier`."""
-        return self._returned["frontier"] if self._is_ahead else self._started.frontier
+        return self._reached.frontier
+
+    @property
+    def live_frontier(self) -> LivePosition | None:
+        """Like `frontier`, but it follows live delivery. See `Reader.live_frontier`."""
+        return self._reached.live_frontier
 
     @property
     def compacted(self) -> int:

@@ -23,7 +23,7 @@ from totalorder.subscriber.validation import check_count, check_timeout
 
 P = ParamSpec("P")
 T = TypeVar("T")
-S = TypeVar("S", bound=Subscriber[Any] | Reader[Any])
+S = TypeVar("S", bound="Subscriber[Any] | Reader[Any]")
 SLICE_S = 0.1
 """The longest that the worker thread waits for events at a time, and so the longest that it delays other calls."""
 
@@ -34,7 +34,7 @@ def with_arguments_of(
     """Give the decorated method the signature of a constructor, for documentation, editors and type checkers."""
 
     def decorate(init: Any) -> Any:
-        init.__signature__ = inspect.signature(kind.__init__)  # type: ignore[misc]
+        init.__signature__ = inspect.signature(kind.__init__)
         return init
 
     return decorate
@@ -190,11 +190,12 @@ class AsyncStream(ABC, Generic[S, Handed]):
         is_open = self._owner is not None and not self._closed and self._owner.is_idle
         return is_open and self._loop is asyncio.get_running_loop()
 
-    def _at_once(self) -> Any:
+    def _at_once(self) -> Handed | None:
         """Return a buffered event directly, for up to 1 ms after the thread's last one. Then other tasks get to run."""
         if self._taking or self._kept or self._slice is not None or not self._is_free:
             return None
-        return self._started._poll(None)
+        item: Handed | None = self._started._poll(None)
+        return item
 
     async def _take(
         self, most: int, timeout_s: float, has_moved: Callable[[], bool] | None = None
@@ -236,8 +237,7 @@ class AsyncStream(ABC, Generic[S, Handed]):
         """Poll once in the thread. If cancelled, leave the result (events or an error) for the next call."""
         if self._slice is None:
             self._before_slice()
-            poll = partial(self._started.poll_batch, progress=True) if progress else self._started.poll_batch
-            self._slice = self._submit(partial(poll, most, timeout_s))
+            self._slice = self._submit(partial(self._started._poll_batch, most, timeout_s, progress=progress))
         if not self._slice.done():
             await asyncio.wait([self._slice])
         done, self._slice = self._slice, None

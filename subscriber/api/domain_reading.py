@@ -227,7 +227,13 @@ class LiveReadingSource(StampedReadingSource):
     @property
     def live_frontier(self) -> LivePosition | None:
         """See Reader."""
-        return self.live.frontier
+        place, origin = self.live.frontier, self.session.ready.origin
+        return None if place is None or origin is None else place.position(origin)
+
+    @property
+    def progress(self) -> object:
+        """See Source."""
+        return self.session.frontier_g, self.live.frontier
 
     def metrics(self) -> Metrics:
         """See Source."""

@@ -87,13 +87,12 @@ class EventStream(ABC, Generic[Handed]):
         item = self._await(source.take, timeout_s) if found is None and timeout_s is not None else found
         return item if self._deserializer is None else with_payload(item, self._deserializer)
 
-    def _poll_batch(
-        self, max_events: int, timeout_s: float, progress: Callable[[], object] | None = None
-    ) -> EventBatch[Handed]:
+    def _poll_batch(self, max_events: int, timeout_s: float, *, progress: bool = False) -> EventBatch[Handed]:
         check_count("max_events", max_events)
         check_timeout(timeout_s)
         source = self._source
-        found = self._await(partial(source.take_batch, max_events), timeout_s, progress) or source.empty_batch()
+        take, watched = partial(source.take_batch, max_events), (lambda: source.progress) if progress else None
+        found = self._await(take, timeout_s, watched) or source.empty_batch()
         return found if self._deserializer is None else found.with_deserializer(self._deserializer)
 
     def _await(self, take: Callable[[], T], timeout_s: float, progress: Callable[[], object] | None = None) -> T | None:

@@ -131,7 +131,10 @@ class Reader(EventStream[Handed]):
     def _new_source(self, options: Options) -> ReadingSource:
         kind = LiveReadingSource if options.live else StampedReadingSource
         if options.federation is not None:  # that package builds on this one
-            kind = import_module("totalorder.sites.reader").FederationReadingSource
+            sites = import_module("totalorder.sites.reader")
+            kind = sites.FederationReadingSource
+            if type(self) is Reader:  # applications test for that class
+                self.__class__ = sites.FederationReader
         return kind(options)
 
     def _closed_error(self) -> Error:
@@ -164,12 +167,12 @@ class Reader(EventStream[Handed]):
         Args:
             max_events: The most events to return.
             timeout_s: How long to wait for the first event.
-            progress: Also return, with an empty batch, as soon as `frontier` has advanced.
+            progress: Also return, with an empty batch, as soon as `frontier` or `live_frontier` has advanced.
 
         Returns:
             The events, or an empty batch when `poll` would return None.
         """
-        return self._poll_batch(max_events, timeout_s, (lambda: self._source.progress) if progress else None)
+        return self._poll_batch(max_events, timeout_s, progress=progress)
 
     def metrics(self) -> Metrics:
         """Return a snapshot of the reader's metrics. Those of acknowledgements and of the subscription are 0."""

@@ -60,6 +60,11 @@ class Source(ABC):
         """Process new input, waiting up to `timeout_s` if there is none."""
 
     @property
+    def progress(self) -> object:
+        """A value that changes when `poll_batch(progress=True)` should return."""
+        return None
+
+    @property
     def filtered(self) -> int:
         """The number of events that the filter has dropped."""
         return 0 if self.selection is None else self.selection.dropped
@@ -102,7 +107,7 @@ class ReadingSource(Source):
 
     @property
     def progress(self) -> object:
-        """A value that changes when `poll_batch(progress=True)` should return."""
+        """See Source."""
         return self.frontier
 
     @property

@@ -197,7 +197,10 @@ class Subscriber(EventStream[Handed]):
     def _new_source(self, options: Options) -> SubscriptionSource:
         kind = LiveSubscriptionSource if options.live else StampedSubscriptionSource
         if options.federation is not None:  # that package builds on this one
-            kind = import_module("totalorder.sites.subscriber").FederationSubscriptionSource
+            sites = import_module("totalorder.sites.subscriber")
+            kind = sites.FederationSubscriptionSource
+            if type(self) is Subscriber:  # applications test for that class
+                self.__class__ = sites.FederationSubscriber
         self._id, self._store = options.id, options.positions
         return kind(options, self._guard)
 

@@ -25,6 +25,11 @@ def _no_stamp(name: str) -> Error:
     )
 
 
+def _without_place(event: tuple[object, ...]) -> tuple[object, ...]:
+    """Return the fields to compare. The Place depends on which stamps the reader had, so it is left out."""
+    return (*event[:_PLACE], None, *event[_PLACE + 1 :]) if isinstance(event, LiveEvent) else tuple(event)
+
+
 class LiveEvent(Event):
     """An event that is delivered in its final order without waiting for its stamp.
 
@@ -90,6 +95,15 @@ class LiveEvent(Event):
                 remedy="Leave out both limits, or use the `position` of the Subscriber or Reader",
             )
         return place.position(self.origin)
+
+    def __eq__(self, other: object) -> bool:
+        return _without_place(self) == _without_place(other) if isinstance(other, tuple) else NotImplemented
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(_without_place(self))
 
     def _with_payload(self, deserializer: Callable[[Event], object]) -> Event:
         return TypedLiveEvent.of(self, deserializer)

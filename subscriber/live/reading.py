@@ -67,6 +67,7 @@ class TimedReading(LiveReading):
     """Also finds the slice time of each event, so it reads the log from wherever the Reader starts."""
 
     reach = None
+    gives_positions = False  # a federation has its own
     _search_end: int | None = None
     """An end offset of the log from after the next event was stamped, so its slice lies before it."""
     _is_rewound = False

@@ -23,7 +23,6 @@ from totalorder.subscriber.live.feed import LiveFeed
 from totalorder.subscriber.live.ledger import Ledger, place_of
 from totalorder.subscriber.live.machine import LiveMachine
 from totalorder.subscriber.live.places import Place, Places
-from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.session.observer import Observer
 
 LOG = logging.getLogger("totalorder.subscriber")
@@ -82,6 +81,7 @@ class LiveSession(Observer, ABC, Generic[S]):
     """
 
     reach: int | None = _REACH
+    gives_positions = True
     on_stamp: Callable[[Source, int, int, int], None] | None = None
     """Called with the partition, offset, n and g of each delivered event once they are known. Both are 0 for none."""
 
@@ -118,7 +118,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         """The slice whose records are awaited, and when to warn about it."""
         self._is_bound_reported = False
         self._is_tolerant = settings.max_wait_ms is not None or settings.max_buffered_events is not None
-        self._has_places = settings.is_live and not self._is_tolerant
+        self._has_places = self.gives_positions and settings.is_live and not self._is_tolerant
         self._is_strict = False
         """Whether the stamps must have exactly the delivered events, even if Kafka has removed records."""
         self._patience: tuple[int | None, float] = None, math.inf
@@ -172,15 +172,15 @@ class LiveSession(Observer, ABC, Generic[S]):
         return len(self._stamped.ready) or (len(self.machine) if self._is_live() else 0)
 
     @property
-    def frontier(self) -> LivePosition | None:
-        """The position through which everything is delivered, or None if events have no positions.
+    def frontier(self) -> Place | None:
+        """The place through which everything is delivered, or None if events have no positions.
 
         It follows the slice log, so it also advances while the topics are idle.
         """
-        if not self._has_places or (origin := self._stamped.ready.origin) is None:
+        if not self._has_places:
             return None
         time_ms, unstamped, bound = self.machine.progress if self._is_live() else (None, None, 0)
-        return self._places.progress(time_ms, unstamped, bound + self._checkpoints.leases).position(origin)
+        return self._places.progress(time_ms, unstamped, bound + self._checkpoints.leases)
 
     def _is_live(self) -> bool:
         unconfirmed = self.ledger.pending

@@ -15,6 +15,8 @@ import totalorder as to
 from totalorder.kafka.transport import Partition
 from totalorder.sites import consumer
 from totalorder.sites.admin import FederationAdmin
+from totalorder.sites.reader import FederationReader
+from totalorder.sites.subscriber import FederationSubscriber
 from totalorder.subscriber import Metrics
 from totalorder.subscriber.api.dead_letter import ParkedEvent
 
@@ -208,9 +210,31 @@ def test_progress_ends_a_poll_without_events(system):
     with system.reader() as reader:
         before = reader.frontier
         system.publish("c")
-        assert not reader.poll_batch(timeout_s=10 * WAIT_S, progress=True)
-        assert reader.frontier > before
-        assert reader._source.clock() < WAIT_S
+        while reader.frontier == before:  # `live_frontier` may advance first
+            assert not reader.poll_batch(timeout_s=10 * WAIT_S, progress=True)
+            assert reader._source.clock() < WAIT_S
+
+
+@pytest.mark.parametrize("system", ["live"], indirect=True)
+def test_live_frontier_ends_a_poll_while_the_job_is_down_and_never_passes_a_kept_event(system):
+    async def main():
+        async with system.reader(kind=to.AsyncReader) as reader:
+            assert await reader.poll(system.quiet_s) is None
+            system.world.running, before = False, reader.live_frontier
+            system.publish("c")
+            assert not await reader.poll_batch(timeout_s=10 * WAIT_S, progress=True)
+            assert (reader.live_frontier > before, system.settings()["clock"]() < WAIT_S) == (True, True)
+            system.world.write("a", "1")
+            system.world.write("a", "2")
+            cancelled = asyncio.ensure_future(reader.poll_batch(timeout_s=WAIT_S))
+            await asyncio.sleep(0)
+            cancelled.cancel()
+            await asyncio.wait([cancelled])
+            first = await reader.poll(WAIT_S)
+            assert first.position <= reader.live_frontier < (await reader.poll(WAIT_S)).position
+            assert isinstance(reader.position, to.Position)
+
+    asyncio.run(main())
 
 
 @pytest.mark.parametrize("kind", ["reader", "subscriber"])
@@ -230,6 +254,15 @@ def test_metrics_count_deliveries_and_reach_prometheus(system, kind):
     labels = {"domain": system.name, "id": "x" if kind == "reader" else "s"}
     assert registry.get_sample_value("totalorder_subscriber_delivered_total", labels) == 3
     assert registry.get_sample_value("totalorder_subscriber_active", labels) == 0
+
+
+@pytest.mark.parametrize("system", ["federation"], indirect=True)
+def test_a_federation_returns_its_own_subclasses_but_keeps_an_applications(system):
+    class Own(to.Reader):
+        pass
+
+    with system.subscriber() as subscriber, system.reader() as reader, system.reader(kind=Own) as own:
+        assert (type(subscriber), type(reader), type(own)) == (FederationSubscriber, FederationReader, Own)
 
 
 def test_the_collector_needs_a_name_for_a_reader(system):

@@ -6,8 +6,8 @@ from live_delivery.domain import LiveWorld, drain, values
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer import slice_author
 from totalorder.sequencer.wire.slices import log as slice_log
+from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber import Event, LiveEvent
-from totalorder.subscriber.api.timed_reader import TimedReader
 
 
 @pytest.fixture

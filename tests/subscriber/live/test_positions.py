@@ -423,3 +423,13 @@ def test_stored_live_position_of_another_order_or_from_the_future(world, shop, l
         shop.connection.execute("UPDATE totalorder_positions SET place = ?", (str(wrong),))
     with pytest.raises(StateError, match=message):
         shop.start()
+
+
+def test_events_of_two_readers_are_equal_although_their_positions_have_different_texts(world):
+    world.running = False
+    world.write("a", "one")
+    (live,) = drain(world.reader())
+    world.stamped_values()
+    (stamped,) = drain(world.reader())
+    assert str(live.position) != str(stamped.position)
+    assert (live == stamped, live != stamped, len({live, stamped})) == (True, False, 1)

@@ -10,7 +10,7 @@ from sim.kafka import SimTransport
 from totalorder.errors import Contradiction, EventsLost
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.api.timed_reader import TimedReader
+from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber.fetch import shared
 from totalorder.subscriber.fetch.shared import FetchedEvents
 

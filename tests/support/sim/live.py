@@ -15,8 +15,8 @@ from totalorder.errors import Contradiction, EventsLost, SequencerUnavailable
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.position import decode_saved
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber import Event, LiveEvent, Lost, Reader, parse_position
-from totalorder.subscriber.api.timed_reader import TimedReader
 
 
 def _place(event):
