@@ -228,7 +228,7 @@ class _Reading:
         self.world, self.rng, self.now = world, rng, 0.0
         self.topics = set(rng.sample(world.topics, rng.randint(1, len(world.topics))))
         self.is_timed = rng.random() < 0.5
-        self.is_live = not self.is_timed or rng.random() < 0.5
+        is_live = not self.is_timed or rng.random() < 0.5
         self.given, self.times, self.ended = [], [], ""
         self.frontiers = {}
         """The live frontiers between events, each with the number of items before it."""
@@ -238,7 +238,7 @@ class _Reading:
             domain=world.domain.name,
             start=rng.choice(["earliest", "now"]),
             on_lost="skip",
-            live=self.is_live,
+            live=is_live,
             max_buffered=rng.choice([1, 3, 100]),
             outage_timeout_s=1e6,
             transport=self.transports[0],
@@ -296,7 +296,7 @@ class _Reading:
         for time_ms, event in zip(self.times, self.given, strict=False):
             if isinstance(event, Event) and _place(event) in times:
                 assert time_ms == times[_place(event)], f"{event} has the slice time {time_ms}"
-        if self.is_live:
+        if not self.is_timed:
             self._check_resuming(truth, times)
 
     def _check_resuming(self, truth, times):
@@ -379,4 +379,4 @@ class LiveReaders:
             while quiet < 4 and not reading.ended:
                 quiet = 0 if reading.poll(0.5) else quiet + 1
             reading.check(truth)
-        _check_order(self.world, truth, [reading.given for reading in self.all if reading.is_live])
+        _check_order(self.world, truth, [reading.given for reading in self.all if not reading.is_timed])
