@@ -8,6 +8,10 @@ JAVA_DEFAULT_S = 30.0
 _LEAST_S = 5.0
 _METADATA_AGE_MS = 3_000
 """By default, a client whose broker is silent would keep its leaders for five minutes."""
+_RECONNECT_BACKOFF_MS = 1_000
+"""A client waits for a pending connection instead of asking another broker for metadata. By default it reconnects to
+the frozen broker before it retries the metadata request, so it can repeat that wait until its records expire.
+"""
 
 
 def java_timeouts(request_timeout_s: float) -> dict[str, str]:
@@ -16,4 +20,5 @@ def java_timeouts(request_timeout_s: float) -> dict[str, str]:
     return {
         "kafka.request.timeout.ms": timeout_ms,
         "kafka.metadata.max.age.ms": str(_METADATA_AGE_MS),
+        "kafka.reconnect.backoff.ms": str(_RECONNECT_BACKOFF_MS),
     }

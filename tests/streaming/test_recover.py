@@ -615,7 +615,7 @@ def test_a_checkpoint_behind_a_uri_is_made_by_spark(job: Job, tmp_path: Path) ->
 
     refused = recovering("nowhere://bucket/state")
     assert refused.returncode == 2, refused.stderr
-    assert "Spark cannot access checkpoint_dir nowhere://bucket/state: No FileSystem" in refused.stderr
+    assert "Spark cannot access nowhere://bucket/state: No FileSystem" in refused.stderr
     assert "Traceback" not in refused.stderr
     made = recovering((tmp_path / "state").as_uri())
     assert made.returncode == 0, made.stderr

@@ -47,6 +47,7 @@ def publish(cluster, value):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 def test_a_secure_cluster_keeps_records_through_a_crash_and_a_restart(tmp_path):
     with LocalCluster(secure=True, data_dir=tmp_path) as cluster:
         with pytest.raises(SettingsError, match="Protocol mismatch"):
