@@ -59,11 +59,12 @@ def test_a_quick_run_keeps_every_promise_and_plain_consumers_do_not(tmp_path: Pa
     assert found["ok"]
     assert found["events"] == found["stamps"] == 2_000
     ours = found["ours"]
-    assert ours["agreement"]["subscriber_pairs"] == 21
-    assert ours["agreement"]["event_pairs"] > 1_000_000
+    assert ours["agreement"]["subscriber_pairs"] == 1
+    assert ours["agreement"]["event_pairs"] > 10_000
     assert ours["agreement"]["disagreements"] == ours["missing"] == ours["repeated"] == ours["foreign"] == 0
     live = found["live"]
-    assert live["agreement"]["subscriber_pairs"] == 15
+    assert live["agreement"]["subscriber_pairs"] == 5
+    assert live["agreement"]["event_pairs"] > 500_000
     assert live["deliveries"] > 1_000
     assert live["agreement"]["disagreements"] == live["missing"] == live["repeated"] == live["foreign"] == 0
     assert found["plain"]["agreement"]["disagreements"] > 0

@@ -86,13 +86,16 @@ def expected_events(grants: Grants, published: Rows, g: Ints, airports: Sequence
 
 
 def side(
-    rows: Mapping[str, Rows], expected: Mapping[str, Ints], published: Rows, others: Mapping[str, Rows] | None = None
+    rows: Mapping[str, Rows], expected: Mapping[str, Ints], measured: Rows, others: Mapping[str, Rows] | None = None
 ) -> tuple[Side, dict[str, Account], dict[tuple[str, str], Agreement]]:
-    """Computes the figures of one side from its subscribers' journals. They are also compared with `others`."""
+    """Computes the figures of one side from its subscribers' journals. They are also compared with `others`.
+
+    `measured` has the published events whose latency counts.
+    """
     accounts = {id_: account(expected[id_], each["event"], each["again"] != 0) for id_, each in rows.items()}
     compared = all_agreements({id_: each["event"] for id_, each in {**rows, **(others or {})}.items()})
     agreements = {pair: found for pair, found in compared.items() if rows.keys() & set(pair)}
-    p50, p99 = _delays(np.concatenate(list(rows.values())), published)
+    p50, p99 = _delays(np.concatenate(list(rows.values())), measured)
     found = Side(
         deliveries=sum(each.delivered for each in accounts.values()),
         missing=sum(each.missing for each in accounts.values()),
@@ -114,12 +117,19 @@ def figures(
     plain: Mapping[str, Rows],
     expected: Mapping[str, Ints],
     published: Rows,
+    warm_ms: int,
     stamps: Stamps,
     proof: Proof,
 ) -> Figures:
-    """Computes all figures except the durations, which `timed` adds."""
-    our_side, accounts, our_pairs = side(ours, expected, published)
-    plain_side, _, plain_pairs = side(plain, expected, published)
+    """Computes all figures except the durations, which `timed` adds.
+
+    Latencies count only the events that were published from the time `warm_ms` on.
+    """
+    measured = published[published["at_ms"] >= warm_ms]
+    our_side, accounts, our_pairs = side(ours, expected, measured)
+    live_side, live_accounts, live_pairs = side(live, expected, measured, ours)
+    plain_side, _, plain_pairs = side(plain, expected, measured)
+    accounts, our_pairs = accounts | live_accounts, our_pairs | live_pairs
     count = len(published)
     return Figures(
         events=count,
@@ -132,11 +142,11 @@ def figures(
         stamps_bytes_per_event=round(stamps.bytes / max(count, 1), 2),
         entries_per_event=round(stamps.entries / max(count, 1), 2),
         ours=our_side,
-        live=side(live, expected, published, ours)[0],
+        live=live_side,
         plain=plain_side,
         boards_detail={id_: asdict(each) for id_, each in accounts.items()},
         disagreements_by_pair={
-            f"{a}+{b}": (our_pairs[a, b].disagreements, plain_pairs[a, b].disagreements) for a, b in our_pairs
+            f"{a}+{b}": (our_pairs[a, b].disagreements, plain_pairs[a, b].disagreements) for a, b in plain_pairs
         },
         proof=proof,
         seconds={},

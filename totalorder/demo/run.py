@@ -23,7 +23,9 @@ from totalorder.demo.scenario import (
     DOMAIN,
     KAFKA_TOPICS,
     LIVE_BOARDS,
+    PLAIN_BOARDS,
     PRODUCERS,
+    TRIGGER_MS,
     Board,
     kafka_topic_of,
     producer_of,
@@ -40,7 +42,7 @@ SEQUENCER_READY = "sequencer ready"
 _SEQUENCER_TIMEOUT_S = 300.0
 _GRANT_TIMEOUT_S = 240.0
 _DRAIN_TIMEOUT_S = 240.0
-_STANDSTILL_S = 60.0
+_STALL_S = 60.0
 _END_TIMEOUT_S = 60.0
 _PROOF_TIMEOUT_S = 300.0
 # How long to wait for surplus deliveries after every subscriber has received its expected events.
@@ -48,10 +50,12 @@ _EXTRA_S = 1.0
 # Every producer must receive the start time before that time arrives.
 _HEAD_START_S = 0.5
 _FIRST_EVENTS = 50
-_SUBSCRIBERS = f"{len(BOARDS)} boards, {len(LIVE_BOARDS)} live boards, {len(BOARDS)} plain consumers"
+_OURS = (*LIVE_BOARDS, *BOARDS)
+_SUBSCRIBERS = f"{len(LIVE_BOARDS)} live, {len(BOARDS)} by stamps, {len(PLAIN_BOARDS)} plain consumers"
+_WARM_AT = 0.2
 _KILL_AT = 0.3
 _CHANGE_AT = 0.6
-"""When the incidents happen, as fractions of the publishing time."""
+"""When the measurement of latency starts and the incidents happen, as fractions of the publishing time."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,14 +108,14 @@ class _Run:
         self._screen = screen
         self._processes = processes
         self._bootstrap_servers = bootstrap_servers
-        self._airports = sorted({event.airport for event in events} | {name for board in BOARDS for name in board.ever})
+        self._airports = sorted({event.airport for event in events}.union(*(board.ever for board in _OURS)))
         self._start_ms = events[min(_FIRST_EVENTS, len(events) - 1)].time_ms
         self._kafka_topic = kafka_topic_of(self._airports)
         self._ours: dict[str, Process] = {}
         """The boards, including the live ones."""
         self._plain: dict[str, Process] = {}
         self._producers: list[Process] = []
-        self._state = dict.fromkeys((board.id for board in BOARDS), "")
+        self._state = {board.id: "live" if board in LIVE_BOARDS else "by stamps" for board in _OURS}
 
     # --- starting -----------------------------------------------------------------------------------------------------
 
@@ -131,6 +135,7 @@ class _Run:
             "--topics": ",".join(KAFKA_TOPICS),
             "--topic-by": "key",
             "--checkpoint-dir": str(self._processes.folder / "checkpoint"),
+            "--trigger-ms": str(TRIGGER_MS),
             "--spark": f"spark.driver.extraJavaOptions={SHORT_RUN}",
         }
         self._sequencer = self._processes.start(
@@ -147,7 +152,7 @@ class _Run:
         self._screen.phase("subscribers", f"{_SUBSCRIBERS}, {len(PRODUCERS)} producers")
         self._ours = {board.id: self._start_board("board", board) for board in BOARDS}
         self._ours |= {board.id: self._start_board("live", board) for board in LIVE_BOARDS}
-        self._plain = {board.id: self._start_board("plain", board) for board in BOARDS}
+        self._plain = {board.id: self._start_board("plain", board) for board in PLAIN_BOARDS}
         self._producers = [self._start_producer(producer.name) for producer in PRODUCERS]
         self._screen.boards(self._rows)
         self._processes.until(
@@ -204,15 +209,14 @@ class _Run:
         for producer in self._producers:
             producer.tell(first=True)
         first = [event for event in self._events if event.time_ms < self._start_ms]
-        wanted = {
-            board.id: sum(event.airport in board.airports for event in first) for board in (*BOARDS, *LIVE_BOARDS)
-        }
+        wanted = {board.id: sum(event.airport in board.airports for event in first) for board in _OURS}
         self._wait_for_counts(wanted)
 
     def publish(self) -> None:
         """Runs all producers. Meanwhile, one board is killed and another changes its airports."""
         self._screen.phase("publishing")
         start = time.time() + _HEAD_START_S
+        self._warm_ms = round(1000 * (start + _WARM_AT * self._plan.publish_s))
         for producer in self._producers:
             producer.tell(start=start)
         incidents = [(_CHANGE_AT, self._change, board) for board in BOARDS if board.later is not None]
@@ -241,8 +245,7 @@ class _Run:
 
     def _change(self, board: Board) -> None:
         assert board.later is not None
-        for process in (self._ours[board.id], self._plain[board.id]):
-            process.tell(airports=sorted(board.later))
+        self._ours[board.id].tell(airports=sorted(board.later))
         self._state[board.id] = "changed"
 
     def drain(self) -> None:
@@ -275,14 +278,14 @@ class _Run:
 
     def _wait_for_counts(self, wanted: dict[str, int]) -> None:
         """Waits for the counts, or until delivery stalls. The final report shows any missing events."""
-        moved = _Patience(_STANDSTILL_S)
+        moved = _StallTimer(_STALL_S)
 
         def tick() -> None:
-            moved.saw(sum(map(_count, (*self._ours.values(), *self._plain.values()))))
+            moved.observe(sum(map(_count, (*self._ours.values(), *self._plain.values()))))
             self._screen.note(f"{sum(map(_count, self._ours.values())):,} deliveries")
 
         self._processes.until(
-            lambda: moved.exhausted or all(_count(self._ours[id_]) >= wanted[id_] for id_ in wanted),
+            lambda: moved.expired or all(_count(self._ours[id_]) >= wanted[id_] for id_ in wanted),
             what="Delivering the rest",
             timeout_s=_DRAIN_TIMEOUT_S,
             tick=tick,
@@ -290,11 +293,11 @@ class _Run:
 
     def _read_stamps(self) -> Stamps:
         """Returns the stamps once every event has one. Events that no board subscribes to are stamped too."""
-        patience = _Patience(_STANDSTILL_S)
+        stall = _StallTimer(_STALL_S)
         while True:
             stamps = read_stamps(self._bootstrap_servers, DOMAIN)
-            patience.saw(len(stamps.event))
-            if len(stamps.event) >= len(self._published) or patience.exhausted:
+            stall.observe(len(stamps.event))
+            if len(stamps.event) >= len(self._published) or stall.expired:
                 return stamps
             self._processes.until(_after(0.5), what="Waiting for stamps", timeout_s=_END_TIMEOUT_S)
 
@@ -330,11 +333,12 @@ class _Run:
         """Compares the subscribers' journals with each other and with the published events."""
         self._screen.phase("comparing", f"{len(self._ours) * (len(self._ours) - 1) // 2} pairs of subscribers")
         return figures(
-            ours=self._delivered("board"),
+            ours=self._delivered("board", BOARDS),
             live=self._delivered("live", LIVE_BOARDS),
-            plain=self._delivered("plain"),
+            plain=self._delivered("plain", PLAIN_BOARDS),
             expected=self._expected,
             published=self._published,
+            warm_ms=self._warm_ms,
             stamps=self._stamps,
             proof=Proof.of(self._auditor.status),
         )
@@ -342,25 +346,22 @@ class _Run:
     def _everyone(self) -> list[Process]:
         return [*self._ours.values(), *self._plain.values(), *self._producers]
 
-    def _delivered(self, role: str, boards: Sequence[Board] = BOARDS) -> dict[str, Rows]:
+    def _delivered(self, role: str, boards: Sequence[Board]) -> dict[str, Rows]:
         return {board.id: read_journal(self._journal(role, board.id)) for board in boards}
 
     def _journal(self, role: str, name: str) -> Path:
         return self._processes.folder / f"{role}-{name}.journal"
 
     def _rows(self) -> Iterator[BoardRow]:
-        for board in BOARDS:
-            ours, plain = self._ours[board.id], self._plain[board.id]
+        for board in _OURS:
+            ours, plain = self._ours[board.id], self._plain.get(board.id)
             yield BoardRow(
                 board=board,
                 state=self._state[board.id],
                 ours=_count(ours),
-                plain=_count(plain),
+                plain=None if plain is None else _count(plain),
                 last=ours.status.get("last", ""),
             )
-        for board in LIVE_BOARDS:
-            live = self._ours[board.id]
-            yield BoardRow(board=board, state="live", ours=_count(live), plain=None, last=live.status.get("last", ""))
 
 
 def _count(process: Process) -> int:
@@ -372,20 +373,20 @@ def _after(seconds: float) -> Callable[[], bool]:
     return lambda: time.monotonic() >= end
 
 
-class _Patience:
+class _StallTimer:
     """Detects when a counter has stopped changing."""
 
-    def __init__(self, standstill_s: float) -> None:
-        self._standstill_s = standstill_s
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
         self._number = -1
         self._since = time.monotonic()
 
-    def saw(self, number: int) -> None:
+    def observe(self, number: int) -> None:
         """Records the current value."""
         if number != self._number:
             self._number, self._since = number, time.monotonic()
 
     @property
-    def exhausted(self) -> bool:
+    def expired(self) -> bool:
         """Whether the value has been unchanged for too long."""
-        return time.monotonic() - self._since > self._standstill_s
+        return time.monotonic() - self._since > self._timeout_s

@@ -1,11 +1,13 @@
 """The demo's producers and subscribers. Three regional Kafka topics carry one pub/sub topic per airport."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from totalorder.demo.flights import Event, time_zones, zone_of
 
 DOMAIN = "skies"
+TRIGGER_MS = 2_000
+"""Live subscribers do not wait for batches, so the job need not spend a core on running them back to back."""
 NEW_YORK = ("EWR", "JFK", "LGA")
 
 KAFKA_TOPICS: Mapping[str, int] = {"flights.newyork": 3, "flights.east": 4, "flights.west": 3}
@@ -40,11 +42,8 @@ class Board:
 
 
 PRODUCERS = (
-    Carriers(name="United", carriers=frozenset({"UA", "EV", "OO", "YV"})),
-    Carriers(name="Delta", carriers=frozenset({"DL", "9E"})),
-    Carriers(name="American", carriers=frozenset({"AA", "MQ", "US"})),
-    Carriers(name="JetBlue", carriers=frozenset({"B6"})),
-    Carriers(name="others", carriers=frozenset({"WN", "VX", "FL", "AS", "F9", "HA"})),
+    Carriers(name="legacy", carriers=frozenset({"UA", "DL", "AA", "US", "AS", "HA"})),
+    Carriers(name="others", carriers=frozenset({"B6", "WN", "VX", "FL", "F9", "EV", "OO", "YV", "9E", "MQ"})),
 )
 
 
@@ -60,17 +59,17 @@ _LARGE = _set(
 )
 
 BOARDS = (
-    Board(id="laguardia", name="LaGuardia", airports=_set("LGA")),
-    Board(id="jfk-west", name="JFK and the west coast", airports=_WEST_COAST | {"JFK"}),
-    Board(id="chicago", name="Chicago corridor", airports=_set("ORD MDW LGA EWR")),
-    Board(id="florida", name="Newark and Florida", airports=_FLORIDA | {"EWR"}, killed=True),
-    Board(id="delta", name="Delta hubs", airports=_DELTA, later=_DELTA - {"JFK", "CVG"} | {"BOS", "FLL"}),
-    Board(id="shuttle", name="East coast shuttle", airports=_set("LGA JFK BOS DCA IAD PHL BWI")),
-    Board(id="control", name="Control room", airports=_LARGE | set(NEW_YORK)),
+    Board(id="florida", name="New York and Florida", airports=_FLORIDA | {"EWR", "LGA"}, killed=True),
+    Board(id="delta", name="Delta hubs", airports=_DELTA | {"MCO"}, later=_DELTA - {"JFK", "CVG"} | {"BOS", "FLL"}),
 )
-"""Most pairs overlap, in one to eight airports."""
-LIVE_BOARDS = tuple(replace(board, id=f"{board.id}-live") for board in BOARDS if board.id in ("chicago", "shuttle"))
-"""Second copies of some boards, which take their order from the slice log and do not wait for Spark."""
+"""The boards that wait for the stamps."""
+LIVE_BOARDS = (
+    Board(id="control", name="Control room", airports=_LARGE | set(NEW_YORK)),
+    Board(id="chicago", name="Chicago and the west", airports=_WEST_COAST | _set("ORD MDW MCO LGA EWR")),
+)
+"""The boards that take their order from the slice log and do not wait for Spark."""
+PLAIN_BOARDS = LIVE_BOARDS
+"""The boards that a plain Kafka consumer also shows. All of the demo's processes must fit on two cores."""
 
 
 def kafka_topic_of(airports: Iterable[str]) -> dict[str, str]:

@@ -16,7 +16,12 @@ from rich.table import Table
 from rich.text import Text
 
 from totalorder.demo.report import Figures, Side
-from totalorder.demo.scenario import BOARDS, LIVE_BOARDS, Board
+from totalorder.demo.scenario import BOARDS, LIVE_BOARDS, PLAIN_BOARDS, TRIGGER_MS, Board
+
+_LATENCY_NOTE = Text(
+    f"Latency is measured after the warm-up. To save CPU, Spark stamps a batch only every {TRIGGER_MS / 1000:g} s.",
+    "dim",
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,7 +146,7 @@ def figures_table(found: Figures) -> RenderableType:
         table.add_column(title, justify="right", no_wrap=True)
     for line in _lines(found):
         table.add_row(*line)
-    return Group(_summary(found), table, _pairs(found), _audits(found), _verdict(found))
+    return Group(_summary(found), table, _LATENCY_NOTE, _pairs(found), _audits(found), _verdict(found))
 
 
 def _summary(found: Figures) -> Table:
@@ -152,7 +157,7 @@ def _summary(found: Figures) -> Table:
         "size", f"{found.stamps_bytes_per_event:.1f} bytes and {found.entries_per_event:.1f} clock entries per event"
     )
     table.add_row(
-        "subscribers", f"{len(LIVE_BOARDS)} live, {found.boards} by stamps, {found.boards} plain Kafka consumers"
+        "subscribers", f"{len(LIVE_BOARDS)} live, {found.boards} by stamps, {len(PLAIN_BOARDS)} plain consumers"
     )
     for board in BOARDS:
         if board.killed:
@@ -174,26 +179,21 @@ def _lines(found: Figures) -> Iterable[tuple[RenderableType, ...]]:
     yield each("  of which disagree", lambda side: _count(side.disagreeing_pairs))
     yield each("pairs of events compared", lambda side: f"{side.agreement.event_pairs:,}")
     yield each("  seen in different order", lambda side: _count(side.agreement.disagreements))
-    yield "missing", _count(live.missing), _count(ours.missing + found.unstamped), _not_judged(plain.missing)
-    yield "repeated", _count(live.repeated), _count(ours.repeated), _not_judged(plain.repeated)
-    yield "unsubscribed or unpublished", _count(live.foreign), _count(ours.foreign), _not_judged(plain.foreign)
+    yield "missing", _count(live.missing), _count(ours.missing + found.unstamped), _count(plain.missing)
+    yield "repeated", _count(live.repeated), _count(ours.repeated), _count(plain.repeated)
+    yield "unsubscribed or unpublished", _count(live.foreign), _count(ours.foreign), _count(plain.foreign)
 
 
 def _count(number: int) -> Text:
     return Text(f"{number:,}", style="bold red" if number else "bold green")
 
 
-def _not_judged(number: int) -> Text:
-    """Shows a count without a verdict, because a plain consumer's change of topics has no defined position."""
-    return Text(f"{number:,}", style="dim")
-
-
 def _pairs(found: Figures) -> Text:
     """The two plain consumers that disagreed most."""
     pair, (ours, plain) = max(found.disagreements_by_pair.items(), key=lambda item: item[1][1])
-    name_of = {board.id: board.name for board in BOARDS}
+    name_of = {board.id: board.name for board in PLAIN_BOARDS}
     names = " and ".join(name_of.get(id_, id_) for id_ in pair.split("+"))
-    text = f"Of the plain consumers, {names} disagreed most: on {plain:,} pairs of events (totalorder: on {ours:,})."
+    text = f"{names} disagreed on {plain:,} pairs of events as plain consumers, and on {ours:,} with totalorder."
     return Text(text if plain else "", style="dim")
 
 

@@ -22,7 +22,7 @@ _POLL_S = 0.2
 _FLUSH_TIMEOUT_S = 60.0
 _GRANT_TIMEOUT_S = 230.0
 _ACK_EVERY = 100
-# All but the live subscribers use these. A fetch per record by each of them would be too much for two cores.
+# Subscribers by stamps wait for a batch anyway, so they save CPU with fewer and larger fetches.
 _FETCH_MIN_BYTES = 16_384
 _FETCH_MAX_WAIT_MS = 100
 _LINGER_MS = 10
@@ -142,10 +142,8 @@ def board(demo: Link, *, live: bool = False) -> None:
             if "airports" in order:
                 subscriber.subscribe(order["airports"])
                 demo.say(changed=True)
-            last = None
-            event = subscriber.poll(_POLL_S)
-            while event is not None:
-                last = event
+            batch = subscriber.poll_batch(_ACK_EVERY, _POLL_S)
+            for event in batch:
                 delivery.take(
                     source=(event.kafka_topic, event.partition),
                     offset=event.offset,
@@ -154,10 +152,9 @@ def board(demo: Link, *, live: bool = False) -> None:
                     g=0 if live else event.g,
                     again=event.tag is not None,
                 )
-                event = subscriber.poll(0.0) if subscriber.metrics().unacknowledged < _ACK_EVERY else None
-            if last is not None:
+            if batch:
                 journal.flush()
-                subscriber.ack(last)
+                subscriber.ack(batch)
             delivery.show()
         delivery.show(now=True)
 
@@ -172,16 +169,13 @@ def plain(demo: Link) -> None:
         auto_offset_reset="earliest",
         group_id=None,
         enable_auto_commit=False,
-        fetch_min_bytes=_FETCH_MIN_BYTES,
-        fetch_max_wait_ms=_FETCH_MAX_WAIT_MS,
     )
     airports = set(spec["airports"])
     consumer.assign([TopicPartition(*source) for source in partitions() if source[0] in spec["kafka_topics"]])
     with Journal(Path(spec["journal"])) as journal:
         delivery = _Delivery(demo, journal)
         demo.say(ready=True)
-        while not (order := demo.order()).get("stop"):
-            airports = set(order.get("airports", airports))
+        while not demo.order().get("stop"):
             for records in consumer.poll(timeout_ms=int(_POLL_S * 1000)).values():
                 for record in records:
                     airport = record.key.decode()

@@ -39,6 +39,8 @@ def _figures(
     proven: int = _COUNT,
     audits: tuple[Audited, ...] = (_HOLDS,),
     live: list[int] | None = None,
+    warm_ms: int = 0,
+    sent: np.ndarray | None = None,
 ) -> Figures:
     """Two boards and a live one that show everything; the plain ones see the last two events swapped."""
     every = list(range(_COUNT))
@@ -49,13 +51,24 @@ def _figures(
         live={"c": _rows(every if live is None else live)},
         plain={id_: _rows(events) for id_, events in plain.items()},
         expected={id_: np.arange(_COUNT) for id_ in "abc"},
-        published=_rows(every),
+        published=_rows(every) if sent is None else sent,
+        warm_ms=warm_ms,
         stamps=Stamps(event=event, g=event + 1, entries=60, batches=3, records=12, bytes=900),
         proof=Proof(events=proven, deliveries=60, audits=audits),
     )
 
 
-def test_a_kept_promise() -> None:
+def test_latency_counts_only_the_events_after_the_warm_up() -> None:
+    every = list(range(_COUNT))
+    sent = _rows(every)
+    sent["at_ms"] -= np.where(sent["event"] < 20, 900, 7)
+    cold, warm = (_figures({"a": every, "b": every}, sent=sent, warm_ms=from_ms) for from_ms in (0, 500))
+    assert [each.delay_p50_ms for each in (cold.live, cold.ours, cold.plain)] == [900, 900, 900]
+    assert [each.delay_p99_ms for each in (warm.live, warm.ours, warm.plain)] == [7, 7, 7]
+    assert warm.live.deliveries == warm.events == _COUNT
+
+
+def test_a_correct_run_is_ok() -> None:
     every = list(range(_COUNT))
     found = _figures({"a": every, "b": every})
     assert found.ok
@@ -75,7 +88,7 @@ def test_a_kept_promise() -> None:
         (lambda events: [*events, 99], "foreign"),
     ],
 )
-def test_every_broken_promise_shows(spoil: Callable[[list[int]], list[int]], kind: str) -> None:
+def test_every_violation_is_reported(spoil: Callable[[list[int]], list[int]], kind: str) -> None:
     every = list(range(_COUNT))
     found = _figures({"a": every, "b": spoil(every)})
     assert not found.ok
@@ -85,7 +98,7 @@ def test_every_broken_promise_shows(spoil: Callable[[list[int]], list[int]], kin
     assert found.live.disagreeing_pairs == 2 if kind == "disagreements" else getattr(found.live, kind) == 1
 
 
-def test_an_event_without_a_stamp_breaks_the_promise() -> None:
+def test_an_event_without_a_stamp_fails_the_run() -> None:
     every = list(range(_COUNT))
     found = _figures({"a": every, "b": every}, stamped=_COUNT - 1)
     assert found.unstamped == 1
@@ -98,7 +111,7 @@ def shown(found: Figures) -> str:
     return out.getvalue()
 
 
-def test_an_audit_that_found_something_breaks_the_promise_and_shows_what() -> None:
+def test_a_violated_audit_fails_the_run_and_shows_its_rows() -> None:
     every = list(range(_COUNT))
     found = _figures({"a": every, "b": every}, audits=(_HOLDS, _VIOLATED, _TOLD))
     assert not found.ok
@@ -109,7 +122,7 @@ def test_an_audit_that_found_something_breaks_the_promise_and_shows_what() -> No
     assert _figures({"a": every, "b": every}, audits=(_HOLDS, _TOLD)).ok
 
 
-def test_an_event_that_the_tables_lack_breaks_the_promise() -> None:
+def test_an_event_that_the_tables_lack_fails_the_run() -> None:
     every = list(range(_COUNT))
     found = _figures({"a": every, "b": every}, proven=_COUNT - 2)
     assert not found.ok
@@ -144,7 +157,7 @@ def test_expected_events_follow_the_grants(grants: list[tuple[int, set[str]]], g
     assert expected_events(granted, published, np.array(g), _AIRPORTS).tolist() == expected
 
 
-def test_an_event_is_told_as_a_person_would() -> None:
+def test_an_event_is_formatted_as_a_short_line() -> None:
     event = {"flight": "UA1545", "event": "departed", "airport": "EWR", "to": "IAH", "at": "2013-01-01T10:17Z"}
     assert said(json.dumps(event)) == "01-01 10:17 UA1545 EWR → IAH"
     assert said("") == ""

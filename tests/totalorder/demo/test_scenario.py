@@ -9,7 +9,15 @@ import pytest
 from totalorder.demo.flights import Event, Flights, load_events, load_flights
 from totalorder.demo.journal import Journal, event_number, read_journal
 from totalorder.demo.run import SEQUENCER_READY
-from totalorder.demo.scenario import BOARDS, KAFKA_TOPICS, PRODUCERS, kafka_topic_of, partitions, producer_of
+from totalorder.demo.scenario import (
+    BOARDS,
+    KAFKA_TOPICS,
+    LIVE_BOARDS,
+    PRODUCERS,
+    kafka_topic_of,
+    partitions,
+    producer_of,
+)
 
 _MINUTE_MS = 60_000
 
@@ -71,22 +79,23 @@ def test_every_airport_belongs_to_one_kafka_topic_and_every_board_is_fed(flights
     assert topic_of["EWR"] == "flights.newyork"
     assert topic_of["BOS"] == topic_of["SJU"] == "flights.east"
     assert topic_of["ORD"] == topic_of["HNL"] == "flights.west"
-    for board in BOARDS:
+    for board in (*BOARDS, *LIVE_BOARDS):
         assert board.ever <= airports
 
 
 def test_boards_overlap_and_one_of_them_changes() -> None:
-    assert len(BOARDS) >= 6
-    assert len({board.id for board in BOARDS}) == len(BOARDS)
-    overlapping = sum(bool(a.ever & b.ever) for a, b in combinations(BOARDS, 2))
-    assert overlapping >= 15
+    boards = (*BOARDS, *LIVE_BOARDS)
+    assert len({board.id for board in boards}) == len(boards)
+    topic_of = kafka_topic_of(frozenset().union(*(board.ever for board in boards)))
+    # Within one partition, Kafka alone would give a common order.
+    assert all(len({topic_of[name] for name in a.airports & b.airports}) > 1 for a, b in combinations(boards, 2))
     assert [board.id for board in BOARDS if board.later] == ["delta"]
 
 
 def test_carriers_are_shared_out_without_remainder(flights: Flights) -> None:
     named = [carrier for producer in PRODUCERS for carrier in producer.carriers]
     assert sorted(named) == sorted(set(flights.carrier.tolist()))
-    assert producer_of(load_events(1)[0]) == "United"
+    assert producer_of(load_events(1)[0]) == "legacy"
 
 
 def test_a_journal_gives_back_its_rows_and_not_half_a_row(tmp_path: Path) -> None:
