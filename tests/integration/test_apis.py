@@ -293,7 +293,7 @@ def said_until(process: subprocess.Popen[str], number: signal.Signals, lines: in
 
 @pytest.mark.broker
 def test_the_first_example_of_the_readme(broker: LocalBroker, producer: KafkaProducer, domain: str) -> None:
-    process = of_page("README.md", "save_interval_s=1", domain, broker.bootstrap_servers)
+    process = of_page("README.md", "live=True", domain, broker.bootstrap_servers)
     for value in (b"one", b"two"):
         producer.send("faces-a", value=value, partition=0)
     producer.flush(10)
