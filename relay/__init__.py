@@ -7,7 +7,7 @@
 A client receives the domain's order restricted to its topics and its filter. Its only state is one position, so it
 can resume at any relay. `core` has the pure data structures and the wire format, `server` one relay, `client` the
 Python clients and `static` the JavaScript client and the page. `tokens` signs and verifies access tokens. `overlay`
-and `mesh` join relays into trees.
+and `mesh` join relays into trees, and `live` delivers events before their stamps.
 
 The names below are imported on first use, because they need the extra `relay`.
 """

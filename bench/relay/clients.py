@@ -20,11 +20,11 @@ _AT_ONCE = 100
 
 
 async def relay_websocket(
-    http: aiohttp.ClientSession, url: str, number: int, *, own_filter: bool = False
+    http: aiohttp.ClientSession, url: str, number: int, *, own_filter: bool = False, live: bool = False
 ) -> AsyncIterator[int]:
     """Read from a relay. With `own_filter`, each client has a different filter that every event passes."""
     async with http.ws_connect(f"{url}/v1/stream") as ws:
-        await ws.send_json({"topics": [TOPIC], "where": f"amount > -{number}" if own_filter else None})
+        await ws.send_json({"topics": [TOPIC], "where": f"amount > -{number}" if own_filter else None, "live": live})
         async for message in ws:
             yield message.data.count(MARK)
 

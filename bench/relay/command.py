@@ -15,6 +15,8 @@ from totalorder.bench.relay.processes import allow_many_files
 
 _Part = tuple[dict[str, Any], list[Table]]
 _USUAL_BATCH = 10
+_LIVE_CLIENTS = 20
+"""A live client gets a frame for each slice, so a thousand would measure the CPU of the clients' process."""
 
 
 def run(request: Request) -> Outcome:
@@ -96,22 +98,28 @@ def measure_failover(request: Request, clients: int) -> _Part:
 
 
 def measure_latency(request: Request, clients: int) -> _Part:
-    """Start a broker and the sequencer job, and compare a relay's clients with a Reader."""
+    """Start a broker and the sequencer job, and compare a relay's clients with a Reader: by stamps, then live."""
     from totalorder.bench.live.cluster import Cluster
 
     request.say("Latency on Kafka and Spark")
     warm_up_s, seconds = request.size.pick(smoke=(0, 1), quick=(15, 10), full=(40, 30))
+    figures, tables = [], []
     with Cluster([TOPIC]) as cluster, cluster.sequencing(cluster.settings(latency.DOMAIN)):
-        found = uvloop.run(
-            latency.measure(cluster.servers, audience_size=clients, warm_up_s=warm_up_s, seconds=seconds)
-        )
-    labels = ("a Reader", f"{clients:,} clients of a relay", "a client after the Reader, per event")
-    table = Table(
-        title=f"Latency from the producer in ms, on Kafka and Spark at {latency.EVENTS_PER_S} events/s",
-        columns=("", "median", "p99"),
-        rows=[(label, *(f"{ms:.0f}" for ms in each)) for label, each in zip(labels, found, strict=True)],
-    )
-    return {"latency_ms": {name: {"median": a, "p99": b} for name, (a, b) in found._asdict().items()}}, [table]
+        for live, audience in ((False, clients), (True, min(clients, _LIVE_CLIENTS))):
+            warm_up_s = warm_up_s // 4 if live else warm_up_s  # The job and the broker are warm by then.
+            trial = latency.measure(
+                cluster.servers, audience_size=audience, warm_up_s=warm_up_s, seconds=seconds, live=live
+            )
+            found, mode = uvloop.run(trial), "Live latency" if live else "Latency"
+            figures.append({name: {"median": a, "p99": b} for name, (a, b) in found._asdict().items()})
+            labels = ("a Reader", f"{audience:,} clients of a relay", "a client after the Reader, per event")
+            table = Table(
+                title=f"{mode} from the producer in ms, on Kafka and Spark at {latency.EVENTS_PER_S} events/s",
+                columns=("", "median", "p99"),
+                rows=[(label, *(f"{ms:.0f}" for ms in each)) for label, each in zip(labels, found, strict=True)],
+            )
+            tables.append(table)
+    return {"latency_ms": figures[0], "live_latency_ms": figures[1]}, tables
 
 
 def _spread(seconds: list[float]) -> tuple[str, str]:

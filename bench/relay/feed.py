@@ -7,7 +7,9 @@ from ctypes import c_double
 from datetime import UTC, datetime
 from math import inf
 from multiprocessing.sharedctypes import RawValue
+from typing import NoReturn
 
+from totalorder.errors import Error
 from totalorder.relay.core.spans import EventEntry
 from totalorder.relay.server.feed import Chunk, FeedStart
 from totalorder.subscriber import Position
@@ -84,3 +86,7 @@ class SyntheticFeed:
             ]
             yield Chunk(after, through, entries)
             after = through
+
+    def read_live(self, trees: frozenset[str]) -> NoReturn:  # noqa: ARG002
+        """See Feed."""
+        raise Error("A synthetic feed has no live delivery")

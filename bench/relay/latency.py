@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -28,14 +29,15 @@ class Latency(NamedTuple):
     """Of each client's time for an event minus the Reader's time for that event."""
 
 
-async def measure(servers: str, *, audience_size: int, warm_up_s: int, seconds: int) -> Latency:
-    """Publish to a running domain that has no events yet, while a Reader and a relay read it side by side."""
+async def measure(servers: str, *, audience_size: int, warm_up_s: int, seconds: int, live: bool) -> Latency:
+    """Publish to a running domain whose events all have stamps, while a Reader and a relay read it side by side."""
     skipped, events = warm_up_s * EVENTS_PER_S, (warm_up_s + seconds) * EVENTS_PER_S
     async with AsyncExitStack() as stack:
-        relay = stack.enter_context(Child(serve_relay, KafkaFeed(DOMAIN, bootstrap_servers=servers)))
-        reader = stack.enter_context(Child(_read, servers, events))
+        relay = stack.enter_context(Child(serve_relay, KafkaFeed(DOMAIN, bootstrap_servers=servers), 0, live))
+        reader = stack.enter_context(Child(_read, servers, events, live))
         await reader.result()
-        audience = await stack.enter_async_context(clients.Audience(clients.relay_websocket, await relay.result()))
+        connect = partial(clients.relay_websocket, live=live)
+        audience = await stack.enter_async_context(clients.Audience(connect, await relay.result()))
         await audience.add(audience_size)
         producer = stack.enter_context(Child(_produce, servers, events))
         await audience.received(events)
@@ -59,10 +61,10 @@ async def _produce(report: Report, servers: str, events: int) -> None:
     report(sent)
 
 
-async def _read(report: Report, servers: str, events: int) -> None:
+async def _read(report: Report, servers: str, events: int, live: bool) -> None:
     """Report once the Reader is open, and then when it delivered each event."""
     read: list[float] = []
-    with Reader([TOPIC], domain=DOMAIN, bootstrap_servers=servers, start="now") as reader:
+    with Reader([TOPIC], domain=DOMAIN, bootstrap_servers=servers, start="now", live=live) as reader:
         report(None)
         while len(read) < events:
             count = len(reader.poll_batch(1_000, 0.25))

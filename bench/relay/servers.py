@@ -27,9 +27,10 @@ from totalorder.relay.server.settings import RelaySettings
 HOST = "127.0.0.1"
 
 
-async def serve_relay(report: Report, feed: Feed, port: int = 0) -> None:
+async def serve_relay(report: Report, feed: Feed, port: int = 0, live: bool = False) -> None:
     """Run a relay, and report its URL. A given port may already be reserved by a socket with SO_REUSEPORT."""
-    async with Relay(RelaySettings(host=HOST, port=port, topics=[TOPIC], reuse_port=port != 0), feed) as relay:
+    settings = RelaySettings(host=HOST, port=port, topics=[TOPIC], reuse_port=port != 0, live=live)
+    async with Relay(settings, feed) as relay:
         report(relay.url)
         await relay.serve()
 

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import random
+import re
 import ssl
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
@@ -13,13 +14,14 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from totalorder.errors import Error, EventsLost, SettingsError, WireError
+from totalorder.errors import Contradiction, Error, EventsLost, SettingsError, WireError
 from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
 from totalorder.relay.core.frames import (
     PART_PREFIX,
     ErrorFrame,
     EventsFrame,
     Frame,
+    LiveFrame,
     ReadRequest,
     StartFrame,
     decode_frame,
@@ -27,6 +29,7 @@ from totalorder.relay.core.frames import (
 )
 from totalorder.relay.core.spans import Entry
 from totalorder.subscriber import Position
+from totalorder.subscriber.live_position import AnyPosition, parse_position
 
 MAX_LAG_S = 5
 """A client that has a choice leaves a relay that reports this much lag."""
@@ -44,7 +47,9 @@ _ERRORS: dict[str, type[Error]] = {
     "unauthorized": AccessDenied,
     "forbidden": AccessDenied,
     "position_expired": EventsLost,
+    "contradiction": Contradiction,
 }
+_UNKNOWN_FIELD = re.compile(r"unknown field `(parts|live)`")
 
 
 class WrongOrder(SettingsError):
@@ -54,13 +59,17 @@ class WrongOrder(SettingsError):
 class Update(NamedTuple):
     """The entries that follow the previous update, up to `position`. Each connection starts with an empty one."""
 
-    position: Position
+    position: AnyPosition
     entries: Sequence[Entry]
     relay: str
     where: str | None
     """The filter that the relay applies, including that of the token."""
     heartbeat_s: float
     lag_s: float = 0
+    positions: Sequence[AnyPosition] = ()
+    """The position of each entry, if the connection is live."""
+    is_live: bool = False
+    """Whether the relay delivers before the stamps."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,8 +86,8 @@ class _Retry(Exception):
     """This connection is over, and another may work."""
 
 
-class _PartsUnknown(Exception):
-    """The relay is of an earlier release, which refuses the request field `parts`."""
+class _FieldUnknown(Exception):
+    """The relay is of an earlier release, which refuses the request field that is the argument."""
 
 
 def explain_response(status: int, headers: Mapping[str, str] | None) -> tuple[str, str]:
@@ -105,7 +114,7 @@ def endpoint(relay: str, path: str = "/v1/stream") -> str:
 
 
 async def follow(
-    connector: Connector, topics: Sequence[str] | None, where: str | None, start: str
+    connector: Connector, topics: Sequence[str] | None, where: str | None, start: str, *, live: bool = False
 ) -> AsyncGenerator[Update, None]:
     """Yield updates for ever. The first has no entries and gives the position at which reading starts.
 
@@ -116,19 +125,19 @@ async def follow(
         RelayUnavailable: No relay served the client for `outage_timeout_s`, or for 3 s at the start.
         AccessDenied: The token is invalid or does not allow the request.
         EventsLost: The position has expired.
+        Contradiction: The events before a live position are not those of the order.
         SettingsError: The request is invalid.
     """
     relays = random.sample(list(connector.relays), len(connector.relays))
     timeout_s = min(_FIRST_CONNECTION_S, connector.outage_timeout_s)
     failures, failing_since = 0, time.monotonic()
     refusal: Error | None = None
-    parts = True
+    unknown: set[str] = set()  # the request fields that the current relay has refused
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as http:
         while True:
-            request = ReadRequest(
-                None if topics is None else list(topics), where, start, await connector.token(), parts
-            )
-            parts, remedy = True, "Check the addresses, and that `totalorder relay` is running"
+            request = ReadRequest(None if topics is None else list(topics), where, start, await connector.token())
+            request.parts, request.live = "parts" not in unknown, live and "live" not in unknown
+            remedy = "Check the addresses, and that `totalorder relay` is running"
             # A relay that cannot send parts may need longer for a frame, so each failed round doubles the timeout.
             served, timeout_factor = -1, 2 ** min(failures // len(relays), 3)
             try:
@@ -136,8 +145,8 @@ async def follow(
                     async for update in updates:
                         start, timeout_s, served = str(update.position), connector.outage_timeout_s, served + 1
                         yield update
-            except _PartsUnknown:
-                parts = False
+            except _FieldUnknown as error:
+                unknown.update(error.args)
                 continue
             except aiohttp.WSServerHandshakeError as error:
                 problem, remedy = explain_response(error.status, error.headers)
@@ -159,6 +168,7 @@ async def follow(
                         remedy=remedy,
                     )
             relays.append(relays.pop(0))
+            unknown.clear()
             await asyncio.sleep(random.uniform(0.5, 1) * min(2.0, 0.05 * 2 ** min(failures // len(relays), 6)))
 
 
@@ -174,32 +184,50 @@ async def _connection(
         )
     try:
         await ws.send_frame(encode(request), aiohttp.WSMsgType.TEXT)
+        start = await _receive_start(ws, request)
         try:
-            start = await _receive(ws, _START_S)
-        except SettingsError as error:
-            if request.parts and "unknown field `parts`" in error.what:
-                raise _PartsUnknown from None
-            raise
-        if not isinstance(start, StartFrame) or ("/" in request.start and start.position != request.start):
-            raise _Retry("the first frame does not confirm the requested start")
-        try:
-            position = Position.parse(start.position)
+            position = parse_position(start.position) if request.live else Position.parse(start.position)
         except SettingsError:
             raise _Retry("the first frame has an invalid position") from None
-        yield Update(position, (), relay, start.where, start.heartbeat_s)
+        update = Update(position, (), relay, start.where, start.heartbeat_s, is_live=start.live)
+        yield update
         connected_at = time.monotonic()
         while True:
             frame = await _receive(ws, (start.heartbeat_s * _SILENT_HEARTBEATS + 1) * timeout_factor)
-            if not isinstance(frame, EventsFrame) or frame.after != position.g:
-                raise _Retry(f"a frame does not follow g {position.g}")
-            position = position.at(frame.through)
-            yield Update(position, frame.entries(), relay, start.where, start.heartbeat_s, frame.lag_s)
+            yield (update := _following(update, frame, is_live=request.live))
             # When all relays lag, the client stays at each for a heartbeat, so that it does not spin.
             has_stayed = time.monotonic() - connected_at >= start.heartbeat_s
-            if frame.lag_s >= MAX_LAG_S and len(connector.relays) > 1 and has_stayed:
-                raise _Retry(f"it lags by {frame.lag_s:g} s")
+            if update.lag_s >= MAX_LAG_S and len(connector.relays) > 1 and has_stayed:
+                raise _Retry(f"it lags by {update.lag_s:g} s")
     finally:
         await ws.close()
+
+
+async def _receive_start(ws: aiohttp.ClientWebSocketResponse, request: ReadRequest) -> StartFrame:
+    try:
+        start = await _receive(ws, _START_S)
+    except SettingsError as error:
+        if (unknown := _UNKNOWN_FIELD.search(error.what)) is not None and getattr(request, unknown[1]):
+            raise _FieldUnknown(unknown[1]) from None
+        if "~" in request.start and error.what.startswith("Invalid start"):
+            raise _Retry("its release does not know live positions and must be upgraded") from None
+        raise
+    if not isinstance(start, StartFrame) or (
+        "/" in request.start and request.start != (start.resolved_from or start.position)
+    ):
+        raise _Retry("the first frame does not confirm the requested start")
+    return start
+
+
+def _following(last: Update, frame: Frame, *, is_live: bool) -> Update:
+    """Return a frame's update, or raise unless the frame starts where the last update has ended."""
+    at = last.position
+    if is_live and isinstance(frame, LiveFrame) and frame.after == str(at):
+        entries, positions, through = frame.decode(at)
+        return last._replace(position=through, entries=entries, lag_s=frame.lag_s, positions=positions)
+    if not is_live and isinstance(frame, EventsFrame) and isinstance(at, Position) and frame.after == at.g:
+        return last._replace(position=at.at(frame.through), entries=frame.entries(), lag_s=frame.lag_s)
+    raise _Retry(f"a frame does not follow {at}")
 
 
 async def _receive_text(ws: aiohttp.ClientWebSocketResponse, timeout_s: float) -> str:

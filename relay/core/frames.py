@@ -8,9 +8,11 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from totalorder.errors import WireError
+from totalorder.errors import SettingsError, WireError
 from totalorder.relay.core.errors import CODES, Refusal
+from totalorder.relay.core.lanes import LivePage
 from totalorder.relay.core.spans import Entry, EventEntry, LossEntry
+from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare, confirmed_of, parse_position
 
 MAX_REQUEST_BYTES = 64 * 1024
 MAX_VALUE_DEPTH = 64
@@ -36,6 +38,7 @@ class ReadRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True
     start: str = "now"
     token: str | None = None
     parts: bool = False
+    live: bool = False
 
 
 class _Base64(msgspec.Struct):
@@ -46,11 +49,12 @@ _Text = str | _Base64 | None
 
 
 class _Event(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
-    """An event or, with `lost`, a loss."""
+    """An event or, with `lost`, a loss. In a live frame it has a `position`, and only a loss has `g` and `n`."""
 
-    g: _Count
+    position: str | None = None
+    g: _Count | msgspec.UnsetType = msgspec.UNSET
     topic: str | None
-    n: int | None
+    n: int | msgspec.UnsetType | None = msgspec.UNSET
     key: _Text | msgspec.UnsetType = msgspec.UNSET
     value: msgspec.Raw = msgspec.Raw()
     encoding: Literal["json", "text", "base64", "none"] = "json"
@@ -66,12 +70,19 @@ class _Event(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     last_offset: int | None = None
 
 
-class StartFrame(msgspec.Struct, tag="start"):
-    """The first frame: the position after which events follow, and the filter that the relay applies."""
+class StartFrame(msgspec.Struct, tag="start", omit_defaults=True):
+    """The first frame: the position after which events follow, and the filter that the relay applies.
+
+    Attributes:
+        resolved_from: The live position that the client requested, if `position` is its stamped equivalent.
+        live: Whether the client receives events before their stamps.
+    """
 
     position: str
     where: str | None
     heartbeat_s: Annotated[float, msgspec.Meta(gt=0)]
+    resolved_from: str | None = None
+    live: bool = False
 
 
 class EventsFrame(msgspec.Struct, tag="events"):
@@ -89,7 +100,7 @@ class EventsFrame(msgspec.Struct, tag="events"):
             WireError: An event is incomplete, out of order or outside the frame's bounds.
         """
         try:
-            entries = [_entry_of(event) for event in self.events]
+            entries = [_entry_of(event, event.g, event.n) for event in self.events]
         except ValueError as error:
             raise WireError(f"Invalid event from the relay: {error}") from None
         least = self.after + 1
@@ -102,6 +113,41 @@ class EventsFrame(msgspec.Struct, tag="events"):
         return entries
 
 
+class LiveFrame(msgspec.Struct, tag="live"):
+    """All of a live client's events between two positions, which may be live positions."""
+
+    after: str
+    through: str
+    events: list[_Event]
+    lag_s: float = 0
+
+    def decode(self, after: AnyPosition) -> tuple[list[Entry], list[AnyPosition], AnyPosition]:
+        """Return the entries, their positions and the frame's end. An event has n = 0, and g = 0 before its stamp.
+
+        Raises:
+            WireError: An event or a position is invalid, or a position is before the previous one.
+        """
+        entries: list[Entry] = []
+        try:
+            positions = [parse_position(event.position or "") for event in self.events]
+            for event, position in zip(self.events, positions, strict=True):
+                is_live = isinstance(position, LivePosition)
+                if is_live and (event.lost or position.kind != "e"):  # type: ignore[union-attr]
+                    raise ValueError(f"{position} is not the position of a live event")
+                if compare(position, after) in ((-1,) if event.lost else (-1, 0)):
+                    raise ValueError(f"{position} is out of order")
+                entries.append(
+                    _entry_of(event, 0 if is_live else confirmed_of(position).g, event.n if event.lost else 0)
+                )
+                after = position
+            through = parse_position(self.through)
+            if compare(through, after) == -1:
+                raise ValueError(f"it ends at {through}, before {after}")
+        except (ValueError, SettingsError) as error:
+            raise WireError(f"Invalid frame from the relay: {str(error)[:400]}") from None
+        return entries, positions, through
+
+
 class ErrorFrame(msgspec.Struct, tag="error"):
     """The last frame of a connection, and the body of an HTTP error."""
 
@@ -111,7 +157,7 @@ class ErrorFrame(msgspec.Struct, tag="error"):
     retry: bool
 
 
-Frame = StartFrame | EventsFrame | ErrorFrame
+Frame = StartFrame | EventsFrame | LiveFrame | ErrorFrame
 
 encode = msgspec.json.Encoder().encode
 _decode_frame = msgspec.json.Decoder(Frame).decode
@@ -162,12 +208,12 @@ def encode_error(refusal: Refusal) -> bytes:
     return encode(ErrorFrame(refusal.code, what, refusal.remedy, CODES[refusal.code].retry))
 
 
-def encode_entry(entry: Entry) -> bytes:
+def encode_entry(entry: Entry, *, with_stamp: bool = True) -> bytes:
     """Return an event or a loss as JSON on one line."""
     event = _Event(
-        g=entry.g,
+        g=entry.g if with_stamp else msgspec.UNSET,
         topic=entry.topic,
-        n=entry.n,
+        n=entry.n if with_stamp else msgspec.UNSET,
         kafka_topic=entry.kafka_topic,
         topic_id=entry.topic_id,
         partition=entry.partition,
@@ -229,24 +275,26 @@ def _value_of(event: _Event) -> bytes | None:
     return text.encode() if event.encoding == "text" else base64.b64decode(text, validate=True)
 
 
-def _entry_of(e: _Event) -> Entry:
+def _entry_of(e: _Event, g: int | msgspec.UnsetType, n: int | msgspec.UnsetType | None) -> Entry:
+    if g is msgspec.UNSET or n is msgspec.UNSET:
+        raise ValueError("an event lacks g or n")
     if e.lost:
         if e.first_offset is None or e.last_offset is None:
-            raise ValueError(f"the loss at g {e.g} has no offsets")
-        return LossEntry(e.g, e.topic, e.n, e.kafka_topic, e.topic_id, e.partition, e.first_offset, e.last_offset)
+            raise ValueError(f"the loss at g {g} has no offsets")
+        return LossEntry(g, e.topic, n, e.kafka_topic, e.topic_id, e.partition, e.first_offset, e.last_offset)
     if (
         e.topic is None
-        or e.n is None
+        or n is None
         or e.offset is None
         or e.timestamp_ms is None
         or e.headers is None
         or e.key is msgspec.UNSET
         or not len(e.value)
     ):
-        raise ValueError(f"the event at g {e.g} lacks a field")
+        raise ValueError(f"the event at g {g} lacks a field")
     key, value, headers = _bytes_of(e.key), _value_of(e), tuple((name, _bytes_of(text)) for name, text in e.headers)
     return EventEntry(
-        e.g, e.topic, e.n, e.kafka_topic, e.topic_id, e.partition, e.offset, key, value, headers, e.timestamp_ms
+        g, e.topic, n, e.kafka_topic, e.topic_id, e.partition, e.offset, key, value, headers, e.timestamp_ms
     )
 
 
@@ -256,7 +304,7 @@ class FrameEncoder:
     def __init__(self, order: str) -> None:
         """`order` is a position without its last part: `DOMAIN/LOG`."""
         self._order = order.encode()
-        self._cache: dict[int, bytes] = {}
+        self._cache: dict[object, bytes] = {}
         self._cached_bytes = 0
 
     def websocket(self, after: int, through: int, entries: Sequence[Entry], lag_s: int = 0) -> bytes:
@@ -267,24 +315,52 @@ class FrameEncoder:
 
     def sse(self, through: int, entries: Sequence[Entry], lag_s: int = 0) -> bytes:
         """Return one server-sent event for each entry or, without entries, one that moves the position."""
-        if not entries:
-            position = b"%b/%d" % (self._order, through)
-            return b'event: position\nid: %b\ndata: {"position":"%b","lag_s":%d}\n\n' % (position, position, lag_s)
-        messages = []
+        return _sse(list(zip(map(self._encoded, entries), self._ids(entries), strict=True)), self._at(through), lag_s)
+
+    def live_websocket(self, after: str, page: LivePage, lag_s: int = 0) -> bytes:
+        """Return a live frame."""
+        lag = b',"lag_s":%d' % lag_s if lag_s else b""
+        bounds = b'"after":"%b","through":"%b"' % (after.encode(), self.end_of(page).encode())
+        return b'{"type":"live",%b,"events":[%b]%b}' % (bounds, b",".join(self._live_events(page)), lag)
+
+    def live_sse(self, page: LivePage, lag_s: int = 0) -> bytes:
+        """Like `sse`, for a live client."""
+        ids = [*self._ids(page.stamped), *(position.encode() for position, _ in page.live)]
+        return _sse(list(zip(self._live_events(page), ids, strict=True)), self.end_of(page).encode(), lag_s)
+
+    def end_of(self, page: LivePage) -> str:
+        """Return the position of a live client after a page."""
+        return self._at(page.through).decode() if page.lead is None else page.lead.position
+
+    def _at(self, g: int) -> bytes:
+        return b"%b/%d" % (self._order, g)
+
+    def _ids(self, entries: Sequence[Entry]) -> Iterator[bytes]:
         for index, entry in enumerate(entries, start=1):
             # The id of a loss must not let the browser skip further losses that have the same g.
-            g = entry.g - 1 if index < len(entries) and entries[index].g == entry.g else entry.g
-            # Some libraries store an id as soon as they read it. If it came first, a cut would skip the event.
-            messages.append(b"data: %b\nid: %b/%d\n\n" % (self._encoded(entry), self._order, g))
-        return b"".join(messages)
+            yield self._at(entry.g - 1 if index < len(entries) and entries[index].g == entry.g else entry.g)
 
-    def _encoded(self, entry: Entry) -> bytes:
+    def _live_events(self, page: LivePage) -> list[bytes]:
+        items = [(self._at(entry.g), entry) for entry in page.stamped]
+        items += [(position.encode(), entry) for position, entry in page.live]
+        return [b'{"position":"%b",%b' % (at, self._encoded(entry, with_stamp=False)[1:]) for at, entry in items]
+
+    def _encoded(self, entry: Entry, *, with_stamp: bool = True) -> bytes:
         if isinstance(entry, LossEntry):
             return encode_entry(entry)
-        encoded = self._cache.get(entry.g)
+        key = entry.g if with_stamp else (entry.topic_id, entry.partition, entry.offset)
+        encoded = self._cache.get(key)
         if encoded is None:
             if self._cached_bytes > _CACHE_BYTES:
                 self._cache, self._cached_bytes = {}, 0
-            encoded = self._cache[entry.g] = encode_entry(entry)
+            encoded = self._cache[key] = encode_entry(entry, with_stamp=with_stamp)
             self._cached_bytes += len(encoded)
         return encoded
+
+
+def _sse(events: Sequence[tuple[bytes, bytes]], end: bytes, lag_s: int) -> bytes:
+    """Return a message for each pair of data and id or, if there are none, one that moves the position to `end`."""
+    if not events:
+        return b'event: position\nid: %b\ndata: {"position":"%b","lag_s":%d}\n\n' % (end, end, lag_s)
+    # Some libraries store an id as soon as they read it. If it came first, a cut would skip the event.
+    return b"".join(b"data: %b\nid: %b\n\n" % event for event in events)

@@ -5,7 +5,10 @@ from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from enum import Enum
 
-from totalorder.relay.core.spans import Entry, Span, size_of
+from totalorder.relay.core.spans import Entry, LiveSpan, Span, size_of
+from totalorder.relay.core.tails import Tail
+
+_CONFIRM_BYTES = 256 * 1024
 
 
 class Outcome(Enum):
@@ -93,10 +96,16 @@ class Ring:
 
 
 class RingStore(Mapping[str, Ring]):
-    """The rings of a relay, by tree. When they exceed `max_bytes`, the entries that are first in the order go."""
+    """The rings of a relay, by tree. When they exceed `max_bytes`, the entries that are first in the order go.
 
-    def __init__(self, max_bytes: int) -> None:
-        self.max_bytes = max_bytes
+    Attributes:
+        is_live: Whether the relay also keeps the events that have no stamp yet.
+        tails: Those events, by tree. They may take a quarter of `max_bytes` in addition.
+    """
+
+    def __init__(self, max_bytes: int, *, is_live: bool = False) -> None:
+        self.max_bytes, self.is_live = max_bytes, is_live
+        self.tails: dict[str, Tail] = {}
         self.size = 0
         self._rings: dict[str, Ring] = {}
 
@@ -130,11 +139,44 @@ class RingStore(Mapping[str, Ring]):
             before = ring.size
             ring.extend(span)
             self.size += ring.size - before
+            self._confirm(span.tree)
             self._evict()
         return outcome
 
+    def add_live(self, span: LiveSpan) -> Outcome:
+        """Offer a well-formed live span to the tail of its tree.
+
+        After GAP, the tail needs a span that starts it again. While the tails are full, spans count as KNOWN.
+        """
+        tail = self.tails.get(span.tree)
+        is_progress = tail is not None and not span.entries and span.after <= tail.through
+        if not is_progress and sum(each.unconfirmed_bytes for each in self.tails.values()) > self.max_bytes / 4:
+            return Outcome.KNOWN
+        if not span.after:
+            tail = self.tails[span.tree] = Tail(span.base)
+        if tail is None or span.base != tail.base or span.after > tail.through:
+            return Outcome.GAP
+        if span.through > tail.through:
+            tail.extend(span)
+        elif span.after:
+            return Outcome.KNOWN
+        self._confirm(span.tree)
+        return Outcome.ADVANCED
+
+    def _confirm(self, tree: str) -> None:
+        """Compare a tail with its ring. The stamps decide, so a tail that differs is dropped."""
+        ring, tail = self._rings.get(tree), self.tails.get(tree)
+        while ring is not None and tail is not None and tail.checked < ring.high:
+            through = ring.reach(tail.checked, _CONFIRM_BYTES if tail.unconfirmed else 0)
+            if tail.checked < ring.low or not tail.confirm(ring.between(tail.checked, through), through):
+                del self.tails[tree]
+                return
+            if tail.checked < through:
+                return
+
     def drop(self, tree: str) -> None:
-        """Remove the ring of a tree, if there is one."""
+        """Remove the ring and the tail of a tree, if it has them."""
+        self.tails.pop(tree, None)
         ring = self._rings.pop(tree, None)
         if ring is not None:
             self.size -= ring.size

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from totalorder.errors import Error
 from totalorder.relay.core.rings import Outcome, RingStore
-from totalorder.relay.core.spans import Span
+from totalorder.relay.core.spans import LiveSpan, Span
 
 
 class SpanSink(Protocol):
@@ -16,6 +16,9 @@ class SpanSink(Protocol):
 
     def deliver(self, span: Span, *, oldest: bool = False) -> Outcome:
         """Add a span to the rings, as `RingStore.add` does, and serve the clients that wait for it."""
+
+    def deliver_live(self, span: LiveSpan) -> Outcome:
+        """Add a live span to the tails, as `RingStore.add_live` does, and serve the live clients that wait for it."""
 
     def beat(self, tree: str, *, current: bool = True) -> None:
         """Report that the path from Kafka to this tree works. A source calls this about once a second.

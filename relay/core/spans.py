@@ -7,9 +7,17 @@ import msgspec
 
 WHOLE_DOMAIN = "*"
 """The name of the tree that carries all topics of a domain. Every other tree is named after its one topic."""
+ALL_TOPICS = "(?s).*"
+"""The pattern with which a Reader reads that tree."""
+
+Key = tuple[int, ...]
+"""A place in the order that is known before the stamps, as in a LivePosition."""
+START: Key = (0,)
+"""A key before all events."""
 
 _ENTRY_BYTES = 400
 _HEADER_BYTES = 150
+_KEY_PARTS = 5
 
 
 class EventEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
@@ -63,6 +71,34 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
         if entries and not (self.after < entries[0].g and entries[-1].g <= self.through):
             return False
         return all(a.g <= b.g for a, b in pairwise(entries)) and all(belongs_to(e, self.tree) for e in entries)
+
+
+class LiveEntry(EventEntry, frozen=True, array_like=True, gc=False, tag=2):
+    """An event that has no stamp yet. Its `g` and `n` are 0, and `last_g` is an upper bound on the g that it gets."""
+
+    sort_key: Key
+    last_g: int
+
+
+class LiveSpan(msgspec.Struct, frozen=True, array_like=True):
+    """All events of `tree` that follow position `base` and have `after < sort_key <= through`, sorted by that key.
+
+    A span whose `after` is empty starts a tail.
+    """
+
+    tree: str
+    base: int
+    after: Key
+    through: Key
+    entries: Sequence[LiveEntry] = ()
+
+    def is_well_formed(self) -> bool:
+        """Return whether the entries are sorted, lie within the bounds and belong to the tree."""
+        keys = [max(self.after, START), *(entry.sort_key for entry in self.entries)]
+        if self.base < 0 or keys[-1] > self.through or max(len(self.after), len(self.through)) > _KEY_PARTS:
+            return False
+        is_sorted = all(a < b and len(b) == _KEY_PARTS for a, b in pairwise(keys))
+        return is_sorted and all(belongs_to(entry, self.tree) for entry in self.entries)
 
 
 def belongs_to(entry: Entry, tree: str) -> bool:

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeVar
 
 from totalorder.relay.core.rings import Ring
 from totalorder.relay.core.spans import Entry, LossEntry
@@ -12,6 +12,7 @@ PAGE_BYTES = 256 * 1024
 """The size at which a page ends, as `size_of` counts it."""
 
 _G = attrgetter("g")
+E = TypeVar("E", bound=Entry)
 
 
 class Predicate(Protocol):
@@ -38,11 +39,15 @@ class View:
         trees: The trees that carry the topics.
         topics: The topics, or None for all that the trees carry.
         where: The content filter. It never removes a loss, because the content of a lost event is unknown.
+        live: Whether events are also delivered before their stamps.
+        scope: The number that stands for the topics and the filter in a live position.
     """
 
     trees: frozenset[str]
     topics: frozenset[str] | None = None
     where: Predicate | None = None
+    live: bool = False
+    scope: int = 0
 
     def bounds(self, rings: Mapping[str, Ring]) -> tuple[int, int] | None:
         """Return the earliest cursor that all rings can serve and the position that all have reached.
@@ -80,7 +85,7 @@ class View:
             entries.sort(key=_G)
         return Page(through, self.select(entries))
 
-    def select(self, entries: Iterable[Entry]) -> list[Entry]:
+    def select(self, entries: Iterable[E]) -> list[E]:
         """Return the entries that belong to the topics and pass the filter."""
         topics, where = self.topics, self.where
         if topics is not None:

@@ -10,7 +10,7 @@ from typing import Any
 from totalorder.errors import Error
 from totalorder.relay.core.rings import Outcome
 from totalorder.relay.core.sources import SpanStore
-from totalorder.relay.core.spans import Span
+from totalorder.relay.core.spans import LiveSpan, Span
 from totalorder.relay.mesh.links import Links, bind
 from totalorder.relay.mesh.settings import MeshSettings, format_address, split_address
 from totalorder.relay.mesh.tls import load_contexts
@@ -61,7 +61,7 @@ class MeshSource:
         """This relay's id and address."""
         self._store = store
         self._links = Links(listener, self.peer, order, self._tls, self)
-        self._root = RootReader(self._feed, self)
+        self._root = RootReader(self._feed, self, is_live=store.rings.is_live)
         self._node = OverlayNode(
             self.peer,
             order=order,
@@ -155,6 +155,10 @@ class MeshSource:
     def deliver(self, span: Span, *, oldest: bool = False) -> Outcome:
         """See SpanSink."""
         return self._node.read_span(span, time.monotonic(), oldest=oldest)
+
+    def deliver_live(self, span: LiveSpan) -> Outcome:
+        """See SpanSink."""
+        return self._node.read_live_span(span, time.monotonic())
 
     def beat(self, tree: str, *, current: bool = True) -> None:
         """See SpanSink."""

@@ -13,7 +13,7 @@ import msgspec
 from totalorder.errors import WireError
 from totalorder.relay.core.errors import quoted
 from totalorder.relay.core.spans import WHOLE_DOMAIN
-from totalorder.relay.overlay.messages import Data, Message, Peer, Want
+from totalorder.relay.overlay.messages import Data, LiveData, Message, Peer, Want
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.names import valid_topic
 
@@ -103,9 +103,11 @@ def decode_message(body: bytes) -> Message:
         WireError: The frame is malformed.
     """
     message = _decode(_MESSAGES, body)
-    if isinstance(message, Data) and not (message.span.is_well_formed() and message.span.through <= MAX_COUNT):
-        raise WireError("Malformed frame: a span is unsorted, out of range or has events of another tree")
-    tree = message.span.tree if isinstance(message, Data) else message.tree if isinstance(message, Want) else None
+    tree = message.tree if isinstance(message, Want) else None
+    if isinstance(message, Data | LiveData):
+        tree, g = message.span.tree, message.span.through if isinstance(message, Data) else message.span.base
+        if not (message.span.is_well_formed() and g <= MAX_COUNT):
+            raise WireError("Malformed frame: a span is unsorted, out of range or has events of another tree")
     if tree not in (None, WHOLE_DOMAIN) and not valid_topic(tree):
         raise WireError(f"Malformed frame: invalid tree name {quoted(str(tree))}")
     return message

@@ -4,7 +4,7 @@ from typing import Annotated
 
 import msgspec
 
-from totalorder.relay.core.spans import Span
+from totalorder.relay.core.spans import LiveSpan, Span
 
 MAX_PEERS = 512
 """The most peers in one message."""
@@ -78,12 +78,14 @@ class Replaced(_Message, frozen=True, tag=6):
 class Want(_Message, frozen=True, tag=7):
     """Makes the sender a child that needs the tree after position `after`, or recent history if that is None.
 
-    With `refresh`, a parent that already has this child only keeps it for longer.
+    With `refresh`, a parent that already has this child only keeps it for longer. With `live`, the child also needs
+    the tail.
     """
 
     tree: TreeName
     after: Count | None
     refresh: bool = False
+    live: bool = False
 
 
 class Leave(_Message, frozen=True, tag=8):
@@ -119,4 +121,10 @@ class Beat(_Message, frozen=True, tag=10):
     current: bool
 
 
-Message = Ping | Pong | Join | GetPeers | Peers | Replaced | Want | Leave | Data | Beat
+class LiveData(_Message, frozen=True, tag=11):
+    """A live span. Only a child that has requested the tail receives it, because earlier releases would refuse it."""
+
+    span: LiveSpan
+
+
+Message = Ping | Pong | Join | GetPeers | Peers | Replaced | Want | Leave | Data | Beat | LiveData

@@ -5,7 +5,7 @@ from typing import Any
 
 from totalorder.relay.core.rings import Outcome
 from totalorder.relay.core.sources import SpanStore
-from totalorder.relay.core.spans import Span
+from totalorder.relay.core.spans import LiveSpan, Span
 from totalorder.relay.overlay.clock import LocalClock
 from totalorder.relay.overlay.host import Host
 from totalorder.relay.overlay.messages import (
@@ -14,6 +14,7 @@ from totalorder.relay.overlay.messages import (
     GetPeers,
     Join,
     Leave,
+    LiveData,
     Message,
     Peer,
     Peers,
@@ -83,6 +84,8 @@ class OverlayNode:
         match message:
             case Data():
                 trees.on_data(sender, message, now)
+            case LiveData():
+                trees.on_live_data(sender, message.span, now)
             case Ping():
                 trees.meter.observe(message.frontier)
                 pastry.on_ping(sender, message, now)
@@ -126,6 +129,10 @@ class OverlayNode:
     def read_span(self, span: Span, now: float, *, oldest: bool = True) -> Outcome:
         """Takes a span that the host has read from Kafka."""
         return self.trees.on_read(span, oldest, self._clock.advance(now))
+
+    def read_live_span(self, span: LiveSpan, now: float) -> Outcome:
+        """Takes a live span that the host has read from Kafka."""
+        return self.trees.on_read_live(span, self._clock.advance(now))
 
     def read_beat(self, tree: str, now: float, *, current: bool = True) -> None:
         """Notes that Kafka answers. The host calls this once a second for each tree that it reads."""

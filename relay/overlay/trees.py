@@ -10,11 +10,12 @@ from dataclasses import dataclass, field
 
 from totalorder.relay.core.rings import Outcome, Ring
 from totalorder.relay.core.sources import SpanStore
-from totalorder.relay.core.spans import Span
+from totalorder.relay.core.spans import LiveSpan, Span
+from totalorder.relay.core.tails import Tail
 from totalorder.relay.overlay.host import Host
 from totalorder.relay.overlay.ids import hash_id
 from totalorder.relay.overlay.lag import LagMeter
-from totalorder.relay.overlay.messages import Beat, Data, Leave, Peer, Want
+from totalorder.relay.overlay.messages import Beat, Data, Leave, LiveData, Peer, Want
 from totalorder.relay.overlay.pastry import Pastry
 from totalorder.relay.overlay.tuning import Tuning
 
@@ -31,6 +32,10 @@ class Child:
     cursor: int | None
     refreshed_at: float
     needs_beat: bool = True
+    is_live: bool = False
+    tail: Tail | None = None
+    sent_live: LiveSpan | None = None
+    """The bounds of the last span that it was sent from `tail`."""
 
 
 @dataclass(slots=True)
@@ -110,7 +115,7 @@ class Trees:
         if child is not None and want.refresh:
             child.refreshed_at = now
         else:
-            child = tree.children[sender] = Child(want.after, now)
+            child = tree.children[sender] = Child(want.after, now, is_live=want.live)
             self._push(tree, sender, child, now)
 
     def on_leave(self, sender: Peer, leave: Leave) -> None:
@@ -130,6 +135,19 @@ class Trees:
             self._request_again(tree, uplink, now)
         elif outcome is not Outcome.KNOWN:
             uplink.heard_at = max(uplink.heard_at, now)
+
+    def on_live_data(self, sender: Peer, span: LiveSpan, now: float) -> None:
+        """Takes a live span. A tail has one source at a time, because two would keep restarting it."""
+        if (found := self._uplink(sender, span.tree)) is None or not self._rings.is_live:
+            return
+        tree, uplink = found
+        if uplink is tree.parent and not tree.reading and self._deliver_live(tree, span, now) is Outcome.GAP:
+            self._request_again(tree, uplink, now)
+
+    def on_read_live(self, span: LiveSpan, now: float) -> Outcome:
+        """Takes a live span from Kafka."""
+        tree = self.trees.get(span.tree)
+        return Outcome.KNOWN if tree is None else self._deliver_live(tree, span, now)
 
     def on_beat(self, sender: Peer, beat: Beat, now: float) -> None:
         """Takes a heartbeat from a parent, and ends a handover if that parent has caught up."""
@@ -291,7 +309,7 @@ class Trees:
 
     def _request(self, tree: Tree, uplink: Uplink, now: float, *, refresh: bool = False) -> None:
         uplink.requested_at = now
-        self._host.send(uplink.peer.address, Want(tree.name, self._high(tree), refresh))
+        self._host.send(uplink.peer.address, Want(tree.name, self._high(tree), refresh, self._rings.is_live))
 
     def _request_again(self, tree: Tree, uplink: Uplink, now: float) -> None:
         # All spans that follow a lost one leave a gap, and one request serves them all.
@@ -324,6 +342,13 @@ class Trees:
                 self._push(tree, peer, child, now)
         return outcome
 
+    def _deliver_live(self, tree: Tree, span: LiveSpan, now: float) -> Outcome:
+        outcome = self._store.deliver_live(span)
+        if outcome is Outcome.ADVANCED:
+            for peer, child in tree.children.items():
+                self._push(tree, peer, child, now)
+        return outcome
+
     def _push(self, tree: Tree, peer: Peer, child: Child, now: float) -> None:
         ring = self._rings.get(tree.name)
         if ring is None:
@@ -336,6 +361,16 @@ class Trees:
             self._host.send(peer.address, Data(span, span.after == ring.low))
         if child.needs_beat and self._is_current(tree, now):
             self._send_beat(tree, ring, peer, child, current=True)
+        if child.is_live and (tail := self._rings.tails.get(tree.name)) is not None:
+            self._push_tail(tree, tail, peer, child)
+
+    def _push_tail(self, tree: Tree, tail: Tail, peer: Peer, child: Child) -> None:
+        if child.tail is not tail or (child.sent_live is not None and not tail.has(child.sent_live.through)):
+            child.tail, child.sent_live = tail, None
+        while (child.sent_live is None or child.sent_live.through < tail.through) and self._host.has_room(peer.address):
+            span = tail.span(tree.name, child.sent_live, self._tuning.page_bytes)
+            child.sent_live = LiveSpan(span.tree, span.base, span.after, span.through)
+            self._host.send(peer.address, LiveData(span))
 
     def _history(self, ring: Ring) -> int:
         """Returns the position from which a child without a ring is supplied."""

@@ -2,24 +2,28 @@
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 
-from totalorder.errors import Error, EventsLost, SettingsError
+from totalorder.errors import Contradiction, Error, EventsLost, SequencerUnavailable, SettingsError
 from totalorder.relay.core.errors import Refusal, quoted
 from totalorder.relay.core.frames import ReadRequest
-from totalorder.relay.core.spans import WHOLE_DOMAIN
+from totalorder.relay.core.lanes import Lane, Lead, LossInLead, contradiction
+from totalorder.relay.core.spans import ALL_TOPICS, WHOLE_DOMAIN
 from totalorder.relay.core.views import View
+from totalorder.relay.live.resume import check_in_feed, check_in_memory
 from totalorder.relay.server.feed import Feed, FeedStart, locate
 from totalorder.relay.server.replays import Replays, position_expired
 from totalorder.relay.server.settings import RelaySettings
 from totalorder.relay.server.trees import TreeTable
 from totalorder.relay.tokens import Permissions
 from totalorder.sequencer.wire.names import valid_topic
-from totalorder.subscriber import Position
+from totalorder.subscriber import LivePosition, Position
 from totalorder.subscriber.filters import EventFields, Filter, Headers
+from totalorder.subscriber.live_position import MAX_DOMAIN_CHARS, confirmed_of, parse_position, scope_of
 
 MAX_TOPICS = 100
 """The most topics that one client may name."""
@@ -47,8 +51,16 @@ class Admission:
     """Checks requests against the relay's topics, the client's permissions and the order."""
 
     def __init__(
-        self, settings: RelaySettings, origin: Position, feed: Feed, trees: TreeTable, replays: Replays
+        self,
+        settings: RelaySettings,
+        origin: Position,
+        feed: Feed,
+        trees: TreeTable,
+        replays: Replays,
+        *,
+        lane_of: Callable[[View], Lane],
     ) -> None:
+        self._lane_of = lane_of
         self._origin, self._feed, self._trees, self._replays = origin, feed, trees, replays
         self._topics = None if settings.topics is None else frozenset(settings.topics)
         self._where = None if settings.where is None else Filter.parse(settings.where)
@@ -69,7 +81,10 @@ class Admission:
                 remedy="Add that condition to your filter with AND, or use another relay",
             )
         trees = frozenset({WHOLE_DOMAIN}) if self._topics is None or topics is None else topics
-        return View(trees, topics, where and _SharedFilter(where)), None if where is None else where.text
+        if request.live and len(self._origin.domain) > MAX_DOMAIN_CHARS:
+            raise Refusal("not_served", "The domain's name is too long for live positions", remedy="Leave out `live`")
+        text = None if where is None else where.text
+        return View(trees, topics, where and _SharedFilter(where), request.live, _scope(topics, text)), text
 
     def _checked_topics(self, names: list[str] | None, permissions: Permissions) -> frozenset[str] | None:
         if names is None:
@@ -101,14 +116,14 @@ class Admission:
             return "earliest"
         try:
             if "/" in text:
-                position = Position.parse(text)
-                if position.at(0) != self._origin:
+                position = parse_position(text)
+                if confirmed_of(position).at(0) != self._origin:
                     raise Refusal(
                         "wrong_order",
                         f"The position belongs to another order: {quoted(text)}; this relay serves {self._origin}",
                         remedy="Check the domain. If it was recreated, load a new snapshot",
                     )
-                return position.g
+                return position if isinstance(position, LivePosition) else position.g
             time = datetime.fromisoformat(text)
             if time.tzinfo is not None and time.year >= 1970:
                 if time > datetime.now(UTC):
@@ -122,27 +137,50 @@ class Admission:
             remedy='Use "now", "earliest", a position, or a time with a zone such as 2026-11-30T18:00:00Z',
         )
 
-    async def cursor(self, view: View, start: FeedStart) -> int:
-        """Return the g after which the client's events start. The view's trees must be acquired."""
+    async def cursor(self, view: View, start: FeedStart) -> tuple[int, Lead | None]:
+        """Return the g after which the client's events start, and its lead. The view's trees must be acquired."""
         try:
             async with asyncio.timeout(self._timeout_s):
-                cursor = await self._find(view, start)
-        except TimeoutError:
-            raise Refusal("unavailable", f"The relay did not find the start within {self._timeout_s:g} s") from None
-        except EventsLost:
-            raise position_expired(f"g {start}" if isinstance(start, int) else str(start)) from None
-        except SettingsError:
-            raise Refusal(
-                "bad_request", f"The start is after the end of the order: {start}", remedy='Use "now"'
-            ) from None
-        except Error as error:
-            _LOG.warning("Cannot find a client's start: %s", error)
-            raise Refusal("unavailable", "The relay cannot read the order at the moment") from None
+                if isinstance(start, LivePosition):
+                    cursor, lead = await self._resume(view, start)
+                else:
+                    cursor, lead = await self._find(view, start), None
+        except Refusal:
+            raise
+        except (TimeoutError, Error) as error:
+            raise self._refusal(start, error) from None
         if self._trees.failure(view.trees) is not None:
             raise Refusal("unavailable", "The relay cannot read the order at the moment")
         if view.needs_replay(self._trees.rings, cursor):
             self._replays.check(view.trees, cursor)
-        return cursor
+        return cursor, lead
+
+    def _refusal(self, start: FeedStart, error: Exception) -> Refusal:
+        if isinstance(start, LivePosition) and (refusal := _live_refusal(start, error)) is not None:
+            return refusal
+        if isinstance(error, TimeoutError):
+            return Refusal("unavailable", f"The relay did not find the start within {self._timeout_s:g} s")
+        if isinstance(error, EventsLost):
+            return position_expired(f"g {start}" if isinstance(start, int) else str(start))
+        if isinstance(error, SettingsError):
+            return Refusal("bad_request", f"The start is after the end of the order: {start}", remedy='Use "now"')
+        _LOG.warning("Cannot find a client's start: %s", error)
+        return Refusal("unavailable", "The relay cannot read the order at the moment")
+
+    async def _resume(self, view: View, start: LivePosition) -> tuple[int, Lead | None]:
+        """Check a live position. Only one that was issued for other topics or another filter needs the slice log."""
+        cursor, window = await self._find(view, start.confirmed.g), start.window
+        if window is None or (window.scope == view.scope and not window.events):
+            return cursor, None
+        if window.scope == view.scope:
+            with suppress(LossInLead):
+                whole = Lead(window.events, window.checksum, start.key, str(start))
+                cursor, lead, is_checked = await check_in_memory(self._trees, self._lane_of, view, cursor, whole)
+                if is_checked or lead is None:
+                    return cursor, lead
+                search = partial(check_in_feed, self._feed, view, cursor, lead, self._timeout_s)
+                return await self._look_up(search), None
+        return await self._look_up(partial(locate, self._feed, view.topics or view.trees, start)), None
 
     async def _find(self, view: View, start: FeedStart) -> int:
         trees = self._trees
@@ -151,22 +189,24 @@ class Admission:
             bounds = view.bounds(trees.rings)
             return 0 if bounds is None else max(bounds)  # Without bounds there is a failure, and the caller refuses.
         if not isinstance(start, int):
-            return await self._look_up(view, start)
+            return await self._look_up(partial(locate, self._feed, view.trees, start))
         # A client may come from a relay that was a little ahead. A position that the order has not reached must be
         # refused, because the client would silently skip the events up to it.
         with suppress(TimeoutError):
             async with asyncio.timeout(_AHEAD_S):
                 await trees.wait_for(lambda: start <= trees.highest)
-        return start if start <= trees.highest else await self._look_up(view, start)
 
-    async def _look_up(self, view: View, start: FeedStart) -> int:
-        """Locate a start in the feed. A lookup keeps its slot when its client leaves, because its thread goes on."""
+        async def confirm() -> int:  # An earlier lookup may have confirmed it meanwhile.
+            return start if start <= trees.highest else await locate(self._feed, view.trees, start)
+
+        return start if start <= trees.highest else await self._look_up(confirm)
+
+    async def _look_up(self, search: Callable[[], Awaitable[int]]) -> int:
+        """Search the feed for a start. A lookup keeps its slot when its client leaves, because its thread goes on."""
 
         async def look_up() -> int | Exception:
             try:
-                if isinstance(start, int) and start <= self._trees.highest:  # An earlier lookup has confirmed it.
-                    return start
-                cursor = await locate(self._feed, view.trees, start)
+                cursor = await search()
                 self._trees.highest = max(self._trees.highest, cursor)
                 return cursor
             except Exception as error:
@@ -181,6 +221,33 @@ class Admission:
         if isinstance(result := await asyncio.shield(task), Exception):
             raise result
         return result
+
+
+def _scope(topics: frozenset[str] | None, where: str | None) -> int:
+    """Return the scope of a view's live positions. Without a filter, it is that of a Reader of the same topics."""
+    scope = scope_of(topics or frozenset(), ALL_TOPICS if topics is None else None)
+    return scope if where is None else scope_of(frozenset(), f"{scope} where {where}")
+
+
+def _live_refusal(start: LivePosition, error: Exception) -> Refusal | None:
+    """Return the refusal for a live position. A Reader's own message could name topics that the client may not see."""
+    if isinstance(error, Contradiction):
+        return contradiction(str(start))
+    if isinstance(error, TimeoutError | SequencerUnavailable):
+        return Refusal(
+            "unavailable",
+            f"The live position is not stamped yet: {start}",
+            remedy="Check that the job is running. If it is, the position is from the future, or its event was deleted "
+            "before the job read it",
+        )
+    if isinstance(error, EventsLost):
+        return Refusal(
+            "position_expired",
+            f"Position expired: Kafka no longer has the stamps or the slice of {start}",
+            remedy="Use the topics and the filter for which it was issued, which need no slice, or start at "
+            f"{start.confirmed}, which repeats the events in between",
+        )
+    return None
 
 
 def _filter(text: str | None, source: str = "") -> Filter | None:

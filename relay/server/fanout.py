@@ -7,40 +7,46 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from totalorder.relay.core.errors import Refusal
 from totalorder.relay.core.frames import FrameEncoder
+from totalorder.relay.core.lanes import MAX_UNCONFIRMED, Lane, Lead, LivePage, LossInLead, live_page
 from totalorder.relay.core.rings import Ring
 from totalorder.relay.core.views import Page, View
 from totalorder.relay.server.sessions import SOCKET_BYTES, Session, WireFormat, send_progress
 from totalorder.relay.server.trees import LAG_S, TreeTable
+from totalorder.subscriber import Position
 
 POLL_S = 0.02
 """How often full sockets are checked for room."""
 
 _SLICE_S = 0.005
+_LANE_EVENTS = 2_000_000
+"""The most events in all lanes together."""
 
 
 class Fanout:
     """Serves sessions from the rings.
 
-    A session is in one of four states. It is *live* when it has all that the rings have; live sessions are served
+    A session is in one of four states. It is *current* when it has all that the relay has; these are served
     first whenever a ring advances. It is *behind* when more pages are ready; these sessions take turns in short time
     slices. It is *blocked* while its socket is full, and *replaying* while the rings do not reach back to its cursor.
     """
 
-    def __init__(self, trees: TreeTable, order: str, *, heartbeat_s: float, stall_timeout_s: float) -> None:
+    def __init__(self, trees: TreeTable, origin: Position, *, heartbeat_s: float, stall_timeout_s: float) -> None:
         self.replaying: dict[Session, None] = {}
         """The sessions that need a replay, with the one that has waited longest first."""
         self.on_replay_needed: Callable[[], None] = lambda: None
         self.counters = Counter[str]()
-        self._trees, self._encoder = trees, FrameEncoder(order)
+        self._trees, self._origin, self._encoder = trees, origin, FrameEncoder(f"{origin.domain}/{origin.log}")
+        self._lanes: dict[View, Lane] = {}
         self._heartbeat_s, self._stall_timeout_s = heartbeat_s, stall_timeout_s
         self._loop = asyncio.get_running_loop()
         self._sessions: dict[View, set[Session]] = {}
-        self._live: dict[View, set[Session]] = {}
+        self._current: dict[View, set[Session]] = {}
         self._behind: dict[Session, None] = {}
         self._blocked: set[Session] = set()
         self._unsent: dict[Session, tuple[object, float]] = {}
         """For each full socket, its `send_progress` and when that last changed."""
         self._advanced: set[str] = set()
+        self._advanced_live: set[str] = set()
         self._round_is_due = self._poll_is_due = False
         self._round_s = 0.0
 
@@ -51,7 +57,7 @@ class Fanout:
         """Start serving a session whose trees are acquired."""
         session.written_at = time.monotonic()
         self._sessions.setdefault(session.view, set()).add(session)
-        self._live.setdefault(session.view, set())
+        self._current.setdefault(session.view, set())
         self._behind[session] = None
         self._schedule()
 
@@ -61,12 +67,12 @@ class Fanout:
         if session not in sessions:
             return False
         sessions.remove(session)
-        self._live[session.view].discard(session)
+        self._current[session.view].discard(session)
         self._blocked.discard(session)
         for group in (self._behind, self.replaying, self._unsent):
             group.pop(session, None)
         if not sessions:
-            del self._sessions[session.view], self._live[session.view]
+            del self._sessions[session.view], self._current[session.view]
         return True
 
     def end(self, session: Session, refusal: Refusal) -> None:
@@ -78,6 +84,18 @@ class Fanout:
         """Note that a ring has advanced. All spans that arrive in one pass of the event loop share a frame."""
         self._advanced.add(tree)
         self._schedule()
+
+    def advance_live(self, tree: str) -> None:
+        """Note that a tail has advanced."""
+        self._advanced_live.add(tree)
+        self._schedule()
+
+    def lane(self, view: View) -> Lane:
+        """Return the lane of a live view, up to date."""
+        if view not in self._lanes:
+            self._lanes[view] = Lane(view, self._origin)
+        self._lanes[view].advance(self._trees.rings, min(MAX_UNCONFIRMED, _LANE_EVENTS // len(self._lanes)))
+        return self._lanes[view]
 
     def resume(self, session: Session) -> None:
         """Take a session back from the replays."""
@@ -93,10 +111,11 @@ class Fanout:
     def _round(self) -> None:
         self._round_is_due = False
         started, advanced, self._advanced = time.monotonic(), self._advanced, set()
-        if advanced:
-            for view, live in self._live.items():
-                if live and not view.trees.isdisjoint(advanced):
-                    self._serve_live(view, live)
+        advanced_live, self._advanced_live = self._advanced_live, set()
+        if advanced or advanced_live:
+            for view, current in self._current.items():
+                if current and (not view.trees.isdisjoint(advanced) or self._has_live_events(view, advanced_live)):
+                    self._serve_current(view, current)
             self._round_s = time.monotonic() - started
         deadline = time.monotonic() + _SLICE_S
         while self._behind and time.monotonic() < deadline:
@@ -107,14 +126,25 @@ class Fanout:
         if self._behind:
             self._schedule()
 
-    def _serve_live(self, view: View, live: set[Session]) -> None:
+    def _has_live_events(self, view: View, advanced: set[str]) -> bool:
+        """Return whether these tails have brought events for a view. Most slices only move its frontier."""
+        if not view.live or view.trees.isdisjoint(advanced):
+            return False
+        lane = self.lane(view)
+        return any(lane.has_more(session.cursor, session.lead) for session in self._current[view])
+
+    def _serve_current(self, view: View, current: set[Session]) -> None:
         bounds = view.bounds(self._trees.rings)
         if bounds is None:
             return
-        self.send_pages(view, self._trees.rings, live)
-        head = max(bounds)
-        for session in [session for session in live if session.cursor < head or not session.caught_up]:
-            live.remove(session)
+        self.send_pages(view, self._trees.rings, current)
+        head, lane = max(bounds), self.lane(view) if view.live else None
+        for session in [
+            session
+            for session in current
+            if session.cursor < head or not session.caught_up or (lane and lane.has_more(session.cursor, session.lead))
+        ]:
+            current.remove(session)
             self._classify(session)
 
     def _classify(self, session: Session) -> None:
@@ -122,8 +152,8 @@ class Fanout:
         if bounds is not None and session.cursor < bounds[0]:
             self.replaying[session] = None
             self.on_replay_needed()
-        elif bounds is None or session.cursor >= bounds[1]:
-            self._live[session.view].add(session)
+        elif bounds is None or (session.cursor >= bounds[1] and not self._lacks_live_events(session)):
+            self._current[session.view].add(session)
             if bounds is not None and not session.caught_up:
                 session.caught_up = True
                 self._send_heartbeat(session, time.monotonic())
@@ -132,6 +162,9 @@ class Fanout:
         else:
             self._blocked.add(session)
             self._schedule_poll()
+
+    def _lacks_live_events(self, session: Session) -> bool:
+        return session.view.live and self.lane(session.view).has_more(session.cursor, session.lead)
 
     def _schedule_poll(self) -> None:
         if not self._poll_is_due:
@@ -153,6 +186,8 @@ class Fanout:
         This is the hot path. A page is selected once for each distinct cursor, and a frame is built once for each
         distinct cursor, previous frame and wire format.
         """
+        if view.live:
+            return self._send_live_pages(view, rings, sessions)
         now, moved, frames_sent, events_sent = time.monotonic(), False, 0, 0
         pages: dict[int, Page | None] = {}
         frames: dict[tuple[int, int, WireFormat], bytes] = {}
@@ -180,27 +215,71 @@ class Fanout:
         self.counters["events"] += events_sent
         return moved
 
+    def _send_live_pages(self, view: View, rings: Mapping[str, Ring], sessions: Iterable[Session]) -> bool:
+        """Like `send_pages`. Sessions share a page if they also have the same lead. A replay has no lane."""
+        now, moved, lane = time.monotonic(), False, self.lane(view) if rings is self._trees.rings else None
+        pages: dict[tuple[int, Lead | None], LivePage | Refusal] = {}
+        frames: dict[tuple[int, Lead | None, str, WireFormat], bytes] = {}
+        for session in sessions:
+            if not session.writable:
+                continue
+            place = (session.cursor, session.lead)
+            if place not in pages:
+                pages[place] = _live_page(view.page(rings, session.cursor), lane, *place)
+            page = pages[place]
+            if isinstance(page, Refusal):
+                session.is_ending = True
+                self._loop.call_soon(self.end, session, page)  # The caller is iterating over the sessions.
+                continue
+            moved |= page.through > session.cursor
+            session.cursor, session.lead = page.through, page.lead
+            if page.stamped or page.live:
+                key = (*place, session.position, session.format)
+                if key not in frames:
+                    frames[key] = self._live_frame(session, page, now)
+                session.transport.write(frames[key])
+                session.position, session.written_at = self._encoder.end_of(page), now
+                self.counters["frames"] += 1
+                self.counters["events"] += len(page.stamped) + len(page.live)
+                self.counters["live_events"] += len(page.live)
+        return moved
+
+    def _live_frame(self, session: Session, page: LivePage, now: float) -> bytes:
+        lag_s = self._lag_s(session, now)
+        self.counters["frames_built"] += 1
+        if session.format.is_websocket:
+            return session.format.wrap(self._encoder.live_websocket(session.position, page, lag_s))
+        return session.format.wrap(self._encoder.live_sse(page, lag_s))
+
+    def _lag_s(self, session: Session, now: float) -> int:
+        return max(self._trees.lag_s(now, session.view.trees), self.overload_s)
+
     def _frame(self, session: Session, page: Page, now: float) -> bytes:
-        lag_s = max(self._trees.lag_s(now, session.view.trees), self.overload_s)
+        lag_s = self._lag_s(session, now)
         self.counters["frames_built"] += 1
         if session.format.is_websocket:
             return session.format.wrap(self._encoder.websocket(session.sent, page.through, page.entries, lag_s))
         return session.format.wrap(self._encoder.sse(page.through, page.entries, lag_s))
 
     def _send_heartbeat(self, session: Session, now: float) -> None:
-        if session.writable:
+        if session.writable and session.view.live:
+            page = LivePage(session.cursor, session.lead)
+            session.transport.write(self._live_frame(session, page, now))
+            session.position, session.written_at = self._encoder.end_of(page), now
+        elif session.writable:
             session.transport.write(self._frame(session, Page(session.cursor, []), now))
             session.sent, session.written_at = session.cursor, now
 
     @property
     def overload_s(self) -> int:
-        """How many seconds it took to serve the live sessions the last time; 0 below LAG_S."""
+        """How many seconds it took to serve the current sessions the last time; 0 below LAG_S."""
         return int(self._round_s) if self._round_s >= LAG_S else 0
 
     def tick(self, now: float, wall_time: float) -> None:
         """Send heartbeats, and disconnect clients whose tokens have expired or that accept no data."""
         if self._trees.idle_s(now) > self._round_s + LAG_S:
             self._round_s = 0.0
+        self._lanes = {view: lane for view, lane in self._lanes.items() if view in self._sessions}
         for session in self:
             if wall_time >= session.expires_at:
                 self.end(session, Refusal("token_expired", "The token has expired", remedy="Reconnect with a new one"))
@@ -229,3 +308,16 @@ class Fanout:
             "behind": len(self._behind) + len(self._blocked),
             "replaying": len(self.replaying),
         }
+
+
+def _live_page(page: Page | None, lane: Lane | None, cursor: int, lead: Lead | None) -> LivePage | Refusal:
+    try:
+        return live_page(page, lane, cursor, lead)
+    except Refusal as refusal:
+        return refusal
+    except LossInLead:
+        return Refusal(
+            "unavailable",
+            "Kafka has deleted events near the client's live position, which must therefore be checked again",
+            remedy="Resume from that position",
+        )

@@ -5,10 +5,10 @@ from contextlib import aclosing
 from datetime import datetime
 from typing import Literal, NamedTuple, Protocol
 
-from totalorder.relay.core.spans import Entry
-from totalorder.subscriber import Position
+from totalorder.relay.core.spans import Entry, LiveSpan
+from totalorder.subscriber import LivePosition, Position
 
-FeedStart = int | datetime | Literal["earliest", "now"]
+FeedStart = int | LivePosition | datetime | Literal["earliest", "now"]
 """Where reading starts, as for a Reader. A number is the g of a position in the feed's order."""
 
 
@@ -36,8 +36,16 @@ class Feed(Protocol):
         Raises:
             EventsLost: The order is no longer known from `start` on.
             SettingsError: `start` is in the future.
+            Contradiction: `start` is a live position that the stamps contradict.
             DomainRecreated: The domain now has another order.
             Error: Reading failed for another reason, which may be transient.
+        """
+
+    def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan, None]:
+        """Yield the events of all these trees together, from the present on. The first span starts a tail.
+
+        Raises:
+            Error: Reading failed, or the domain has no live delivery.
         """
 
 

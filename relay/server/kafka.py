@@ -1,35 +1,21 @@
-"""The feed that reads a domain from Kafka. Each Reader runs in a thread of its own."""
+"""The feed that reads a domain from Kafka, with an AsyncReader for each read."""
 
-import asyncio
-import logging
-import threading
 import time
 from bisect import bisect_right
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager
 from typing import Any, Literal
 
 from totalorder.errors import SettingsError
 from totalorder.relay.core.errors import DomainRecreated
-from totalorder.relay.core.spans import WHOLE_DOMAIN, Entry, EventEntry, LossEntry
+from totalorder.relay.core.spans import ALL_TOPICS, WHOLE_DOMAIN, Entry, EventEntry, LiveSpan, LossEntry
+from totalorder.relay.live.chunks import LiveChunker
 from totalorder.relay.server.feed import Chunk, FeedStart
-from totalorder.subscriber import Event, Lost, Position, Reader
+from totalorder.subscriber import AsyncReader, Event, LivePosition, Lost, Position
 
 _BATCH_EVENTS = 1_000
 _POLL_S = 0.25
 _OUTAGE_TIMEOUT_S = 15.0
-_THREAD_NAME = "relay-reader"
-
-
-def _is_worth_logging(record: logging.LogRecord) -> bool:
-    """Drop the messages from a relay's Readers that any client could otherwise cause at will.
-
-    The relay reports errors itself. The warning about a compacted topic would repeat for each client that requests it.
-    """
-    return record.threadName != _THREAD_NAME or (record.levelno < logging.ERROR and record.funcName != "is_compacted")
-
-
-logging.getLogger("totalorder.subscriber").addFilter(_is_worth_logging)
 
 
 class KafkaFeed:
@@ -55,80 +41,68 @@ class KafkaFeed:
         return self._origin
 
     async def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk, None]:
-        """See Feed. The thread reads one chunk ahead at most."""
-        loop = asyncio.get_running_loop()
-        results: asyncio.Queue[Chunk | Exception] = asyncio.Queue()
-        credit, stopped = threading.Semaphore(0), threading.Event()
+        """See Feed."""
+        async with self._reading(trees, start, on_lost="skip") as reader, aclosing(_chunks(reader)) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
-        def send(result: Chunk | Exception) -> None:
-            with suppress(RuntimeError):  # The loop is closed.
-                loop.call_soon_threadsafe(results.put_nowait, result)
+    async def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan, None]:
+        """See Feed. A loss is an error here, because its notice may come after events that follow it."""
+        async with self._reading(trees, "now", live=True) as reader:
+            chunker = LiveChunker(reader.position.g)
+            while True:
+                yield chunker.take(reader.live_frontier)
+                for event in await reader.poll_batch(_BATCH_EVENTS, _POLL_S, progress=True):
+                    chunker.add(event.position, _entry_of(event))
 
-        def run() -> None:
-            try:
-                with self._reader(trees, start) as reader:
-                    for chunk in _chunks(reader):
-                        send(chunk)
-                        credit.acquire()
-                        if stopped.is_set():
-                            return
-            except Exception as error:
-                send(error)
-
-        threading.Thread(target=run, name=_THREAD_NAME, daemon=True).start()
-        try:
-            result = await results.get()
-            if isinstance(result, Exception):
-                raise result
-            yield result  # A caller that only locates a position stops here, before anything is fetched.
-            credit.release()
-            while isinstance(result := await results.get(), Chunk):
-                credit.release()
-                yield result
-            raise result
-        finally:
-            stopped.set()
-            credit.release()
-
-    def _reader(self, trees: frozenset[str], start: FeedStart) -> "Reader[Event | Lost]":
-        arguments: dict[str, Any] = {"pattern": "(?s).*"} if WHOLE_DOMAIN in trees else {"topics": sorted(trees)}
+    @asynccontextmanager
+    async def _reading(
+        self, trees: frozenset[str], start: FeedStart, **arguments: Any
+    ) -> AsyncIterator[AsyncReader[Event | Lost]]:
+        arguments |= {"pattern": ALL_TOPICS} if WHOLE_DOMAIN in trees else {"topics": sorted(trees)}
         if isinstance(start, int):
             assert self._origin is not None, "the feed is not open"
             arguments["start"] = self._origin.at(start)
         else:
             arguments["start"] = start
+        reader: AsyncReader[Event | Lost] = AsyncReader(
+            domain=self._domain,
+            bootstrap_servers=self._servers,
+            warn_unseen=False,  # A topic without recent events is normal here.
+            outage_timeout_s=_OUTAGE_TIMEOUT_S,
+            client=self._client,
+            kafka=self._kafka,
+            **arguments,
+        )
         try:
-            reader: Reader[Event | Lost] = Reader(
-                domain=self._domain,
-                bootstrap_servers=self._servers,
-                on_lost="skip",
-                warn_unseen=False,  # A topic without recent events is normal here.
-                outage_timeout_s=_OUTAGE_TIMEOUT_S,
-                client=self._client,
-                kafka=self._kafka,
-                **arguments,
-            )
+            await reader.start()
         except SettingsError:
-            if isinstance(start, int):
-                self._reader(trees, "now").close()  # Raises DomainRecreated if that is the cause.
+            if isinstance(start, int | LivePosition):
+                async with self._reading(trees, "now"):  # Raises DomainRecreated if that is the cause.
+                    pass
             raise
-        origin = reader.position.at(0)
-        self._origin = self._origin or origin
-        if origin != self._origin:
-            reader.close()
-            raise DomainRecreated(
-                f"The domain was recreated: {self._domain!r} had the id {self._origin.log} and now has {origin.log}",
-                remedy="Restart the relay. Clients cannot resume from their old positions",
-            )
-        return reader
+        try:
+            origin = reader.position.at(0)
+            self._origin = self._origin or origin
+            if origin != self._origin:
+                raise DomainRecreated(
+                    f"The domain was recreated: {self._domain!r} had the id {self._origin.log} and now has "
+                    f"{origin.log}",
+                    remedy="Restart the relay. Clients cannot resume from their old positions",
+                )
+            yield reader
+        finally:
+            await reader.close()
 
 
-def _chunks(reader: "Reader[Event | Lost]", clock: Callable[[], float] = time.monotonic) -> Iterator[Chunk]:
+async def _chunks(
+    reader: AsyncReader[Event | Lost], clock: Callable[[], float] = time.monotonic
+) -> AsyncGenerator[Chunk, None]:
     after, drained_at = reader.position.g, clock()
     held: list[Entry] = []
     yield Chunk(after, after)
     while True:
-        batch = reader.poll_batch(_BATCH_EVENTS, _POLL_S, progress=True)
+        batch = await reader.poll_batch(_BATCH_EVENTS, _POLL_S, progress=True)
         if len(batch) < _BATCH_EVENTS:
             drained_at = clock()
         held += map(_entry_of, batch)
@@ -143,6 +117,7 @@ def _chunks(reader: "Reader[Event | Lost]", clock: Callable[[], float] = time.mo
 def _entry_of(e: Event | Lost) -> Entry:
     if isinstance(e, Lost):
         return LossEntry(e.g, e.topic, e.n, e.kafka_topic, e.topic_id, e.partition, e.first_offset, e.last_offset)
+    g, n = (e.g, e.n) if e.is_stamped else (0, 0)
     return EventEntry(
-        e.g, e.topic, e.n, e.kafka_topic, e.topic_id, e.partition, e.offset, e.key, e.value, e.headers, e.timestamp_ms
+        g, e.topic, n, e.kafka_topic, e.topic_id, e.partition, e.offset, e.key, e.value, e.headers, e.timestamp_ms
     )

@@ -20,6 +20,7 @@ def run_relay(create: Callable[[], Awaitable[Relay]], on_ready: Callable[[Relay]
     handler = logging.StreamHandler()
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
     logging.getLogger("totalorder").addHandler(handler)
+    logging.getLogger("totalorder.subscriber").addFilter(_is_worth_logging)
     _LOG.setLevel(logging.INFO)
     _raise_file_limit(max_clients + MAX_IDLE_CONNECTIONS + _OTHER_FILES)
 
@@ -32,6 +33,14 @@ def run_relay(create: Callable[[], Awaitable[Relay]], on_ready: Callable[[Relay]
             await relay.serve()
 
     uvloop.run(main())
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Drop the messages from the relay's Readers that any client could otherwise cause at will.
+
+    The relay reports errors itself. The warning about a compacted topic would repeat for each client that requests it.
+    """
+    return record.levelno < logging.ERROR and record.funcName != "is_compacted"
 
 
 def _raise_file_limit(needed: int) -> None:

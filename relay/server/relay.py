@@ -5,7 +5,7 @@ import logging
 import os
 import ssl
 import time
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from typing import Any, Self
 
 from aiohttp import web
@@ -24,6 +24,7 @@ from totalorder.relay.server.routes import Gate, Routes
 from totalorder.relay.server.settings import RelaySettings
 from totalorder.relay.server.streams import STOPPING, Streams
 from totalorder.relay.server.trees import TreeTable
+from totalorder.subscriber.live_position import check_domain
 
 MAX_IDLE_CONNECTIONS = 2_048
 """The most connections that have no request in progress. The oldest are closed first."""
@@ -76,6 +77,8 @@ class Relay:
             if self._publisher is not None:
                 stack.push_async_callback(self._publisher.close)
             self.origin = await self._feed.open()
+            if settings.live:
+                await self._check_live()
             self._assemble()
             await self._source.start(self._trees)
             stack.push_async_callback(self._source.close)
@@ -101,14 +104,21 @@ class Relay:
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
+    async def _check_live(self) -> None:
+        """Raise the reason if the domain has no live delivery, because clients would only notice the latency."""
+        check_domain(self.origin.domain)
+        async with aclosing(self._feed.read_live(self.settings.trees)) as spans:
+            await anext(spans)
+
     def _assemble(self) -> None:
         settings, origin = self.settings, self.origin
-        trees = TreeTable(self._source, max_bytes=int(settings.history_mb * 2**20), linger_s=settings.linger_s)
-        order = f"{origin.domain}/{origin.log}"
-        fanout = Fanout(trees, order, heartbeat_s=settings.heartbeat_s, stall_timeout_s=settings.stall_timeout_s)
+        max_bytes = int(settings.history_mb * 2**20)
+        trees = TreeTable(self._source, max_bytes=max_bytes, linger_s=settings.linger_s, is_live=settings.live)
+        fanout = Fanout(trees, origin, heartbeat_s=settings.heartbeat_s, stall_timeout_s=settings.stall_timeout_s)
         replays = Replays(self._feed, trees, fanout, limit=settings.replays)
         trees.on_advance, trees.on_failure, fanout.on_replay_needed = fanout.advance, self._fail, replays.schedule
-        admission = Admission(settings, origin, self._feed, trees, replays)
+        trees.on_live_advance = fanout.advance_live
+        admission = Admission(settings, origin, self._feed, trees, replays, lane_of=fanout.lane)
         self._trees, self._fanout, self._replays = trees, fanout, replays
         self._streams = Streams(
             settings, origin, authorize=self._gate.authorize, admission=admission, trees=trees, fanout=fanout
@@ -240,6 +250,7 @@ class Relay:
             **self.health(),
             "position": str(self.origin.at(self._trees.highest)),
             "where": self.settings.where,
+            "live": self.settings.live,
             "clients": self._fanout.status(),
             "replays": len(self._replays),
             "history_bytes": self._trees.rings.size,

@@ -13,6 +13,7 @@ from totalorder.errors import BrokerUnavailable, Error, EventsLost, SettingsErro
 from totalorder.relay.core.errors import DomainRecreated, RelayUnavailable
 from totalorder.relay.core.sources import SpanSink, SpanStore
 from totalorder.relay.core.spans import WHOLE_DOMAIN, Entry, Span
+from totalorder.relay.live.root import LiveRoot
 from totalorder.relay.server.feed import Chunk, Feed, locate
 
 HISTORY_S = 30
@@ -42,10 +43,12 @@ class RootReader:
 
     A reader cannot change its topics. When the set of trees changes, a second reader starts at the least position
     and replaces the first once it has caught up, so that the trees that were already flowing do not pause.
+    With `is_live`, another reader supplies the tails of the same trees.
     """
 
-    def __init__(self, feed: Feed, sink: SpanSink) -> None:
+    def __init__(self, feed: Feed, sink: SpanSink, *, is_live: bool = False) -> None:
         self._feed, self._sink = feed, sink
+        self._live = LiveRoot(feed, sink) if is_live else None
         self._positions: dict[str, int | None] = {}
         self._runs: list[_Run] = []
         self._changed = asyncio.Event()
@@ -69,6 +72,8 @@ class RootReader:
             del self._positions[tree]
             for run in self._runs:
                 run.trees.discard(tree)
+            if self._live is not None:
+                self._live.stop(tree)
             self._changed.set()
 
     async def close(self) -> None:
@@ -77,6 +82,8 @@ class RootReader:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        if self._live is not None:
+            await self._live.close()
 
     async def _supervise(self) -> None:
         while True:
@@ -84,6 +91,8 @@ class RootReader:
             await asyncio.sleep(_GATHER_S)
             self._changed.clear()
             self._cancel([run for index, run in enumerate(self._runs) if index or not run.trees])
+            if self._live is not None:
+                self._live.read(self.trees)
             if self._positions:
                 run = _Run(set(self._positions))
                 run.task = asyncio.create_task(self._keep_reading(run))
@@ -202,7 +211,7 @@ class FeedSource:
 
     async def start(self, store: SpanStore) -> None:
         """See SpanSource."""
-        self._store, self._root = store, RootReader(self._feed, store)
+        self._store, self._root = store, RootReader(self._feed, store, is_live=store.rings.is_live)
 
     def want(self, tree: str) -> None:
         """See SpanSource."""

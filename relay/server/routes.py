@@ -169,7 +169,8 @@ class Routes:
         if topics is None and not permissions.may_read(None):
             topics = [name for name in permissions.read if not name.endswith("*")]
         readable = None if topics is None else sorted(filter(permissions.may_read, topics))
-        return web.json_response({"domain": self._domain, "topics": readable, "where": self._settings.where})
+        info = {"domain": self._domain, "topics": readable, "where": self._settings.where}
+        return web.json_response(info | {"live": True} if self._settings.live else info)
 
     async def _publish(self, request: web.Request) -> web.Response:
         topic = request.match_info["topic"]

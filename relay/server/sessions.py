@@ -14,6 +14,7 @@ from enum import IntEnum
 
 from totalorder.relay.core.errors import Refusal
 from totalorder.relay.core.frames import PART_BYTES, split_frame
+from totalorder.relay.core.lanes import Lead
 from totalorder.relay.core.views import View
 
 SOCKET_BYTES = 64 * 1024
@@ -59,6 +60,9 @@ class Session:
     Attributes:
         cursor: All events of the view up to here were written.
         sent: The `through` of the last frame. It trails the cursor while no event matches.
+        lead: The events that a live client has received beyond the cursor.
+        position: The `through` of a live client's last frame.
+        is_ending: Whether the session is about to be refused, and must receive nothing more.
         expires_at: When the token expires, in seconds since 1970.
         on_end: Called once if the relay ends the session.
     """
@@ -68,7 +72,10 @@ class Session:
         "cursor",
         "expires_at",
         "format",
+        "is_ending",
+        "lead",
         "on_end",
+        "position",
         "sent",
         "transport",
         "view",
@@ -84,17 +91,21 @@ class Session:
         *,
         expires_at: float,
         on_end: Callable[[Refusal], None],
+        lead: Lead | None = None,
+        position: str = "",
     ) -> None:
         self.view, self.cursor, self.sent = view, cursor, cursor
         self.transport, self.format = transport, wire_format
         self.expires_at, self.on_end = expires_at, on_end
         self.written_at = 0.0
-        self.caught_up = False
+        self.lead, self.position = lead, position
+        self.caught_up = self.is_ending = False
 
     @property
     def writable(self) -> bool:
         """Whether the socket is open and has room for another frame."""
-        return not self.transport.is_closing() and self.transport.get_write_buffer_size() < SOCKET_BYTES
+        is_open = not (self.is_ending or self.transport.is_closing())
+        return is_open and self.transport.get_write_buffer_size() < SOCKET_BYTES
 
 
 def send_progress(transport: asyncio.WriteTransport) -> tuple[int, bytes]:

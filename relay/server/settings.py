@@ -20,6 +20,7 @@ class RelaySettings:
     Attributes:
         topics: The topics to serve, each as a tree of its own. None serves the whole domain as one tree.
         where: The filter that the feed has already applied, in a leaf relay.
+        live: Whether clients may receive events before their stamps.
         publish: The Kafka topics that clients may write to.
         heartbeat_s: A client that was sent nothing for this long receives an empty frame.
         request_timeout_s: The time for a WebSocket request, and the longest pause in a published value.
@@ -34,6 +35,7 @@ class RelaySettings:
     port: int = DEFAULT_PORT
     topics: Sequence[str] | None = None
     where: str | None = None
+    live: bool = False
     publish: Sequence[str] = ()
     jwks: Path | None = None
     audience: str | None = None

@@ -17,6 +17,7 @@ from totalorder.relay.core.frames import (
     encode,
     encode_error,
 )
+from totalorder.relay.core.lanes import Lead
 from totalorder.relay.core.views import View
 from totalorder.relay.server.admission import Admission
 from totalorder.relay.server.fanout import Fanout
@@ -24,13 +25,13 @@ from totalorder.relay.server.sessions import SOCKET_BYTES, Session, WireFormat
 from totalorder.relay.server.settings import RelaySettings
 from totalorder.relay.server.trees import TreeTable
 from totalorder.relay.tokens import Permissions
-from totalorder.subscriber import Position
+from totalorder.subscriber import LivePosition, Position
 
 Authorize = Callable[[web.Request, str | None], Permissions]
 
 _CLOSE_S = 2.0
 _SSE_HEADERS = {"Content-Type": "text/event-stream", "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-_SSE_PARAMETERS = ("topic", "where", "start", "lastEventId", "r")
+_SSE_PARAMETERS = ("topic", "where", "start", "live", "lastEventId", "r")
 """The EventSource polyfills add the last two. `r` is a random number that defeats caches."""
 STOPPING = Refusal("stopping", "The relay is stopping", remedy="Resume at another relay")
 
@@ -38,6 +39,7 @@ STOPPING = Refusal("stopping", "The relay is stopping", remedy="Resume at anothe
 class _Admitted(NamedTuple):
     view: View
     cursor: int
+    lead: Lead | None
     expires_at: float
     start_frame: StartFrame
 
@@ -112,7 +114,9 @@ class Streams:
         check_parameters(request, _SSE_PARAMETERS, repeatable="topic")
         query = request.query
         start = request.headers.get("Last-Event-ID") or query.get("lastEventId") or query.get("start", "now")
-        read = ReadRequest(topics=query.getall("topic", None), where=query.get("where"), start=start)
+        if (live := query.get("live", "false")) not in ("true", "false"):
+            raise Refusal("bad_request", f"Invalid live: {quoted(live)}", remedy="Use live=true or live=false")
+        read = ReadRequest(query.getall("topic", None), query.get("where"), start, live=live == "true")
         response = web.StreamResponse(headers=_SSE_HEADERS)
         response.force_close()
         try:
@@ -159,9 +163,12 @@ class Streams:
         start = self._admission.parse_start(read.start)
         self._trees.acquire(view.trees)
         try:
-            cursor = await self._admission.cursor(view, start)
-            frame = StartFrame(str(self._origin.at(cursor)), where, self._settings.heartbeat_s)
-            yield _Admitted(view, cursor, permissions.expires_at, frame)
+            cursor, lead = await self._admission.cursor(view, start)
+            position = str(self._origin.at(cursor)) if lead is None else lead.position
+            resolved_from = read.start if isinstance(start, LivePosition) and lead is None else None
+            is_live = view.live and self._settings.live
+            frame = StartFrame(position, where, self._settings.heartbeat_s, resolved_from, is_live)
+            yield _Admitted(view, cursor, lead, permissions.expires_at, frame)
         finally:
             self._trees.release(view.trees)
 
@@ -180,7 +187,16 @@ class Streams:
             refusals.append(refusal)
             interrupt.reschedule(0)
 
-        session = Session(admitted.view, admitted.cursor, transport, wire, expires_at=admitted.expires_at, on_end=end)
+        session = Session(
+            admitted.view,
+            admitted.cursor,
+            transport,
+            wire,
+            expires_at=admitted.expires_at,
+            on_end=end,
+            lead=admitted.lead,
+            position=admitted.start_frame.position,
+        )
         try:
             async with asyncio.timeout(None) as interrupt:
                 self._fanout.add(session)

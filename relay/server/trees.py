@@ -9,7 +9,7 @@ from typing import Any
 from totalorder.errors import Error
 from totalorder.relay.core.rings import Outcome, RingStore
 from totalorder.relay.core.sources import SpanSource
-from totalorder.relay.core.spans import Span
+from totalorder.relay.core.spans import LiveSpan, Span
 
 LAG_S = 3
 """A tree counts as lagging when its source has not reported it as current for this long."""
@@ -28,11 +28,12 @@ class _Tree:
 class TreeTable:
     """Implements SpanStore, and asks the source for the trees that are in use."""
 
-    def __init__(self, source: SpanSource, *, max_bytes: int, linger_s: float) -> None:
-        self.rings = RingStore(max_bytes)
+    def __init__(self, source: SpanSource, *, max_bytes: int, linger_s: float, is_live: bool = False) -> None:
+        self.rings = RingStore(max_bytes, is_live=is_live)
         self.highest = 0
         """The highest g that is known to exist."""
         self.on_advance: Callable[[str], None] = lambda _: None
+        self.on_live_advance: Callable[[str], None] = lambda _: None
         self.on_failure: Callable[[str, Error], None] = lambda _tree, _error: None
         self._source, self._linger_s = source, linger_s
         self._trees: dict[str, _Tree] = {}
@@ -47,6 +48,14 @@ class TreeTable:
                 tree.advanced_at = time.monotonic()
                 self.on_advance(span.tree)
                 self._notify()
+        return outcome
+
+    def deliver_live(self, span: LiveSpan) -> Outcome:
+        """See SpanSink."""
+        outcome = self.rings.add_live(span)
+        if outcome is Outcome.ADVANCED and span.tree in self._trees:
+            self.on_live_advance(span.tree)
+            self._notify()
         return outcome
 
     def beat(self, tree: str, *, current: bool = True) -> None:
@@ -65,6 +74,10 @@ class TreeTable:
     def _notify(self) -> None:
         self._changed.set()
         self._changed.clear()
+
+    async def changed(self) -> None:
+        """Wait for the next change of any tree."""
+        await self._changed.wait()
 
     async def wait_for(self, condition: Callable[[], bool]) -> None:
         """Wait until a condition on the trees holds."""
@@ -116,6 +129,9 @@ class TreeTable:
         status: dict[str, dict[str, Any]] = {name: {} for name in sorted({*self._trees, *self.rings})}
         for name, ring in self.rings.items():
             status[name] |= {"low": ring.low, "high": ring.high, "events": len(ring), "bytes": ring.size}
+            if self.rings.is_live:
+                tail = self.rings.tails.get(name)
+                status[name] |= {"live": tail is not None, "unconfirmed": 0 if tail is None else tail.unconfirmed}
         for name, tree in self._trees.items():
             status[name] |= {"lag_s": self.lag_s(now, [name]), "error": tree.failure and tree.failure.what}
         return status

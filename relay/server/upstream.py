@@ -1,6 +1,7 @@
 """The feed of a leaf relay: it reads from other relays as their client, and they apply its filter."""
 
 import asyncio
+import logging
 import ssl
 import time
 from collections.abc import AsyncGenerator, Sequence
@@ -11,11 +12,14 @@ from pathlib import Path
 from totalorder.errors import SettingsError
 from totalorder.relay.client.stream import Connector, Update, WrongOrder, endpoint, follow
 from totalorder.relay.core.errors import AccessDenied, DomainRecreated
-from totalorder.relay.core.spans import WHOLE_DOMAIN
+from totalorder.relay.core.spans import WHOLE_DOMAIN, LiveSpan
+from totalorder.relay.live.chunks import LiveChunker
 from totalorder.relay.server.feed import Chunk, FeedStart
 from totalorder.subscriber import Position
 from totalorder.subscriber.filters import Filter
+from totalorder.subscriber.live_position import confirmed_of
 
+_LOG = logging.getLogger("totalorder.relay")
 _IDLE_S = 0.5
 _OUTAGE_TIMEOUT_S = 15.0
 
@@ -71,21 +75,20 @@ class UpstreamFeed:
             assert self._origin is not None, "the feed is not open"
             start_text = str(self._origin.at(start))
         else:
-            start_text = start.isoformat() if isinstance(start, datetime) else start
-        topics = None if WHOLE_DOMAIN in trees else sorted(trees)
-        updates = follow(self._connector, topics, None if self._where is None else self._where.text, start_text)
+            start_text = start.isoformat() if isinstance(start, datetime) else str(start)
+        updates = self._follow(trees, start_text)
         pending = asyncio.ensure_future(anext(updates))
         try:
             last, heard_at = self._checked(await pending), time.monotonic()
-            yield Chunk(last.position.g, last.position.g)
+            yield Chunk(_g(last), _g(last))
             pending = asyncio.ensure_future(anext(updates))
             while True:
-                after = last.position.g
+                after = _g(last)
                 await asyncio.wait([pending], timeout=_IDLE_S)
                 if pending.done():
                     last, heard_at = self._checked(pending.result()), time.monotonic()
                     pending = asyncio.ensure_future(anext(updates))
-                    yield Chunk(after, last.position.g, last.entries, lagging=last.lag_s > 0)
+                    yield Chunk(after, _g(last), last.entries, lagging=last.lag_s > 0)
                 else:
                     reachable = time.monotonic() - heard_at < last.heartbeat_s + 1
                     yield Chunk(after, after, lagging=last.lag_s > 0, reachable=reachable)
@@ -96,8 +99,26 @@ class UpstreamFeed:
             await asyncio.gather(pending, return_exceptions=True)
             await updates.aclose()
 
+    async def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan, None]:
+        """See Feed. An upstream relay without --live sends the events with their stamps, which is only logged."""
+        chunker, was_live = None, True
+        async with aclosing(self._follow(trees, "now", live=True)) as updates:
+            async for update in updates:
+                self._checked(update)
+                if was_live and not update.is_live:
+                    _LOG.warning("The upstream relay %s runs without --live, so events wait for stamps", update.relay)
+                chunker, was_live = chunker or LiveChunker(_g(update)), update.is_live
+                positions = update.positions or [update.position] * len(update.entries)
+                for position, entry in zip(positions, update.entries, strict=True):
+                    chunker.add(position, entry)
+                yield chunker.take()
+
+    def _follow(self, trees: frozenset[str], start: str, *, live: bool = False) -> AsyncGenerator[Update, None]:
+        topics = None if WHOLE_DOMAIN in trees else sorted(trees)
+        return follow(self._connector, topics, None if self._where is None else self._where.text, start, live=live)
+
     def _checked(self, update: Update) -> Update:
-        origin = update.position.at(0)
+        origin = confirmed_of(update.position).at(0)
         self._origin = self._origin or origin
         if origin != self._origin:
             raise WrongOrder(f"it has {origin}, and this relay has {self._origin}")
@@ -108,3 +129,7 @@ class UpstreamFeed:
                 remedy="Add the filter of the upstream token to --where",
             )
         return update
+
+
+def _g(update: Update) -> int:
+    return confirmed_of(update.position).g

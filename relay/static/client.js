@@ -15,6 +15,7 @@ const SILENT_HEARTBEATS = 2.5;
 // A WebSocket cannot be paused. With this much undelivered text the stream disconnects, and resumes when it is drained.
 const MAX_BUFFERED_CHARS = 8 * 2 ** 20;
 const MAX_FRAME_CHARS = 256 * 2 ** 20;
+const POSITION = /^([^/]+\/[^/]+)\/\d+(~[^/]+)?$/;
 
 /** An error that ends a stream. `code` is one of the protocol's error codes, or "events_lost". */
 export class RelayError extends Error {
@@ -33,6 +34,8 @@ export class RelayError extends Error {
  * @param {string[]} [options.topics] The topics. Default: all topics of the domain.
  * @param {string} [options.where] A content filter, which the relay applies.
  * @param {string | Date} [options.start] "now" (the default), "earliest", a position or a time.
+ * @param {boolean} [options.live] Whether to receive events before their stamps, from relays that run with --live.
+ *   Events then have a `position`, and no `g` or `n`.
  * @param {string | (() => string | Promise<string>)} [options.token] A function is called for each connection.
  * @param {"fail" | "skip"} [options.onLost] "skip" delivers `{lost: true}` in place of deleted events.
  * @param {(digits: string) => any} [options.bigInteger] Converts the integers in `event.value` that a Number would
@@ -48,7 +51,8 @@ export function read(relays, options = {}) {
 }
 
 const OPTIONS = [
-  "topics", "where", "start", "token", "onLost", "bigInteger", "outageTimeoutMs", "shuffle", "onStatus", "WebSocket",
+  "topics", "where", "start", "live", "token", "onLost", "bigInteger", "outageTimeoutMs", "shuffle", "onStatus",
+  "WebSocket",
 ];
 
 function checkOptions(options, allowed) {
@@ -71,6 +75,19 @@ function isInOrder({ after, through, events }) {
     least = event.lost ? event.g : event.g + 1;
   }
   return Number.isSafeInteger(through) && through >= after;
+}
+
+/** Returns the end of a frame that follows the position `after`, and gives each event its position. Otherwise null. */
+function follow(frame, after, order) {
+  if (frame.type === "live") {
+    const isOwn = (position) => POSITION.exec(position)?.[1] === order;
+    const positions = [after, ...frame.events.filter((event) => !event.lost).map((event) => event.position)];
+    const isNew = new Set(positions).size === positions.length;
+    return frame.after === after && isNew && [...positions, frame.through].every(isOwn) ? frame.through : null;
+  }
+  if (frame.type !== "events" || `${order}/${frame.after}` !== after || !isInOrder(frame)) return null;
+  for (const event of frame.events) event.position = `${order}/${event.g}`;
+  return `${order}/${frame.through}`;
 }
 
 /** Returns the index of the quote that closes the JSON string whose opening quote is at `index`. */
@@ -127,8 +144,8 @@ class Stream {
   #options;
   #relays;
   #order = null; // a position without its last part
-  #delivered = 0; // the g up to which the application has all events
-  #received = 0; // the g up to which the buffer has all events
+  #delivered = null; // the position up to which the application has all events
+  #received = null; // the position up to which the buffer has all events
   #frames = [];
   #bufferedChars = 0;
   #failure = null;
@@ -159,7 +176,7 @@ class Stream {
 
   /** The position from which a new stream would continue, or null until the first relay has responded. */
   get position() {
-    return this.#order && `${this.#order}/${this.#delivered}`;
+    return this.#delivered;
   }
 
   /** Continues from the current position with other topics or another filter. `null` removes the restriction. */
@@ -221,13 +238,14 @@ class Stream {
     }
     frame.next += 1;
     // Several losses may share a g. The position stays before it until all of them are delivered.
-    this.#delivered = frame.events[frame.next]?.g === event.g ? event.g - 1 : event.g;
+    const isShared = frame.events[frame.next]?.position === event.position;
+    this.#delivered = isShared ? `${this.#order}/${event.g - 1}` : event.position;
+    if (this.#options.live && !event.lost) for (const name of ["g", "n"]) delete event[name]; // from an earlier release
     if (frame.next === frame.events.length) {
       this.#frames.shift();
       this.#bufferedChars -= frame.json.length;
       if (!this.#frames.length) this.#wake();
     }
-    event.position = `${this.#order}/${event.g}`;
     return event;
   }
 
@@ -296,9 +314,13 @@ class Stream {
       // The token usually comes over the same network that has just failed.
       return { reason: `the token function failed: ${error?.message ?? error}` };
     }
-    const connect = (parts) => (this.#closed ? {} : this.#connect(relay, token, timeoutFactor, parts));
-    const outcome = await connect(true);
-    return outcome.partsUnknown ? connect(undefined) : outcome; // The relay is of an earlier release.
+    const fields = this.#options.live ? { parts: true, live: true } : { parts: true };
+    while (!this.#closed) {
+      const outcome = await this.#connect(relay, token, timeoutFactor, fields);
+      if (!outcome.unknownField) return outcome;
+      delete fields[outcome.unknownField]; // The relay is of an earlier release.
+    }
+    return {};
   }
 
   /** Returns whether a relay responds to plain HTTP. A browser does not reveal why a WebSocket failed to open. */
@@ -316,10 +338,10 @@ class Stream {
   }
 
   /** Reads from one relay, and resolves with the reason when the connection is over. */
-  #connect(relay, token, timeoutFactor, parts) {
+  #connect(relay, token, timeoutFactor, fields) {
     return new Promise((resolve) => {
       const { topics, where, WebSocket } = this.#options;
-      const start = this.#order ? `${this.#order}/${this.#received}` : (this.#options.start ?? "now");
+      const start = this.#received ?? this.#options.start ?? "now";
       const socket = new WebSocket(endpoint(relay));
       let timer, heartbeatMs, connectedAt;
       let silenceMs = START_MS;
@@ -342,30 +364,34 @@ class Stream {
       const receive = (json) => {
         const frame = JSON.parse(json);
         if (frame.type === "error") {
-          if (parts && frame.message.includes("unknown field `parts`")) return end({ partsUnknown: true });
+          const unknownField = Object.keys(fields).find((name) => frame.message.includes(`unknown field \`${name}\``));
+          if (unknownField) return end({ unknownField });
+          if (this.#received?.includes("~") && frame.message.startsWith("Invalid start")) {
+            return end({ reason: "its release does not know live positions and must be upgraded" });
+          }
           const refusal = frame.retry ? null : new RelayError(frame.code, frame.message, frame.remedy);
           return end({ reason: frame.message, refusal });
         }
         if (heartbeatMs === undefined) {
-          const match = frame.type === "start" && /^([^/]+\/[^/]+)\/(\d+)$/.exec(frame.position);
-          if (!match || (start.includes("/") && frame.position !== start)) {
+          const match = frame.type === "start" && POSITION.exec(frame.position);
+          if (!match || (start.includes("/") && (frame.resolved_from ?? frame.position) !== start)) {
             return end({ reason: "the first frame does not confirm the requested start" });
           }
-          if (!this.#order) [this.#order, this.#delivered, this.#received] = [match[1], +match[2], +match[2]];
+          [this.#order, this.#received] = [match[1], frame.position];
+          this.#delivered ??= frame.position;
           [heartbeatMs, connectedAt] = [frame.heartbeat_s * 1000, performance.now()];
           silenceMs = (heartbeatMs * SILENT_HEARTBEATS + 1_000) * timeoutFactor;
         } else {
-          if (frame.type !== "events" || frame.after !== this.#received || !isInOrder(frame)) {
-            return end({ reason: `a frame does not follow g ${this.#received}` });
-          }
+          const through = follow(frame, this.#received, this.#order);
+          if (!through) return end({ reason: `a frame does not follow ${this.#received}` });
           served = true;
-          this.#received = frame.through;
+          this.#received = through;
           if (frame.events.length) {
             this.#frames.push({ events: frame.events, next: 0, json });
             this.#bufferedChars += json.length;
             this.#wake();
           } else if (!this.#frames.length) {
-            this.#delivered = frame.through;
+            this.#delivered = through;
           }
         }
         const lagS = frame.lag_s ?? 0;
@@ -382,7 +408,7 @@ class Stream {
       expect(CONNECT_MS);
       socket.onopen = () => {
         unopened = false;
-        socket.send(JSON.stringify({ topics, where, start, token, parts }));
+        socket.send(JSON.stringify({ topics, where, start, token, ...fields }));
         expect(silenceMs);
       };
       socket.onmessage = ({ data }) => {

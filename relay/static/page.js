@@ -8,7 +8,7 @@ const LOOPBACK = ["localhost", "127.0.0.1", "[::1]"];
 const element = (id) => document.getElementById(id);
 const query = new URLSearchParams(location.search);
 const hues = new Map();
-let token, stream;
+let token, stream, live;
 let position = query.get("start") ?? "now";
 let pending = [];
 let count = 0;
@@ -62,7 +62,7 @@ function rowOf(event) {
   if (hues.size > 1_000) hues.clear();
   if (!hues.has(event.topic)) hues.set(event.topic, (250 + 255 * hues.size) % 360);
   row.classList.toggle("lost", Boolean(event.lost));
-  cell("number", event.g);
+  cell("number", event.g ?? "live");
   cell("topic", event.topic).style.setProperty("--hue", hues.get(event.topic));
   cell("number optional", event.n);
   cell("time optional", timeText(event.timestamp_ms));
@@ -100,7 +100,8 @@ async function connect() {
   element("pause").textContent = "Pause";
   showError("");
   if (topics?.length === 0) return showState("paused", "Choose a topic");
-  const own = read(relays(), { topics, where, start: position, token, onLost: "skip", shuffle: false, onStatus: showStatus });
+  const request = { topics, where, start: position, live, token };
+  const own = read(relays(), { ...request, onLost: "skip", shuffle: false, onStatus: showStatus });
   stream = own;
   try {
     for await (const event of own) {
@@ -135,6 +136,7 @@ function askForToken() {
 
 function showForm(info) {
   const wanted = element("picker").querySelector("input") ? chosenTopics() : query.getAll("topic");
+  live = info.live && query.get("live") !== "false";
   element("domain").textContent = info.domain;
   element("picker").hidden = !info.topics?.length;
   element("names-label").hidden = !element("picker").hidden;

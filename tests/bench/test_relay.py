@@ -97,5 +97,6 @@ def test_latency_on_kafka_and_spark():
         "print(json.dumps(command.measure_latency(Request(size=Size.SMOKE, say=len, out=Path()), 5)[0]))"
     )
     output = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, check=True).stdout
-    found = json.loads(output.splitlines()[-1])["latency_ms"]
-    assert all(0 < found[name]["median"] <= found[name]["p99"] for name in ("reader", "relay"))
+    data = json.loads(output.splitlines()[-1])
+    for found in (data["latency_ms"], data["live_latency_ms"]):
+        assert all(0 < found[name]["median"] <= found[name]["p99"] for name in ("reader", "relay"))

@@ -1,4 +1,7 @@
-"""Runs the seeded simulation of relays: `python tests/support/simulate_relays.py [RUNS [FIRST_SEED]]`."""
+"""Runs the seeded simulation of relays: `python tests/support/simulate_relays.py [RUNS [FIRST_SEED]]`.
+
+Odd seeds have live relays and clients.
+"""
 
 import sys
 import time
@@ -12,7 +15,7 @@ def main(runs=1000, first_seed=0):
     total, failures, started = Counter(), 0, time.process_time()
     for seed in range(first_seed, first_seed + runs):
         try:
-            total += run_with_faults(seed)
+            total += run_with_faults(seed, live=seed % 2 == 1)
         except Violation as violation:
             failures += 1
             sys.stdout.write(f"seed {seed}: {violation}\n")

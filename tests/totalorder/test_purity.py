@@ -21,7 +21,10 @@ PACKAGES = {
         *("totalorder.errors", "totalorder.sequencer.wire"),
         *("totalorder.subscriber.delivery", "totalorder.subscriber.reading"),
     },
-    "relay/core": {"totalorder.errors", "totalorder.relay.core"},
+    "relay/core": {
+        *("totalorder.errors", "totalorder.relay.core", "totalorder.sequencer.wire"),
+        *("totalorder.subscriber.position", "totalorder.subscriber.live_position"),
+    },
     "relay/overlay": {"totalorder.errors", "totalorder.relay.core", "totalorder.relay.overlay"},
     "sites/core": {"totalorder.errors", "totalorder.sequencer.wire", "totalorder.sites.core"},
     "edge/core": {"totalorder.errors", "totalorder.edge.core"},

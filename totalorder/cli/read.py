@@ -114,8 +114,6 @@ def run(
     settings = kafka_settings(kafka)
     if follow and until is not None:
         raise SettingsError("--follow and --until exclude each other", remedy="Use one of them")
-    if live and relays:
-        raise SettingsError("--live cannot be used with --relay", remedy="Leave out one of them")
     if relays and pattern is not None:
         raise SettingsError("--relay and --pattern exclude each other", remedy="Name the topics, or none for all")
     if relays and (federation is not None or max_wait_ms is not None):
@@ -139,7 +137,7 @@ def run(
                 from totalorder.relay import RelayReader
 
                 reader: Reader[Any] | RelayReader[Any] = RelayReader(
-                    topics or None, relays=relays, token=_token_of(token_file), **common
+                    topics or None, relays=relays, token=_token_of(token_file), live=live, **common
                 )
             else:
                 reader = Reader(

@@ -54,6 +54,9 @@ def run(
         list[str] | None, _option("--topics", "TOPIC,...", "The topics to serve. Default: the whole domain.")
     ] = None,
     listen: Annotated[str, _option("--listen", "HOST:PORT", "The address for clients.")] = "127.0.0.1:8470",
+    live: Annotated[
+        bool, typer.Option("--live", help="Deliver events before their stamps to the clients that request it.")
+    ] = False,
     jwks: Annotated[
         Path | None, _option("--jwks", "FILE", "Require tokens that are signed by a key in this key set.")
     ] = None,
@@ -153,6 +156,7 @@ def run(
         port=port,
         topics=None if topics is None else _names(topics),
         where=where,
+        live=live,
         publish=_names(publish),
         jwks=jwks,
         audience=audience,
@@ -213,7 +217,8 @@ def run(
     def announce(relay: Relay) -> None:
         metrics.watch(relay, relay.origin.domain)
         served = "all topics" if settings.topics is None else printable(", ".join(settings.topics).encode())
-        print(f"Serving {served} of the domain {relay.origin.domain} at {relay.url}/ (Ctrl-C stops)", flush=True)
+        mode = " live" if live else ""
+        print(f"Serving {served} of the domain {relay.origin.domain}{mode} at {relay.url}/ (Ctrl-C stops)", flush=True)
 
     with nullcontext() if metrics_port is None else serving(metrics, metrics_port, metrics_host):
         run_relay(create, announce, max_clients=max_clients)

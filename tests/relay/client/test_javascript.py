@@ -50,6 +50,35 @@ def test_a_stream_leaves_relays_that_stop_freeze_or_lag(order, start_relay, node
         assert [order.add("orders"), works.url] == output()
 
 
+def test_a_live_stream_resumes_at_live_plain_and_earlier_relays(order, start_relay, node):
+    first, second, plain = start_relay(live=True), start_relay(live=True), start_relay()
+    script = """
+    const stream = read(input.slice(1), { topics: ["orders"], start: "shop/log1/0", live: true, shuffle: false });
+    for await (const event of stream) {
+      say([event.value, "g" in event, event.position === stream.position, stream.status.relay]);
+      if (event.value === 4) break;
+    }
+    const earlier = read(input[0], { topics: ["orders"], start: "shop/log1/0", live: true });
+    const { value } = await earlier.next();
+    say([value.position, "g" in value]);
+    earlier.close();
+    """
+    with (
+        faulty_relay("gap", knows_parts=False) as (old, _),
+        node(script, [old, first.url, old, second.url, plain.url]) as (output, _),
+    ):
+        order.publish("orders", 1, 2)
+        assert [output(), output()] == [[value, False, True, first.url] for value in (1, 2)]
+        first.stop()
+        order.publish("orders", 3)
+        assert output() == [3, False, True, second.url]
+        second.stop()
+        order.publish("orders", 4)
+        order.stamp()
+        assert output() == [4, False, True, plain.url]
+        assert output() == ["shop/log1/1", False]
+
+
 def test_a_faulty_frame_is_never_delivered(node):
     script = """
     for (const relay of input) {

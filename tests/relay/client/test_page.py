@@ -64,6 +64,13 @@ def test_the_page_shows_values_as_they_are_stored(order, start_relay, page):
     assert page.locator("#events .value").all_text_contents() == values[::-1]
 
 
+def test_the_page_of_a_live_relay_does_not_wait_for_stamps(order, start_relay, page):
+    order.publish("orders", 1, 2)
+    page.goto(f"{start_relay(live=True).url}/")
+    expect(page.locator("#events .value")).to_have_text(["2", "1"])
+    expect(page.locator("#position")).to_contain_text("shop/log1/0~1e~")
+
+
 def test_the_page_asks_for_a_token(order, start_relay, page, tmp_path):
     generate_keys(tmp_path / "key.pem", tmp_path / "keys.json")
     order.add("orders")

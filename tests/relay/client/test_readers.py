@@ -1,9 +1,12 @@
 """RelayReader and AsyncRelayReader against real relays."""
 
 import asyncio
+import signal
 import socket
 import subprocess
 import sys
+import threading
+from dataclasses import replace
 
 import pytest
 from relay_server.faulty import FAULTS, faulty_relay
@@ -16,6 +19,7 @@ from totalorder.relay import AsyncRelayReader, RelayReader, RelayUnavailable
 from totalorder.relay.client import stream
 from totalorder.relay.server import trees
 from totalorder.subscriber import Event, EventBatch, Lost, payloads
+from totalorder.subscriber.live_position import Window
 
 
 def test_importing_the_package_loads_no_network_library():
@@ -124,6 +128,25 @@ def test_a_reader_works_with_a_relay_that_does_not_know_parts():
         assert [event.g for event in take(reader, 3)] == [1, 2, 3]
 
 
+def test_a_live_reader_works_with_a_relay_that_does_not_know_live():
+    with faulty_relay("gap", knows_parts=False) as (url, _):
+        with RelayReader(["orders"], relays=url, start=ORIGIN, live=True) as reader:
+            events = take(reader, 3)
+        assert [(event.is_stamped, event.position.confirmed.g) for event in events] == [(False, g) for g in (1, 2, 3)]
+        unstamped = replace(events[0].position, kind="e", key=(1, 0, 0, 0, 0), window=Window(1, 1, 0, 0))
+        with pytest.raises(RelayUnavailable, match="does not know live positions"):
+            RelayReader(["orders"], relays=url, start=unstamped, live=True, outage_timeout_s=0.1)
+
+
+def test_an_interrupted_poll_leaves_the_reader_usable(order, start_relay, monkeypatch):
+    with RelayReader(["orders"], relays=start_relay().url) as reader:
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            patch.setattr(reader._source, "pump", lambda _: signal.default_int_handler(signal.SIGINT, None))
+            reader.poll(BOUND_S)
+        order.add("orders")
+        assert reader.poll(BOUND_S).g == 1
+
+
 def test_received_events_come_before_the_error_of_an_outage(order, start_relay):
     relay = start_relay()
     with RelayReader(["orders"], relays=relay.url, outage_timeout_s=0.1) as reader:
@@ -152,7 +175,7 @@ def test_invalid_arguments(arguments):
 
 
 def test_the_async_reader_loses_nothing_when_a_poll_is_cancelled(order, start_relay):
-    relay = start_relay()
+    relay, before = start_relay(), threading.enumerate()
 
     async def token():
         return "unused"
@@ -160,6 +183,9 @@ def test_the_async_reader_loses_nothing_when_a_poll_is_cancelled(order, start_re
     async def run():
         async with AsyncRelayReader(["orders"], relays=relay.url, token=token) as reader:
             seen = []
+            assert not [
+                thread for thread in threading.enumerate() if "totalorder" in thread.name and thread not in before
+            ]
             for _ in range(20):
                 poll = asyncio.create_task(reader.poll(BOUND_S))
                 order.add("orders")

@@ -14,16 +14,31 @@ from typer.testing import CliRunner
 
 from totalorder.cli.relay import register
 from totalorder.errors import SettingsError, WireError
-from totalorder.relay.core.spans import EventEntry, LossEntry, Span
+from totalorder.relay.core.spans import EventEntry, LiveEntry, LiveSpan, LossEntry, Span
 from totalorder.relay.mesh import wire
 from totalorder.relay.mesh.settings import MeshSettings
 from totalorder.relay.mesh.tls import load_contexts
-from totalorder.relay.overlay.messages import Beat, Data, GetPeers, Join, Leave, Peer, Peers, Ping, Pong, Replaced, Want
+from totalorder.relay.overlay.messages import (
+    Beat,
+    Data,
+    GetPeers,
+    Join,
+    Leave,
+    LiveData,
+    Peer,
+    Peers,
+    Ping,
+    Pong,
+    Replaced,
+    Want,
+)
 
 ID = "0123456789abcdef" * 2
 PEER = Peer(ID, "relay-1:8471", 7)
 EVENT = EventEntry(4, "orders", 2, "orders", "id", 0, 1, None, b"{}", (("h", b"v"),), 9)
 LOSS = LossEntry(5, None, None, "orders", "id", 0, 2, 3)
+LIVE = LiveEntry(0, "orders", 0, "orders", "id", 0, 1, None, b"{}", (), 9, (9, -1, 0, 0, 1), 7)
+LIVE_FIELDS = [2, 0, "orders", 0, "orders", "id", 0, 1, None, b"{}", [], 9, [9, -1, 0, 0, 1], 7]
 ENTRIES = [
     [0, 4, "orders", 2, "orders", "id", 0, 1, None, b"{}", [["h", b"v"]], 9],
     [1, 5, None, None, "orders", "id", 0, 2, 3],
@@ -35,10 +50,11 @@ VERSION_1 = [
     (GetPeers(), [4]),
     (Peers([PEER], True), [5, [[ID, "relay-1:8471", 7]], True]),
     (Replaced(PEER), [6, [ID, "relay-1:8471", 7]]),
-    (Want("orders", None), [7, "orders", None, False]),
+    (Want("orders", None), [7, "orders", None, False, False]),
     (Leave("*"), [8, "*"]),
     (Data(Span("orders", 3, 6, [EVENT, LOSS]), True), [9, ["orders", 3, 6, ENTRIES], True]),
     (Beat("orders", ID, 1, 6, 5, True), [10, "orders", ID, 1, 6, 5, True]),
+    (LiveData(LiveSpan("orders", 3, (8,), (10,), [LIVE])), [11, ["orders", 3, [8], [10], [LIVE_FIELDS]]]),
 ]
 pack = msgspec.msgpack.encode
 
@@ -48,6 +64,27 @@ def test_messages_keep_the_layout_of_version_1(message, fields):
     assert wire.encode(message) == len(pack(fields)).to_bytes(4, "big") + pack(fields)
     assert wire.decode_message(pack(fields)) == message
     assert wire.decode_message(pack([*fields, "a later field"])) == message
+
+
+def test_a_request_of_an_earlier_release_is_not_live():
+    assert wire.decode_message(pack([7, "orders", 3, True])) == Want("orders", 3, refresh=True, live=False)
+
+
+@pytest.mark.parametrize(
+    "span",
+    [
+        ["orders", -1, [8], [10], []],
+        ["orders", 3, [10], [8], []],
+        ["orders", 3, [], [], []],
+        ["orders", 3, [8], [9], [LIVE_FIELDS]],
+        ["orders", 3, [10], [11], [LIVE_FIELDS]],
+        ["orders", 3, [8], [10], [LIVE_FIELDS, LIVE_FIELDS]],
+        ["payments", 3, [8], [10], [LIVE_FIELDS]],
+    ],
+)
+def test_a_malformed_live_span_is_refused(span):
+    with pytest.raises(WireError, match="Malformed frame"):
+        wire.decode_message(pack([11, span]))
 
 
 def test_a_hello_keeps_the_layout_of_version_1():

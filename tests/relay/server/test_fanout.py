@@ -8,6 +8,7 @@ import re
 import time
 
 import pytest
+from relay_server.memory_feed import ORIGIN
 from waiting import BOUND_S
 
 from totalorder.relay.core.spans import Span
@@ -68,7 +69,7 @@ def test_every_client_gets_its_view_exactly_and_full_sockets_get_nothing(order, 
 
     async def run():
         trees = TreeTable(NoSource(), max_bytes=10**9, linger_s=0)
-        fanout = Fanout(trees, "shop/log1", heartbeat_s=0, stall_timeout_s=math.inf)
+        fanout = Fanout(trees, ORIGIN, heartbeat_s=0, stall_timeout_s=math.inf)
         trees.on_advance, highs, clients = fanout.advance, dict.fromkeys(TOPICS, 0), []
         trees.acquire(TOPICS)
         while min(highs.values()) < order.end:

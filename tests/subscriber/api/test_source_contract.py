@@ -1,6 +1,7 @@
-"""Subscriber and Reader behave the same above every source. The relay's clients follow the same rules for reading."""
+"""Subscriber and Reader behave the same above every source. A relay is a source for Readers only."""
 
 import asyncio
+from itertools import product
 from operator import attrgetter
 
 import pytest
@@ -106,34 +107,39 @@ class Federation(Domain):
 
 
 class Relay(Domain):
-    quiet_s = 0
+    """If it is live, only an event of topic c gets its stamp, together with all earlier ones."""
 
-    def __init__(self):
+    name, quiet_s = "shop", 0
+
+    def __init__(self, *, live):
         self.reader_class, self.async_reader_class = to.RelayReader, to.AsyncRelayReader
-        self.order, self.live, self.counts = MemoryOrder(), False, dict.fromkeys("abc", 0)
-        self.relay = RunningRelay(MemoryFeed(self.order), topics=tuple("abc"))
+        self.order, self.live, self.counts = MemoryOrder(), live, dict.fromkeys("abc", 0)
+        self.relay = RunningRelay(MemoryFeed(self.order), topics=tuple("abc"), live=live, heartbeat_s=0.1)
 
     def write(self, topic, value):
-        self.order.add(topic, value.encode())
+        self.order.publish(topic, value.encode())
+        if topic == "c" or not self.live:
+            self.order.stamp()
 
     def settings(self):
-        return {"relays": self.relay.url, "start": ORIGIN}
+        return {"relays": self.relay.url, "start": ORIGIN, "live": self.live}
 
 
 SUBSCRIPTIONS = ["stamped", "live", "federation", "live federation"]
+RELAYS = ["relay", "live relay"]
 
 
 @pytest.fixture(params=SUBSCRIPTIONS)
 def system(request, monkeypatch):
     live = "live" in request.param
-    if request.param == "relay":
-        yield (made := Relay())
+    if "relay" in request.param:
+        yield (made := Relay(live=live))
         made.relay.stop()
     else:
         yield Federation(monkeypatch, live=live) if "federation" in request.param else Domain(live=live)
 
 
-with_relay = pytest.mark.parametrize("system", [*SUBSCRIPTIONS, "relay"], indirect=True)
+with_relay = pytest.mark.parametrize("system", [*SUBSCRIPTIONS, *RELAYS], indirect=True)
 
 
 def names(events):
@@ -206,13 +212,14 @@ def test_an_async_reader_delivers_the_same(system):
     assert asyncio.run(main()) == ("a1 b1 a2", [])
 
 
+@with_relay
 def test_progress_ends_a_poll_without_events(system):
     with system.reader() as reader:
-        before = reader.frontier
+        before, started = reader.frontier, reader._source.clock()
         system.publish("c")
         while reader.frontier == before:  # `live_frontier` may advance first
             assert not reader.poll_batch(timeout_s=10 * WAIT_S, progress=True)
-            assert reader._source.clock() < WAIT_S
+            assert reader._source.clock() - started < WAIT_S
 
 
 @pytest.mark.parametrize("system", ["live"], indirect=True)
@@ -237,7 +244,11 @@ def test_live_frontier_ends_a_poll_while_the_job_is_down_and_never_passes_a_kept
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("kind", ["reader", "subscriber"])
+@pytest.mark.parametrize(
+    ("system", "kind"),
+    [*product(SUBSCRIPTIONS, ["reader", "subscriber"]), *product(RELAYS, ["reader"])],
+    indirect=["system"],
+)
 def test_metrics_count_deliveries_and_reach_prometheus(system, kind):
     collector, registry = to.SubscriberCollector(), CollectorRegistry()
     registry.register(collector)
@@ -250,7 +261,8 @@ def test_metrics_count_deliveries_and_reach_prometheus(system, kind):
         assert stream.poll(system.quiet_s) is None
         metrics = stream.metrics()
         assert isinstance(metrics, Metrics)
-        assert (metrics.delivered, metrics.filtered, metrics.stalled, metrics.lag_events) == (3, 1, False, 0)
+        assert (metrics.delivered, metrics.stalled, metrics.lag_events) == (3, False, 0)
+        assert metrics.filtered == (0 if isinstance(system, Relay) else 1)  # a relay applies the filter itself
     labels = {"domain": system.name, "id": "x" if kind == "reader" else "s"}
     assert registry.get_sample_value("totalorder_subscriber_delivered_total", labels) == 3
     assert registry.get_sample_value("totalorder_subscriber_active", labels) == 0

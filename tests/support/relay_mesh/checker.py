@@ -31,6 +31,16 @@ def check_clients(world):
     require(world.network.fullest <= WINDOW, "a link held more spans than its window")
 
 
+def check_live(world):
+    """Every live client has its last event, although that has no stamp yet."""
+    for client in world.clients:
+        start, topics, above, received = client.history[-1]
+        facts = [f for f in world.domain.facts if f.g > start and f.topic in topics]
+        expected = [f.g for f in facts if f.amount is None or above is None or f.amount > above]
+        require(not client.live or [g for g, *_ in received] == expected, "a live client waits for the stamps")
+        world.count["live clients that were ahead at the end"] += client.live_position is not None
+
+
 def closest(relays, tree):
     key = tree_key(ORDER, tree)
     return min(relays, key=lambda relay: min((relay.peer.id - key) % 2**128, (key - relay.peer.id) % 2**128))

@@ -5,7 +5,7 @@ import itertools
 from collections import Counter
 from dataclasses import dataclass
 
-from totalorder.relay.overlay.messages import Data
+from totalorder.relay.overlay.messages import Data, LiveData
 
 WINDOW = 4
 """How many spans a link holds."""
@@ -59,7 +59,8 @@ class Network:
     def send(self, sender, address, message):
         link, kind = self.link(sender, address), type(message)
         self.sent[kind] += 1
-        if kind is Data:
+        assert kind is not LiveData or message.span.is_well_formed()
+        if kind in (Data, LiveData):
             link.spans += 1
             self.fullest = max(self.fullest, link.spans)
         link.free_at = max(link.free_at + 1e-9, self.clock.now + link.latency + sender.send_delay)
@@ -70,7 +71,7 @@ class Network:
         if receiver is not None and receiver.backlog is not None:
             receiver.backlog.append((self._arrive, (sender, link, address, message)))
             return
-        if type(message) is Data:
+        if type(message) in (Data, LiveData):
             link.spans -= 1
             if link.blocked:
                 link.blocked = False

@@ -1,16 +1,21 @@
 """Simulated relays and clients around the product's overlay node, rings and views."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
+import msgspec
+from relay_mesh.domain import ORIGIN
 from relay_mesh.network import WINDOW
 
+from totalorder.relay.core.lanes import Lane, Lead, live_page
 from totalorder.relay.core.rings import Outcome, RingStore
 from totalorder.relay.core.spans import WHOLE_DOMAIN, LossEntry, Span
-from totalorder.relay.core.views import View
+from totalorder.relay.core.views import Page, View
+from totalorder.relay.live.chunks import LiveChunker
 from totalorder.relay.overlay.ids import format_id
 from totalorder.relay.overlay.messages import Peer
 from totalorder.relay.overlay.node import OverlayNode
+from totalorder.subscriber import LivePosition
 from totalorder.subscriber.filters import Filter
 
 ORDER = "shop/log"
@@ -31,7 +36,10 @@ class Relay:
         self.send_delay, self.kafka_delay, self.kafka_up = 0.0, 0.0, True
         self.tick_delay = 0.0
         self.links, self.cursors, self.sessions, self.events = {}, {}, [], []
-        self.rings = RingStore(world.ring_bytes)
+        self.rings = RingStore(
+            world.ring_bytes, is_live=bool(world.live_share) and world.rng.random() < world.live_share
+        )
+        self.live_readers, self.lanes = {}, {}
         self.node = OverlayNode(
             self.peer, order=ORDER, seeds=seeds, store=self, host=self, now=self.clock.now, tuning=world.tuning
         )
@@ -107,6 +115,7 @@ class Relay:
 
     def stop_reading(self, tree):
         del self.cursors[tree]
+        self.live_readers.pop(tree, None)
 
     def report(self, event, **fields):
         self.events.append((self.clock.now, event, fields))
@@ -123,8 +132,29 @@ class Relay:
                 self.cursors[tree] = through
                 self.world.count["entries read from Kafka"] += len(entries)
                 self.node.read_span(Span(tree, after, through, entries), self.clock.now)
+            if self.rings.is_live:
+                self._poll_live(tree)
+
+    def _poll_live(self, tree):
+        domain, now = self.world.domain, self.clock.now
+        # The two Readers of a root are independent, so either may be ahead.
+        time = now - self.kafka_delay * self.world.rng.choice((0, 2))
+        after = domain.position_at(now)
+        after, chunker = self.live_readers.get(tree) or (after, LiveChunker(after))
+        after, span = domain.read_live(tree, chunker, after, time)
+        self.live_readers[tree] = after, chunker
+        if self.node.read_live_span(msgspec.structs.replace(span, tree=tree), now) is Outcome.GAP:
+            del self.live_readers[tree]
 
     # The store
+
+    def deliver_live(self, span):
+        outcome = self.rings.add_live(span)
+        self.world.count[f"live {outcome.name}"] += 1
+        for session in self.sessions:
+            if session.view.live and span.tree in session.view.trees:
+                self.serve(session)
+        return outcome
 
     def deliver(self, span, *, oldest=False):
         outcome = self.rings.add(span, oldest=oldest)
@@ -155,8 +185,12 @@ class Relay:
     def serve(self, session):
         if session.busy:
             return
-        if (page := session.view.page(self.rings, session.cursor, 4000)) is not None:
-            self._write(session, *page)
+        page, lane = session.view.page(self.rings, session.cursor, 4000), None
+        if session.view.live:
+            lane = self.lanes.setdefault(session.view, Lane(session.view, ORIGIN))
+            lane.advance(self.rings, self.world.lane_events)
+        if page is not None or (lane is not None and lane.has_more(session.cursor, session.lead)):
+            self._write(session, page, lane)
         elif session.view.needs_replay(self.rings, session.cursor):
             session.busy = True
             self.later(0.2, self._replay, session)
@@ -166,18 +200,19 @@ class Relay:
             self.later(0.5, self._replay, session)
             return
         domain = self.world.domain
-        through = min(domain.g, session.cursor + 60)
+        through = max(session.cursor, min(domain.position_at(self.clock.now), session.cursor + 60))
         self.world.count["replays"] += 1
-        self._write(session, through, session.view.select(domain.entries(WHOLE_DOMAIN, session.cursor, through)))
+        self._write(session, Page(through, session.view.select(domain.entries(WHOLE_DOMAIN, session.cursor, through))))
 
-    def _write(self, session, through, entries):
-        session.cursor, session.busy = through, True
-        self.later(0.002 + session.client.delay, self._written, session, through, entries)
+    def _write(self, session, page, lane=None):
+        page = live_page(page, lane, session.cursor, session.lead)
+        session.cursor, session.lead, session.busy = page.through, page.lead, True
+        self.later(0.002 + session.client.delay, self._written, session, page)
 
-    def _written(self, session, through, entries):
+    def _written(self, session, page):
         if session is session.client.session:
             session.busy = False
-            session.client.take(through, entries)
+            session.client.take(page)
             self.serve(session)
 
 
@@ -187,27 +222,37 @@ class Session:
     relay: Relay
     view: View
     cursor: int
+    lead: Lead | None = None
     busy: bool = False
 
 
 class Client:
-    """Resumes at a random relay from its position. `history` has each subscription and what arrived under it."""
+    """Resumes at a random relay from its position. `history` has each subscription and what arrived under it.
 
-    def __init__(self, world, topics, above=None, relay=None):
+    `position` is always a g, for the checker. A live client resumes from `live_position` while it has one.
+    """
+
+    def __init__(self, world, topics, above=None, relay=None, *, live=False):
         self.world, self.position, self.delay = world, world.domain.g if relay else 0, 0.0
-        self.session, self.history = None, []
+        self.session, self.history, self.live, self.live_position = None, [], live, None
         self.subscribe(topics, above, relay)
 
     def subscribe(self, topics, above, relay=None):
         self.history.append((self.position, topics, above, []))
         trees = {WHOLE_DOMAIN} if self.world.one_tree else topics
-        self.view = View(frozenset(trees), frozenset(topics), None if above is None else _filter(above))
+        self.view = View(frozenset(trees), frozenset(topics), None if above is None else _filter(above), self.live)
+        self.live_position = None  # The relay finds its g in Kafka, because it was issued for another view.
         self.connect(relay)
 
     def connect(self, relay=None):
         self.disconnect()
         relay = relay or self.world.rng.choice(self.world.live())
         self.session, self.moved_at = Session(self, relay, self.view, self.position), self.world.clock.now
+        if self.live_position is not None:
+            start = LivePosition.parse(self.live_position)
+            lead = Lead(start.window.events, start.window.checksum, start.key, self.live_position)
+            self.session = replace(self.session, cursor=start.confirmed.g, lead=lead)
+            self.world.count[f"live positions resumed at a {'live' if relay.rings.is_live else 'plain'} relay"] += 1
         relay.later(0, relay.open, self.session)
 
     def disconnect(self):
@@ -215,8 +260,12 @@ class Client:
             self.session.relay.later(0.001, self.session.relay.close, self.session)
         self.session = None
 
-    def take(self, through, entries):
-        self.position, self.moved_at = through, self.world.clock.now
+    def take(self, page):
+        facts = self.world.domain.facts
+        entries = [*page.stamped, *(msgspec.structs.replace(e, g=facts[e.offset].g) for _, e in page.live)]
+        self.live_position, self.moved_at = page.lead and page.lead.position, self.world.clock.now
+        self.position = max(self.position, page.through, *(e.g for e in entries))
+        self.world.count["live deliveries"] += len(page.live)
         self.history[-1][3].extend(
             (e.g, e.topic, e.first_offset, None) if isinstance(e, LossEntry) else (e.g, e.topic, e.offset, e.value)
             for e in entries

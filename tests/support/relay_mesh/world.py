@@ -3,21 +3,28 @@
 import random
 from collections import Counter
 
-from relay_mesh.checker import Violation, check_clients, check_leaf_sets, check_trees
+from relay_mesh.checker import Violation, check_clients, check_leaf_sets, check_live, check_trees
 from relay_mesh.domain import TOPICS, Domain
 from relay_mesh.network import Clock, Network
 from relay_mesh.relays import Client, Relay
 
+from totalorder.relay.core.errors import Refusal
+from totalorder.relay.core.lanes import LossInLead
 from totalorder.relay.overlay.tuning import Tuning
+
+STAMP_DELAY_S = 1.0
 
 
 class World:
     """A mesh without faults. Tests add clients and faults themselves, or call `run_with_faults`."""
 
-    def __init__(self, seed, relays, tuning=None, *, ring_bytes=10**9, one_tree=False):
+    def __init__(self, seed, relays, tuning=None, *, ring_bytes=10**9, one_tree=False, live_share=0):
+        """`live_share` is the share of the relays that run with --live."""
         self.rng, self.clock, self.count = random.Random(seed), Clock(), Counter()
         self.tuning, self.ring_bytes, self.one_tree = tuning or Tuning(), ring_bytes, one_tree
-        self.network, self.domain = Network(self.clock, self.rng), Domain(self.clock, self.rng)
+        self.live_share, self.lane_events = live_share, self.rng.choice((5, 10**6)) if 0 < live_share < 1 else 10**6
+        self.network = Network(self.clock, self.rng)
+        self.domain = Domain(self.clock, self.rng, STAMP_DELAY_S if live_share else 0.0)
         self.started, self.clients, self.publishing = [], [], True
         for _ in range(relays):
             self.start_relay()
@@ -37,7 +44,8 @@ class World:
         return relay
 
     def add_client(self, topics, above=None, relay=None):
-        self.clients.append(Client(self, topics, above, relay))
+        live = bool(self.live_share) and self.rng.random() < 0.75
+        self.clients.append(Client(self, topics, above, relay, live=live))
         return self.clients[-1]
 
     def _batch(self):
@@ -151,8 +159,18 @@ def _subscription(rng):
     return tuple(sorted(rng.sample(TOPICS, rng.randint(1, 3)))), rng.choice((None, None, 50, 90))
 
 
-def run_with_faults(seed):
-    """Runs one seed and returns what happened. Raises `Violation` if a check fails."""
+def run_with_faults(seed, *, live=False):
+    """Runs one seed and returns what happened. Raises `Violation` if a check fails.
+
+    With `live`, most clients are live, and either all relays or most of them.
+    """
+    try:
+        return _run_with_faults(seed, live)
+    except (Refusal, LossInLead) as error:
+        raise Violation(f"a client was refused: {error!r}") from error
+
+
+def _run_with_faults(seed, live):
     rng = random.Random(seed)
     # Small tables give deep trees with few relays, and small rings and pages reach their limits.
     tuning = Tuning(
@@ -164,7 +182,12 @@ def run_with_faults(seed):
         history_bytes=rng.choice((3000, 10**6)),
     )
     world = World(
-        seed, rng.randint(4, 14), tuning, ring_bytes=rng.choice((12_000, 10**6)), one_tree=rng.random() < 0.15
+        seed,
+        rng.randint(4, 14),
+        tuning,
+        ring_bytes=rng.choice((12_000, 10**6)),
+        one_tree=rng.random() < 0.15,
+        live_share=rng.choice((0.7, 1)) if live else 0,
     )
     faults = Faults(world)
     for _ in range(8):
@@ -202,6 +225,11 @@ def run_with_faults(seed):
     check_clients(world)
     check_leaf_sets(world)
     check_trees(world)
+    if world.live_share == 1:
+        world.clock.run(3)  # A tail that was dropped is requested again within this time.
+        world.domain.add_batch(is_plain=True)
+        world.clock.run(0.9 * STAMP_DELAY_S)
+        check_live(world)
     return world.count
 
 

@@ -10,8 +10,8 @@ from aiohttp import web
 
 def frame(after, through, *gs):
     event = {"topic": "orders", "n": 1, "key": None, "value": 1, "headers": [], "timestamp_ms": 0}
-    place = {"kafka_topic": "orders", "topic_id": "id", "partition": 0, "offset": 0}
-    events = [{"g": g, **event, **place} for g in gs]
+    place = {"kafka_topic": "orders", "topic_id": "id", "partition": 0}
+    events = [{"g": g, **event, **place, "offset": g} for g in gs]
     return json.dumps({"type": "events", "after": after, "through": through, "events": events})
 
 
@@ -28,15 +28,19 @@ FAULTS = {
 
 @contextmanager
 def faulty_relay(fault, *, knows_parts=True):
-    """Yield the server's URL and the list of the starts that clients have requested."""
+    """Yield the server's URL and the list of the starts that clients have requested.
+
+    Like a relay of an earlier release, the server knows neither `live` nor live positions.
+    """
     starts = []
 
     async def handle(request):
         ws = web.WebSocketResponse()
         await ws.prepare(request)
         read = await ws.receive_json()
-        if "parts" in read and not knows_parts:
-            message = "Invalid request: Object contains unknown field `parts`"
+        unknown = [name for name in read if name == "live" or (name == "parts" and not knows_parts)]
+        if unknown or "~" in read["start"]:
+            message = f"Invalid request: Object contains unknown field `{unknown[0]}`" if unknown else "Invalid start"
             await ws.send_json(
                 {"type": "error", "code": "bad_request", "message": message, "remedy": "", "retry": False}
             )
