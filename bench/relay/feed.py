@@ -17,7 +17,7 @@ from totalorder.subscriber import Position
 TOPIC = "orders"
 ORIGIN = Position("bench", "0b428b26-2b39-414d-8c3a-ea9f07d8f88a", 0)
 INTERVAL_S = 0.1
-MARK = "~"
+MARK = "^"
 """Occurs once in each value and nowhere else in a frame, so a client can count events without parsing them."""
 VALUE = f'{{"amount":250,"region":"EU","note":"{MARK:x<162}"}}'.encode()
 """200 bytes of JSON."""
