@@ -75,6 +75,7 @@ class SyntheticFeed:
         elif isinstance(start, str):
             after = size * schedule.due_by(time.monotonic()) if start == "now" else 0
         else:
+            assert isinstance(start, int), "no client of this feed has a live position"
             after = start
         yield Chunk(after, after)
         while True:

@@ -14,7 +14,7 @@ from totalorder.bench.replication.protocols import FAULTY, PUBLISHING, REPLICA
 from totalorder.bench.replication.workload import Publication, Workload
 from totalorder.errors import Error
 from totalorder.relay.core.rings import Outcome, RingStore
-from totalorder.relay.core.spans import WHOLE_DOMAIN, EventEntry, Span
+from totalorder.relay.core.spans import WHOLE_DOMAIN, EventEntry, LiveSpan, Span
 from totalorder.relay.core.views import View
 from totalorder.relay.overlay.ids import ID_SPACE, format_id
 from totalorder.relay.overlay.messages import Message, Peer, Want
@@ -84,6 +84,10 @@ class SimulatedRelay(Broker):
     def deliver(self, span: Span, *, oldest: bool = False) -> Outcome:
         """Add a span to the rings."""
         return self.rings.add(span, oldest=oldest)
+
+    def deliver_live(self, span: LiveSpan) -> Outcome:
+        """Add a live span to the tails."""
+        return self.rings.add_live(span)
 
     def beat(self, tree: str, *, current: bool = True) -> None:
         """Ignore heartbeats, which only matter to new clients."""

@@ -8,7 +8,7 @@ from totalorder.bench.replication.network import Clock
 from totalorder.bench.scribe.overlay import Overlay
 from totalorder.errors import Error
 from totalorder.relay.core.rings import Outcome, RingStore
-from totalorder.relay.core.spans import Span
+from totalorder.relay.core.spans import LiveSpan, Span
 from totalorder.relay.overlay.ids import format_id
 from totalorder.relay.overlay.messages import Message, Peer
 from totalorder.relay.overlay.node import OverlayNode
@@ -86,6 +86,9 @@ class _Adapter:
 
     def deliver(self, span: Span, *, oldest: bool = False) -> Outcome:
         return self.rings.add(span, oldest=oldest)
+
+    def deliver_live(self, span: LiveSpan) -> Outcome:
+        return self.rings.add_live(span)
 
     def beat(self, tree: str, *, current: bool = True) -> None:
         pass

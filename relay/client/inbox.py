@@ -40,16 +40,15 @@ class Inbox:
         self._skips_lost, self._is_live, self._on_room = skips_lost, is_live, on_room
         self._key = start.key if isinstance(start, LivePosition) else START
         """A lower bound on the sort keys of the events to come."""
-        self._passed = self._between(start)
-        self._start, self._last = self._passed, None
-        self._last: Event | Lost | None
+        self._start = self._passed = self._between(start)
+        self._last: Event | Lost | None = None
         self._taken: tuple[Update | None, int] = None, 0
         """An update and the number of its delivered entries, in one value so that no interrupt can separate them."""
         self.delivered = self.losses = self.delivered_live = 0
 
     def _between(self, position: AnyPosition) -> AnyPosition:
-        is_stamped = isinstance(position, Position)
-        return LivePosition(position, "f", self._key) if is_stamped and self._is_live else position  # type: ignore[arg-type]
+        """Return a point between events as the kind of position that the application gets."""
+        return LivePosition(position, "f", self._key) if self._is_live and isinstance(position, Position) else position
 
     def _next(self) -> tuple[Update, int] | None:
         """Return the next entry's update and index, after removing the updates that are delivered."""
