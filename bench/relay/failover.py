@@ -20,6 +20,7 @@ from totalorder.bench.relay.processes import TIMEOUT_S, Child, until
 from totalorder.bench.relay.servers import HOST, serve_mesh_relay, serve_relay
 from totalorder.errors import Error
 from totalorder.relay.client.stream import Connector, follow
+from totalorder.subscriber.live_position import confirmed_of
 
 _LEAD_S = 0.01
 
@@ -42,10 +43,10 @@ class Follower:
             return None
 
         async for update in follow(Connector(relays=relays, token=no_token), [TOPIC], None, "now"):
-            after = self.history[-1][1] if self.history else update.position.g
-            if [entry.g for entry in update.entries] != list(range(after + 1, update.position.g + 1)):
+            after = self.history[-1][1] if self.history else confirmed_of(update.position).g
+            if [entry.g for entry in update.entries] != list(range(after + 1, confirmed_of(update.position).g + 1)):
                 raise Error(f"A client missed or repeated events after g {after}", remedy="Please report this")
-            self.history.append((time.monotonic(), update.position.g))
+            self.history.append((time.monotonic(), confirmed_of(update.position).g))
             self.on_update(self, *self.history[-1])
 
 

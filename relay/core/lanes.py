@@ -48,6 +48,8 @@ class Lane:
 
     def __init__(self, view: View, origin: Position) -> None:
         self.g, self.through = -1, START
+        self.has_grown = False
+        """Set when events are added. The caller clears it."""
         self._view, self._origin, self._trees = view, origin, sorted(view.trees)
         self._tails: list[Tail | None] = []
         self._entries: list[LiveEntry] = []
@@ -73,6 +75,7 @@ class Lane:
             merged = sorted((entry for tail, _ in usable for entry in tail.between(after, through)), key=SORT_KEY)
             selected, room = self._view.select(merged), limit - len(self)
             self.through = through if len(selected) <= room else selected[room - 1].sort_key
+            self.has_grown |= bool(selected)
             for entry in selected[:room]:
                 self._entries.append(entry)
                 self._sums.append(_folded(self._sums[-1], entry))

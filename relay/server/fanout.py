@@ -128,10 +128,7 @@ class Fanout:
 
     def _has_live_events(self, view: View, advanced: set[str]) -> bool:
         """Return whether these tails have brought events for a view. Most slices only move its frontier."""
-        if not view.live or view.trees.isdisjoint(advanced):
-            return False
-        lane = self.lane(view)
-        return any(lane.has_more(session.cursor, session.lead) for session in self._current[view])
+        return view.live and not view.trees.isdisjoint(advanced) and self.lane(view).has_grown
 
     def _serve_current(self, view: View, current: set[Session]) -> None:
         bounds = view.bounds(self._trees.rings)
@@ -139,6 +136,8 @@ class Fanout:
             return
         self.send_pages(view, self._trees.rings, current)
         head, lane = max(bounds), self.lane(view) if view.live else None
+        if lane is not None:
+            lane.has_grown = False
         for session in [
             session
             for session in current

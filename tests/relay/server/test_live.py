@@ -12,6 +12,8 @@ from waiting import BOUND_S, wait_until
 
 from totalorder.errors import Contradiction, Error, EventsLost, SettingsError
 from totalorder.relay import AsyncRelayReader, RelayReader
+from totalorder.relay.core.spans import LossEntry
+from totalorder.relay.server import fanout
 from totalorder.relay.server.upstream import UpstreamFeed
 from totalorder.subscriber import LiveEvent, LivePosition, Lost, parse_position
 
@@ -173,6 +175,34 @@ def test_a_loss_keeps_its_place_among_live_events(order, start_relay):
         order.lose(None, partitions=2)
         order.publish("orders", 1)
         assert [type(item) for item in [reader.poll(BOUND_S) for _ in range(3)]] == [Lost, Lost, LiveEvent]
+
+
+def test_an_event_that_is_deleted_after_its_stamp_is_no_contradiction(order, start_relay):
+    relay = start_relay(live=True)
+    with read_live(relay) as reader:
+        order.publish("orders", 1, 2)
+        events = take(reader, 2)
+
+        def stamp_and_delete():
+            order.stamp()
+            order.entries[0] = LossEntry(1, "orders", 1, "orders", "id", 0, 0, 0)
+
+        relay.call(stamp_and_delete)  # The relay's feed cannot read in between.
+        order.add("orders", 3)
+        assert values(events + take(reader, 1)) == [1, 2, 3]
+    assert relay.counter("refused.unavailable") == 1
+
+
+def test_a_client_is_at_most_a_limited_number_of_events_ahead_of_the_stamps(order, start_relay, monkeypatch):
+    monkeypatch.setattr(fanout, "MAX_UNCONFIRMED", 2)
+    relay = start_relay(live=True)
+    with read_live(relay) as reader:
+        order.publish("orders", 1, 2, 3)
+        events = take(reader, 2)
+        assert relay.counter("live_events") == 2
+        order.stamp()
+        order.publish("orders", 4)
+        assert values(events + take(reader, 2)) == [1, 2, 3, 4]
 
 
 def test_positions_of_another_order_or_of_the_future_are_refused(order, start_relay):
