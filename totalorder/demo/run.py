@@ -49,6 +49,8 @@ _PROOF_TIMEOUT_S = 300.0
 _EXTRA_S = 1.0
 # Every producer must receive the start time before that time arrives.
 _HEAD_START_S = 0.5
+# A request to Kafka costs every process much more CPU than an event does, so the producers send in bursts.
+_SEND_EVERY_S = 0.1
 _FIRST_EVENTS = 50
 _OURS = (*LIVE_BOARDS, *BOARDS)
 _SUBSCRIBERS = f"{len(LIVE_BOARDS)} live, {len(BOARDS)} by stamps, {len(PLAIN_BOARDS)} plain consumers"
@@ -199,7 +201,8 @@ class _Run:
         if event.time_ms < self._start_ms:
             return -1
         duration_ms = self._events[-1].time_ms - self._start_ms
-        return (event.time_ms - self._start_ms) / max(duration_ms, 1) * self._plan.publish_s
+        due_s = (event.time_ms - self._start_ms) / max(duration_ms, 1) * self._plan.publish_s
+        return due_s // _SEND_EVERY_S * _SEND_EVERY_S
 
     # --- running ------------------------------------------------------------------------------------------------------
 
