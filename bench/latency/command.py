@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -65,6 +66,8 @@ class _Run:
         self._plan, self._servers, self._processes, self._say = plan, servers, processes, say
         self._delays: dict[tuple[str, int, str], list[Floats]] = {}
         """The latencies by case, rate and kind of receiver."""
+        self._cpu: dict[tuple[str, int, str], list[float]] = {}
+        """The share of a core that each receiver took in each phase, by the same keys."""
         self._receivers: dict[str, Receiver] = {}
         self._sent = self._started = 0
 
@@ -89,7 +92,7 @@ class _Run:
         self._stop(sampler)
         with self._receiving(None):
             self._phases("nothing")
-        return summary(self._delays, idle, pause_s)
+        return summary(self._delays, self._cpu, idle, pause_s)
 
     # --- processes ----------------------------------------------------------------------------------------------------
 
@@ -141,12 +144,19 @@ class _Run:
     def _phases(self, case: str) -> None:
         for _ in range(self._plan.rounds):
             for rate in self._plan.rates:
+                before = self._receivers_cpu_s()
                 began, rows = self._publish(rate, self._plan.phase_s)
+                after = self._receivers_cpu_s()
                 delays = {name: delays_between(found, began, np.inf) for name, found in rows.items()}
                 for name, found in delays.items():
-                    self._delays.setdefault((case, rate, name.partition("-")[0]), []).append(found)
+                    key = case, rate, name.partition("-")[0]
+                    self._delays.setdefault(key, []).append(found)
+                    self._cpu.setdefault(key, []).append((after[name] - before[name]) / self._plan.phase_s)
                 medians = ", ".join(f"{name} {percentiles_ms([found])[0]:.1f} ms" for name, found in delays.items())
                 self._say(f"{case}, {rate} events/s: {medians}")
+
+    def _receivers_cpu_s(self) -> dict[str, float]:
+        return {name: _cpu_s([psutil.Process(receiver.pid)]) for name, receiver in self._receivers.items()}
 
     def _restart(self, job: Process) -> tuple[float, Process]:
         """Kills and restarts the job under load. Returns the longest pause of a live subscriber, and the new job."""
@@ -192,22 +202,28 @@ _CASES = {
 
 
 def summary(
-    delays: Mapping[tuple[str, int, str], Sequence[Floats]], idle: Mapping[str, float], pause_s: float
+    delays: Mapping[tuple[str, int, str], Sequence[Floats]],
+    cpu: Mapping[tuple[str, int, str], Sequence[float]],
+    idle: Mapping[str, float],
+    pause_s: float,
 ) -> dict[str, Any]:
     """Returns the JSON output."""
     cases: dict[str, dict[str, dict[str, float]]] = {}
     for (case, rate, kind), found in delays.items():
         p50, p99 = percentiles_ms(found)
-        cases.setdefault(case, {}).setdefault(str(rate), {}).update({f"{kind}_p50_ms": p50, f"{kind}_p99_ms": p99})
+        figures = cases.setdefault(case, {}).setdefault(str(rate), {})
+        figures |= {f"{kind}_p50_ms": p50, f"{kind}_p99_ms": p99, f"{kind}_core_share": fmean(cpu[case, rate, kind])}
     for rates in cases.values():
         for rate_name, figures in rates.items():
             figures["plain_slowdown"] = figures["plain_p50_ms"] / cases["nothing"][rate_name]["plain_p50_ms"]
+            if "live_core_share" in figures and figures["plain_core_share"]:
+                figures["cpu_ratio"] = figures["live_core_share"] / figures["plain_core_share"]
     return {"cases": cases, "longest_pause_s": pause_s, "idle_core_share": dict(idle)}
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
     """Formats the summary as tables."""
-    keys = ("live_p50_ms", "plain_p50_ms", "live_p99_ms", "plain_p99_ms", "plain_slowdown")
+    keys = ("live_p50_ms", "plain_p50_ms", "live_p99_ms", "plain_p99_ms", "plain_slowdown", "cpu_ratio")
     rows = [
         (label, rate, *(f"{figures[key]:.1f}" if key in figures else "" for key in keys))
         for case, label in _CASES.items()
@@ -217,7 +233,16 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
     return [
         Table(
             title="Latency from publishing to receiving, ms",
-            columns=("", "events/s", "live p50", "plain p50", "live p99", "plain p99", "plain : alone"),
+            columns=(
+                "",
+                "events/s",
+                "live p50",
+                "plain p50",
+                "live p99",
+                "plain p99",
+                "plain : alone",
+                "CPU, live : plain",
+            ),
             rows=rows,
         ),
         Table(

@@ -43,6 +43,7 @@ class Worker:
         self._process = _PROCESSES.Process(target=_work, args=(theirs, work, arguments), daemon=True)
         self._process.start()
         theirs.close()
+        self.pid = self._process.pid
 
     def hear(self, what: str, timeout_s: float) -> Any:
         """Returns the worker's next message. Raises Error, naming the task `what`, if the worker exits or times out."""

@@ -10,12 +10,15 @@ def test_each_case_is_compared_with_a_plain_consumer_alone():
     cases = {"confluent": 0.003, "kafka-python": 0.004, "standby": 0.0025}
     delays = {(case, 200, "plain"): [np.full(9, plain_s)] for case, plain_s in (cases | {"nothing": 0.002}).items()}
     delays |= {(case, 200, "live"): [np.full(9, 3 * plain_s)] for case, plain_s in cases.items()}
-    data = summary(delays, {"job": 0.021}, 0.6)
+    cpu = {key: [0.04, 0.06] if key[2] == "plain" else [0.1] for key in delays}
+    data = summary(delays, cpu, {"job": 0.021}, 0.6)
     assert data["cases"]["confluent"]["200"] == pytest.approx(
         {"plain_p50_ms": 3, "plain_p99_ms": 3, "live_p50_ms": 9, "live_p99_ms": 9, "plain_slowdown": 1.5}
+        | {"plain_core_share": 0.05, "live_core_share": 0.1, "cpu_ratio": 2}
     )
     latency, others = tables(data)
-    assert latency.rows[-1] == ("no sampler, no subscribers", "200", "", "2.0", "", "2.0", "1.0")
+    assert latency.rows[-1] == ("no sampler, no subscribers", "200", "", "2.0", "", "2.0", "1.0", "")
+    assert latency.rows[0][-1] == "2.0"
     assert [row[1] for row in others.rows] == ["0.60 s", "2.1%"]
 
 
