@@ -1,5 +1,6 @@
 """Lets a stamped session use the records that live delivery has fetched, so that each is fetched once (ADR 47)."""
 
+import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -19,6 +20,9 @@ _FAR = 5_000
 """If the live side lacks more stamped offsets than this in a partition, they are a backlog and do not wait for it."""
 _YIELD_S = 0.005
 """The longest poll while stamped events wait for the live side, which runs in the same thread."""
+_AHEAD_S = 1.0
+"""How often events are passed on before their stamps. The session needs those only to notice that stamps are overdue,
+and it handles many at a time much faster than a few."""
 _OFFSET, _HEADERS = attrgetter("offset"), attrgetter("headers")
 _PAYLOAD = itemgetter(*map(Record._fields.index, ("key", "value")))
 
@@ -158,6 +162,7 @@ class SharedReader:
         self._cursors: dict[Partition, _Cursor] = {}
         self._needed: dict[Source, int] = {}
         self._vanished: list[Partition] = []
+        self._ahead_at = -math.inf
 
     def need(self, ends: Mapping[Source, int]) -> None:
         """Note that these partitions exist up to these offsets, and that the session cannot do without them."""
@@ -208,6 +213,10 @@ class SharedReader:
         self._note_vanished()
         self._fetched.awaited.clear()
         ready = [cursor for at, cursor in self._cursors.items() if not cursor.is_paused and self._route(at, cursor)]
+        if (now := self._fetched.clock()) < self._ahead_at:
+            ready = [cursor for cursor in ready if (cursor.offset or 0) < self._needed.get(cursor.source, 0)]
+        elif ready:
+            self._ahead_at = now + _AHEAD_S
         if ready or any(cursor.deadline for cursor in self._cursors.values()):
             timeout_s = 0.0 if ready else min(timeout_s, _YIELD_S)
         records = self._transport.poll(timeout_s)  # first, because it may raise

@@ -74,6 +74,17 @@ def test_each_event_is_fetched_once(world, kind, is_job_ahead):
     assert world.fetches == Counter(sent)
 
 
+def test_unstamped_events_do_not_keep_the_stamped_session_polling(world):
+    stamped, live, polls = world.transport(), world.transport(), []
+    subscriber = world.live(transport=stamped, live_transport=live)
+    world.warm_up(lambda: drain(subscriber))
+    world.running, stamped.on_poll, live.on_poll = False, polls.append, lambda _: world.tick(0.005)
+    for _ in range(200):
+        world.write("a", "x")
+        assert subscriber.poll(1).value == b"x"
+    assert 0 < len(polls) < 25
+
+
 def test_transaction_marker_at_the_end_of_a_batch_causes_no_second_fetch(world):
     stamped = world.transport()
     subscriber = world.live(transport=stamped)
