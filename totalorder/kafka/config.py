@@ -18,6 +18,7 @@ from totalorder.errors import SettingsError
 from totalorder.kafka.auth import logins, msk, stores
 from totalorder.kafka.auth.java import java_settings
 from totalorder.kafka.jaas import user_and_password
+from totalorder.kafka.live import BACKOFF
 from totalorder.user_input import expand_locations
 
 Role = Literal["consumer", "producer", "admin"]
@@ -83,6 +84,7 @@ JAVA_ONLY = frozenset(
 )
 """Settings that tune the internals of the Java client. The Python clients accept and ignore them."""
 TLS_VERSIONS = ("ssl.protocol", "ssl.enabled.protocols")
+_MOST_BACKOFF_MS = 300_000
 _PROTOCOL_PREFIX = re.compile(r"^(?:SASL_)?(?:PLAINTEXT|SSL)://", re.IGNORECASE)
 _LOGIN = {"sasl_mechanism", "sasl_plain_username", "sasl_plain_password"}
 _BY_PASSWORD = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
@@ -237,6 +239,13 @@ def _translated(settings: Mapping[str, str]) -> dict[str, Any]:
 def _arguments(name: str, settings: Mapping[str, str]) -> dict[str, Any]:
     refuse_decided(name)
     if name in JAVA_ONLY or name in TLS_VERSIONS or name in logins.NAMES or name in stores.NAMES:
+        return {}
+    if name == BACKOFF:  # kafka-python has no such argument, so its live transport makes the pause.
+        if not re.fullmatch("[0-9]{1,6}", settings[name]) or int(settings[name]) > _MOST_BACKOFF_MS:
+            raise SettingsError(
+                f"kafka.{name}={settings[name]!r} is not a whole number from 0 to {_MOST_BACKOFF_MS}",
+                remedy="Correct the value.",
+            )
         return {}
     special = _SPECIAL.get(name)
     return special(settings) if special else {_argument(name): _parse(name, settings[name])}

@@ -1,9 +1,13 @@
 """What the live transports of both clients share."""
 
 import math
-from collections.abc import Collection
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from statistics import median_low
 
 from totalorder.errors import EventsLost
+from totalorder.kafka.transport import Record
 
 AT_ONCE = {"fetch.min.bytes": "1", "fetch.max.wait.ms": "200"}
 """The broker responds as soon as there is a record. The wait only delays partitions that were just assigned."""
@@ -13,6 +17,16 @@ TRUST_S = 0.05
 Checking it after every fetch would double the requests. A fetch by name returns records of a recreated topic only if
 the topic was deleted, created and filled beyond the consumer's offset, which takes much longer than this.
 """
+BACKOFF = "fetch.queue.backoff.ms"
+"""The setting with which a user fixes the pause between fetches."""
+PAUSE_MS = 4
+"""The usual pause after a fetch that brought records. Without it, every write to any partition costs one fetch."""
+_LONGEST_PAUSE_S = 0.05
+_MUCH_BYTES, _RECORD_BYTES = 1 << 16, 100
+"""A poll with this many bytes needs no pause, because it has paid for its fetch. Each record counts 100 bytes more."""
+_RECENT, _REMEMBERED = 9, 1_000
+"""The numbers of round trips from which the current and the best response time are taken."""
+_ACTIVE_S = 1.0
 
 
 def truncated_by(lost: EventsLost) -> Collection[tuple[str, int]]:
@@ -30,6 +44,16 @@ class IdChecks:
 
     def __init__(self) -> None:
         self._asked: dict[str, float] = {}
+        self._came: dict[str, float] = {}
+
+    def came(self, topic: str, now: float) -> None:
+        """Record that a topic has returned records."""
+        self._came[topic] = now
+
+    def active(self, now: float) -> set[str]:
+        """Return the topics with recent records. Checking them together takes one request instead of one each."""
+        self._came = {topic: came for topic, came in self._came.items() if now - came < _ACTIVE_S}
+        return set(self._came)
 
     def note(self, topics: set[str], asked: float) -> None:
         """Record a successful check whose request was sent at time `asked`."""
@@ -38,3 +62,57 @@ class IdChecks:
     def age_s(self, topic: str, now: float) -> float:
         """Return the time since the topic's last check."""
         return now - self._asked.get(topic, -math.inf)
+
+
+class Pacer:
+    """Spaces a transport's fetches, and does so more while the broker responds more slowly than it can.
+
+    A longer pause puts more slices into each fetch, which relieves both the broker and this process.
+
+    Args:
+        kafka: The user's settings, by their plain names. `BACKOFF` among them fixes the pause.
+        is_client_pausing: Whether the client itself makes the usual or the fixed pause.
+        clock: A monotonic clock in seconds.
+        sleep: Waits for a number of seconds.
+    """
+
+    def __init__(
+        self,
+        kafka: Mapping[str, str],
+        *,
+        is_client_pausing: bool,
+        clock: Callable[[], float] = time.monotonic,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        self._is_fixed, self._is_client_pausing = BACKOFF in kafka, is_client_pausing
+        self._clock, self._sleep = clock, sleep
+        self._least_s = self.pause_s = float(kafka.get(BACKOFF, PAUSE_MS)) / 1000
+        self._recent: deque[float] = deque(maxlen=_RECENT)
+        self._remembered: deque[float] = deque(maxlen=_REMEMBERED)
+        self._until = -math.inf
+
+    def responded(self, round_trip_s: float) -> None:
+        """Record how long a request took. Any thread may call this, but only one at a time."""
+        if self._is_fixed:
+            return
+        self._recent.append(round_trip_s)
+        self._remembered.append(round_trip_s)
+        # The median ignores single slow responses, and the margin the jitter of a long link.
+        queued_s = median_low(self._recent) - 1.25 * min(self._remembered)
+        self.pause_s = min(_LONGEST_PAUSE_S, max(self._least_s, 2 * queued_s))
+
+    def fetched(self, records: Sequence[Record]) -> None:
+        """Start a pause if a poll has returned records, but few."""
+        if not records or (self._is_client_pausing and self.pause_s <= self._least_s):
+            return
+        is_few = _RECORD_BYTES * len(records) < _MUCH_BYTES
+        if is_few and sum(_RECORD_BYTES + len(record.value or b"") for record in records) < _MUCH_BYTES:
+            self._until = self._clock() + self.pause_s
+
+    def wait(self, timeout_s: float) -> float | None:
+        """Wait for the end of the pause. Return what is left of `timeout_s`, or None if the pause lasts longer."""
+        if (left_s := self._until - self._clock()) <= 0:
+            return timeout_s
+        if timeout_s > 0:
+            self._sleep(min(left_s, timeout_s))
+        return timeout_s - left_s if timeout_s >= left_s else None

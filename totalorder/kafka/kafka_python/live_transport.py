@@ -2,11 +2,13 @@
 
 import time
 from collections.abc import Collection, Mapping
+from itertools import chain
 from typing import Any
 
+from totalorder.kafka.config import plain_names
 from totalorder.kafka.kafka_python.consumer import KafkaPythonConsumer
 from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
-from totalorder.kafka.live import AT_ONCE, TRUST_S, IdChecks
+from totalorder.kafka.live import AT_ONCE, TRUST_S, IdChecks, Pacer
 from totalorder.kafka.topic_ids import ASK_AGAIN_S, NamedPartition
 from totalorder.kafka.transport import Record
 
@@ -17,25 +19,36 @@ class KafkaPythonLiveTransport(KafkaPythonTransport):
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str] | None = None, **limits: Any) -> None:
         super().__init__(bootstrap_servers, {**(kafka or {}), **AT_ONCE}, **limits)
         self._checks = IdChecks()
+        self._pacer = Pacer(plain_names(kafka or {}), is_client_pausing=False)
         self._tuned: Any = None
 
     def _fetched(self, timeout_s: float) -> list[list[Record]]:
         if self._tuned is not self._others.consumer:
             self._tuned = self._others.consumer
             _hurry_partial_fetches(self._tuned._fetcher)
-        return self._take(self._others, min(timeout_s, ASK_AGAIN_S))
+        if kept := self._others.take():
+            return kept
+        left_s = self._pacer.wait(timeout_s)
+        return [] if left_s is None else self._take(self._others, min(left_s, ASK_AGAIN_S))
 
     def _identified(
         self, reader: KafkaPythonConsumer, found: Mapping[NamedPartition, list[Record]]
     ) -> Mapping[NamedPartition, list[Record]]:
         now = time.monotonic()
+        self._pacer.fetched(list(chain.from_iterable(found.values())))
+        for at in found:
+            self._checks.came(at.topic, now)
         if now < self._identify_at and all(self._checks.age_s(at.topic, now) < TRUST_S for at in found):
             return found
         return super()._identified(reader, found)
 
     def _identify(self, names: Collection[str]) -> bool:
+        if not names:
+            return True
         asked = time.monotonic()
+        names = {*names, *(self._checks.active(asked) & self._by_id.names)}
         if is_answered := super()._identify(names):
+            self._pacer.responded(time.monotonic() - asked)
             self._checks.note(self._by_id.names.intersection(names), asked)
         return is_answered
 

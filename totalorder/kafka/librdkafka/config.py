@@ -41,6 +41,7 @@ SAME = frozenset(
         "fetch.max.bytes",
         "fetch.message.max.bytes",
         "fetch.min.bytes",
+        "fetch.queue.backoff.ms",
         "fetch.wait.max.ms",
         "max.partition.fetch.bytes",
         "metadata.max.age.ms",

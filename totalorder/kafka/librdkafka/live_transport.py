@@ -5,23 +5,33 @@ from collections.abc import Mapping
 from typing import Any
 
 from totalorder.kafka.base_transport import TopicDescription
+from totalorder.kafka.config import plain_names
 from totalorder.kafka.librdkafka.transport import LibrdkafkaTransport, _IdRequest
-from totalorder.kafka.live import AT_ONCE, TRUST_S, IdChecks
+from totalorder.kafka.live import AT_ONCE, BACKOFF, PAUSE_MS, TRUST_S, IdChecks, Pacer
+from totalorder.kafka.transport import Record
 
-_PACING = {"queued.min.messages": "1", "fetch.queue.backoff.ms": "4"}
-"""Pause after each fetch that brought records. Otherwise every write to any partition costs the broker one fetch."""
 _FAR_S, _MOST_ROUND_TRIP_S = 0.02, 0.5
 """The round trip from which a link counts as far, and the most that is credited to it."""
+_QUIET_PER_ACTIVE = 3
+"""A check covers all topics unless there are more quiet ones than this for each active one."""
 
 
 class LibrdkafkaLiveTransport(LibrdkafkaTransport):
     """Reads all partitions with one consumer, so that one fetch waits for all of them. It is not used for writing."""
 
-    _pacing = _PACING
-
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str] | None = None, **limits: Any) -> None:
+        given = plain_names(kafka or {})
+        # librdkafka then pauses after each fetch that brought records, and until those are taken.
+        self._pacing = {"queued.min.messages": "1", BACKOFF: given.get(BACKOFF, str(PAUSE_MS))}
         super().__init__(bootstrap_servers, {**(kafka or {}), **AT_ONCE}, **limits)
-        self._checks = IdChecks()
+        self._checks, self._pacer = IdChecks(), Pacer(given, is_client_pausing=True)
+
+    def _poll(self, timeout_s: float) -> list[Record]:
+        if (left_s := self._pacer.wait(timeout_s)) is None:
+            return []
+        if len(found := super()._poll(left_s)) < self._most:  # Otherwise more may be buffered.
+            self._pacer.fetched(found)
+        return found
 
     def _ask(self) -> None:
         """Confirms the records of recently checked topics, and repeats a check before it runs out.
@@ -33,11 +43,24 @@ class LibrdkafkaLiveTransport(LibrdkafkaTransport):
         round_trip_s = min(self._topics.round_trip_s, _MOST_ROUND_TRIP_S)
         now, doubts = time.monotonic(), self._others.doubts()
         ages = [(self._checks.age_s(doubt[0].topic, now), doubt) for doubt in doubts]
+        for at, *_ in doubts:
+            self._checks.came(at.topic, now)
         self._others.confirm([doubt for age_s, doubt in ages if age_s < TRUST_S + 2 * round_trip_s])
         self._others.doubt([doubt for age_s, doubt in ages if age_s > 0.8 * TRUST_S])
-        if round_trip_s > _FAR_S:
+        if self._id_request is not None:
+            return
+        if self._others.doubtful and (round_trip_s > _FAR_S or self._are_many_active(now)):
             self._identify_at = 0.0
         super()._ask()
+        self._time_request()
+
+    def _are_many_active(self, now: float) -> bool:
+        return (1 + _QUIET_PER_ACTIVE) * len(self._checks.active(now)) >= len(self._by_id.names)
+
+    def _time_request(self) -> None:
+        """Times a new request in the thread that sends it, so that the pause and the application do not count."""
+        if (request := self._id_request) is not None:
+            request.answer.add_done_callback(lambda _: self._pacer.responded(time.monotonic() - request.asked))
 
     def _compare(self, question: _IdRequest) -> dict[str, TopicDescription]:
         described = super()._compare(question)
