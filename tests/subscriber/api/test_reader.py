@@ -210,7 +210,7 @@ def test_an_empty_domain_has_a_beginning_and_an_end() -> None:
         ({"start": Position("store", "id7", 3)}, "is from domain 'store', not 'd'"),
         ({"until": Position("d", "other", 3)}, "belongs to another incarnation of domain 'd'"),
         ({"start": "new"}, "start = 'new' is unknown"),
-        ({"start": "d/id7/3"}, "start = 'd/id7/3' is unknown.*Position.parse"),
+        ({"start": "d/id7/3"}, "start = 'd/id7/3' is unknown.*parse_position"),
         ({"start": 3}, "start = 3 is unknown"),
         ({"until": "earliest"}, "until = 'earliest' is unknown"),
         ({"start": datetime(2026, 11, 30)}, "has no time zone"),  # noqa: DTZ001
