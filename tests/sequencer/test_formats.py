@@ -69,6 +69,7 @@ from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler, decode_part, encode_stamps
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
+from totalorder.subscriber import live_position
 from totalorder.subscriber.api import dead_letter
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "formats.md"
@@ -127,6 +128,7 @@ def test_the_page_has_the_versions() -> None:
         "slice log": VERSIONS["slices"],
         "saved positions": VERSIONS["positions"],
         "receipts": VERSIONS["receipts"],
+        "live positions": live_position.VERSION,
         "parked events": dead_letter.VERSION,
         "state, hot and cold": VERSIONS["state"],
         "snapshots": VERSIONS["snapshots"],
