@@ -70,10 +70,10 @@ def agreed(spark: SparkSession, tables: Mapping[str, pa.Table], names: Sequence[
 
 
 @pytest.mark.parametrize(
-    ("seed", "names"), [(8, HARDEST), *(pytest.param(seed, (), marks=pytest.mark.long) for seed in (8, 36))]
+    ("seed", "names"), [(4, HARDEST), *(pytest.param(seed, (), marks=pytest.mark.long) for seed in (4, 2))]
 )
 def test_both_find_the_same_in_a_damaged_world(spark: SparkSession, seed: int, names: Sequence[str]) -> None:
-    """Damage the tables, since agreeing on no rows proves little. Seed 8 retires a topic; 36 loses unstamped events."""
+    """Damage the tables, since agreeing on no rows proves little. Seed 4 retires a topic; 2 loses unstamped events."""
     rng = random.Random(seed)
     results = agreed(spark, {name: damaged(name, table, rng) for name, table in tables_of(seed).items()}, names)
     assert sum(result.verdict == "violated" for result in results) >= 3
