@@ -172,15 +172,19 @@ class Admission:
         cursor, window = await self._find(view, start.confirmed.g), start.window
         if window is None or (window.scope == view.scope and not window.events):
             return cursor, None
+        resolve = partial(locate, self._feed, view.topics or view.trees, start)
         if window.scope == view.scope:
             with suppress(LossInLead):
                 whole = Lead(window.events, window.checksum, start.key, str(start))
                 cursor, lead, is_checked = await check_in_memory(self._trees, self._lane_of, view, cursor, whole)
                 if is_checked or lead is None:
                     return cursor, lead
-                search = partial(check_in_feed, self._feed, view, cursor, lead, self._timeout_s)
-                return await self._look_up(search), None
-        return await self._look_up(partial(locate, self._feed, view.topics or view.trees, start)), None
+                # A Reader goes first, because a replay lacks the events that compaction has removed since.
+                with suppress(EventsLost):
+                    return await self._look_up(resolve), None
+                replay = partial(check_in_feed, self._feed, view, cursor, lead, self._timeout_s)
+                return await self._look_up(replay), None
+        return await self._look_up(resolve), None
 
     async def _find(self, view: View, start: FeedStart) -> int:
         trees = self._trees

@@ -51,6 +51,15 @@ def test_from_keys_to_a_token_to_events_and_status(run, order, start_relay, tmp_
     assert re.search(r"^tree +low +high +events .*\nidle +0 +2 +0 .*\norders +0 +2 +2 ", out, re.MULTILINE)
 
 
+def test_read_prints_live_events_and_continues_at_their_position(run, order, start_relay):
+    order.publish("orders", 1, 2)
+    read = f"read orders --relay {start_relay(live=True).url} --live --json --max 1"
+    code, out, err = run(read)
+    first = json.loads(out)
+    assert (code, first["g"], first["position"]) == (0, None, json.loads(err)["position"])
+    assert json.loads(run(f"{read} --start {first['position']}")[1])["offset"] == 1
+
+
 def test_a_relay_serves_tls(run, start_relay, tmp_path):
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=relay")
     day, now = timedelta(days=1), datetime.now(UTC)

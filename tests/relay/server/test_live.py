@@ -90,6 +90,17 @@ def test_a_live_position_resumes_at_a_relay_that_is_not_live(order, start_relay,
         assert values(reader) == [1, 2]
 
 
+def test_an_old_live_position_resumes_after_compaction_has_removed_an_event_before_it(order, start_relay):
+    order.publish("orders", 1, 2, 3)
+    position = position_after(start_relay(live=True), 2)
+    order.stamp()
+    del order.entries[0], order.times[0]
+    relay = start_relay(history_mb=0.0001)
+    relay.wait_for_g(3)
+    with read_live(relay, start=position) as reader:
+        assert values(take(reader, 1)) == [3]
+
+
 def test_a_position_for_other_topics_is_found_in_the_feed_and_needs_its_slice(order, start_relay):
     relay = start_relay(live=True)
     for value, topic in enumerate(["idle", "orders", "idle", "payments"]):
