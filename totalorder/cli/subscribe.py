@@ -41,8 +41,7 @@ Live = Annotated[
     bool,
     typer.Option(
         "--live",
-        help="Print each event as soon as its place is fixed, without waiting for its stamp. It then has no g, n or "
-        "position.",
+        help="Print each event as soon as its place is fixed, without waiting for its stamp. It then has no g or n.",
     ),
 ]
 
