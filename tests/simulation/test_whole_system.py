@@ -41,7 +41,7 @@ REGRESSIONS = tuple(replace(case, without=(*case.without, "supersedes", "live"))
 GROUPS = [
     pytest.param((*map(Case, range(40)), *REGRESSIONS), id="40 seeds"),
     # This includes the first group, because the coverage totals below need the runs that reach rare cases.
-    pytest.param((*map(Case, range(200)), *REGRESSIONS), id="200 seeds", marks=pytest.mark.slow),
+    pytest.param((*map(Case, range(200)), *REGRESSIONS), id="200 seeds", marks=pytest.mark.long),
 ]
 
 
