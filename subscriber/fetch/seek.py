@@ -77,22 +77,22 @@ class StartLocator:
         """Run StampsScanner.search, going back before splits. An untrimmed partition that starts late came from one."""
         while True:
             searches = self.log.search(before)
-            behind = max((search.last.batch for search in searches.values() if search.last), default=0)
+            after_batch = max((search.last.batch for search in searches.values() if search.last), default=0)
             whole = [search for search in searches.values() if not search.begin and search.last is None]
-            is_late = any(_first_whole(search.first) > behind + 1 for search in whole)
+            is_late = any(_first_whole(search.first) > after_batch + 1 for search in whole)
             if not is_late or (fewer := self.log.before_split(self.partitions)) is None:
                 return searches
             self._look_among(fewer)
 
-    def _go_back(self, behind: int, trimmed: int) -> None:
-        """Select the partition count whose stamps reach back furthest, but no further than batch `behind`.
+    def _go_back(self, after_batch: int, trimmed: int) -> None:
+        """Select the partition count whose stamps reach back furthest, but no further than batch `after_batch`.
 
         Do not go back before the split that created partition `trimmed`. Retention has deleted that partition's start,
         so no first record may be left to show the split.
         """
         self._look_among(len(self.log.ends))
         first, is_whole = self._reach()
-        while first > behind + 1 and is_whole and (fewer := self.log.before_split(self.partitions)) is not None:
+        while first > after_batch + 1 and is_whole and (fewer := self.log.before_split(self.partitions)) is not None:
             if fewer <= trimmed:
                 return
             more, later = self.partitions, first
@@ -120,17 +120,17 @@ class StartLocator:
 
     def _from_first(self, look: Callable[[Mapping[int, StampsMark], int], T]) -> T:
         """Call `look` with the marks of the first batch after which none is missing, and a g before that batch."""
-        behind = walks = trimmed = 0
+        after_batch = walks = trimmed = 0
         while True:
             try:
-                self._go_back(behind, trimmed)
-                marks, first = self.log.first_marks(behind)
+                self._go_back(after_batch, trimmed)
+                marks, first = self.log.first_marks(after_batch)
                 found = look(marks, first)
                 self.log.require_there(marks)
             except BatchesMissing as missing:
-                if missing.batch - 1 <= behind:
+                if missing.batch - 1 <= after_batch:
                     raise  # another scan would fail in the same way
-                behind = missing.batch - 1
+                after_batch = missing.batch - 1
             except EventsLost as lost:
                 walks += 1
                 if walks == _MOST_WALKS or not self.log.has_moved(lost):
@@ -196,8 +196,8 @@ class StartLocator:
 
     def _beyond(self, marks: Mapping[int, StampsMark], after: int, changes: Sequence[Link]) -> StampsAfterGap | None:
         last = changes[-1]
-        behind = max(mark.batch for mark in marks.values())
-        if behind >= last.batch or behind == UNKNOWN:
+        after_batch = max(mark.batch for mark in marks.values())
+        if after_batch >= last.batch or after_batch == UNKNOWN:
             return None  # if no stamps are left, that batch may be deleted too, and the wait would never end
         wholes = self._walk(marks, after, last)
         first = next(wholes)

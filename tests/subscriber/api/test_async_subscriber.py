@@ -92,14 +92,14 @@ async def leave_some(subscriber: AsyncSubscriber[Event]) -> None:
         assert cut_off.cancelled()
 
 
-def test_it_takes_what_a_subscriber_takes() -> None:
+def test_takes_the_arguments_of_a_subscriber() -> None:
     """help() and editors must show the arguments too."""
     assert inspect.signature(AsyncSubscriber) == inspect.signature(Subscriber)
     with pytest.raises(TypeError, match="nonsense"):
         AsyncSubscriber(["a"], id="s", domain="d", nonsense=1)  # type: ignore[call-arg]
 
 
-def test_all_is_delivered_in_order_and_acknowledged() -> None:
+def test_events_are_delivered_in_order_and_acknowledged() -> None:
     world = World()
 
     async def main() -> None:
@@ -122,7 +122,7 @@ def test_all_is_delivered_in_order_and_acknowledged() -> None:
     run(main)
 
 
-def test_nothing_is_asked_of_kafka_before_it_starts() -> None:
+def test_no_request_is_sent_before_start() -> None:
     world = World()
 
     async def main() -> None:
@@ -151,7 +151,7 @@ def test_nothing_is_asked_of_kafka_before_it_starts() -> None:
 
 
 @pytest.mark.parametrize("wanted", ["poll", "poll_batch", "anext"])
-def test_what_comes_for_a_call_that_was_cancelled_the_next_one_gets(wanted: str) -> None:
+def test_next_poll_returns_the_events_of_a_cancelled_one(wanted: str) -> None:
     world = World()
 
     async def main() -> None:
@@ -181,7 +181,7 @@ def test_what_comes_for_a_call_that_was_cancelled_the_next_one_gets(wanted: str)
     run(main)
 
 
-def test_wherever_a_call_is_cancelled_nothing_is_missing_or_repeated() -> None:
+def test_cancellation_at_any_point_loses_and_repeats_nothing() -> None:
     """Cancel at every loop iteration, including those between the call's end and the waiter's wake-up."""
     rng, cut_off = random.Random(3), 0
 
@@ -245,7 +245,7 @@ def test_one_task_takes_events_and_another_one_acknowledges() -> None:
     run(main)
 
 
-def test_a_paused_one_keeps_what_a_cancelled_call_has_left() -> None:
+def test_pause_keeps_the_events_of_a_cancelled_poll() -> None:
     world = World()
 
     async def main() -> None:
@@ -279,7 +279,7 @@ def test_the_end_of_the_subscription_ends_the_iteration(drain: bool) -> None:
 
 
 @pytest.mark.parametrize("held", [True, False])
-def test_what_a_cancelled_call_has_left_is_given_up_without_drain(held: bool) -> None:
+def test_unsubscribe_without_drain_discards_kept_events(held: bool) -> None:
     """The leftover events may be in the AsyncSubscriber or still in the thread."""
     world = World()
 
@@ -298,7 +298,7 @@ def test_what_a_cancelled_call_has_left_is_given_up_without_drain(held: bool) ->
     run(main)
 
 
-def test_what_a_cancelled_call_has_left_is_for_the_next_process_after_close() -> None:
+def test_kept_events_go_to_the_next_process_after_close() -> None:
     world = World()
 
     async def main() -> None:
@@ -313,7 +313,7 @@ def test_what_a_cancelled_call_has_left_is_for_the_next_process_after_close() ->
     run(main)
 
 
-def test_what_a_cancelled_call_has_left_is_not_handed_out_once_it_is_fenced() -> None:
+def test_kept_events_are_not_delivered_after_fencing() -> None:
     world = World()
 
     async def main() -> None:
@@ -329,7 +329,7 @@ def test_what_a_cancelled_call_has_left_is_not_handed_out_once_it_is_fenced() ->
     run(main)
 
 
-def test_what_comes_while_it_is_closed_is_not_handed_out() -> None:
+def test_events_that_arrive_during_close_are_not_delivered() -> None:
     """Such an event could not be acknowledged and would be handled twice."""
     world = World()
 
@@ -343,7 +343,7 @@ def test_what_comes_while_it_is_closed_is_not_handed_out() -> None:
     run(main)
 
 
-def test_a_callbacks_error_is_for_the_next_call_where_its_own_is_cancelled_as_it_comes() -> None:
+def test_callback_error_during_a_cancelled_poll_is_raised_by_the_next_one() -> None:
     world = World()
 
     def fail(_: Granted) -> None:
@@ -403,7 +403,7 @@ def test_errors_are_those_of_a_subscriber() -> None:
     run(main)
 
 
-def test_a_task_that_is_cancelled_closes_what_it_has() -> None:
+def test_cancelled_task_closes_its_subscriber() -> None:
     world = World()
 
     async def main() -> None:
@@ -425,7 +425,7 @@ def test_a_task_that_is_cancelled_closes_what_it_has() -> None:
     run(main)
 
 
-def test_a_start_that_is_cancelled_leaves_nobody_who_holds_the_id() -> None:
+def test_cancelled_start_releases_the_id() -> None:
     world = World()
 
     async def main() -> None:
@@ -468,7 +468,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("how", ["interrupted", "abandoned"])
-def test_a_process_ends_though_its_subscriber_waits(how: str) -> None:
+def test_process_exits_while_its_subscriber_waits(how: str) -> None:
     """It ends by Ctrl-C, or because the loop ends without closing the subscriber."""
     command = [sys.executable, "-c", _WAITS, how]
     own = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}  # PYTHONSAFEPATH omits the script's folder
@@ -485,7 +485,7 @@ def test_a_process_ends_though_its_subscriber_waits(how: str) -> None:
     assert b"KeyboardInterrupt" in complaints if how == "interrupted" else not complaints
 
 
-def test_the_end_of_a_loop_is_no_error_of_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closed_event_loop_causes_no_error_in_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[object] = []
     monkeypatch.setattr(threading, "excepthook", told.append)
     owner, go_on = WorkerThread("totalorder-s"), threading.Event()
@@ -501,7 +501,7 @@ def test_the_end_of_a_loop_is_no_error_of_the_thread(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("raised", [StopIteration(), asyncio.CancelledError(), ValueError()])
-def test_whatever_a_callback_raises_the_next_call_goes_on(raised: BaseException) -> None:
+def test_polling_continues_after_any_callback_error(raised: BaseException) -> None:
     world = World()
 
     def tell(_: object) -> None:
@@ -518,7 +518,7 @@ def test_whatever_a_callback_raises_the_next_call_goes_on(raised: BaseException)
     asyncio.run(main())
 
 
-def test_callbacks_come_from_the_thread_that_waits_and_reach_the_loop_by_its_own_call() -> None:
+def test_callbacks_run_in_the_worker_thread_and_can_schedule_work_in_the_loop() -> None:
     world, told = World(), list[Any]()
 
     async def main() -> None:
@@ -538,7 +538,7 @@ def test_callbacks_come_from_the_thread_that_waits_and_reach_the_loop_by_its_own
     assert told == ["totalorder-s"]
 
 
-def test_another_event_loop_is_refused_and_takes_nothing_away() -> None:
+def test_another_event_loop_is_refused_and_loses_no_events() -> None:
     """A call in progress on a loop that has ended would be lost to the next call."""
     world = World()
     subscriber = world.async_subscriber("a")
@@ -573,7 +573,7 @@ async def _first(subscriber: Any, count: int) -> Any:
             return
 
 
-def test_who_asks_for_the_position_changes_nothing_under_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reading_the_position_does_not_change_the_threads_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two threads that settle one acknowledgement at once would move the position past unacknowledged events."""
     world, settle, callers = World(), AckTracker.settle, set[str]()
 
@@ -603,7 +603,7 @@ async def some_ready(world: World, subscriber: AsyncSubscriber[Event]) -> Event:
     return await anext(subscriber)
 
 
-def test_what_is_ready_takes_no_way_to_the_thread_for_a_millisecond() -> None:
+def test_ready_events_bypass_the_thread_for_a_millisecond() -> None:
     world = World()
 
     async def main() -> None:
@@ -620,7 +620,7 @@ def test_what_is_ready_takes_no_way_to_the_thread_for_a_millisecond() -> None:
 
 
 @pytest.mark.parametrize("before", ["a call of the thread", "a cancelled call", "the rest of a cancelled call"])
-def test_what_is_ready_overtakes_nothing(before: str) -> None:
+def test_ready_events_do_not_overtake_earlier_ones(before: str) -> None:
     world, free = World(), threading.Event()
 
     async def main() -> None:
@@ -642,7 +642,7 @@ def test_what_is_ready_overtakes_nothing(before: str) -> None:
     run(main)
 
 
-def test_a_pause_ends_no_iterator_before_the_last_events_that_a_cancelled_call_has_left() -> None:
+def test_pause_does_not_end_iteration_while_events_are_kept() -> None:
     world = World()
 
     async def main() -> None:
@@ -667,7 +667,7 @@ def test_a_pause_ends_no_iterator_before_the_last_events_that_a_cancelled_call_h
     run(main)
 
 
-def test_a_callback_does_not_end_the_iterator_as_though_nothing_more_came() -> None:
+def test_callback_cannot_end_iteration_silently() -> None:
     def exhausted(_: Granted) -> None:
         raise StopAsyncIteration
 
@@ -679,7 +679,7 @@ def test_a_callback_does_not_end_the_iterator_as_though_nothing_more_came() -> N
     run(main)
 
 
-def test_what_a_cancelled_call_has_left_is_given_up_though_unsubscribe_is_cancelled_too() -> None:
+def test_cancelled_unsubscribe_still_discards_kept_events() -> None:
     world = World()
 
     async def main() -> None:

@@ -65,7 +65,7 @@ def is_told(error: BaseException, *said: str) -> None:
 
 
 @pytest.mark.parametrize("name", TAKES)
-def test_a_subscriber_tells_it_again_hands_nothing_out_and_writes_nothing(name: str) -> None:
+def test_subscriber_repeats_the_defect_and_neither_delivers_nor_writes(name: str) -> None:
     """The next process resumes from the saved position."""
     world = world_with(3)
     transport = world.transport()
@@ -91,7 +91,7 @@ def test_a_subscriber_tells_it_again_hands_nothing_out_and_writes_nothing(name: 
     assert [event.value for event in (*done, *left)] == [b"a1", b"b2", b"c3", b"a4", b"b5"]
 
 
-def test_an_async_subscriber_tells_the_same() -> None:
+def test_async_subscriber_raises_the_same_defect() -> None:
     world = world_with(0)
 
     async def take_all() -> None:
@@ -105,7 +105,7 @@ def test_an_async_subscriber_tells_the_same() -> None:
 
 
 @pytest.mark.parametrize("name", ["run", "async run"])
-def test_run_ends_with_it_and_the_next_one_goes_on(name: str) -> None:
+def test_run_ends_with_the_defect_and_the_next_process_continues(name: str) -> None:
     world, seen, face = world_with(1), list[bytes | None](), Face(name)
 
     def handle(subscriber: Any, event: Event) -> None:
@@ -120,7 +120,7 @@ def test_run_ends_with_it_and_the_next_one_goes_on(name: str) -> None:
     assert [*seen, *(event.value for event in rest(world))] == [b"a1", b"a2", b"b3"]
 
 
-def test_what_does_not_hold_while_a_subscriber_begins_is_told_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_defect_during_start_up_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """An assertion without a message is reported by its source text."""
     start = Session.start
 
@@ -139,7 +139,7 @@ def test_what_does_not_hold_while_a_subscriber_begins_is_told_too(monkeypatch: p
     assert transport.closed
 
 
-def test_an_acknowledgement_within_a_store_tells_it_and_is_the_last(tmp_path: Path) -> None:
+def test_defect_in_a_store_acknowledgement_stops_the_subscriber(tmp_path: Path) -> None:
     world = World()
     subscriber = world.subscriber("a", positions=SqlitePositions(tmp_path / "shop.db"))
     world.publish("a")
@@ -186,7 +186,7 @@ READ = (
 
 
 @pytest.mark.parametrize("take_from", [lambda reader: reader.poll(60), lambda reader: reader.poll_batch(5, 60), next])
-def test_a_reader_tells_it(take_from: Callable[[Reader[Any]], object], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_reports_a_defect(take_from: Callable[[Reader[Any]], object], monkeypatch: pytest.MonkeyPatch) -> None:
     world = world_to_read()
     with reader_of(world) as reader:
         take_from(reader)
@@ -198,14 +198,14 @@ def test_a_reader_tells_it(take_from: Callable[[Reader[Any]], object], monkeypat
             is_told(failed.value, *READ)
 
 
-def test_a_reader_tells_it_while_it_begins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_reports_a_defect_during_start_up(monkeypatch: pytest.MonkeyPatch) -> None:
     lose_count(monkeypatch)
     with pytest.raises(Defect) as failed:
         reader_of(world_to_read())
     is_told(failed.value, *READ)
 
 
-def test_a_command_shows_it_with_the_traceback_that_is_to_be_reported(
+def test_command_prints_a_defect_with_its_traceback(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lose_count(monkeypatch)
@@ -222,7 +222,7 @@ def test_a_command_shows_it_with_the_traceback_that_is_to_be_reported(
     assert all(words in last for words in READ)
 
 
-def test_a_command_that_has_no_subscriber_shows_it_too(
+def test_command_without_a_subscriber_prints_a_defect(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(app, "build_app", lambda: call_of_ours(AssertionError("no such command")))
@@ -237,7 +237,7 @@ def test_a_command_that_has_no_subscriber_shows_it_too(
 # --- assertions in other code -----------------------------------------------------------------------------------------
 
 
-def test_what_a_library_or_an_application_asserts_passes_as_it_is() -> None:
+def test_assertions_of_libraries_and_applications_propagate_unchanged() -> None:
     """The transport stands in for any foreign code, such as the application's store or a Kafka client."""
     world = World()
     transport = world.transport()
@@ -256,7 +256,7 @@ def test_what_a_library_or_an_application_asserts_passes_as_it_is() -> None:
         subscriber.poll(20)
 
 
-def test_a_command_shows_what_a_library_asserts_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_prints_a_librarys_assertion_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail() -> None:
         raise AssertionError("of theirs")
 
@@ -265,7 +265,7 @@ def test_a_command_shows_what_a_library_asserts_as_it_is(monkeypatch: pytest.Mon
         main(["topics"])
 
 
-def test_a_callbacks_assertion_passes_as_it_is() -> None:
+def test_callback_assertion_propagates_unchanged() -> None:
     world = World()
 
     def fail(_: object) -> None:
@@ -290,7 +290,7 @@ def test_a_handlers_assertion_is_the_handlers_failure(name: str) -> None:
     assert isinstance(face.left, HandlerFailed)
 
 
-def test_a_deserializers_assertion_is_the_payloads() -> None:
+def test_deserializer_assertion_is_a_payload_error() -> None:
     def read(_: Event) -> None:
         raise AssertionError("of theirs")
 
@@ -302,6 +302,6 @@ def test_a_deserializers_assertion_is_the_payloads() -> None:
         event.payload  # type: ignore[attr-defined]  # noqa: B018
 
 
-def test_what_fails_with_another_error_is_none() -> None:
+def test_other_errors_are_not_defects() -> None:
     for error in (ValueError("no"), AssertionError("never raised"), Error("ours")):
         assert defect_in(error, stopped="") is None

@@ -63,7 +63,7 @@ def said(events: list[Any]) -> list[tuple[Any, ...]]:
     ]  # fmt: skip
 
 
-def test_a_reader_gives_what_every_subscriber_got() -> None:
+def test_reader_delivers_the_same_events_as_subscribers() -> None:
     world = World(stamps_partitions=4)
     sets = ("ab", "bc", "abc", "a")
     subscribers = [world.subscriber(topics, id=topics) for topics in sets]
@@ -79,7 +79,7 @@ def test_a_reader_gives_what_every_subscriber_got() -> None:
             assert said(take(subscriber, len(mine))) == said(mine)
 
 
-def test_what_follows_each_position_is_exactly_the_rest() -> None:
+def test_each_position_is_followed_by_exactly_the_remaining_events() -> None:
     world = backlog(stamps_partitions=4)
     everything = read(world)
     assert [event.n for event in everything if event.topic == "b"] == list(range(1, 13))
@@ -89,7 +89,7 @@ def test_what_follows_each_position_is_exactly_the_rest() -> None:
     assert said(read(world, start=everything[3].position.at(0))) == said(everything)
 
 
-def test_a_snapshot_and_what_follows_are_the_whole_for_any_topics_and_while_the_job_goes_on() -> None:
+def test_snapshot_and_continuation_are_complete_for_any_topics_while_the_job_runs() -> None:
     world = backlog()
     seen = read(world, "ab")
     late = reader_of(world, "bc", start=seen[7].position)
@@ -101,7 +101,7 @@ def test_a_snapshot_and_what_follows_are_the_whole_for_any_topics_and_while_the_
     assert late.position == got[-1].position
 
 
-def test_it_goes_on_while_the_job_is_down_with_what_is_stamped_and_later_with_the_rest() -> None:
+def test_stamped_events_are_read_while_the_job_is_down_and_the_rest_later() -> None:
     world = backlog()
     world.running = False
     world.publish("a")
@@ -114,7 +114,7 @@ def test_it_goes_on_while_the_job_is_down_with_what_is_stamped_and_later_with_th
     assert (late.n, late.topic) == (13, "a")
 
 
-def test_a_batch_that_is_not_on_all_partitions_yet_is_not_given_and_nobody_waits_for_it() -> None:
+def test_partly_written_batch_is_neither_delivered_nor_awaited() -> None:
     world = backlog(stamps_partitions=4)
     whole = read(world)
     world.publish("a")
@@ -152,7 +152,7 @@ def batch_times(world: World) -> list[datetime]:
     return [datetime.fromtimestamp(cut.time_ms / 1000, UTC) for cut in world.sequencer.batches]
 
 
-def test_a_time_begins_with_the_first_batch_that_was_stamped_then_or_later() -> None:
+def test_start_time_selects_the_first_batch_stamped_then_or_later() -> None:
     world = backlog()
     everything, times = read(world), batch_times(world)
     by_batch = [list(group) for _, group in itertools.groupby(everything, lambda event: (event.g - 1) // 6)]
@@ -166,14 +166,14 @@ def test_a_time_begins_with_the_first_batch_that_was_stamped_then_or_later() -> 
         assert said(read(world, start=time + timedelta(milliseconds=1))) == said(rest[6:])
 
 
-def test_until_a_time_that_is_past_ends_though_no_batch_came_since() -> None:
+def test_until_a_past_time_ends_without_a_later_batch() -> None:
     world = backlog()
     world.running = False
     world.sequencer.time_ms += 3_600_000
     assert len(read(world, until=batch_times(world)[-1] + timedelta(minutes=1))) == 36
 
 
-def test_until_a_time_ahead_waits_for_it() -> None:
+def test_until_a_future_time_waits_for_it() -> None:
     world = backlog()
     end = datetime.fromtimestamp(world.sequencer.time_ms / 1000 + 100, UTC)
     reader = reader_of(world, "a", start="now", until=end)
@@ -186,7 +186,7 @@ def test_until_a_time_ahead_waits_for_it() -> None:
     assert reader.finished
 
 
-def test_now_is_behind_all_that_is_stamped() -> None:
+def test_now_is_after_all_stamped_events() -> None:
     world = backlog()
     reader = reader_of(world, start="now")
     assert reader.position.g == 36
@@ -195,7 +195,7 @@ def test_now_is_behind_all_that_is_stamped() -> None:
     assert (taken(reader).n, reader.position.g) == (13, 37)
 
 
-def test_an_empty_domain_has_a_beginning_and_an_end() -> None:
+def test_empty_domain_has_a_start_and_an_end() -> None:
     world = World()
     assert read(world) == []
     assert read(world, start="now") == []
@@ -224,14 +224,14 @@ def test_an_empty_domain_has_a_beginning_and_an_end() -> None:
         ({"max_buffered": 0}, "must be at least 1"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(settings: dict[str, Any], why: str) -> None:
+def test_invalid_arguments_are_refused(settings: dict[str, Any], why: str) -> None:
     world = backlog(2)
     assert world.kafka.ids["d.stamps"] == "id7"
     with pytest.raises(SettingsError, match=why):
         reader_of(world, **settings)
 
 
-def test_a_domain_that_was_begun_anew_refuses_its_former_positions() -> None:
+def test_recreated_domain_refuses_its_former_positions() -> None:
     world = backlog(2)
     stored = str(read(world)[-1].position)
     for topic in list(world.kafka.topics):
@@ -245,7 +245,7 @@ def test_a_domain_that_was_begun_anew_refuses_its_former_positions() -> None:
         reader_of(anew, start=Position.parse(stored))
 
 
-def test_a_domain_that_is_not_there_is_told_at_once() -> None:
+def test_missing_domain_is_reported_at_once() -> None:
     world = World()
     world.kafka.delete("d.stamps")
     with pytest.raises(Error, match="Domain not found: 'd' has no topic"):
@@ -259,7 +259,7 @@ def gone(world: World, topic: str, partition: int, offset: int) -> None:
     world.kafka.trim(Partition(topic, partition), offset)
 
 
-def test_earliest_is_one_cut_behind_all_that_is_gone() -> None:
+def test_earliest_is_one_point_after_all_deleted_events() -> None:
     world = backlog()
     everything = read(world)
     gone(world, "b", 0, 3)
@@ -270,7 +270,7 @@ def test_earliest_is_one_cut_behind_all_that_is_gone() -> None:
     assert said(read(world, "ac")) == said([event for event in everything if event.topic in "ac"])
 
 
-def test_what_is_gone_stops_a_reader_or_is_told_in_its_place() -> None:
+def test_deleted_event_stops_a_reader_or_is_reported_in_its_place() -> None:
     world = backlog()
     everything = read(world)
     beginning = everything[0].position.at(0)
@@ -295,7 +295,7 @@ def take_all(reader: Reader[Any], size: int, got: list[Any]) -> None:
 
 @pytest.mark.parametrize("most", [1, 4, 100])
 @pytest.mark.parametrize("size", [1, 7])
-def test_a_loss_stops_a_reader_at_its_turn_behind_all_that_stands_before_it(most: int, size: int) -> None:
+def test_loss_stops_a_reader_only_after_all_earlier_events(most: int, size: int) -> None:
     world = backlog()
     everything = read(world)
     lost = next(event for event in everything if (event.topic, event.partition, event.offset) == ("a", 1, 3))
@@ -336,14 +336,14 @@ class LastRecords(SimTransport):
         return found
 
 
-def test_what_came_before_its_topic_was_deleted_is_read() -> None:
+def test_events_fetched_before_their_topic_was_deleted_are_delivered() -> None:
     world = backlog()
     everything = read(world, "a")
     transport = LastRecords(world.kafka, world.rng, world.tick, most=100, fair=True)
     assert said(read(world, "a", transport=transport)) == said(everything)
 
 
-def test_stamps_that_are_gone_are_never_passed_over() -> None:
+def test_deleted_stamps_are_never_skipped() -> None:
     world = backlog()
     everything = read(world)
     for number in range(2):
@@ -362,7 +362,7 @@ def test_stamps_that_are_gone_are_never_passed_over() -> None:
 
 
 @pytest.mark.parametrize("late", [(0,), (1,), (0, 1)])
-def test_earliest_begins_behind_a_late_repetition_that_retention_left_at_the_front(late: tuple[int, ...]) -> None:
+def test_earliest_starts_after_a_stale_duplicate_at_the_start_of_the_log(late: tuple[int, ...]) -> None:
     world = backlog(4)
     for number in range(2):
         at = Partition("d.stamps", number)
@@ -383,7 +383,7 @@ def test_earliest_begins_behind_a_late_repetition_that_retention_left_at_the_fro
 
 @pytest.mark.parametrize("late", [(0,), (1,), (0, 1)])
 @pytest.mark.parametrize("kept", [(2, 2), (2, 1), (1, 2)])
-def test_a_late_repetition_misleads_nobody_who_begins_behind_what_is_gone(
+def test_stale_duplicate_does_not_mislead_a_start_after_deleted_stamps(
     late: tuple[int, ...], kept: tuple[int, int]
 ) -> None:
     """A partition has batch 3, a duplicate of batch 1, and then batch 4. The search finds the duplicate."""
@@ -408,7 +408,7 @@ def test_a_late_repetition_misleads_nobody_who_begins_behind_what_is_gone(
         read(world, None, pattern=".*", start=start.at(11))
 
 
-def test_a_domain_of_which_all_stamps_expired_goes_on_from_now() -> None:
+def test_domain_whose_stamps_all_expired_is_read_from_now() -> None:
     world = backlog()
     stored = read(world)[-1].position
     for number in range(2):
@@ -421,7 +421,7 @@ def test_a_domain_of_which_all_stamps_expired_goes_on_from_now() -> None:
 
 
 @pytest.mark.parametrize("poll", range(6))  # three polls for the search, three for the scan
-def test_retention_that_moves_while_the_earliest_is_looked_for_is_no_loss(poll: int) -> None:
+def test_retention_during_the_search_for_earliest_is_no_loss(poll: int) -> None:
     """The search reads all stamps, which takes time. Anything deleted meanwhile lies before the result."""
     world = backlog(6, stamps_partitions=1)
     everything, stamps, transport = read(world), Partition("d.stamps", 0), world.transport()
@@ -437,7 +437,7 @@ def test_retention_that_moves_while_the_earliest_is_looked_for_is_no_loss(poll: 
         assert said(list(reader)) == said(everything[6:])
 
 
-def test_stamps_that_vanish_while_they_are_read_are_told() -> None:
+def test_stamps_deleted_while_they_are_read_are_reported() -> None:
     world = backlog()
     reader = reader_of(world, "a", start="now")
     world.publish("a")
@@ -455,7 +455,7 @@ def test_stamps_that_vanish_while_they_are_read_are_told() -> None:
 # --- other behaviour --------------------------------------------------------------------------------------------------
 
 
-def test_a_pattern_takes_topics_that_come_later_too() -> None:
+def test_pattern_includes_topics_that_appear_later() -> None:
     world = backlog()
     reader = reader_of(world, None, pattern="[ab]|d.*")
     assert [taken(reader).topic for _ in range(24)] == ["a", "b"] * 12
@@ -465,7 +465,7 @@ def test_a_pattern_takes_topics_that_come_later_too() -> None:
     assert read(world, None, pattern="A|ab") == []
 
 
-def test_where_subscribers_follow_no_common_order_a_reader_still_has_one() -> None:
+def test_reader_has_a_total_order_where_subscribers_share_none() -> None:
     world = backlog(min_subscriptions=2)
     assert [event.g for event in read(world)] == list(range(1, 37))
     assert read(world)[3].position.g == 4
@@ -483,7 +483,7 @@ def test_many_at_once() -> None:
     assert not reader.poll_batch(10, 60)
 
 
-def test_little_is_held_however_much_lies_there() -> None:
+def test_buffers_stay_small_on_a_large_backlog() -> None:
     world = World()
     for _ in range(400):
         world.publish("a", "x")
@@ -505,7 +505,7 @@ def test_little_is_held_however_much_lies_there() -> None:
     assert most[1] <= 20 + 2 * 4 * 2
 
 
-def test_a_record_that_is_not_what_was_stamped_reaches_nobody() -> None:
+def test_record_that_differs_from_its_stamp_is_not_delivered() -> None:
     world = backlog()
     at = Partition("b", 0)
     world.kafka.logs[at][2] = world.kafka.logs[at][2]._replace(value=b"forged")
@@ -513,7 +513,7 @@ def test_a_record_that_is_not_what_was_stamped_reaches_nobody() -> None:
         read(world)
 
 
-def test_topics_of_which_nothing_came_are_warned_of(caplog: pytest.LogCaptureFixture) -> None:
+def test_topics_without_events_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     world = backlog()
     with caplog.at_level(logging.WARNING):
         read(world, ["a", "ordres"])
@@ -537,7 +537,7 @@ def words(caplog: pytest.LogCaptureFixture) -> list[str]:
     return found
 
 
-def test_a_long_way_to_the_beginning_is_said(caplog: pytest.LogCaptureFixture) -> None:
+def test_slow_search_for_the_start_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     world = World(stamps_partitions=1)
     for _ in range(100):
@@ -550,7 +550,7 @@ def test_a_long_way_to_the_beginning_is_said(caplog: pytest.LogCaptureFixture) -
 
 
 @pytest.mark.parametrize("grants", [False, True])
-def test_events_that_nobody_stamps_are_told_and_silence_is_not(caplog: pytest.LogCaptureFixture, grants: bool) -> None:
+def test_unstamped_events_are_reported_and_idle_topics_are_not(caplog: pytest.LogCaptureFixture, grants: bool) -> None:
     world = backlog()
     if grants:
         world.subscriber("a").close()
@@ -577,7 +577,7 @@ def test_events_that_nobody_stamps_are_told_and_silence_is_not(caplog: pytest.Lo
     assert words(caplog) == []
 
 
-def test_what_is_published_on_a_topic_that_was_never_stamped_is_missed_too(caplog: pytest.LogCaptureFixture) -> None:
+def test_unstamped_events_of_a_never_stamped_topic_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     world = backlog()
     follows = reader_of(world, "a", start="now")
     world.running = False
@@ -588,7 +588,7 @@ def test_what_is_published_on_a_topic_that_was_never_stamped_is_missed_too(caplo
     assert "has waited 10 s for the stamps of event a[" in words(caplog)[0]
 
 
-def test_a_partition_that_was_never_stamped_is_missed_too(caplog: pytest.LogCaptureFixture) -> None:
+def test_unstamped_events_of_a_never_stamped_partition_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     world = World()
     world.kafka.append(Partition("a", 0), value=b"stamped")
     world.tick(1)
@@ -601,7 +601,7 @@ def test_a_partition_that_was_never_stamped_is_missed_too(caplog: pytest.LogCapt
     assert "has waited 10 s for the stamps of event a[1]@0" in words(caplog)[0]
 
 
-def test_where_keys_name_topics_an_event_of_none_is_not_missed(caplog: pytest.LogCaptureFixture) -> None:
+def test_event_without_a_topic_key_is_not_reported_as_unstamped(caplog: pytest.LogCaptureFixture) -> None:
     world = World(topic_by="key")
     world.subscriber("a").close()
     caplog.clear()
@@ -616,7 +616,7 @@ def test_where_keys_name_topics_an_event_of_none_is_not_missed(caplog: pytest.Lo
     assert words(caplog) == []
 
 
-def test_an_event_that_is_stamped_and_does_not_come_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_stamped_event_that_does_not_arrive_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     world = backlog()
     transport = world.transport()
     late = reader_of(world, "a", transport=transport)
@@ -631,7 +631,7 @@ def test_an_event_that_is_stamped_and_does_not_come_is_told(caplog: pytest.LogCa
     assert "a reader of domain 'd' has waited 10 s for event a[" in words(caplog)[0]
 
 
-def test_stop_and_close_end_it() -> None:
+def test_stop_and_close_end_reading() -> None:
     world = backlog()
     reader = reader_of(world)
     for event in reader:
@@ -644,7 +644,7 @@ def test_stop_and_close_end_it() -> None:
         reader.poll()
 
 
-def test_a_call_that_was_interrupted_is_not_gone_on_with() -> None:
+def test_reader_cannot_be_used_after_an_interrupted_call() -> None:
     world = backlog()
 
     class Interrupting(SimTransport):
@@ -690,7 +690,7 @@ def write_once_more(world: World, number: int, times: int) -> None:
 
 @pytest.mark.parametrize("late", [(0,), (1,), (0, 1)])
 @pytest.mark.parametrize("times", [1, 15])
-def test_the_present_is_not_what_a_replaced_job_wrote_late(late: tuple[int, ...], times: int) -> None:
+def test_now_ignores_stale_duplicates(late: tuple[int, ...], times: int) -> None:
     """Otherwise a Reader would start in the past, and would reject a valid position as lying in the future."""
     world = backlog(stamps_partitions=2)
     last = read(world)[-1]
@@ -707,7 +707,7 @@ def test_the_present_is_not_what_a_replaced_job_wrote_late(late: tuple[int, ...]
         assert [(event.topic, event.n) for event in itertools.islice(reader, 3)] == [("a", 13), ("b", 13), ("c", 13)]
 
 
-def test_now_needs_nothing_of_before_though_one_partition_ends_with_what_was_written_late() -> None:
+def test_now_needs_no_earlier_stamps_if_a_partition_ends_with_a_stale_duplicate() -> None:
     """That partition does not show which batch its next one follows, but the other one does."""
     world = backlog(stamps_partitions=2)
     write_once_more(world, 0, 20)
@@ -721,7 +721,7 @@ def test_now_needs_nothing_of_before_though_one_partition_ends_with_what_was_wri
     assert [(event.topic, event.n) for event in itertools.islice(reader, 3)] == [("a", 13), ("b", 13), ("c", 13)]
 
 
-def test_a_partition_that_waits_for_one_that_is_read_to_its_end_is_not_waited_for(
+def test_scan_ends_when_a_paused_partition_waits_for_a_finished_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It has one more batch with many stamps, followed by a stale duplicate from a replaced job."""
@@ -738,7 +738,7 @@ def test_a_partition_that_waits_for_one_that_is_read_to_its_end_is_not_waited_fo
     assert said(list(reader)) == said(everything[:-6])
 
 
-def test_what_the_search_missed_is_looked_for_where_stamps_begin_by_then() -> None:
+def test_reread_after_a_misled_search_starts_at_the_current_log_start() -> None:
     """Retention continues while the application does not poll its Reader."""
     world = backlog(6, stamps_partitions=1)
     write_once_more(world, 0, 20)

@@ -45,7 +45,7 @@ def expire(world: World, numbers: range) -> None:
         world.kafka.trim(at, world.kafka.end(at))
 
 
-def test_a_subscriber_goes_on_in_the_partitions_that_have_its_topics_and_in_no_others() -> None:
+def test_subscriber_continues_only_in_the_partitions_of_its_topics() -> None:
     world = World()
     transport = world.transport()
     subscriber = world.subscriber("a", transport=transport)
@@ -58,7 +58,7 @@ def test_a_subscriber_goes_on_in_the_partitions_that_have_its_topics_and_in_no_o
 
 
 @pytest.mark.parametrize("acknowledged", range(10))
-def test_the_next_process_goes_on_before_between_and_behind_splits(acknowledged: int) -> None:
+def test_next_process_resumes_before_between_and_after_splits(acknowledged: int) -> None:
     world = World()
     with world.subscriber("abc") as first:
         expected = published(world, "abc")
@@ -72,7 +72,7 @@ def test_the_next_process_goes_on_before_between_and_behind_splits(acknowledged:
     assert rest(world.subscriber("abc")) == expected[acknowledged:]
 
 
-def test_who_has_passed_a_split_needs_nothing_of_before() -> None:
+def test_subscriber_past_a_split_needs_no_earlier_stamps() -> None:
     world = World()
     with world.subscriber("ab") as first:
         split(world)
@@ -85,7 +85,7 @@ def test_who_has_passed_a_split_needs_nothing_of_before() -> None:
 
 
 @pytest.mark.parametrize("ended", [False, True])
-def test_who_was_away_comes_back_with_other_topics(ended: bool) -> None:
+def test_stopped_subscriber_resumes_with_other_topics(ended: bool) -> None:
     world = World()
     with world.subscriber("a") as first:
         if ended:
@@ -99,7 +99,7 @@ def test_who_was_away_comes_back_with_other_topics(ended: bool) -> None:
     assert rest(second) == expected
 
 
-def test_a_partition_that_goes_on_at_a_split_holds_back_no_other_that_is_before_it(
+def test_partition_at_a_split_does_not_hold_back_one_before_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """After a lease expiry frontiers decide. One partition has none yet; the other is too full to reach the split."""
@@ -115,7 +115,7 @@ def test_a_partition_that_goes_on_at_a_split_holds_back_no_other_that_is_before_
     assert rest(world.subscriber("ab")) == expected
 
 
-def test_a_drain_has_what_was_stamped_behind_a_split() -> None:
+def test_drain_includes_events_stamped_after_a_split() -> None:
     world = World()
     subscriber = world.subscriber("abc")
     split(world)
@@ -125,7 +125,7 @@ def test_a_drain_has_what_was_stamped_behind_a_split() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_whatever_is_done_around_splits_each_event_comes_once_and_in_order(
+def test_any_operations_around_splits_deliver_each_event_once_and_in_order(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Buffers are so small that each partition waits for the others, and leases expire so that frontiers decide."""
@@ -151,7 +151,7 @@ def test_whatever_is_done_around_splits_each_event_comes_once_and_in_order(
     assert values(got) + rest(subscriber) == expected
 
 
-def test_reading_begins_at_any_place_before_and_behind_splits() -> None:
+def test_reading_starts_at_any_position_before_and_after_splits() -> None:
     world = World()
     expected = published(world, "abc")
     for _ in range(2):
@@ -163,7 +163,7 @@ def test_reading_begins_at_any_place_before_and_behind_splits() -> None:
         assert rest(world.subscriber("abc", id=f"late{at}", start=event.position)) == expected[at:]
 
 
-def test_the_present_is_known_while_new_partitions_are_empty() -> None:
+def test_now_is_found_while_new_partitions_are_empty() -> None:
     world = World()
     published(world, "abc")
     following = [reader(world, start="now")]
@@ -175,7 +175,7 @@ def test_the_present_is_known_while_new_partitions_are_empty() -> None:
         assert values(list(iter(partial(one.poll, 20), None))) == expected
 
 
-def test_what_retention_took_of_new_partitions_is_missed_by_those_who_need_it_alone() -> None:
+def test_retention_in_new_partitions_affects_only_their_readers() -> None:
     world = World()
     world.subscriber("abc").close()
     published(world, "abc")
@@ -211,7 +211,7 @@ def once_more(world: World, number: int, offset: int) -> None:
 @with_and_without
 @pytest.mark.parametrize("who", ["reader", "subscriber"])
 @pytest.mark.parametrize("where", ["earliest", "position"])
-def test_retention_in_a_partition_of_other_topics_takes_nothing(by: int, who: str, where: str) -> None:
+def test_retention_in_a_partition_of_other_topics_causes_no_loss(by: int, who: str, where: str) -> None:
     world = World()
     expected = published(world, "abc") + published(world, "abc")
     first = next(reader(world))
@@ -226,7 +226,7 @@ def test_retention_in_a_partition_of_other_topics_takes_nothing(by: int, who: st
 
 
 @with_and_without
-def test_a_loss_is_told_while_new_partitions_are_empty(by: int) -> None:
+def test_loss_is_reported_while_new_partitions_are_empty(by: int) -> None:
     world = World()
     published(world, "abc")
     published(world, "abc")
@@ -238,7 +238,7 @@ def test_a_loss_is_told_while_new_partitions_are_empty(by: int) -> None:
 
 
 @with_and_without
-def test_the_earliest_is_what_comes_next_where_old_partitions_are_gone_and_new_ones_empty(by: int) -> None:
+def test_earliest_is_the_next_event_if_old_partitions_expired_and_new_ones_are_empty(by: int) -> None:
     world = World()
     published(world, "abc")
     split(world, by)
@@ -250,7 +250,7 @@ def test_the_earliest_is_what_comes_next_where_old_partitions_are_gone_and_new_o
 
 @pytest.mark.parametrize("where", ["earliest", "position"])
 @pytest.mark.parametrize("more", [False, True])
-def test_retention_in_a_parent_takes_nothing_of_what_lies_behind_the_split(where: str, more: bool) -> None:
+def test_retention_in_a_parent_does_not_affect_events_after_the_split(where: str, more: bool) -> None:
     world = World()
     published(world, "abc")
     split(world)
@@ -263,7 +263,7 @@ def test_retention_in_a_parent_takes_nothing_of_what_lies_behind_the_split(where
 
 
 @with_and_without
-def test_a_late_write_in_a_parent_does_not_send_a_reader_to_offset_0_of_new_partitions(by: int) -> None:
+def test_stale_duplicate_in_a_parent_does_not_send_a_reader_to_offset_0_of_new_partitions(by: int) -> None:
     world = World()
     published(world, "abc")
     split(world, by)
@@ -276,7 +276,7 @@ def test_a_late_write_in_a_parent_does_not_send_a_reader_to_offset_0_of_new_part
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_who_has_not_come_to_a_split_adds_a_topic_of_a_partition_that_has_lost_its_beginning(restarts: bool) -> None:
+def test_subscriber_before_a_split_adds_a_topic_of_a_trimmed_partition(restarts: bool) -> None:
     world = World()
     subscriber = world.subscriber("a")
     split(world)
@@ -288,7 +288,7 @@ def test_who_has_not_come_to_a_split_adds_a_topic_of_a_partition_that_has_lost_i
 
 
 @pytest.mark.parametrize("by", [1, 2])
-def test_a_drain_ends_where_the_job_died_twice_in_the_first_batch_behind_a_split(by: int) -> None:
+def test_drain_ends_if_the_job_died_twice_in_the_first_batch_after_a_split(by: int) -> None:
     world = World(stamps_partitions=4)
     subscriber = world.subscriber("ab")
     take(subscriber, len(published(world, "ab")))
@@ -303,7 +303,7 @@ def test_a_drain_ends_where_the_job_died_twice_in_the_first_batch_behind_a_split
     assert subscriber.stopped
 
 
-def test_an_old_foreign_record_in_a_partition_of_other_topics_does_not_hinder_a_reader_of_the_present() -> None:
+def test_old_foreign_record_in_a_partition_of_other_topics_does_not_block_start_now() -> None:
     world = World()
     world.kafka.append(stamps(0), value=b"hello")
     published(world, "abc")
@@ -311,7 +311,7 @@ def test_an_old_foreign_record_in_a_partition_of_other_topics_does_not_hinder_a_
 
 
 @pytest.mark.parametrize("by", [1, 2])
-def test_who_unsubscribed_with_something_owed_comes_back_behind_two_splits(by: int) -> None:
+def test_unsubscribed_id_with_pending_events_resumes_after_two_splits(by: int) -> None:
     world = World()
     with world.subscriber("a") as first:
         expected = published(world, "a")
@@ -326,7 +326,7 @@ def test_who_unsubscribed_with_something_owed_comes_back_behind_two_splits(by: i
 
 
 @pytest.mark.parametrize("who", ["reader", "subscriber"])
-def test_the_earliest_lies_behind_two_splits_where_all_between_them_is_gone(who: str) -> None:
+def test_earliest_is_after_two_splits_if_all_stamps_between_them_expired(who: str) -> None:
     world = World(stamps_partitions=1)
     for by in (2, 4):
         published(world, "abc")
@@ -339,7 +339,7 @@ def test_the_earliest_lies_behind_two_splits_where_all_between_them_is_gone(who:
         assert rest(world.subscriber("abc", start="earliest")) == expected
 
 
-def test_stamps_before_a_split_are_not_walked_in_vain_where_new_partitions_have_lost_their_beginnings(
+def test_stamps_before_a_split_are_not_scanned_if_new_partitions_are_trimmed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The few allowed scans are reserved for stamps that retention deletes during the search."""

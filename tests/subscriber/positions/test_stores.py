@@ -169,7 +169,7 @@ def saved_g(world: World) -> int:
     return max(decode_saved(record.value).position.g for record in records if record.value is not None)
 
 
-def test_a_process_goes_on_behind_what_was_committed_though_kafka_knows_less(shop: Shop) -> None:
+def test_process_resumes_after_the_commit_although_kafka_lags(shop: Shop) -> None:
     world = World()
     first = subscriber(world, shop, save_interval_s=1_000)
     publish(world, *"123456")
@@ -190,7 +190,7 @@ def test_a_process_goes_on_behind_what_was_committed_though_kafka_knows_less(sho
     assert all(redelivered for _, redelivered in told[:4])
 
 
-def test_kafka_follows_what_is_committed_and_never_runs_ahead_of_it(shop: Shop) -> None:
+def test_kafka_follows_commits_and_never_runs_ahead(shop: Shop) -> None:
     world = World()
     with subscriber(world, shop) as mine:
         publish(world, *"123")
@@ -204,7 +204,7 @@ def test_kafka_follows_what_is_committed_and_never_runs_ahead_of_it(shop: Shop) 
     assert saved_g(world) == two.g
 
 
-def test_what_is_rolled_back_is_not_done_and_what_comes_behind_it_cannot_be_committed(shop: Shop) -> None:
+def test_rollback_undoes_an_ack_and_blocks_later_commits(shop: Shop) -> None:
     world = World()
     mine = subscriber(world, shop)
     publish(world, *"123")
@@ -221,7 +221,7 @@ def test_what_is_rolled_back_is_not_done_and_what_comes_behind_it_cannot_be_comm
     assert shop.effects == [*"123"]
 
 
-def test_what_is_done_and_done_again_is_refused(shop: Shop) -> None:
+def test_repeated_ack_is_refused(shop: Shop) -> None:
     """This happens after a commit whose response was lost."""
     world = World()
     mine = subscriber(world, shop)
@@ -234,7 +234,7 @@ def test_what_is_done_and_done_again_is_refused(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("again", [0, 1], ids=["an older one", "the last one"])
-def test_what_is_done_is_refused_also_when_kafka_has_followed_it(shop: Shop, again: int) -> None:
+def test_repeated_ack_is_refused_after_kafka_has_followed(shop: Shop, again: int) -> None:
     world = World()
     with subscriber(world, shop) as mine:
         publish(world, *"123")
@@ -247,7 +247,7 @@ def test_what_is_done_is_refused_also_when_kafka_has_followed_it(shop: Shop, aga
     assert shop.effects == [*"123"]
 
 
-def test_an_ack_behind_giving_up_does_not_move_the_position_back(shop: Shop) -> None:
+def test_ack_after_giving_up_does_not_move_the_position_back(shop: Shop) -> None:
     world = World()
     with subscriber(world, shop) as mine:
         publish(world, "1")
@@ -258,7 +258,7 @@ def test_an_ack_behind_giving_up_does_not_move_the_position_back(shop: Shop) -> 
     subscriber(world, shop).close()
 
 
-def test_an_event_of_another_subscriber_does_not_move_the_position_past_what_is_owed(shop: Shop) -> None:
+def test_event_of_another_subscriber_does_not_move_the_position_past_pending_events(shop: Shop) -> None:
     world = World()
     mine, other = subscriber(world, shop), world.subscriber("b", id="other")
     publish(world, *"12")
@@ -323,7 +323,7 @@ def stored(shop: Shop, generation: int, nonce: str = "n") -> StoreSync:
     return made
 
 
-def test_who_claims_late_takes_nothing_from_a_later_generation(shop: Shop) -> None:
+def test_late_claim_does_not_displace_a_later_generation(shop: Shop) -> None:
     later = stored(shop, 2)
     with pytest.raises(Fenced, match=r"with generation 2; this process .generation 1"):
         stored(shop, 1, "late")
@@ -340,7 +340,7 @@ def test_who_claims_late_takes_nothing_from_a_later_generation(shop: Shop) -> No
 
 @pytest.mark.parametrize("anew", [False, True])
 @pytest.mark.parametrize("generation", [1, 3])
-def test_of_two_that_begin_an_id_in_the_same_moment_the_later_goes_on(
+def test_later_of_two_simultaneous_first_processes_continues(
     shop: Shop, generation: int, anew: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both find no row, and the other one, of generation 2, inserts it."""
@@ -371,9 +371,7 @@ def test_of_two_that_begin_an_id_in_the_same_moment_the_later_goes_on(
         others[0].write(connection, 2, ORDER.at(201))
 
 
-def test_a_first_grant_of_which_only_the_store_knows_is_not_passed_over(
-    file: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_first_grant_that_only_the_store_knows_is_not_skipped(file: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two processes die between writing the store and Kafka, and compaction removes the first one's grant."""
     world = World()
 
@@ -392,7 +390,7 @@ def test_a_first_grant_of_which_only_the_store_knows_is_not_passed_over(
         subscriber(world, file)
 
 
-def test_who_was_fenced_is_told_so_however_far_the_order_went_since(shop: Shop) -> None:
+def test_fenced_process_gets_fenced_however_far_the_order_has_advanced(shop: Shop) -> None:
     later = stored(shop, 2)
     with shop.transaction() as connection:
         later.write(connection, 1, ORDER.at(200))
@@ -400,7 +398,7 @@ def test_who_was_fenced_is_told_so_however_far_the_order_went_since(shop: Shop) 
         stored(shop, 1, "late")
 
 
-def test_a_process_of_another_cluster_takes_nothing_away_unless_it_begins_anew(shop: Shop) -> None:
+def test_process_of_another_cluster_claims_the_row_only_with_a_new_start(shop: Shop) -> None:
     mine, other = stored(shop, 2), StoreSync(shop.store(), nonce="other", **HELD)
     elsewhere: dict[str, Any] = {"kafka": Position("d", "elsewhere", 9), "handed_g": 0, "granted_g": 100}
     with pytest.raises(StateError, match="to another incarnation of domain 'd'"):
@@ -413,7 +411,7 @@ def test_a_process_of_another_cluster_takes_nothing_away_unless_it_begins_anew(s
     assert shop.rows() == [("d/elsewhere/9", 1)]
 
 
-def test_kafka_is_told_nothing_of_a_transaction_that_is_open_or_came_to_nothing(shop: Shop) -> None:
+def test_open_or_rolled_back_transaction_is_not_saved_to_kafka(shop: Shop) -> None:
     mine = stored(shop, 1)
     assert mine.covers(ORDER)
     assert mine.covers(ORDER.at(3))
@@ -439,7 +437,7 @@ def test_kafka_is_told_nothing_of_a_transaction_that_is_open_or_came_to_nothing(
     assert mine.covers(ORDER.at(6))
 
 
-def test_it_goes_on_through_changes_and_ends_of_the_subscription(shop: Shop) -> None:
+def test_store_follows_changes_and_ends_of_the_subscription(shop: Shop) -> None:
     world = World()
     mine = subscriber(world, shop)
     publish(world, *"12")
@@ -488,7 +486,7 @@ def test_topics_do_not_change_while_a_transaction_is_open(shop: Shop) -> None:
     assert shop.effects == [*"123"]
 
 
-def test_what_is_given_up_is_given_up_though_its_transaction_came_to_nothing(shop: Shop) -> None:
+def test_unsubscribe_discards_events_although_their_transaction_was_rolled_back(shop: Shop) -> None:
     world = World()
     mine = subscriber(world, shop)
     publish(world, *"12")
@@ -503,7 +501,7 @@ def test_what_is_given_up_is_given_up_though_its_transaction_came_to_nothing(sho
     assert shop.effects == [*"13"]
 
 
-def test_a_restored_database_is_refused_with_what_it_lacks(file: Shop, tmp_path: Path) -> None:
+def test_restored_database_is_refused_and_the_missing_range_is_named(file: Shop, tmp_path: Path) -> None:
     world = World()
     mine = subscriber(world, file)
     publish(world, *"123")
@@ -528,7 +526,7 @@ def test_a_restored_database_is_refused_with_what_it_lacks(file: Shop, tmp_path:
         store.repair(connection, id="s", before=one.position, position=three.position)
 
 
-def test_a_database_restored_while_kafka_knew_no_more_than_it_goes_on(file: Shop, tmp_path: Path) -> None:
+def test_restored_database_continues_if_kafka_is_not_ahead_of_it(file: Shop, tmp_path: Path) -> None:
     world = World()
     mine = subscriber(world, file, save_interval_s=1_000)
     publish(world, *"123")
@@ -541,7 +539,7 @@ def test_a_database_restored_while_kafka_knew_no_more_than_it_goes_on(file: Shop
     assert file.effects == [*"123"]
 
 
-def test_a_restart_with_nothing_owed_does_not_hide_that_a_database_was_restored(file: Shop, tmp_path: Path) -> None:
+def test_restart_without_pending_events_does_not_hide_a_restored_database(file: Shop, tmp_path: Path) -> None:
     """Both positions advance past the grant, so an older copy of the database lags both."""
     world = World()
     subscriber(world, file).close()
@@ -557,7 +555,7 @@ def test_a_restart_with_nothing_owed_does_not_hide_that_a_database_was_restored(
         subscriber(world, file)
 
 
-def test_an_id_without_a_row_that_was_handed_events_is_refused_or_adopted(shop: Shop) -> None:
+def test_id_with_deliveries_and_no_row_is_refused_or_adopted(shop: Shop) -> None:
     world = World()
     mine = world.subscriber("a")
     publish(world, *"123")
@@ -580,7 +578,7 @@ def half_done(shop: Shop) -> World:
     return world
 
 
-def test_who_begins_anew_gives_up_what_was_owed_in_the_database_too(shop: Shop) -> None:
+def test_new_start_also_discards_pending_events_in_the_database(shop: Shop) -> None:
     world = half_done(shop)
     mine = subscriber(world, shop, start="now")
     publish(world, "3")
@@ -594,7 +592,7 @@ class Killed(BaseException):
 
 @pytest.mark.parametrize("has_row", [False, True])
 @pytest.mark.parametrize("after", [False, True])
-def test_who_is_killed_while_it_begins_anew_leaves_nothing_that_looks_done(
+def test_kill_during_a_new_start_marks_no_event_as_processed(
     shop: Shop, after: bool, has_row: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is killed before or after resetting its row. The skipped events were not delivered and get no receipts."""
@@ -626,7 +624,7 @@ def test_who_is_killed_while_it_begins_anew_leaves_nothing_that_looks_done(
     assert shop.effects == [*"134"]
 
 
-def test_who_is_taken_over_while_it_begins_anew_leaves_the_database_to_the_other(
+def test_takeover_during_a_new_start_leaves_the_row_to_the_successor(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other process read the positions before the reset was recorded, and resumes with the pending events."""
@@ -659,7 +657,7 @@ def test_who_is_taken_over_while_it_begins_anew_leaves_the_database_to_the_other
     assert [receipt.n for receipt in receipts_of(world.kafka, "s")] == [1, 2]
 
 
-def test_a_position_of_a_domain_that_was_begun_anew_or_of_another_is_refused(shop: Shop) -> None:
+def test_position_of_a_recreated_or_other_domain_is_refused(shop: Shop) -> None:
     world = World()
     with subscriber(world, shop) as mine:
         publish(world, "1")
@@ -675,7 +673,7 @@ def test_a_position_of_a_domain_that_was_begun_anew_or_of_another_is_refused(sho
         subscriber(world, shop)
 
 
-def test_a_store_that_is_locked_or_fails_says_so_and_nothing_is_torn(file: Shop) -> None:
+def test_locked_or_failing_store_raises_and_stays_consistent(file: Shop) -> None:
     world = World()
     mine = subscriber(world, file)
     publish(world, *"12")
@@ -694,9 +692,7 @@ def test_a_store_that_is_locked_or_fails_says_so_and_nothing_is_torn(file: Shop)
     assert mine.poll(60) is not None
 
 
-def test_who_writes_to_the_file_for_a_moment_stops_no_change_of_topics(
-    file: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_brief_writer_of_the_file_does_not_stop_a_change_of_topics(file: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """Another service's transaction on the same file comes between claiming the row and advancing it."""
     world = World()
     mine = subscriber(world, file)
@@ -750,7 +746,7 @@ def test_a_row_that_is_locked_is_waited_for_with_a_bound(
     assert shop.rows() == [("d/log/1", 2)]
 
 
-def test_two_that_make_the_table_at_once_both_begin(server: Callable[[], str], tmp_path: Path) -> None:
+def test_two_processes_that_create_the_table_at_once_both_start(server: Callable[[], str], tmp_path: Path) -> None:
     shop = Shop(tmp_path, "postgresql", server())
     begun: list[StoreSync] = []
     thread = threading.Thread(target=lambda: begun.append(stored(shop, 1)))
@@ -787,7 +783,7 @@ def test_an_id_that_has_a_store_is_not_opened_without_it(shop: Shop) -> None:
         assert without.poll(20) is None
 
 
-def test_a_connection_to_another_file_is_told_as_that(file: Shop, tmp_path: Path) -> None:
+def test_connection_to_another_file_is_reported(file: Shop, tmp_path: Path) -> None:
     """This happens with a relative path and another working directory."""
     world = World()
     mine = subscriber(world, file)
@@ -801,7 +797,7 @@ def test_a_connection_to_another_file_is_told_as_that(file: Shop, tmp_path: Path
     assert file.effects == ["1"]
 
 
-def test_a_row_that_is_gone_ends_the_subscriber(shop: Shop) -> None:
+def test_deleted_row_ends_the_subscriber(shop: Shop) -> None:
     world = World()
     mine = subscriber(world, shop)
     publish(world, "1")
@@ -826,7 +822,7 @@ def test_losses_take_their_place_like_events(shop: Shop) -> None:
     assert not any(isinstance(event, Lost) for event in events[1:])
 
 
-def test_what_is_done_and_lost_since_stops_nobody(shop: Shop) -> None:
+def test_processed_event_that_is_deleted_later_stops_no_process(shop: Shop) -> None:
     """Kafka's position lags the store's, so an event can be pending in Kafka and committed in the store."""
     world = World()
     mine = subscriber(world, shop)
@@ -839,7 +835,7 @@ def test_what_is_done_and_lost_since_stops_nobody(shop: Shop) -> None:
     assert shop.effects == list("1234")
 
 
-def test_what_is_called_wrongly_is_told(file: Shop, tmp_path: Path) -> None:
+def test_misuse_is_reported(file: Shop, tmp_path: Path) -> None:
     world = World()
     plain, mine = world.subscriber("a", id="plain"), subscriber(world, file)
     publish(world, "1")
@@ -893,7 +889,7 @@ def test_an_engine_of_one_connection_is_refused(tmp_path: Path) -> None:
         SqlAlchemyPositions(engine)
 
 
-def test_an_application_may_have_its_rows_made_into_anything(tmp_path: Path) -> None:
+def test_application_may_set_any_row_factory(tmp_path: Path) -> None:
     world, shop = World(), Shop(tmp_path / "shop.db", "sqlite")
     mine = subscriber(world, shop)
     publish(world, "a1", "a2")
