@@ -146,6 +146,8 @@ class LineageJob(Protocol):
     def offsets(self) -> Mapping[tuple[str, int], int] | None: ...
     @property
     def batch_s(self) -> float | None: ...
+    @property
+    def audit(self) -> Any: ...
 
 
 class LineageMetrics:
@@ -191,6 +193,22 @@ class LineageMetrics:
         yield gauge("lineage_lag_records", "Records of the domain's own topics that are not in the tables.", records)
         yield gauge("lineage_lag_seconds", "The age of the oldest of them.", age_s)
         yield gauge("lineage_batch_seconds", "The duration of the last batch.", self._job.batch_s)
+        audit = self._job.audit
+        yield gauge(
+            "audit_proven_position", "The position up to which all audits have passed.", audit and audit.proven_g
+        )
+        yield gauge(
+            "audit_proof_age_seconds",
+            "The age of the first batch that is not proven, or of the last audit if all are.",
+            audit and audit.age_s,
+        )
+        yield gauge(
+            "audit_violations",
+            "Violations that the last run found, counted up to 1,000.",
+            audit.violations if audit else {},
+            "audit",
+        )
+        yield self.families.counter("audit_failures", "Runs of the audits that failed.", audit and audit.failures)
 
 
 class Standby(Protocol):

@@ -27,7 +27,7 @@ from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.sinks import chunking
-from totalorder.sinks.schema import LOST, NEXT_OFFSETS, TABLES, TAKEN
+from totalorder.sinks.schema import LOST, NEXT_OFFSETS, TABLES, TAKEN, Table
 
 Ints = npt.NDArray[np.int64]
 TIME = pa.timestamp("us", "UTC")
@@ -68,9 +68,14 @@ _TYPES = {
     TAKEN: _TAKEN,
     LOST: _LOST,
 }
-SCHEMAS: Mapping[str, pa.Schema] = {
-    name: pa.schema([(column.name, _TYPES[column.type]) for column in table.columns]) for name, table in TABLES.items()
-}
+
+
+def arrow_schema(table: Table) -> pa.Schema:
+    """Returns a table's columns as an Arrow schema."""
+    return pa.schema([(column.name, _TYPES[column.type]) for column in table.columns])
+
+
+SCHEMAS: Mapping[str, pa.Schema] = {name: arrow_schema(table) for name, table in TABLES.items()}
 """The Arrow schema of each table."""
 PLACE = ("kafka_topic", "topic_id", "partition", "offset")
 """The columns that locate an event in Kafka."""

@@ -1,4 +1,4 @@
-"""Reads small local tables without Spark, which needs several seconds of CPU time to open one."""
+"""Reads local tables without Spark, which needs several seconds of CPU time to open one."""
 
 from typing import Any
 
@@ -15,16 +15,35 @@ from totalorder.sinks.schema import TABLES
 SMALL_BYTES = 4_000_000
 """The maximum file size of a small table: a few hundred thousand rows, which Spark can accept in one piece."""
 _BATCH_ROWS = 256
+_UNREADABLE = (DeltaError, pa.ArrowException, OSError, ValueError)
 # Files from older releases have INT96 timestamps, which Arrow reads as nanoseconds by default.
 _PARQUET = ParquetReadOptions(coerce_int96_timestamp_unit="us")
 
 
-def read_small(root: str, name: str) -> pa.Table | None:
-    """Returns all rows of a table, or None if it is large, remote or unreadable here. Spark then handles it."""
+def open_local(root: str, name: str) -> Any | None:
+    """Returns a table as an Arrow dataset that skips files by their statistics, or None if only Spark can read it."""
+    table = _table(root, name)
+    try:
+        return None if table is None else table.to_pyarrow_dataset(parquet_read_options=_PARQUET)
+    except _UNREADABLE:
+        return None
+
+
+def _table(root: str, name: str) -> DeltaTable | None:
     if "://" in root or "%" in root:  # deltalake would read "a%20b" from "a b"
         return None
     try:
-        table = DeltaTable(f"{root.rstrip('/')}/{name}")
+        return DeltaTable(f"{root.rstrip('/')}/{name}")
+    except _UNREADABLE:
+        return None
+
+
+def read_small(root: str, name: str) -> pa.Table | None:
+    """Returns all rows of a table, or None if it is large, remote or unreadable here. Spark then handles it."""
+    table = _table(root, name)
+    if table is None:
+        return None
+    try:
         sizes = pa.table(table.get_add_actions(flatten=True)).column("size_bytes")
         if (pc.sum(sizes).as_py() or 0) > SMALL_BYTES:
             return None
@@ -35,7 +54,7 @@ def read_small(root: str, name: str) -> pa.Table | None:
             rows = rows.append_column(column.name, pa.nulls(len(rows)))
         rows = rows.cast(SCHEMAS[name])
         return rows if len(rows) else SCHEMAS[name].empty_table()  # pyspark fails on nested columns without chunks.
-    except (DeltaError, pa.ArrowException, OSError, ValueError):
+    except _UNREADABLE:
         return None
 
 

@@ -9,6 +9,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -18,11 +19,15 @@ from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
-from totalorder.errors import Error, SettingsError, StateError
+from totalorder.errors import Contradiction, Error, SettingsError, StateError
 from totalorder.kafka.retry import OUTAGE_S, RetryDeadline, retry_until
-from totalorder.sinks import source, tables
+from totalorder.sinks import delta_api, source, tables
+from totalorder.sinks.audit import retention
+from totalorder.sinks.audit.continuous import ContinuousAudit
+from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.decode import LogRecord
 from totalorder.sinks.events import EventLog
+from totalorder.sinks.schema import PROOFS_NAME, TABLES
 from totalorder.sinks.session import QUICK, end_session, quietly, start_delta_session
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.source import CatchUpProgress
@@ -87,6 +92,8 @@ class Lineage:
         """The rows that this run has written so far."""
         self.batch_s: float | None = None
         """The duration of the last batch."""
+        self.audit: ContinuousAudit | None = None
+        """The audits that run beside the job, once it has started with the setting `audit`."""
         self._until_caught_up = until_caught_up
         self._given_spark = spark
         self._log = structlog.get_logger().bind(domain=settings.domain)
@@ -151,6 +158,10 @@ class Lineage:
             spark = self._given_spark or self._session(fd, facts)
             self._restart = lambda: self._run(spark, topics, facts)
             self._restart()
+            if settings.audit:
+                self.audit = ContinuousAudit(_evidence(spark, settings), settings.audit_interval_s)
+                self._ends.callback(self.audit.stop)
+                self.audit.start()
 
     def _run(self, spark: SparkSession, topics: TopicAdmin, facts: Mapping[str, TopicFacts]) -> None:
         """Starts a query that continues from what the tables hold."""
@@ -275,6 +286,18 @@ class Lineage:
             remedy="The tables are consistent. Run the job again to continue from where it stopped",
         )
 
+    def check_audits(self) -> None:
+        """Call this before `stop`. Audits the rest of the tables, and raises Contradiction for a violation."""
+        if self.audit is None or not self._ended:
+            return
+        with contextlib.suppress(Stopped):
+            self.audit.run()
+        if names := [name for name, count in self.audit.violations.items() if count]:
+            raise Contradiction(
+                f"Audits are violated: {', '.join(names)} (tables in {self.settings.root})",
+                remedy="The tables have caught up. Run `totalorder audit --incremental` to see the violations",
+            )
+
     def _raise_failure(self) -> None:
         if self._failure is not None:
             raise self._failure
@@ -350,6 +373,11 @@ class Lineage:
         write[topic](records, written)
 
 
+def _evidence(spark: SparkSession, settings: LineageSettings) -> Evidence:
+    own = spark.newSession()  # for the audits' views and settings
+    return Evidence(settings.root, lambda: own)
+
+
 def _disks(settings: LineageSettings) -> tuple[str, ...]:
     """Returns the local directories that the job writes to."""
     return (settings.root, tempfile.gettempdir()) if settings.is_local else (tempfile.gettempdir(),)
@@ -408,22 +436,45 @@ def run_until_signal(settings: LineageSettings, *, until_caught_up: bool) -> Non
             stack.enter_context(LineageMetrics(settings, lineage).served())
         with lineage:
             lineage.wait()
+            lineage.check_audits()
     lineage.check_end()
     if until_caught_up:
         lineage.check_caught_up()
 
 
-def run_compaction(settings: LineageSettings) -> None:
-    """Compacts the tables under the configured root, and logs a line for each."""
+def run_compaction(settings: LineageSettings, *, delete_before: datetime | None = None) -> None:
+    """Compacts the tables under the configured root, after deleting the audited rows before a time if one is given."""
     configure_logging(settings.log_format)
     if settings.is_local and not Path(settings.root).is_dir():
         raise tables.absent(settings.root)
     prepare(settings.master, settings.spark, tables=settings.tables)
     spark = _session(settings)
     try:
-        for name, before, after in tables.compact(spark, settings.root, settings.retention_days):
-            structlog.get_logger().info("compacted", table=name, files=after, files_before=before)
+        maintain(spark, settings, delete_before)
     except (PySparkException, Py4JError, OSError) as error:
         raise _explained(error, settings) from error
     finally:
         end_session(spark)
+
+
+def maintain(spark: SparkSession, settings: LineageSettings, delete_before: datetime | None = None) -> None:
+    """Does the work of `run_compaction` in an existing session, and logs a line for each step."""
+    log, evidence = structlog.get_logger(), _evidence(spark, settings)
+    if delete_before is not None:
+        stored = LineageTables(spark, settings.root, domain="")
+        for path in map(stored.path, TABLES):
+            if not delta_api.is_table(spark, path):
+                raise tables.absent(path)
+        with evidence.locked():
+            floor = retention.raise_floor(evidence, delete_before)
+        if floor.held_by is not None:
+            log.warning("keeping older rows, because a subscriber has not reported them", subscriber=floor.held_by)
+        log.info("retaining", after_g=floor.window.after.g)
+        for name, condition in retention.obsolete(floor.window):
+            log.info("deleted", table=name, rows=stored.delete(name, condition))
+    for name, before, after in tables.compact(spark, settings.root, settings.retention_days):
+        log.info("compacted", table=name, files=after, files_before=before)
+    if delta_api.is_table(spark, proofs := f"{evidence.root}/{PROOFS_NAME}"):
+        with evidence.locked():
+            before, after = tables.compact_table(spark, proofs, settings.retention_days)
+        log.info("compacted", table=PROOFS_NAME, files=after, files_before=before)

@@ -13,6 +13,8 @@ from totalorder.errors import StateError
 VERSION = 3
 """The schema version of the tables. It rises when a table or a column is added, removed or changed."""
 VERSION_PROPERTY, DOMAIN_PROPERTY = "totalorder.schema_version", "totalorder.domain"
+RETENTION = "totalorder-retention"
+"""The `userMetadata` of the commits with which retention deletes rows."""
 
 
 def check_version(path: str, version: str | None) -> None:
@@ -326,11 +328,27 @@ TABLES: Mapping[str, Table] = MappingProxyType(
         ),
     }
 )
+PROOFS_NAME = "proofs"
+PROOFS = Table(
+    comment="One row for each audit in each incremental run. The first run creates this table.",
+    key=("audit", "audited_time"),
+    layout=(),
+    columns=_columns(
+        ("audit", "STRING", "The audit's name."),
+        ("audited_time", "TIMESTAMP", "The start of the run."),
+        ("verdict", "STRING", '"holds", "violated", "acknowledged", "empty" or "information".'),
+        ("after_g", "BIGINT", "The run checked the positions after this one. Earlier runs checked the others."),
+        ("proven_g", "BIGINT", "The position up to which the audit has passed. It is after_g if it found a violation."),
+        ("violations", "BIGINT", "Number of violations that the run found, counted up to 1,000."),
+        ("rows_examined", "BIGINT", "Number of rows that the audit read."),
+    )[1:],
+)
+"""The record of the incremental audits. It is not in TABLES, because the lineage job does not depend on it."""
 
 
 def markdown() -> str:
     """Returns the page docs/reference/lineage-schema.md."""
-    return "\n".join([_HEAD, *(_section(name, table) for name, table in TABLES.items())])
+    return "\n".join([_HEAD, *(_section(name, table) for name, table in {**TABLES, PROOFS_NAME: PROOFS}.items())])
 
 
 _HEAD = f"""# Lineage tables
@@ -349,7 +367,7 @@ def _section(name: str, table: Table) -> str:
         f"| `{column.name}` | {column.type}{' (null)' if column.nullable else ''} | {column.comment} |"
         for column in table.columns
     ]
-    head = [f"## {name}", "", table.comment, f"Key: {key}. Clustered by {layout}.", ""]
+    head = [f"## {name}", "", table.comment, f"Key: {key}." + (f" Clustered by {layout}." if layout else ""), ""]
     return "\n".join([*head, "| column | type | meaning |", "|---|---|---|", *rows, ""])
 
 

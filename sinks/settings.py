@@ -34,6 +34,10 @@ class LineageSettings(BaseSettings):
 
     The minimum is one day, because a shorter period could delete files that the job is still writing.
     """
+    audit: bool = False
+    """Whether to run the incremental audits as the tables grow."""
+    audit_interval_s: float = Field(default=60.0, gt=0, le=86_400)
+    """Seconds between the end of one incremental audit and the start of the next."""
     broker_timeout_s: float = Field(default=15.0, gt=0, le=3_600)
     """Seconds to wait for a broker's response before treating the broker as unreachable."""
     standstill_timeout_s: float = Field(default=300.0, ge=5, le=604_800)

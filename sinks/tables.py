@@ -26,7 +26,7 @@ from totalorder.sinks import chunking, delta_api
 from totalorder.sinks.decode import SCHEMAS, ChainEnd
 from totalorder.sinks.delta_api import DELTA_ERRORS, in_sql
 from totalorder.sinks.groups import Interval
-from totalorder.sinks.schema import DOMAIN_PROPERTY, TABLES, VERSION, VERSION_PROPERTY, Table, check_version
+from totalorder.sinks.schema import DOMAIN_PROPERTY, RETENTION, TABLES, VERSION, VERSION_PROPERTY, Table, check_version
 from totalorder.sinks.writer import CHANGE, Marks
 from totalorder.streaming.checkpoint.commit_lock import commit_lock
 from totalorder.streaming.checkpoint.files import HadoopStore
@@ -319,6 +319,23 @@ class LineageTables:
         with self.turn():
             delta_api.upsert(path, changed, on=same, update_if="old.valid_to_g is null", update=update)
 
+    def delete(self, name: str, condition: str) -> int:
+        """Deletes rows for retention, and returns their number."""
+        path = self.path(name)
+        session = self._spark.newSession()  # The commit's marker is a setting of the session.
+        session.conf.set("spark.databricks.delta.commitInfo.userMetadata", RETENTION)
+        for _ in range(_MERGE_ATTEMPTS):
+            try:
+                with self.turn():
+                    return int(_only(session.sql(f"DELETE FROM {in_sql(path)} WHERE {condition}"))[0])  # noqa: S608
+            except DELTA_ERRORS as error:  # Where no lock is needed, the job may append in the meantime.
+                if _CONFLICT not in str(error):
+                    raise
+        raise StateError(
+            f"Cannot delete old rows: other commits to {path} keep conflicting with the deletion",
+            remedy="Run the command again while the lineage job is stopped. The tables are consistent",
+        )
+
 
 def compact(spark: SparkSession, root: str, retention_days: float) -> Iterator[tuple[str, int, int]]:
     """Merges small files in each table's layout order, and deletes files unused for `retention_days`.
@@ -326,22 +343,27 @@ def compact(spark: SparkSession, root: str, retention_days: float) -> Iterator[t
     Yields (table, files before, files after). It is safe to run while the lineage job is running. On storage without
     atomic commits, the job waits while a table is compacted.
     """
-    hours = retention_days * 24
-    interval = f"interval {round(hours)} hours"
     tables = LineageTables(spark, root, domain="")
     for name in TABLES:
         path = tables.path(name)
         if not delta_api.is_table(spark, path):
             raise absent(path)
-        keep = f"'delta.deletedFileRetentionDuration' = '{interval}', 'delta.logRetentionDuration' = '{interval}'"
         with tables.turn():
-            spark.sql(f"alter table {in_sql(path)} set tblproperties ({keep})")
-            before = delta_api.file_count(spark, path)
-            if before > 1:
-                spark.sql(f"optimize {in_sql(path)}")
-            delta_api.vacuum(spark, path, hours)
-            after = delta_api.file_count(spark, path)
+            before, after = compact_table(spark, path, retention_days)
         yield name, before, after
+
+
+def compact_table(spark: SparkSession, path: str, retention_days: float) -> tuple[int, int]:
+    """Compacts one table, whose lock the caller holds. Returns its number of files before and after."""
+    hours = retention_days * 24
+    interval = f"interval {round(hours)} hours"
+    keep = f"'delta.deletedFileRetentionDuration' = '{interval}', 'delta.logRetentionDuration' = '{interval}'"
+    spark.sql(f"alter table {in_sql(path)} set tblproperties ({keep})")
+    before = delta_api.file_count(spark, path)
+    if before > 1:
+        spark.sql(f"optimize {in_sql(path)}")
+    delta_api.vacuum(spark, path, hours)
+    return before, delta_api.file_count(spark, path)
 
 
 def absent(path: str) -> SettingsError:

@@ -43,9 +43,11 @@ from pyspark.sql.udtf import UserDefinedTableFunction
 
 from totalorder.errors import RUN_UPGRADE, Error, SettingsError
 from totalorder.sinks.audit.cycles import CycleFinder
+from totalorder.sinks.audit.progress import ProgressFiles, files_of
+from totalorder.sinks.audit.window import WHOLE, Window
 from totalorder.sinks.delta_api import is_table
 from totalorder.sinks.local_reader import read_small
-from totalorder.sinks.schema import TABLES
+from totalorder.sinks.schema import PROOFS_NAME, TABLES
 from totalorder.sinks.session import INTERPRETED
 from totalorder.streaming.spark.worker_errors import explained
 from totalorder.user_input import decode_text
@@ -53,8 +55,9 @@ from totalorder.user_input import decode_text
 Verdict = Literal["holds", "violated", "empty", "information"]
 """The outcome of an audit. "empty" means that there was nothing to check."""
 
-# Audits read whole tables, so file skipping would only add cost.
-SQL_CONF = {"spark.sql.shuffle.partitions": "4", "spark.databricks.delta.stats.skipping": "false"}
+_SKIPPING = "spark.databricks.delta.stats.skipping"
+# File skipping only adds cost when whole tables are read. Opening a window turns it on.
+SQL_CONF = {"spark.sql.shuffle.partitions": "4", _SKIPPING: "false"}
 FEW_ROWS = INTERPRETED | {"spark.sql.shuffle.partitions": "1", "spark.sql.adaptive.enabled": "false"}
 """Spark settings for tiny tables, where adaptive replanning and extra tasks cost more than the rows do."""
 _FEW = 20_000
@@ -78,21 +81,30 @@ _CAST_TO_STRING = (
 KNOWN = "SELECT through_g, newest_g FROM complete"
 NOT_JUDGED = """
 WITH granted AS (SELECT subscriber, nonce, g FROM subscriptions WHERE kind = 'granted'),
+heard AS (
+  SELECT subscriber, nonce FROM deliveries UNION SELECT subscriber, nonce FROM baseline WHERE kind = 'process'
+),
+pending AS (
+  SELECT subscriber, granted_g FROM owed WHERE NOT was_received AND NOT was_passed_over
+  UNION
+  SELECT subscriber, granted_g FROM baseline WHERE kind = 'pending'
+),
 -- Processes without receipts that had pending events which no other process of their id reported.
 mute AS (
   SELECT DISTINCT granted.subscriber, granted.nonce
-  FROM owed JOIN granted ON granted.subscriber = owed.subscriber AND granted.g = owed.granted_g
-    LEFT ANTI JOIN deliveries ON deliveries.subscriber = granted.subscriber AND deliveries.nonce = granted.nonce
-  WHERE NOT owed.was_received AND NOT owed.was_passed_over
+  FROM pending JOIN granted ON granted.subscriber = pending.subscriber AND granted.g = pending.granted_g
+    LEFT ANTI JOIN heard ON heard.subscriber = granted.subscriber AND heard.nonce = granted.nonce
 )
-SELECT DISTINCT subscriber FROM granted LEFT ANTI JOIN deliveries USING (subscriber)
+SELECT DISTINCT subscriber FROM granted LEFT ANTI JOIN heard USING (subscriber)
+-- Without a baseline, earlier receipts are unknown, so only subscribers with pending events are listed.
+WHERE subscriber IN (SELECT subscriber FROM pending) OR (SELECT count(*) FROM baseline WHERE kind = 'bare start') = 0
 UNION ALL
-SELECT concat(subscriber, ' (process ', nonce, ')') FROM mute LEFT SEMI JOIN deliveries USING (subscriber)
+SELECT concat(subscriber, ' (process ', nonce, ')') FROM mute LEFT SEMI JOIN heard USING (subscriber)
 ORDER BY subscriber
 """
 # The order in which to read the tables while the job writes. A batch is added after its events, so reading events later
 # misses none. The valid version of a cut is written before its stamps, so cuts are read last.
-_IN_ORDER = ("deliveries", "batches", "subscriptions", "sequencing_groups", "events", "cuts")
+READ_ORDER = ("deliveries", "batches", "subscriptions", "sequencing_groups", "events", "cuts")
 Said = Callable[[str], AbstractContextManager[None]]
 """A context manager that shows a progress message while its block runs."""
 _JUDGES = ("always", "never", "min_subscriptions = 1")
@@ -263,19 +275,24 @@ def words_of(sql: str) -> set[str]:
     return {match[2].lower() for match in _WORDS.finditer(sql) if match[2]}
 
 
+@cache
+def _view_words() -> dict[str, set[str]]:
+    return {view.view: words_of(view.sql) for view in audits() if view.view}
+
+
 def _with_views(words: Set[str]) -> set[str]:
     """Adds the words of every view that the words refer to, recursively."""
-    found, views = set(words), {view.view: words_of(view.sql) for view in audits() if view.view}
+    found, views = set(words), _view_words()
     while new := {word for name in found & views.keys() for word in views[name]} - found:
         found |= new
     return found
 
 
-def _words(sql: Iterable[str] | None) -> set[str]:
+def words_used(sql: Iterable[str] | None) -> set[str]:
     """Returns the words that the queries use directly or through views. For None, returns all that any could use."""
     if sql is not None:
         return _with_views(set().union(*map(words_of, sql)))
-    return set(TABLES).union(*(words_of(audit.sql) | {audit.view} for audit in audits()))
+    return {*TABLES, PROOFS_NAME}.union(*(words_of(audit.sql) | {audit.view} for audit in audits()))
 
 
 def check_is_query(sql: str, where: str) -> None:
@@ -298,25 +315,33 @@ class Auditor:
     """
 
     _known: tuple[Any, ...] | None = None
+    window = WHOLE
+    """The part of the tables that the queries see."""
 
-    def __init__(self, spark: SparkSession, root: str, *, sql: Iterable[str] | None = None) -> None:
-        """Opens the tables and views that `sql` uses, or all by default. Large tables are not read yet."""
+    def __init__(
+        self, spark: SparkSession, root: str, *, sql: Iterable[str] | None = None, window: Window | None = None
+    ) -> None:
+        """Opens the tables and views that `sql` uses, or all by default. Large tables are not read yet.
+
+        The default window is everything that retention has kept.
+        """
         self._spark = spark
         self._counts: dict[str, int] = {}
         root = root if "://" in root else os.path.abspath(root)  # Hadoop cannot parse the relative path "a:b/events"
-        words = _words(sql)
-        names = [name for name in _IN_ORDER if name in words]
+        self.window = window or ProgressFiles(files_of(root, lambda: spark)).retained()
+        words = words_used(sql)
+        names = [name for name in READ_ORDER if name in words]
         self._kept: Sequence[str] = ()
         if not self._read(root, names):
             self._counts.clear()
             for name in names:
-                frame = _open(spark, root, name)
-                _check_columns(root, name, frame.columns)
-                frame.createOrReplaceTempView(name)
+                open_table(spark, root, name, self.window).createOrReplaceTempView(name)
             if len(names) > 1:  # cache them so that all queries see the same rows
                 self._kept = names
                 for name in names:
                     spark.table(name).cache()
+        if PROOFS_NAME in words and is_table(spark, _path(root, PROOFS_NAME)):
+            spark.read.format("delta").load(_path(root, PROOFS_NAME)).createOrReplaceTempView(PROOFS_NAME)
         self._prepare(words)
 
     def _read(self, root: str, names: Sequence[str]) -> bool:
@@ -326,6 +351,9 @@ class Auditor:
             if rows is None:
                 return False
             _check_columns(root, name, rows.column_names)
+            if (wanted := self.window.filter(name)) is not None:
+                rows = rows.filter(wanted)
+                rows = rows if len(rows) else rows.schema.empty_table()
             self._spark.createDataFrame(rows).createOrReplaceTempView(name)
             self._counts[name] = len(rows)
         for key, value in (FEW_ROWS if sum(self._counts.values()) <= _FEW else INTERPRETED).items():
@@ -335,31 +363,40 @@ class Auditor:
     def check(self, questions: Mapping[str, str], values: Mapping[str, str] = {}) -> None:
         """Raises SettingsError if a query is invalid, without reading rows. `questions` maps descriptions to SQL."""
         for where, sql in questions.items():
-            with _spark_errors(where):
+            with spark_errors(where):
                 self._spark.sql(_bound(sql, values))
 
     def count(self, said: Said) -> None:
         """Reads and counts the tables that are not loaded yet, and reports progress through `said`."""
         for at, name in enumerate(self._kept, 1):
-            with said(f"Reading table {name}, {at} of {len(self._kept)} …"), _spark_errors(f"the table {name}"):
+            with said(f"Reading table {name}, {at} of {len(self._kept)} …"), spark_errors(f"the table {name}"):
                 self._counts[name] = self._spark.table(name).count()
 
     @classmethod
-    def of_views(cls, spark: SparkSession, *, sql: Iterable[str] | None = None) -> "Auditor":
-        """Creates an auditor for a session in which the tables already exist as views."""
+    def of_views(cls, spark: SparkSession, *, sql: Iterable[str] | None = None, window: Window = WHOLE) -> "Auditor":
+        """Creates an auditor for a session in which the window's rows of the tables already exist as views."""
         auditor = cls.__new__(cls)
         auditor._spark = spark
+        auditor.window = window
         auditor._counts = {}
-        auditor._prepare(_words(sql))
+        auditor._prepare(words_used(sql))
         return auditor
 
     def _prepare(self, words: Set[str]) -> None:
         if _FIND_CIRCLE in words:
             self._spark.udtf.register(_FIND_CIRCLE, UserDefinedTableFunction(CycleFinder, CycleFinder.RETURNS))
+        if "baseline" in words:
+            self._spark.createDataFrame(self.window.baseline).createOrReplaceTempView("baseline")
         for audit in audits():
             if audit.view and audit.view in words:
-                with _spark_errors(f"the view {audit.view}"):
+                with spark_errors(f"the view {audit.view}"):
                     self._spark.sql(audit.sql).cache().createOrReplaceTempView(audit.view)
+
+    def close(self) -> None:
+        """Removes the views, and frees the rows that are cached for them."""
+        with spark_errors("the views"):
+            for name in (*(audit.view for audit in audits() if audit.view), *TABLES):
+                self._spark.catalog.dropTempView(name)
 
     def ask(self, audit: Audit, values: Mapping[str, str] = {}, *, most_rows: int = 10) -> Result:
         """Runs one audit with `values` as its parameters."""
@@ -383,7 +420,7 @@ class Auditor:
         self, sql: str, values: Mapping[str, str] = {}, *, most_rows: int | None = None, where: str = "the query"
     ) -> tuple[tuple[str, ...], list[tuple[Any, ...]]]:
         """Returns the column names and first rows of a query. Times are returned as strings in UTC."""
-        with _spark_errors(where):
+        with spark_errors(where):
             frame = self._spark.sql(_bound(sql, values))
             limited = frame if most_rows is None else frame.limit(most_rows)
             return tuple(frame.columns), [tuple(row) for row in _readable(limited).collect()]
@@ -409,7 +446,7 @@ class Auditor:
         if found:
             return "violated"
         judged = self._count(audit.subject) if audit.subject else self._examined(audit)
-        return "holds" if judged and self.known()[0] else "empty"
+        return "holds" if judged and self.known()[0] > self.window.after.g else "empty"
 
     def _examined(self, audit: Audit) -> int:
         return sum(map(self._count, _with_views(words_of(audit.sql)) & TABLES.keys()))
@@ -469,15 +506,21 @@ def _no_table(root: str, name: str) -> SettingsError:
     return SettingsError(f"Delta table not found: {_path(root, name)}", remedy=remedy)
 
 
-def _open(spark: SparkSession, root: str, name: str) -> DataFrame:
+def open_table(spark: SparkSession, root: str, name: str, window: Window) -> DataFrame:
+    """Returns a table's rows in the window. Raises SettingsError if it is missing or lacks a column."""
     path = _path(root, name)
-    with _spark_errors(f"the table {path}"):
+    with spark_errors(f"the table {path}"):
         if not is_table(spark, path):
             raise _no_table(root, name)
         frame = spark.read.format("delta").load(path)
-        return frame.withColumns(
+        frame = frame.withColumns(
             {each.name: F.lit(None).cast(each.type) for each in TABLES[name].to_add(frame.columns)}
         )
+        _check_columns(root, name, frame.columns)
+        if (wanted := window.where(name)) is None:
+            return frame
+        spark.conf.set(_SKIPPING, "true")
+        return frame.where(wanted)
 
 
 def _check_columns(root: str, name: str, found: Sequence[str]) -> None:
@@ -490,7 +533,7 @@ def _check_columns(root: str, name: str, found: Sequence[str]) -> None:
 
 
 @contextmanager
-def _spark_errors(where: str) -> Iterator[None]:
+def spark_errors(where: str) -> Iterator[None]:
     """Converts a Spark error to a totalorder error that has its first line and no stack trace."""
     try:
         yield

@@ -1,11 +1,14 @@
 """Finds cycles in subscribers' delivery orders. This is the part of common-order.sql that SQL cannot express."""
 
+import sqlite3
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from pyspark.sql import Row
+IN_MEMORY = 100_000
+"""The most deliveries that a search keeps in memory. Beyond that it keeps them in a temporary file."""
 
 
 class CycleLink(NamedTuple):
@@ -75,18 +78,74 @@ def _shortest(received: Mapping[str, Sequence[str]], start: str) -> list[CycleLi
     return circle
 
 
+def _stuck_at(store: sqlite3.Connection) -> list[CycleLink]:
+    """Finds a cycle among the deliveries in `store`, with one delivery of each subscriber in memory.
+
+    It merges the subscribers' orders: an event is removed once it is the next one for all its recipients. If deliveries
+    remain, each subscriber's next event has a recipient that is still at an earlier one, and these waits form a cycle.
+    """
+    store.execute("CREATE INDEX by_event ON received (event, subscriber, place)")
+    store.execute("CREATE INDEX in_order ON received (subscriber, place, event)")
+    own = """SELECT place, event, (SELECT count(*) FROM received AS other WHERE other.event = received.event)
+        FROM received WHERE subscriber = ? ORDER BY place"""
+    names = [name for (name,) in store.execute("SELECT DISTINCT subscriber FROM received")]
+    orders = {name: store.execute(own, (name,)) for name in names}
+    heads: dict[str, tuple[int, str]] = {}
+    waiting: dict[str, list[str]] = {}
+    while names:
+        name = names.pop()
+        heads.pop(name, None)
+        if (row := orders[name].fetchone()) is not None:
+            place, event, recipients = row
+            heads[name] = place, event
+            waiting.setdefault(event, []).append(name)
+            if len(waiting[event]) == recipients:
+                names += waiting.pop(event)
+    links: list[CycleLink] = []
+    seen: dict[str, int] = {}
+    event = next(iter(waiting), None)
+    while event is not None and event not in seen:
+        seen[event] = len(links)
+        places = store.execute("SELECT subscriber, place FROM received WHERE event = ?", (event,))
+        name = next(name for name, place in places if place > heads[name][0])
+        links.append(CycleLink(name, heads[name][1], event))
+        event = heads[name][1]
+    return [] if event is None else links[seen[event] :][::-1]
+
+
 class CycleFinder:
-    """`find_circle` as a Spark table function. It takes rows (subscriber, …, event) in delivery order."""
+    """`find_circle` as a Spark table function. It takes rows (subscriber, …, event) in delivery order.
+
+    Its memory does not grow beyond IN_MEMORY deliveries. A cycle among more of them may not be the shortest.
+    """
 
     RETURNS = "subscriber STRING, received STRING, before STRING"
 
     def __init__(self) -> None:
-        self._received: dict[str, list[str]] = {}
+        self._rows: list[tuple[str, str]] = []
+        self._store: sqlite3.Connection | None = None
 
-    def eval(self, row: Row) -> None:
+    def eval(self, row: Any) -> None:
         """Adds one delivery."""
-        self._received.setdefault(row["subscriber"], []).append(row["event"])
+        self._rows.append((row["subscriber"], row["event"]))
+        if len(self._rows) > IN_MEMORY:
+            self._spill()
+
+    def _spill(self) -> sqlite3.Connection:
+        if self._store is None:
+            self._store = sqlite3.connect("")  # a temporary file, which SQLite deletes
+            self._store.execute("CREATE TABLE received (place INTEGER PRIMARY KEY, subscriber TEXT, event TEXT)")
+        self._store.executemany("INSERT INTO received (subscriber, event) VALUES (?, ?)", self._rows)
+        self._rows.clear()
+        return self._store
 
     def terminate(self) -> Iterator[CycleLink]:
         """Yields the cycle's links after all deliveries have been added."""
-        yield from find_circle(self._received)
+        if self._store is not None:
+            with closing(self._spill()) as store:
+                yield from _stuck_at(store)
+            return
+        received: dict[str, list[str]] = {}
+        for subscriber, event in self._rows:
+            received.setdefault(subscriber, []).append(event)
+        yield from find_circle(received)

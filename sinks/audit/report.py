@@ -58,6 +58,8 @@ WHERE event_time IS NOT NULL AND tag IS NULL
 GROUP BY bin
 """
 _BINS_A_DOUBLING = 4
+QUERIES = (_WINDOW, LATENCIES)
+"""The report's own queries, so that an auditor can be opened for them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,9 +84,15 @@ class Figures:
     not_judged: Sequence[str]
     lost: Sequence[Mapping[str, Any]]
     """Rows of the audit `losses`."""
+    after_g: int = 0
+    """The position after which the audited window starts."""
+    not_compared: Sequence[str] = ()
+    """What was not checked because earlier rows are deleted."""
 
 
-def write_report(path: Path, auditor: Auditor, results: Sequence[Result], *, tables: str) -> None:
+def write_report(
+    path: Path, auditor: Auditor, results: Sequence[Result], *, tables: str, not_compared: Sequence[str] = ()
+) -> None:
     """Queries the chart data and writes the report. Raises SettingsError if the file cannot be written."""
     columns, window = auditor.query(_WINDOW.format(events=MOST_EVENTS, lanes=MOST_LANES))
     latency, losses = choose(["latency", "losses"])
@@ -96,6 +104,8 @@ def write_report(path: Path, auditor: Auditor, results: Sequence[Result], *, tab
         known=auditor.known(),
         not_judged=auditor.not_judged(),
         lost=_as_dicts(auditor.ask(losses, most_rows=MOST_LOST + 1)),
+        after_g=auditor.window.after.g,
+        not_compared=not_compared,
     )
     try:
         path.write_text(page(results, figures, tables=tables, now=datetime.now(UTC)), encoding="utf-8")
@@ -126,12 +136,15 @@ def page(results: Sequence[Result], figures: Figures, *, tables: str, now: datet
     empty = f"; {count['empty']} had nothing to check" if count["empty"] else ""
     names = ", ".join(figures.not_judged)
     not_judged = f"<p>Not checked (no receipts): {escape(names)}.</p>" if names else ""
+    if figures.not_compared:
+        not_judged += f"<p>Not checked (earlier rows are deleted): {escape(', '.join(figures.not_compared))}.</p>"
+    start = f" from position {figures.after_g + 1:,}" if figures.after_g else ""
     behind = f" (positions up to {newest_g:,} are not complete yet)" if newest_g > through_g else ""
     lost = f'<p class="bad">{escape(_lost(figures.lost))}</p>' if figures.lost else ""
     body = [
-        f'<header><p class="kind">totalorder audit</p>{_headline(count, whole=not names)}',
+        f'<header><p class="kind">totalorder audit</p>{_headline(count, whole=not not_judged)}',
         f"<p>{count['holds']} of {judged} audits hold{empty}.</p>",
-        f"<p>Checked through position {through_g:,} of the total order{behind}.</p>{not_judged}{lost}",
+        f"<p>Checked{start} through position {through_g:,} of the total order{behind}.</p>{not_judged}{lost}",
         f"<p>Tables: <code>{escape(tables)}</code>, {now:%Y-%m-%d %H:%M} UTC.</p></header>",
         _section("Verdicts", "", _verdicts(results)),
         *_pictures(figures.received),

@@ -19,11 +19,16 @@ said AS (
   FROM batches
 ),
 told AS (
-  SELECT batch, next_offsets, explode(next_offsets) AS ends FROM (SELECT DISTINCT batch, next_offsets FROM batches)
+  SELECT batch, next_offsets, ends.kafka_topic, ends.topic_id, ends.partition, ends.next_offset
+  FROM (
+    SELECT batch, next_offsets, explode(next_offsets) AS ends FROM (SELECT DISTINCT batch, next_offsets FROM batches)
+  )
+  UNION ALL
+  SELECT 0, NULL, kafka_topic, topic_id, partition, offset FROM baseline WHERE kind = 'batch end'
 ),
 moved AS (
-  SELECT batch, next_offsets, ends.next_offset, max(ends.next_offset) OVER (
-    PARTITION BY ends.kafka_topic, ends.topic_id, ends.partition
+  SELECT batch, next_offsets, next_offset, max(next_offset) OVER (
+    PARTITION BY kafka_topic, topic_id, partition
     ORDER BY batch RANGE BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING
   ) AS offset_before
   FROM told
@@ -63,7 +68,7 @@ faults AS (
 )
 SELECT stamps_partition, batch, incarnation, array_join(found, '; ') AS fault
 FROM faults
-WHERE size(found) > 0
+WHERE size(found) > 0 AND batch NOT IN (SELECT after_batch FROM complete WHERE after_batch > 0)
 UNION ALL
 SELECT counted.stamps_partition, counted.batch, counted.incarnation, 'events of a batch that is not there'
 FROM counted LEFT ANTI JOIN batches ON batches.stamps_partition = counted.stamps_partition

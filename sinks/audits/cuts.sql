@@ -9,10 +9,16 @@ WITH parts AS (
   SELECT *, lag(end_offset) OVER (
     PARTITION BY kafka_topic, topic_id, partition ORDER BY cut, slice, begin_offset
   ) AS end_before
-  FROM taken
+  FROM (
+    SELECT cut, slice, kafka_topic, topic_id, partition, begin_offset, end_offset FROM taken
+    UNION ALL
+    SELECT 0, 0, kafka_topic, topic_id, partition, NULL, offset FROM baseline WHERE kind = 'cut end'
+  )
 ),
 numbers AS (
   SELECT cut, max_by(incarnation, cuts_offset) AS incarnation FROM cuts GROUP BY cut
+  UNION ALL
+  SELECT cut, incarnation FROM baseline WHERE kind = 'cut'
 ),
 chain AS (
   SELECT here.cut, here.incarnation, before.cut AS cut_before, before.incarnation AS incarnation_before

@@ -6,15 +6,22 @@
 --   a topic without any known event are not checked.
 -- subject: events
 WITH line AS (
-  SELECT topic AS counted, g, 1 AS is_event, n, CAST(NULL AS STRING) AS topic, CAST(NULL AS BIGINT) AS entry FROM events
+  SELECT topic AS counted, g, 1 AS is_event, n, CAST(NULL AS STRING) AS topic, CAST(NULL AS BIGINT) AS entry,
+    CAST(NULL AS BIGINT) AS earlier
+  FROM events
   UNION ALL
-  SELECT counted, g, 0, CAST(NULL AS BIGINT), topic, entry
+  SELECT topic, g, 1, n, NULL, NULL, n - 1 FROM baseline WHERE kind = 'topic'
+  UNION ALL
+  SELECT counted, g, 0, NULL, topic, entry, NULL
   FROM events LATERAL VIEW explode(entries) AS counted, entry
 ),
 counts AS (
   SELECT *,
     sum(is_event) OVER (PARTITION BY counted ORDER BY g, is_event ROWS UNBOUNDED PRECEDING) AS passed,
-    CASE WHEN (SELECT began_late FROM complete) THEN min(n) OVER (PARTITION BY counted) - 1 ELSE 0 END AS unknown
+    coalesce(
+      max(earlier) OVER (PARTITION BY counted),
+      CASE WHEN (SELECT counts_unknown FROM complete) THEN min(n) OVER (PARTITION BY counted) - 1 ELSE 0 END
+    ) AS unknown
   FROM line
 )
 SELECT topic, g, counted AS entry_topic, entry, passed + unknown AS true_count

@@ -8,8 +8,9 @@
 -- limits: If lineage started after batch 1, the first known event of each topic is not checked.
 -- subject: events
 WITH stamped AS (
-  SELECT topic, n, g, keyframe, entries, coalesce(lag(g) OVER (PARTITION BY topic ORDER BY g), 0) AS previous_g
-  FROM events
+  SELECT events.topic, events.n, events.g, keyframe, entries,
+    coalesce(lag(events.g) OVER (PARTITION BY events.topic ORDER BY events.g), earlier.g, 0) AS previous_g
+  FROM events LEFT JOIN (SELECT topic, g FROM baseline WHERE kind = 'topic') AS earlier ON earlier.topic = events.topic
 ),
 grouped AS (
   SELECT stamped.topic, n, g, keyframe, previous_g, member, array_contains(map_keys(entries), member) AS is_there,
@@ -17,13 +18,13 @@ grouped AS (
     valid_from_g BETWEEN previous_g AND g OR valid_to_g BETWEEN previous_g AND g AS changed
   FROM stamped JOIN sequencing_groups AS groups ON groups.topic = stamped.topic
     AND groups.valid_from_g < g AND coalesce(groups.valid_to_g > previous_g, true)
-  WHERE member <> stamped.topic AND (previous_g > 0 OR NOT (SELECT began_late FROM complete))
+  WHERE member <> stamped.topic AND (previous_g > 0 OR NOT (SELECT counts_unknown FROM complete))
     AND g <= (SELECT through_g FROM complete)
 ),
 line AS (
   SELECT topic AS counted, g AS at, 1 AS is_event,
     CAST(NULL AS STRUCT<topic: STRING, n: BIGINT, g: BIGINT, keyframe: BOOLEAN, changed: BOOLEAN>) AS event
-  FROM events
+  FROM (SELECT topic, g FROM events UNION ALL SELECT topic, g FROM baseline WHERE kind = 'topic')
   UNION ALL
   SELECT member, at, 0, struct(topic, n, g, keyframe, changed)
   FROM grouped LATERAL VIEW explode(array(previous_g, g)) sides AS at

@@ -5,12 +5,12 @@
 -- subject: events
 WITH numbered AS (
   SELECT topic, g, n, batch, kafka_topic, topic_id, partition, offset,
-    lag(n) OVER (PARTITION BY topic ORDER BY g, n) AS n_before,
+    coalesce(lag(n) OVER (PARTITION BY topic ORDER BY g, n), last_n) AS n_before,
     count(*) OVER (PARTITION BY kafka_topic, topic_id, partition, offset) AS times_stamped
-  FROM events
+  FROM events LEFT JOIN (SELECT topic, n AS last_n FROM baseline WHERE kind = 'topic') AS earlier USING (topic)
 )
 SELECT *
 FROM numbered
 WHERE times_stamped > 1
-  OR n <> coalesce(n_before + 1, CASE WHEN (SELECT began_late FROM complete) THEN n ELSE 1 END)
+  OR n <> coalesce(n_before + 1, CASE WHEN (SELECT counts_unknown FROM complete) THEN n ELSE 1 END)
 ORDER BY topic, g

@@ -5,7 +5,8 @@
 --   subscribers to a topic with the Kafka topic's name. A stretch is a period that ends where pending events may be
 --   discarded: at a takeover by a new process or an unsubscribe. last_received_g is the last position received in the
 --   stretch. With min_subscriptions = 2 it is per topic, because only the order within a topic is then common to all.
---   was_passed_over means that the subscriber's next delivery after the event is a notice of expired stamps.
+--   was_passed_over means that the subscriber's next delivery after the event is a notice of expired stamps,
+--   whose position is notice_g.
 WITH changes AS (
   SELECT *,
     lead(g, 1, 9223372036854775807) OVER changed AS until_g,
@@ -27,6 +28,7 @@ owing AS (
   UNION ALL
   SELECT kafka_topic, CAST(0 AS BIGINT), g, kafka_topic, topic_id, part.partition, part.begin_offset
   FROM (SELECT kafka_topic, topic_id, g, explode(lost) AS part FROM subscriptions WHERE kind = 'skipped')
+  WHERE g > (SELECT after_g FROM complete)
 ),
 received AS (
   SELECT DISTINCT subscriber, kafka_topic, topic_id, partition, offset FROM deliveries
@@ -44,7 +46,7 @@ leaps AS (
 joined AS (
   SELECT held.*, owing.n, owing.g, owing.kafka_topic, owing.topic_id, owing.partition, owing.offset,
     received.subscriber IS NOT NULL AS was_received,
-    received.subscriber IS NULL AND leaps.g IS NOT NULL AS was_passed_over
+    received.subscriber IS NULL AND leaps.g IS NOT NULL AS was_passed_over, leaps.g AS notice_g
   FROM held
   JOIN owing ON owing.topic = held.topic AND owing.g > held.granted_g AND owing.g <= held.until_g
     AND owing.g <= (SELECT through_g FROM complete)

@@ -8,13 +8,14 @@
 WITH holders AS (
   SELECT g, 'event' AS kind FROM events WHERE g <= (SELECT through_g FROM complete)
   UNION ALL
-  SELECT g, kind FROM subscriptions WHERE g <= (SELECT through_g FROM complete)
+  SELECT g, kind FROM subscriptions CROSS JOIN complete WHERE g <= through_g AND (g > after_g OR after_batch = 0)
 ),
 positions AS (
   SELECT g, count(*) AS times, array_join(sort_array(collect_list(kind)), ', ') AS holders FROM holders GROUP BY g
 ),
 first_one AS (
-  SELECT CASE WHEN (SELECT began_late FROM complete) THEN min(g) ELSE 1 END AS g FROM positions
+  SELECT CASE WHEN began_late AND after_batch = 0 THEN (SELECT min(g) FROM positions) ELSE after_g + 1 END AS g
+  FROM complete
 )
 SELECT g, 'taken more than once' AS fault, holders FROM positions WHERE times > 1
 UNION ALL

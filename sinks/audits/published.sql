@@ -23,6 +23,6 @@ FROM deliveries LEFT JOIN published ON published.kafka_topic = deliveries.kafka_
 WHERE (published.g IS NULL AND NOT (deliveries.kafka_topic = concat(deliveries.domain, '.stamps') AND deliveries.n = 0)
     AND (deliveries.g <= (SELECT through_g FROM complete)
       OR deliveries.receipt_time < (SELECT known_time FROM complete) - INTERVAL 1 HOUR)
-    AND NOT (deliveries.g < (SELECT min(g) FROM events) AND (SELECT began_late FROM complete)))
+    AND NOT (deliveries.g < (SELECT min(g) FROM events) AND (SELECT began_late AND after_batch = 0 FROM complete)))
   OR (published.g IS NOT NULL
     AND (published.topic, published.n, published.g) <> (deliveries.topic, deliveries.n, deliveries.g))

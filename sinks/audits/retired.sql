@@ -17,9 +17,14 @@ said AS (
   GROUP BY kafka_topic, topic_id, part.partition
 ),
 ends AS (
-  SELECT part.kafka_topic, part.topic_id, part.partition, max(part.next_offset) AS next_offset
-  FROM (SELECT explode(next_offsets) AS part FROM (SELECT DISTINCT batch, next_offsets FROM batches))
-  GROUP BY part.kafka_topic, part.topic_id, part.partition
+  SELECT kafka_topic, topic_id, partition, max(next_offset) AS next_offset
+  FROM (
+    SELECT part.kafka_topic, part.topic_id, part.partition, part.next_offset
+    FROM (SELECT explode(next_offsets) AS part FROM (SELECT DISTINCT batch, next_offsets FROM batches))
+    UNION ALL
+    SELECT kafka_topic, topic_id, partition, offset FROM baseline WHERE kind = 'batch end'
+  )
+  GROUP BY kafka_topic, topic_id, partition
 )
 SELECT retired.*, partition, offset, concat('stamped after its retirement, at g ', g) AS fault
 FROM events JOIN retired USING (kafka_topic, topic_id)

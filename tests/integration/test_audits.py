@@ -24,7 +24,7 @@ from totalorder.cli import app
 from totalorder.cli.jobs.audit import show_rows
 from totalorder.errors import SettingsError
 from totalorder.sinks import chunking, local_reader, session
-from totalorder.sinks.audit import auditor as audit
+from totalorder.sinks.audit import auditor as audit, evidence
 from totalorder.sinks.audit.auditor import FEW_ROWS, KNOWN, SQL_CONF, Auditor, Result, audits, parse_audit
 from totalorder.sinks.audit.report import LATENCIES
 from totalorder.sinks.schema import TABLES
@@ -521,7 +521,7 @@ def test_a_question_opens_what_it_names_and_nothing_else(
     assert run("sql", "--tables", delta, "SELECT 'events' AS x, through_g FROM `complete`") == 0
     assert opened == ["batches", "subscriptions"]
     opened.clear()
-    assert run("audit", "--tables", delta, "--only", "content") == 0
+    assert run("audit", "--tables", delta, "--only", "content", "--engine", "spark") == 0
     assert opened == ["deliveries", "batches", "subscriptions", "events"], "events last: a batch comes after its events"
 
 
@@ -530,10 +530,12 @@ def test_large_tables_are_asked_as_small_ones_are_and_columns_before_rows(
 ) -> None:
     two = ("--only", "digests", "--only", "gaps")
     assert run("audit", "--tables", delta, *two, "--json") == 0
-    as_small = [json.loads(line) | {"seconds": 0} for line in capfd.readouterr().out.splitlines()]
-    monkeypatch.setattr(local_reader, "SMALL_BYTES", -1)
-    assert run("audit", "--tables", delta, *two, "--json") == 0
-    assert [json.loads(line) | {"seconds": 0} for line in capfd.readouterr().out.splitlines()] == as_small
+    embedded = [json.loads(line) | {"seconds": 0} for line in capfd.readouterr().out.splitlines()]
+    monkeypatch.setattr(evidence, "EMBEDDED_ROWS", 1)
+    for small_bytes in (local_reader.SMALL_BYTES, -1):
+        monkeypatch.setattr(local_reader, "SMALL_BYTES", small_bytes)
+        assert run("audit", "--tables", delta, *two, "--json") == 0
+        assert [json.loads(line) | {"seconds": 0} for line in capfd.readouterr().out.splitlines()] == embedded
     with monkeypatch.context() as patched:
         patched.setattr(Auditor, "count", lambda *_: pytest.fail("rows were read"))
         assert run("sql", "--tables", delta, "SELECT nonsense FROM events JOIN batches USING (batch)") == 2

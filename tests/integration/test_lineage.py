@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
@@ -45,7 +46,7 @@ from totalorder.sinks import chunking, source
 from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.events import EventLog
-from totalorder.sinks.runner import Lineage
+from totalorder.sinks.runner import Lineage, maintain
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables, Stopped, compact
@@ -647,6 +648,37 @@ def test_change_feed_time_travel_and_compaction(make_world: MakeWorld, spark: Sp
     assert_complete(kafka)
     with pytest.raises(SettingsError, match="Lineage table not found"):
         list(compact(spark, f"{kafka.settings.root}-none", 0))
+
+
+@pytest.mark.long
+def test_the_job_proves_the_order_and_continues_after_retention(make_world: MakeWorld, spark: SparkSession) -> None:
+    kafka = make_world(DomainWorld)
+    world, settings = kafka.world, kafka.settings.model_copy(update={"audit": True})
+    world.batch(Change("r", frozenset("ab")), Change("x", frozenset()), Change("y", frozenset()))
+
+    def proven_after(rounds: range) -> tuple[int, int]:
+        for number in rounds:
+            world.batch(("a", b"1"), ("b", b"2"))
+            world.report(world.deliver("r", "ab", first=2 * number + 1))
+        kafka.push()
+        with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
+            lineage.wait()
+            lineage.check_audits()
+        assert lineage.written.events == lineage.written.deliveries == 2 * len(rounds)
+        assert (lineage.written.repeated, lineage.written.answers) == (0, 0 if rounds.start else 3)
+        return lineage.audit.outcome.after_g, lineage.audit.proven_g
+
+    assert proven_after(range(5))[1] == 13
+    maintain(spark, settings, datetime.now(UTC))
+    kept = {name: OutsideTable(f"{settings.tables}/{name}").to_pyarrow_table() for name in TABLES}
+    assert sorted(kept["events"].column("g").to_pylist()) == [10, 11, 12, 13]
+    assert sorted(kept["deliveries"].column("g").to_pylist()) == [8, 9, 10, 11, 12, 13]
+    assert sorted(kept["subscriptions"].column("g").to_pylist()) == [1, 3]
+    assert (min(kept["batches"].column("batch").to_pylist()), min(kept["cuts"].column("cut").to_pylist())) == (4, 5)
+    assert proven_after(range(5, 7)) == (13, 17)
+    auditor = Auditor(spark.newSession(), settings.root)
+    assert {auditor.ask(audit).verdict for audit in choose(("numbers", "positions", "gaps"))} == {"holds"}
+    assert auditor.query("SELECT max(proven_g) FROM proofs")[1] == [(17,)]
 
 
 def test_the_lineage_of_a_real_job_and_a_real_subscriber(

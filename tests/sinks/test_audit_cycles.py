@@ -1,11 +1,14 @@
 """A cycle is found exactly when a topological sort fails."""
 
+from collections.abc import Callable
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
+from unittest.mock import patch
 
-from hypothesis import given, strategies as st
+from hypothesis import given, settings, strategies as st
 
-from totalorder.sinks.audit.cycles import CycleFinder, find_circle
+from totalorder.sinks.audit import cycles
+from totalorder.sinks.audit.cycles import CycleFinder, CycleLink, find_circle
 
 Received = dict[str, list[str]]
 received = st.dictionaries(
@@ -26,9 +29,20 @@ def has_circle(received: Received) -> bool:
     return False
 
 
-@given(received)
-def test_a_circle_is_found_where_there_is_one(received: Received) -> None:
-    circle = find_circle(received)
+def found_on_disk(received: Received) -> list[CycleLink]:
+    function = CycleFinder()
+    with patch.object(cycles, "IN_MEMORY", 1), patch.object(cycles, "find_circle", side_effect=AssertionError):
+        for subscriber, events in {"first": ["y", "z"], **received}.items():
+            for event in events:
+                function.eval({"subscriber": subscriber, "event": event})
+                assert len(function._rows) <= 1
+        return list(function.terminate())
+
+
+@settings(deadline=None)
+@given(received, st.sampled_from([find_circle, found_on_disk]))
+def test_a_circle_is_found_where_there_is_one(received: Received, find: Callable[[Received], list[CycleLink]]) -> None:
+    circle = find(received)
     assert bool(circle) == has_circle(received)
     for link, following in zip(circle, [*circle[1:], *circle[:1]], strict=True):
         events = received[link.subscriber]

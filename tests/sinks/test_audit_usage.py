@@ -70,6 +70,14 @@ WHO = ["audit", "--tables", "ROOT", "--only", "who-received", "--param", "topic=
         (["sql", "--tables", "ROOT", "SELECT 1", "--param", "x"], ["is not NAME=VALUE"]),
         (["audit", "--tables", "ROOT/absent"], ["there is no directory", "totalorder lineage"]),
         (["sql", "--tables", "ROOT/file", "SELECT 1"], ["file is a file", "has a folder for each table"]),
+        (["audit", "--tables", "ROOT", "--incremental", "--only", "gaps"], ["--incremental cannot be combined"]),
+        (["audit", "--tables", "ROOT", "--incremental", "--from", "7"], ["--incremental cannot be combined"]),
+        (["audit", "--tables", "ROOT", "--acknowledge"], ["needs --incremental"]),
+        (["audit", "--federation", "ROOT/file", "--until", "7"], ["--federation cannot be combined"]),
+        (["audit", "--tables", "ROOT", "--from", "yesterday"], ["Invalid time: --from yesterday", "2026-11-01T12:00"]),
+        (["audit", "--tables", "ROOT", "--until", "999999999d"], ["Invalid time: --until"]),
+        (["lineage", "--tables", "ROOT", "--delete-before", "9d"], ["needs --compact"]),
+        (["lineage", "--tables", "ROOT", "--compact", "--delete-before", "20261101"], ["Invalid time"]),
         (["audit", "--tables", "ROOT/events"], ["events is a single table"]),
     ],
 )
@@ -123,6 +131,8 @@ class Told:
 
     def count(self, *_args: object) -> None: ...
 
+    def close(self) -> None: ...
+
     def known(self) -> tuple[int, int]:
         return 5, 9
 
@@ -144,7 +154,7 @@ def told(root: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixtu
     def ask(verdict: Verdict, not_judged: tuple[str, ...], *args: str) -> tuple[int, list[str], str]:
         auditor = Told(capfd, verdict, not_judged)
         monkeypatch.setattr(audit, "Auditor", lambda *_args, **_more: auditor)
-        return run("audit", "--tables", root, *args), auditor.before, capfd.readouterr().out
+        return run("audit", "--tables", root, "--engine", "spark", *args), auditor.before, capfd.readouterr().out
 
     return ask
 

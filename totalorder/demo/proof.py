@@ -59,7 +59,9 @@ def judged(results: "Sequence[Result]", not_judged: "Sequence[str]") -> list[Aud
 
 def prove(demo: "Link") -> None:
     """Starts Spark and creates the tables. On command, fills and audits them and reports. Exits on the next command."""
-    from totalorder.sinks.audit.auditor import SQL_CONF, Auditor, choose
+    from totalorder.sinks.audit.auditor import SQL_CONF, choose
+    from totalorder.sinks.audit.evidence import Evidence
+    from totalorder.sinks.audit.window import WHOLE
     from totalorder.sinks.runner import SPARK, Lineage
     from totalorder.sinks.session import QUICK, end_session, start_delta_session
     from totalorder.sinks.settings import load_lineage_settings
@@ -76,9 +78,9 @@ def prove(demo: "Link") -> None:
         with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
             lineage.wait()
         demo.say(events=lineage.written.events, deliveries=lineage.written.deliveries)
-        auditor = Auditor(spark, settings.root)
-        asked = [auditor.ask(audit) for audit in choose(())]
-        not_judged = auditor.not_judged()
+        with Evidence(settings.root, lambda: spark).open(WHOLE) as auditor:
+            asked = [auditor.ask(audit) for audit in choose(())]
+            not_judged = auditor.not_judged()
     finally:
         end_session(spark)
     demo.say(audits=[asdict(audit) for audit in judged(asked, not_judged)])

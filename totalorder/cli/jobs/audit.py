@@ -1,9 +1,13 @@
 """`totalorder audit`: checks the ordering guarantees against the lineage tables."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -14,9 +18,11 @@ from totalorder.text import few
 from totalorder.user_input import expand_home, user_path
 
 if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
     from rich.console import Console
 
-    from totalorder.sinks.audit.auditor import Auditor, Result
+    from totalorder.sinks.audit.auditor import Audit, Auditor, Result
+    from totalorder.sinks.audit.evidence import Evidence
 
 Tables = Annotated[
     str, typer.Option("--tables", "-t", metavar="DIR", help="Root of the lineage tables: a directory, or a URI.")
@@ -38,6 +44,9 @@ _SHOWN = {
 }
 _GAP = 2
 _MOST_NAMES = 20
+_AGE = re.compile(r"(\d{1,9})([smhd])")
+_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+_POSITION = re.compile(r"[0-9]{1,18}")
 
 _HELP = """Check the ordering guarantees using only the lineage tables.
 
@@ -78,9 +87,37 @@ def run(
     ] = None,
     spark: Spark = None,
     as_json: Json = False,
+    incremental: Annotated[
+        bool, typer.Option("--incremental", help="Check only what is new since the last such run, and record it.")
+    ] = False,
+    acknowledge: Annotated[
+        bool,
+        typer.Option("--acknowledge", help="With --incremental, let later runs continue after this run's violations."),
+    ] = False,
+    first: Annotated[
+        str | None,
+        typer.Option("--from", metavar="POINT", help="Start at this position, time (2026-11-01T12:00) or age (2h)."),
+    ] = None,
+    last: Annotated[
+        str | None, typer.Option("--until", metavar="POINT", help="End at this position, time or age.")
+    ] = None,
+    engine: Annotated[
+        Literal["auto", "spark"],
+        typer.Option("--engine", help="With auto, built-in audits of up to ten million rows run without Spark."),
+    ] = "auto",
 ) -> None:
     """Runs the selected audits. Audits with parameters run only when they are named."""
+    windowed = first is not None or last is not None
+    if acknowledge and not incremental:
+        raise SettingsError("--acknowledge needs --incremental", remedy="Add --incremental")
+    if incremental and (only or sql or param or html is not None or windowed):
+        raise SettingsError(
+            "--incremental cannot be combined with --only, --sql, --param, --html, --from or --until",
+            remedy="An incremental run checks all built-in audits. Use --from to check a window with other options",
+        )
     if federation is not None:
+        if incremental or windowed:
+            raise SettingsError("--federation cannot be combined with --incremental, --from or --until")
         if tables is not None or only or sql or param or html is not None:
             raise SettingsError("--federation cannot be combined with --tables, --only, --sql, --param or --html")
         raise typer.Exit(_audit_sites(federation, spark_settings(spark), most_rows, as_json=as_json))
@@ -94,29 +131,102 @@ def run(
         raise SettingsError(
             "--only and --sql cannot be combined", remedy="Use --only for built-in audits, or --sql for your own"
         )
-    from totalorder.sinks.audit.auditor import KNOWN, NOT_JUDGED, check_values, choose, read_audit, violated
+    points = _point("--from", first), _point("--until", last)
+    from totalorder.sinks.audit.auditor import check_values, choose, read_audit, violated
 
     asked = [read_audit(user_path(path)) for path in sql] if sql else choose(only or ())
     check_values({f"the audit {audit.name}": audit.parameters for audit in asked}, values)
-    named = None if html is not None else [*(audit.sql for audit in asked), KNOWN, NOT_JUDGED]
-    with opened(tables, spark_settings(spark), named) as auditor:
-        auditor.check({f"the audit {audit.name}": audit.sql for audit in asked if sql}, values)
+    with _session(tables, spark_settings(spark)) as (root, session):
+        from totalorder.sinks.audit.evidence import Evidence
+
+        evidence = Evidence(root, session, on_spark=engine == "spark" or bool(sql or values), said=said_if_long)
+        if incremental:
+            results = _audit_new(evidence, most_rows, acknowledge=acknowledge, as_json=as_json)
+        else:
+            results = _audit_window(evidence, points, asked, values, most_rows, html, own=bool(sql), as_json=as_json)
+    raise typer.Exit(1 if violated(results) else 0)
+
+
+def _audit_window(
+    evidence: "Evidence",
+    points: tuple[int | datetime | None, int | datetime | None],
+    asked: Sequence["Audit"],
+    values: Mapping[str, str],
+    most_rows: int,
+    html: Path | None,
+    *,
+    own: bool,
+    as_json: bool,
+) -> Sequence["Result"]:
+    """Runs the audits on the rows between two points. `own` means that the SQL is the user's."""
+    from totalorder.sinks.audit import boundary, report
+    from totalorder.sinks.audit.auditor import KNOWN, NOT_JUDGED, audits
+    from totalorder.sinks.audit.incremental import NO_POSITION
+
+    window = evidence.between(*points)
+    at_floor = window.after.batch > 0 and window.after == evidence.progress.retained().after
+    named = [*(audit.sql for audit in asked), KNOWN, NOT_JUDGED, *(boundary.QUERIES if at_floor else ())]
+    if html is not None:
+        named += [*(audit.sql for audit in audits()), *report.QUERIES]
+    not_compared = evidence.too_late(window) if at_floor else []
+    with evidence.open(window, named) as auditor:
+        auditor.check({f"the audit {audit.name}": audit.sql for audit in asked if own}, values)
         auditor.count(said_if_long)
+        evidence.check_retained(window)
         screen = _Lines() if as_json else _Board([audit.titled(values) for audit in asked])
         results = []
         for audit in asked:
             with screen.asking(audit.titled(values)):
                 results.append(auditor.ask(audit, values, most_rows=most_rows))
             screen.show(results[-1])
-        screen.end(auditor.known(), auditor.not_judged())
+        if at_floor:
+            not_compared += [crossing.what for crossing in boundary.crossings(auditor, NO_POSITION)]
+        screen.end(auditor.known(), auditor.not_judged(), window.after.g, not_compared)
         if html is not None:
-            from totalorder.sinks.audit.report import write_report
-
             with said_if_long("Writing the report …"):
-                write_report(html, auditor, results, tables=tables)
+                report.write_report(html, auditor, results, tables=evidence.root, not_compared=not_compared)
             if not as_json:
                 print(f"The report is {html}.")
-    raise typer.Exit(1 if violated(results) else 0)
+    return results
+
+
+def _audit_new(evidence: "Evidence", most_rows: int, *, acknowledge: bool, as_json: bool) -> Sequence["Result"]:
+    """Runs the audits on what has arrived since the last incremental run."""
+    from totalorder.sinks.audit.incremental import audit_incrementally, judging
+
+    screen = _Lines() if as_json else _Board([audit.title for audit in judging()])
+
+    def ask(auditor: "Auditor", audit: "Audit", counted: int) -> "Result":
+        with screen.asking(audit.title):
+            result = auditor.ask(audit, most_rows=max(counted, most_rows))
+        screen.show(replace(result, rows=result.rows[:most_rows], more=result.more or len(result.rows) > most_rows))
+        return result
+
+    with evidence.locked():
+        outcome = audit_incrementally(evidence, acknowledge=acknowledge, ask=ask)
+    screen.end((outcome.through_g, outcome.newest_g), outcome.not_judged, outcome.after_g, outcome.not_compared)
+    return outcome.results
+
+
+def _point(flag: str, text: str | None) -> int | datetime | None:
+    if text is None:
+        return None
+    return int(text) if _POSITION.fullmatch(text) else time_of(flag, text)
+
+
+def time_of(flag: str, text: str) -> datetime:
+    """Parses an ISO 8601 time, which is in UTC unless it has an offset, or an age such as 90d."""
+    try:
+        if age := _AGE.fullmatch(text):
+            return datetime.now(UTC) - timedelta(**{_UNITS[age[2]]: int(age[1])})
+        if not text.isdecimal():
+            time = datetime.fromisoformat(text)
+            return time if time.tzinfo else time.replace(tzinfo=UTC)
+    except (ValueError, OverflowError):
+        pass
+    raise SettingsError(
+        f"Invalid time: {flag} {text}", remedy="Give a time such as 2026-11-01T12:00, or an age such as 30m, 12h or 90d"
+    )
 
 
 def _audit_sites(path: str, spark: Mapping[str, str], most_rows: int, *, as_json: bool) -> int:
@@ -167,29 +277,43 @@ def parameters(given: list[str] | None) -> dict[str, str]:
 
 @contextmanager
 def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> Iterator["Auditor"]:
-    """Opens the tables that `sql` names, or all if it is None, in a new Spark session.
+    """Opens the tables that `sql` names, or all if it is None, in a new Spark session."""
+    from totalorder.sinks.audit.auditor import Auditor
+
+    with _session(tables, spark) as (root, session):
+        started = session()
+        with said_if_long("Opening the tables …"):
+            auditor = Auditor(started, root, sql=sql)
+        yield auditor
+
+
+@contextmanager
+def _session(tables: str, spark: Mapping[str, str]) -> Iterator[tuple[str, Callable[[], "SparkSession"]]]:
+    """Checks the root, and yields it with a function that starts Spark at its first call.
 
     Spark's logging is turned off, so that a failure is reported in a single message.
     """
     import logging
 
     from totalorder.sinks import session
-    from totalorder.sinks.audit.auditor import SQL_CONF, Auditor, check_root
+    from totalorder.sinks.audit.auditor import SQL_CONF, check_root
     from totalorder.streaming.spark.process_io import configure_logging
 
     tables = expand_home(tables)
     check_root(tables)
     configure_logging("console")
     logging.getLogger("SQLQueryContextLogger").setLevel(logging.CRITICAL)
-    with said_if_long("Spark is starting …"):
-        started = session.start_delta_session("totalorder audit", SQL_CONF | _JAVA | dict(spark), root=tables)
-    try:
-        started.sparkContext.setLogLevel("OFF")
-        with said_if_long("Opening the tables …"):
-            auditor = Auditor(started, tables, sql=sql)
-        yield auditor
-    finally:
-        session.end_session(started)
+    with ExitStack() as ends:
+
+        @cache
+        def started() -> "SparkSession":
+            with said_if_long("Spark is starting …"):
+                own = session.start_delta_session("totalorder audit", SQL_CONF | _JAVA | dict(spark), root=tables)
+            ends.callback(session.end_session, own)
+            own.sparkContext.setLogLevel("OFF")
+            return own
+
+        yield tables, started
 
 
 class _Lines:
@@ -211,9 +335,10 @@ class _Lines:
             more_rows=result.more,
         )
 
-    def end(self, known: tuple[int, int], not_judged: tuple[str, ...]) -> None:
+    def end(self, known: tuple[int, int], not_judged: Sequence[str], after_g: int, not_compared: Sequence[str]) -> None:
         """Prints the last line, which states how much the results cover."""
-        self._print(judged_through_g=known[0], newest_g=known[1], not_judged=not_judged)
+        window = {"judged_after_g": after_g, "not_compared": not_compared} if after_g or not_compared else {}
+        self._print(judged_through_g=known[0], newest_g=known[1], not_judged=not_judged, **window)
 
     def _print(self, **values: Any) -> None:
         print(json_line(values), flush=True)
@@ -247,16 +372,23 @@ class _Board:
         seconds = f"{result.seconds:.1f}"
         self._line(escape(result.title), _SHOWN[result.verdict], f"{result.rows_examined:,}", seconds)
 
-    def end(self, known: tuple[int, int], not_judged: tuple[str, ...]) -> None:
+    def end(self, known: tuple[int, int], not_judged: Sequence[str], after_g: int, not_compared: Sequence[str]) -> None:
         """Prints the unchecked subscribers, the returned rows, and how far the order was checked."""
         from rich.markup import escape
 
         if not_judged:
             self._console.print(f"\nnot checked (no receipts): {escape(_text(few(not_judged, _MOST_NAMES)))}")
+        if not_compared:
+            what = escape(_text(few(not_compared, _MOST_NAMES)))
+            self._console.print(f"\nnot checked (earlier rows are deleted): {what}")
         self.show_violations()
         through_g, newest_g = known
         behind = f"; positions up to {newest_g:,} are not complete yet" if newest_g > through_g else ""
-        self._console.print(f"\nThe order was checked through g {through_g:,}{behind}.")
+        if after_g and through_g <= after_g:
+            self._console.print(f"\nNo position after g {after_g:,} is complete yet, so none was checked.")
+        else:
+            start = f" from g {after_g + 1:,}" if after_g else ""
+            self._console.print(f"\nThe order was checked{start} through g {through_g:,}{behind}.")
 
     def show_violations(self) -> None:
         """Prints the rows that the audits returned."""

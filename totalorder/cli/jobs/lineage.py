@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
+from totalorder.cli.jobs.audit import time_of
 from totalorder.cli.jobs.options import (
     BrokerTimeout,
     ConfigFile,
@@ -20,6 +21,7 @@ from totalorder.cli.jobs.options import (
     command_of,
     given_flags,
 )
+from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -76,15 +78,34 @@ def run(
     kafka: JobKafka = None,
     kafka_config: JobKafkaConfig = None,
     spark: JobSpark = None,
+    audit: Annotated[
+        bool | None,
+        typer.Option("--audit/--no-audit", help="Run the incremental audits as the tables grow.  [default: no]"),
+    ] = None,
+    audit_interval_s: Annotated[
+        float | None, typer.Option("--audit-interval-s", help="Pause between two incremental audits.")
+    ] = None,
+    delete_before: Annotated[
+        str | None,
+        typer.Option(
+            "--delete-before",
+            metavar="TIME",
+            help="With --compact, delete the audited rows before this time or age, such as 2026-11-01 or 90d.  "
+            "[default: keep all]",
+        ),
+    ] = None,
 ) -> None:
     """Loads the settings, with flags taking precedence, and runs the job."""
-    given = given_flags(locals(), without=("config", "until_caught_up", "compact"))
+    given = given_flags(locals(), without=("config", "until_caught_up", "compact", "delete_before"))
+    if delete_before is not None and not compact:
+        raise SettingsError("--delete-before needs --compact", remedy="Add --compact")
+    before = None if delete_before is None else time_of("--delete-before", delete_before)
     from totalorder.sinks.settings import load_lineage_settings
 
     settings = load_lineage_settings(config, given)
     from totalorder.sinks.runner import run_compaction, run_until_signal
 
     if compact:
-        run_compaction(settings)
+        run_compaction(settings, delete_before=before)
     else:
         run_until_signal(settings, until_caught_up=until_caught_up)

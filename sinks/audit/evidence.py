@@ -1,0 +1,200 @@
+"""Opens windows of the Delta tables under one root, on the engine that suits their size."""
+
+import contextlib
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from datetime import datetime
+from functools import cached_property
+from pathlib import Path
+
+import pyarrow as pa
+import structlog
+from pyspark.sql import SparkSession
+
+from totalorder.errors import Error, SettingsError, StateError
+from totalorder.sinks.audit import auditor as auditors, boundary
+from totalorder.sinks.audit.auditor import READ_ORDER, Auditor, Said, open_table, words_used
+from totalorder.sinks.audit.embedded import EmbeddedAuditor
+from totalorder.sinks.audit.progress import FOLDER, ProgressFiles, files_of
+from totalorder.sinks.audit.window import Boundary, Window
+from totalorder.sinks.local_reader import open_local
+from totalorder.sinks.schema import TABLES
+from totalorder.streaming.checkpoint.commit_lock import LOCK_FILE, CommitLock, FileLock, TicketLock
+from totalorder.streaming.checkpoint.files import HadoopStore, LocalStore
+
+EMBEDDED_ROWS = 10_000_000
+"""The most rows of a window in a local directory that DuckDB audits. Spark takes larger ones."""
+COLLECTED_ROWS = 300_000
+"""The same for tables that only Spark can read, whose rows must pass through its driver."""
+Point = int | datetime
+"""A position in the total order, or a batch time."""
+_BOUNDS = "SELECT batch, g, cut, partitions, batch_time FROM batches"
+_LATE = "SELECT subscriber, g, receipts_partition, receipts_offset FROM deliveries"
+
+
+def _silently(_message: str) -> contextlib.AbstractContextManager[None]:
+    return contextlib.nullcontext()
+
+
+class Evidence:
+    """The lineage tables under `root`, which is a directory or a URI.
+
+    Args:
+        root: The root of the tables.
+        spark: Returns a session with Delta support, whose views and settings may be changed. It is called only if
+            Spark is needed, and must then return the same session each time.
+        on_spark: Whether Spark runs all queries. Set it for SQL other than the built-in audits without parameters.
+        said: Shows progress messages.
+    """
+
+    def __init__(
+        self, root: str, spark: Callable[[], SparkSession], *, on_spark: bool = False, said: Said = _silently
+    ) -> None:
+        self.root = root.rstrip("/") if "://" in root else os.path.abspath(root)
+        self.spark, self.on_spark, self._said = spark, on_spark, said
+        self._embedded: EmbeddedAuditor | None = None
+
+    @cached_property
+    def files(self) -> LocalStore | HadoopStore:
+        """The files under the root."""
+        return files_of(self.root, self.spark)
+
+    @cached_property
+    def progress(self) -> ProgressFiles:
+        """The state of the incremental audits."""
+        return ProgressFiles(self.files)
+
+    @contextlib.contextmanager
+    def locked(self, go_on: Callable[[], None] = lambda: None) -> Iterator[None]:
+        """Excludes other incremental audits and retention. `go_on` is called while it waits, and may raise."""
+        lock: CommitLock
+        if isinstance(self.files, HadoopStore) and self.files.scheme != "file":
+            lock = TicketLock(HadoopStore(self.spark(), f"{self.root}/{FOLDER}"))
+        else:
+            lock = FileLock(Path(getattr(self.files, "path", self.root), FOLDER, LOCK_FILE))
+        waits: list[bool] = []
+
+        def waiting() -> None:
+            if not waits:
+                waits.append(True)
+                structlog.get_logger().info("waiting for another incremental audit", tables=self.root)
+            go_on()
+
+        try:
+            with lock.held(waiting):
+                yield
+        except OSError as error:
+            raise StateError(
+                f"Cannot record the audits under {self.root}: {error.strerror or error}",
+                remedy="Incremental audits need write access to the root and free space there",
+            ) from error
+
+    @contextlib.contextmanager
+    def open(self, window: Window, sql: Iterable[str] | None = None) -> Iterator[Auditor]:
+        """Yields an auditor on which these queries, or by default all built-in ones, see the window."""
+        sql = None if sql is None else list(sql)
+        with self._said("Opening the tables …"):
+            tables = None if self.on_spark else self._small(window, words_used(sql))
+            self._embedded = None if tables is None else EmbeddedAuditor(tables, sql=sql, window=window)
+        auditor = self._embedded or auditors.Auditor(self.spark(), self.root, sql=sql, window=window)
+        try:
+            yield auditor
+        finally:
+            self._embedded = None
+            with contextlib.suppress(Error):  # If Spark has failed, that must not hide the first error.
+                auditor.close()
+
+    def interrupt(self) -> None:
+        """Ends a query that DuckDB runs in another thread."""
+        if (embedded := self._embedded) is not None:
+            with contextlib.suppress(Exception):  # It may just have been closed.
+                embedded.interrupt()
+
+    def _small(self, window: Window, words: set[str]) -> dict[str, pa.Table | pa.RecordBatchReader] | None:
+        """Returns the columns that the queries name, or None if the window has too many rows for DuckDB."""
+        wanted = {
+            name: [column for column in TABLES[name].names if column in words] for name in READ_ORDER if name in words
+        }
+        tables, rows = {}, 0
+        for name, columns in wanted.items():
+            dataset = open_local(self.root, name)
+            if dataset is None or not {*dataset.schema.names, *TABLES[name].added} >= set(TABLES[name].names):
+                return self._collected(window, wanted)
+            rows += dataset.count_rows(filter=window.filter(name))
+            if rows > EMBEDDED_ROWS:
+                return None
+            tables[name] = dataset.scanner(columns=columns or ["domain"], filter=window.filter(name)).to_reader()
+        return tables
+
+    def _collected(self, window: Window, wanted: dict[str, list[str]]) -> dict[str, pa.Table] | None:
+        tables, room = {}, COLLECTED_ROWS
+        for name, columns in wanted.items():
+            frame = open_table(self.spark(), self.root, name, window).select(*(columns or ["domain"]))
+            with auditors.spark_errors(f"the table {name}"):
+                tables[name] = frame.limit(room + 1).toArrow()
+            room -= len(tables[name])
+            if room < 0:
+                return None
+        return tables
+
+    def between(self, first: Point | None, last: Point | None) -> Window:
+        """Returns the window of the batches from the one at `first` to the one at `last`. None means no limit.
+
+        Raises SettingsError if its start has been deleted, or if it ends before it starts.
+        """
+        retained = self.progress.retained()
+        if first is None and last is None:
+            return retained
+        with self.open(retained, [_BOUNDS]) as auditor:
+            after = retained.after if first is None else boundary.last_boundary(auditor, before(first))
+            until = None if last is None else _end(auditor, last)
+            ((first_batch,),) = auditor.query("SELECT min(batch) FROM batches")[1]
+        floor = retained.after
+        if floor.batch and (after is None or (until is not None and until.batch <= floor.batch)):
+            raise SettingsError(
+                f"The window's start has been deleted: retention has removed the positions up to {floor.g:,}",
+                remedy=f"Start at position {floor.g + 1} or later, or audit a backup of the tables",
+            )
+        if until is not None and until.batch <= (after or floor).batch:
+            raise SettingsError("The window has no batch: --until is before --from, or before the first batch")
+        if after is None or after == floor:
+            return replace(retained, until=until)
+        late = retained.baseline.column("began_late").drop_null().to_pylist() or [first_batch > 1]
+        return Window.bare(after, until, began_late=late[0])
+
+    def check_retained(self, window: Window) -> None:
+        """Raises StateError if retention has cut into the window. Call it after the rows have been read."""
+        floor = self.progress.read().floor
+        if floor is not None and floor.at.batch > window.after.batch:
+            raise StateError("Retention deleted rows while the audit was reading them", remedy="Run the audit again")
+
+    def too_late(self, floor: Window) -> list[str]:
+        """Describes the deliveries that arrived after retention had deleted their positions."""
+        if not floor.after.batch:
+            return []
+        marks = [row for row in floor.baseline.to_pylist() if row["kind"] == "receipts"]
+        audited = [f"(receipts_partition = {row['partition']} AND receipts_offset <= {row['offset']})" for row in marks]
+        with self.open(Window(until=floor.after), [_LATE]) as auditor:
+            _, rows = auditor.query(
+                f"SELECT subscriber, count(*) FROM deliveries WHERE NOT ({' OR '.join(audited) or 'false'}) "
+                "GROUP BY subscriber ORDER BY subscriber"
+            )
+        return [f"{count:,} late deliveries of subscriber {name}" for name, count in rows]
+
+
+def before(point: Point) -> str:
+    """Returns the SQL condition for the batches that end before a point."""
+    if isinstance(point, int):
+        return f"g < {point}"
+    return f"unix_millis(batch_time) < {round(point.timestamp() * 1000)}"
+
+
+def _end(auditor: Auditor, last: Point) -> Boundary | None:
+    """Returns the end of the batch at `last`, or None if the tables end earlier."""
+    if isinstance(last, int):
+        found: Sequence[tuple[int, ...]] = auditor.query(
+            f"SELECT batch, g, cut FROM batches WHERE g >= {last} ORDER BY batch LIMIT 1"
+        )[1]
+        return next((Boundary(batch=batch, g=g, cut=cut) for batch, g, cut in found), None)
+    return boundary.last_boundary(auditor, f"unix_millis(batch_time) <= {round(last.timestamp() * 1000)}") or Boundary()
