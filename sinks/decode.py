@@ -132,6 +132,8 @@ class LoggedBatch:
     next_offset: int
     repeated: bool
     """Whether a batch with this number was seen before. The caller must still compare their content."""
+    records: tuple[LogRecord, ...] = ()
+    """The records of its parts, or none if other records came between them."""
 
     @property
     def bytes(self) -> int:
@@ -151,6 +153,8 @@ class StampsReader:
         self._name = f"{domain}.stamps[{partition}]"
         self._assembler = StampsAssembler(domain=domain, partition=partition)
         self._end = end
+        self._run: list[LogRecord] = []
+        """The last records, as long as they are the first parts of a batch in order."""
 
     def add(self, record: LogRecord) -> LoggedBatch | None:
         """Adds the next record and returns the batch that it completes, unless a replaced job wrote that batch.
@@ -159,6 +163,9 @@ class StampsReader:
         batch does not continue the chain.
         """
         stamped = self._assembler.add(record.value, record.headers, offset=record.offset)
+        run = [*self._run, record] if record.headers.get("part") == b"%d" % len(self._run) else [record]
+        is_run = run[0].headers.get("part") == b"0"
+        self._run = run if is_run and stamped is None and self._assembler.waiting else []
         if stamped is None or (self._end is not None and stamped.incarnation < self._end.incarnation):
             return None
         repeated = self._end is not None and stamped.batch <= self._end.batch
@@ -168,6 +175,7 @@ class StampsReader:
             offset=self._assembler.began_at,
             next_offset=record.offset + 1,
             repeated=repeated,
+            records=tuple(run) if is_run and _is_alone(run, self._assembler.began_at) else (),
         )
         if not repeated:
             self._follow(logged)
@@ -194,6 +202,20 @@ class StampsReader:
             incarnation=stamped.incarnation,
             next_offset=logged.next_offset,
         )
+
+
+def _is_alone(run: Sequence[LogRecord], began_at: int) -> bool:
+    """Returns whether these first parts in order are all parts of the attempt that began at an offset."""
+    attempts = {tuple(record.headers.get(name) for name in ("incarnation", "batch", "parts")) for record in run}
+    return run[0].offset == began_at and len(attempts) == 1
+
+
+def stamped_of(domain: str, records: Sequence[LogRecord]) -> StampedBatch:
+    """Decodes the `records` of a LoggedBatch again."""
+    assembler = StampsAssembler(domain=domain, partition=records[0].partition)
+    *_, stamped = [assembler.add(record.value, record.headers) for record in records]
+    assert stamped is not None, "the records of a batch are complete"
+    return stamped
 
 
 def in_parts(batches: Iterable[LoggedBatch]) -> Iterator[list[LoggedBatch]]:
@@ -338,12 +360,12 @@ def matched(events: pa.Table, reads: pa.Table) -> pa.Table:
     return rows.join(reads, list(PLACE), join_type="left outer").sort_by("row")
 
 
-def batch_rows(batches: Sequence[LoggedBatch]) -> pa.Table:
-    """Returns rows for `batches`."""
+def batch_rows(batches: Sequence[LoggedBatch], events: Sequence[int] | None = None) -> pa.Table:
+    """Returns rows for `batches`. `events` has their numbers of events, if their rows have been dropped."""
     stamped = [logged.stamped for logged in batches]
     given: dict[str, list[Any]] = {
         "stamps_partition": [one.partition for one in stamped],
-        "events": [len(one.rows) for one in stamped],
+        "events": [len(one.rows) for one in stamped] if events is None else list(events),
         "batch_time": [one.time_ms * 1000 for one in stamped],
         "stamped_time": [logged.time_ms * 1000 for logged in batches],
         "next_offsets": [

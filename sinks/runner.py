@@ -8,7 +8,7 @@ import contextlib
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any, TypeVar
@@ -25,6 +25,7 @@ from totalorder.sinks import delta_api, source, tables
 from totalorder.sinks.audit import retention
 from totalorder.sinks.audit.continuous import ContinuousAudit
 from totalorder.sinks.audit.evidence import Evidence
+from totalorder.sinks.bulk.executors import Executors
 from totalorder.sinks.decode import LogRecord
 from totalorder.sinks.events import EventLog
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
@@ -170,12 +171,16 @@ class Lineage:
 
     def _open(self, spark: SparkSession, topics: TopicAdmin) -> None:
         settings = self.settings
-        log = EventLog(spark, settings, lambda names: self._retried(lambda: topics.facts(names)))
+
+        def facts(names: Iterable[str]) -> Mapping[str, TopicFacts]:
+            return self._retried(lambda: topics.facts(names))
+
         self._log.info("opening the tables", tables=settings.root)
         opened = LineageTables(spark, settings.root, settings.domain, is_stopping=self._stopping.is_set)
         self._tables = opened
         opened.open()
-        self._writer = LineageWriter(settings.domain, opened, log.filled)
+        log, executors = EventLog(spark, settings, facts), Executors(spark, settings, opened, facts)
+        self._writer = LineageWriter(settings.domain, opened, log.filled, executors)
 
     def _begin_query(self, spark: SparkSession, topics: TopicAdmin, facts: Mapping[str, TopicFacts]) -> None:
         settings = self.settings

@@ -252,11 +252,14 @@ class LineageTables:
 
     def append(self, name: str, rows: pa.Table) -> None:
         """Appends rows in one commit. Raises StateError if another job has written to the table since it was opened."""
-        if not len(rows):
-            return
+        if len(rows):
+            self.commit(name, self._frame_of(rows))
+
+    def commit(self, name: str, rows: DataFrame) -> None:
+        """Like `append`, for rows that the executors compute."""
         before = self._version(name)
         number, mark = self._numbers[name] + 1, f"{APP_ID} {self._driver} {self._numbers[name] + 1}"
-        writer = self._frame_of(rows).write.format("delta").mode("append").option("userMetadata", mark)
+        writer = rows.write.format("delta").mode("append").option("userMetadata", mark)
         try:
             with self.turn():
                 writer.option("txnAppId", APP_ID).option("txnVersion", number).save(self.path(name))

@@ -4,9 +4,10 @@ The writer resumes from the contents of the tables. A batch is added to `batches
 so every listed batch is complete. Events left by a crash between the two are compared instead of written again.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from itertools import chain
+from typing import Any, Protocol, TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -16,6 +17,8 @@ from totalorder.errors import EventsLost, WireError
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sinks import chunking, decode
+from totalorder.sinks.bulk import plan
+from totalorder.sinks.bulk.plan import BatchPlan, ReceiptsPlan
 from totalorder.sinks.decode import ChainEnd, CutsReader, LoggedBatch, LoggedCut, LogRecord, StampsReader
 from totalorder.sinks.dedup import unseen, unseen_and_contrary
 from totalorder.sinks.groups import Interval, SequencingGroups
@@ -26,6 +29,7 @@ CHANGE = ("g", "subscriber", "kind", "topics", "min_subscriptions")
 """The columns of `subscriptions` that determine the sequencing groups."""
 Turn = tuple[Interval, int | None]
 """An interval with its end position, or with None when it starts."""
+T = TypeVar("T")
 
 ReadEvents = Callable[[pa.Table], Iterable[pa.Table]]
 """Fills in the columns that come from the event records, and returns the rows in chunks that fit in memory."""
@@ -80,6 +84,16 @@ class Tables(Protocol):
         """Inserts new intervals, and sets the end of existing ones."""
 
 
+class Bulk(Protocol):
+    """Appends many new rows atomically, without building them in this process."""
+
+    def append_events(self, plans: Sequence[BatchPlan]) -> int | None:
+        """Returns the number of events whose record is missing, or None if it cannot read them and wrote nothing."""
+
+    def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> None:
+        """Appends all deliveries of these records."""
+
+
 @dataclass(eq=False)
 class RowCounts:
     """Counts of the rows that were written or dropped."""
@@ -103,9 +117,13 @@ class RowCounts:
 
 
 class LineageWriter:
-    """Writes one domain's records to its tables. Each partition's records must arrive in log order."""
+    """Writes one domain's records to its tables. Each partition's records must arrive in log order.
 
-    def __init__(self, domain: str, tables: Tables, read_events: ReadEvents) -> None:
+    Large amounts of rows go to `bulk`, unless some of them must be compared with rows that the tables have.
+    """
+
+    def __init__(self, domain: str, tables: Tables, read_events: ReadEvents, bulk: Bulk | None = None) -> None:
+        self._bulk = bulk
         self._domain = domain
         self._tables = tables
         self._read_events = read_events
@@ -149,7 +167,21 @@ class LineageWriter:
     def write_stamps(self, records: Iterable[LogRecord], written: RowCounts) -> None:
         """Writes records from the stamps topic. The parts of an incomplete batch are buffered."""
         logged = (self._reader(record.partition).add(record) for record in records)
-        whole = (batch for batch in logged if batch is not None)
+        whole, are_many = _peeked((batch for batch in logged if batch is not None), lambda batch: batch.bytes)
+        if self._bulk is None or not are_many:
+            self._write_here(whole, written)
+            return
+        for plans in chunking.chunks(map(BatchPlan.of, whole), lambda one: one.held_bytes, chunking.AT_ONCE_BYTES):
+            are_new = not len(self._orphans) and all(one.logged.records and not one.logged.repeated for one in plans)
+            unread = self._bulk.append_events(plans) if are_new else None
+            if unread is None:
+                self._write_here((one.decoded() for one in plans), written)
+                continue
+            events = [one.events for one in plans]
+            self._tables.append("batches", decode.batch_rows([one.logged for one in plans], events))
+            written.add(RowCounts(batches=len(plans), events=sum(events), unread=unread))
+
+    def _write_here(self, whole: Iterable[LoggedBatch], written: RowCounts) -> None:
         for batches in chunking.chunks(whole, lambda batch: batch.bytes, chunking.AT_ONCE_BYTES):
             self._write_batches(batches, written)
 
@@ -241,7 +273,29 @@ class LineageWriter:
         Unreadable records are skipped and counted, and the first one is logged. If two receipts disagree about a
         delivery, the first is kept.
         """
-        usable = self._usable(records, written)
+        usable, are_many = _peeked(self._usable(records, written), lambda one: decode.receipts_bytes(one[1]))
+        if self._bulk is None or not are_many:
+            self._write_receipts_here(usable, written)
+            return
+        planned = (ReceiptsPlan.of(*one) for one in usable)
+        for plans in chunking.chunks(planned, lambda one: one.held_bytes, chunking.AT_ONCE_BYTES):
+            if (lasts := self._lasts_if_new(plans)) is None:
+                self._write_receipts_here(self._usable((one.record for one in plans), written), written)
+                continue
+            self._bulk.append_deliveries(plans)
+            self._deliveries |= lasts
+            written.deliveries += sum(one.deliveries for one in plans)
+
+    def _lasts_if_new(self, plans: Iterable[ReceiptsPlan]) -> dict[tuple[str, str], int] | None:
+        """Returns each process's last delivery index, or None if a record may repeat an earlier one."""
+        lasts: dict[tuple[str, str], int] = {}
+        for one in plans:
+            if one.first <= lasts.get(one.process, self._deliveries.get(one.process, 0)):
+                return None
+            lasts[one.process] = one.last
+        return lasts
+
+    def _write_receipts_here(self, usable: Iterable[tuple[LogRecord, Receipts]], written: RowCounts) -> None:
         for chunk in chunking.chunks(usable, lambda one: decode.receipts_bytes(one[1]), chunking.AT_ONCE_BYTES):
             self._write_deliveries(chunk, written)
 
@@ -290,6 +344,12 @@ class LineageWriter:
         known = self._deliveries.get(process, 0)
         self._deliveries[process] = max(known, last)
         return bool(receipts.sequence[0] <= known)
+
+
+def _peeked(items: Iterator[T], size: Callable[[T], int]) -> tuple[Iterator[T], bool]:
+    """Returns the same items, and whether their rows are large enough for the executors."""
+    first = next(chunking.chunks(items, size, plan.BULK_BYTES), [])
+    return chain(first, items), sum(map(size, first)) >= plan.BULK_BYTES
 
 
 def _merged(turns: Iterable[Turn]) -> Iterator[dict[Interval, int | None]]:

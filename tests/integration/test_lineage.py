@@ -12,7 +12,7 @@ from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from itertools import chain, repeat
+from itertools import chain, count, repeat
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -44,6 +44,8 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking, source
 from totalorder.sinks.audit.auditor import Auditor, choose
+from totalorder.sinks.bulk import plan
+from totalorder.sinks.bulk.executors import Executors
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.events import EventLog
 from totalorder.sinks.runner import Lineage, maintain
@@ -648,6 +650,35 @@ def test_change_feed_time_travel_and_compaction(make_world: MakeWorld, spark: Sp
     assert_complete(kafka)
     with pytest.raises(SettingsError, match="Lineage table not found"):
         list(compact(spark, f"{kafka.settings.root}-none", 0))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_the_executors_write_the_same_rows_as_the_driver(
+    make_world: MakeWorld,
+    spark: SparkSession,
+    kafka_admin: KafkaAdminClient,
+    monkeypatch: pytest.MonkeyPatch,
+    is_deleted: bool,
+) -> None:
+    """If Kafka deletes an event after the driver has planned the tasks, the driver takes over."""
+    kafka, on_driver, append = make_world(), set(), LineageTables.append
+    kafka.times_ms = chain([-1_700_000_000_000_000, 0], count(time.time_ns() // 1_000_000))
+    kafka.push()
+    if is_deleted:
+        kafka_admin.delete_records({TopicPartition(kafka.world.topics["a"], 0): 1})
+        monkeypatch.setattr(Executors, "_is_all_there", lambda *_: True)
+    expected = kafka.run(spark, tables=f"{kafka.settings.tables}-driver")
+    monkeypatch.setattr(plan, "BULK_BYTES", 1)
+    monkeypatch.setattr(LineageTables, "append", lambda *given: (on_driver.add(given[1]), append(*given)))
+    assert vars(kafka.run(spark).written) == vars(expected.written)
+    assert on_driver & {"events", "deliveries"} == ({"events"} if is_deleted else set())
+    for name, table in TABLES.items():
+        found, wanted = (
+            OutsideTable(f"{root}/{name}").to_pyarrow_table().sort_by([(key, "ascending") for key in table.key])
+            for root in (kafka.settings.tables, expected.settings.tables)
+        )
+        assert found.equals(wanted), name
 
 
 @pytest.mark.long

@@ -156,7 +156,7 @@ def test_a_subscriber_that_resumes_after_its_pending_events_is_found() -> None:
 
 
 def test_an_entry_for_a_topic_without_known_events_is_checked_once_it_has_one() -> None:
-    world = honest_world([change("r", "ab"), *events("bbbaaaabbbb")], batch_size=4)
+    world = honest_world([change("r", "ab"), *events("bbbaaa"), change("nobody"), *events("bbbb")], batch_size=4)
     for table in ("events", "batches", "subscriptions"):
         world = without(world, table, lambda row: row["batch"] == 1)
     world.find("events", g=5)["entries"]["b"] += 1

@@ -1,4 +1,4 @@
-"""`totalorder audit` on local Delta tables, without Spark: windows, incremental runs, retention and continuous proof."""
+"""Audits of local Delta tables, without Spark: windows, incremental runs, retention and continuous proof."""
 
 import json
 from collections.abc import Iterator

@@ -21,7 +21,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
 from totalorder.sinks.decode import PLACE, SCHEMAS, ChainEnd, LogRecord, event_ranges, with_reads
 from totalorder.sinks.groups import Interval
-from totalorder.sinks.writer import LineageWriter, Marks, RowCounts
+from totalorder.sinks.writer import Bulk, LineageWriter, Marks, RowCounts
 
 PARTITIONS = 2
 Event = tuple[str, bytes]
@@ -287,10 +287,12 @@ class MemoryTables:
         return {"newest_cut": newest, "cuts_offset": max(keys, default=0), "cuts_end": end}
 
 
-def run_once(world: DomainWorld, tables: MemoryTables, *, limit: int | None = None, size: int = 1000) -> RowCounts:
+def run_once(
+    world: DomainWorld, tables: MemoryTables, *, limit: int | None = None, size: int = 1000, bulk: Bulk | None = None
+) -> RowCounts:
     """Run the job once over the current log, from the tables' position, reading `size` records at a time."""
     writer = LineageWriter(
-        world.domain, tables, lambda events: [with_reads(events, reads(world, event_ranges(events)))]
+        world.domain, tables, lambda events: [with_reads(events, reads(world, event_ranges(events)))], bulk
     )
     marks, written = writer.marks, RowCounts()
     begins = {

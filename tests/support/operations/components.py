@@ -96,7 +96,9 @@ async def _relay():
 
 
 def all_metrics():
-    lineage = LineageMetrics(SETTINGS, SimpleNamespace(written=SimpleNamespace(events=1), offsets={}, batch_s=1))
+    audit = SimpleNamespace(proven_g=1, age_s=1, violations={"gaps": 0}, failures=0)
+    job = SimpleNamespace(written=SimpleNamespace(events=1), offsets={}, batch_s=1, audit=audit)
+    lineage = LineageMetrics(SETTINGS, job)
     lineage._lag.value = 1, 1
     figures = SimpleNamespace(longest_period_ms=1, longest_ms=1, silent_places=0)
     sampler = SamplerMetrics("shop", SimpleNamespace(writer=1, sampler=SimpleNamespace(figures=lambda: figures)))

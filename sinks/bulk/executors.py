@@ -1,0 +1,117 @@
+"""Runs the tasks on Spark. Each one reads its events from Kafka and writes one Delta file, without a shuffle."""
+
+import pickle
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+import pyarrow as pa
+import structlog
+from pyspark.sql import SparkSession
+
+from totalorder.errors import Error
+from totalorder.sinks.bulk import plan, rows
+from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, Ranges, ReceiptsPlan
+from totalorder.sinks.delta_api import DELTA_ERRORS
+from totalorder.sinks.schema import TABLES
+from totalorder.sinks.session import quietly
+from totalorder.sinks.settings import LineageSettings
+from totalorder.sinks.tables import LineageTables
+from totalorder.streaming.checkpoint.offset_log import SliceEnd
+from totalorder.streaming.driver.preflight import TopicFacts
+from totalorder.streaming.source.reading import task as reading
+from totalorder.streaming.source.reading.ranges import Range, ReadPlan
+from totalorder.streaming.source.reading.topic_ids import present_ids
+
+T = TypeVar("T")
+_UNREAD = "totalorder-lineage-task-cannot-read"
+"""Marks the error of a task that could not read its events."""
+
+
+class Executors:
+    """The writer's `Bulk`. `facts` fetches the broker's metadata for those of the given topics that exist."""
+
+    def __init__(
+        self,
+        spark: SparkSession,
+        settings: LineageSettings,
+        tables: LineageTables,
+        facts: Callable[[Iterable[str]], Mapping[str, TopicFacts]],
+    ) -> None:
+        self._spark, self._settings, self._tables, self._facts = spark, settings, tables, facts
+
+    def append_events(self, plans: Sequence[BatchPlan]) -> int | None:
+        """See `Bulk`. The driver handles payloads and deleted records, which the sequencer's reader does not."""
+        if self._settings.payload or not self._is_all_there(plan.ranges_of(plans)):
+            return None
+        of_job, context = self._settings.of_sequencer(), self._spark.sparkContext
+        reader = ReadPlan(
+            bootstrap_servers=of_job.bootstrap_servers,
+            kafka=of_job.kafka,
+            control=of_job.own_topics.control,
+            topic_by="topic",
+            cut=0,
+            topic_order=(),
+            ranges=(),
+            silence_s=of_job.broker_timeout_s,
+        )
+        unread = context.accumulator(0)
+        tasks = plan.events_tasks(plans, context.defaultParallelism)
+        try:
+            self._append("events", tasks, partial(_events, of_job.domain, reader, unread))
+        except DELTA_ERRORS as error:
+            _, is_unread, reason = str(error).rpartition(f"{_UNREAD}: ")
+            if not is_unread:
+                raise
+            # A task has failed, so nothing was committed.
+            structlog.get_logger().warning("reading the events on the driver", reason=reason.partition("\n")[0])
+            return None
+        return int(unread.value)
+
+    def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> None:
+        """See `Bulk`."""
+        tasks = plan.deliveries_tasks(plans, self._spark.sparkContext.defaultParallelism)
+        self._append("deliveries", tasks, partial(rows.delivery_rows, self._settings.domain))
+
+    def _is_all_there(self, ranges: Ranges) -> bool:
+        facts = self._facts({source.topic for source in ranges})
+        return all(
+            topic in facts
+            and facts[topic].topic_id == topic_id
+            and facts[topic].earliest.get(partition, end) <= first
+            and end <= facts[topic].latest[partition]
+            for (topic, topic_id, partition), (first, end) in ranges.items()
+        )
+
+    def _append(self, name: str, tasks: Sequence[T], expand: Callable[[T], Iterable[pa.Table]]) -> None:
+        """Commits the rows of all tasks at once."""
+        if not tasks:
+            return
+        shared = self._spark.sparkContext.broadcast([pickle.dumps(task) for task in tasks])
+
+        def run(numbers: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+            for number in (number for batch in numbers for number in batch.column(0).to_pylist()):
+                for table in expand(pickle.loads(shared.value[number])):  # noqa: S301 (pickled by the driver above)
+                    yield from table.to_batches()
+
+        columns = ", ".join(f"`{column.name}` {column.type}" for column in TABLES[name].columns)
+        try:
+            self._tables.commit(name, self._spark.range(len(tasks), numPartitions=len(tasks)).mapInArrow(run, columns))
+        finally:
+            with quietly("release the tasks"):
+                shared.destroy()
+
+
+def _events(domain: str, reader: ReadPlan, unread: Any, task: EventsTask) -> Iterator[pa.Table]:
+    ranges = tuple(
+        Range(topic=topic, topic_id=topic_id, partition=partition, begin=first, end=end, slices=(SliceEnd(0, end),))
+        for (topic, topic_id, partition), (first, end) in task.ranges.items()
+    )
+    try:
+        records = list(reading.read(replace(reader, ranges=ranges), verify=present_ids))
+    except Error as error:
+        raise RuntimeError(f"{_UNREAD}: {error.what}") from None
+    for table in rows.event_rows(domain, task, records):
+        unread.add(table.column("read_crc32").null_count)
+        yield table

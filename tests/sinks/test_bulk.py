@@ -1,0 +1,140 @@
+"""Rows that tasks build from plans equal those that the driver builds, whatever goes wrong."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from builders.lineage_log import (
+    CrashedHere,
+    DomainWorld,
+    MemoryTables,
+    busy_world,
+    contents,
+    reads,
+    run_once,
+    world_made_anew,
+)
+
+from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
+from totalorder.sinks.bulk import plan, rows
+from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, ReceiptsPlan
+from totalorder.streaming.source.reading.chunk import Chunk
+
+
+@pytest.fixture(autouse=True)
+def _always_in_bulk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plan, "BULK_BYTES", 1)
+
+
+class Tasks:
+    """A `Bulk` that runs the tasks of three cores in this process. `rows` counts what they built."""
+
+    def __init__(self, world: DomainWorld, tables: MemoryTables, *, can_read: bool = True) -> None:
+        self._world, self._tables, self._can_read = world, tables, can_read
+        self.rows = {"events": 0, "deliveries": 0}
+        self.tasks: list[EventsTask] = []
+
+    def append_events(self, plans: Sequence[BatchPlan]) -> int | None:
+        assert not any(len(one.logged.stamped.rows) for one in plans), "the driver keeps no rows"
+        if not self._can_read:
+            return None
+        self.tasks = plan.events_tasks(plans, 3)
+        found = [part for task in self.tasks for part in rows.event_rows("d", task, self._records(task))]
+        self._append("events", found)
+        return sum(part.column("read_crc32").null_count for part in found)
+
+    def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> None:
+        tasks = plan.deliveries_tasks(plans, 3)
+        self._append("deliveries", [part for task in tasks for part in rows.delivery_rows("d", task)])
+
+    def _append(self, name: str, parts: list[pa.Table]) -> None:
+        if parts:
+            self._tables.append(name, pa.concat_tables(parts))
+            self.rows[name] += sum(map(len, parts))
+
+    def _records(self, task: EventsTask) -> Iterator[Chunk]:
+        for source, ends in reversed(list(task.ranges.items())):
+            found = reads(self._world, {source: ends})
+            offset, crc = (found.column(name).to_numpy() for name in ("offset", "read_crc32"))
+            none = np.zeros(len(found), np.int64)
+            yield Chunk(
+                cut=0, topic_order=(), sources=(source,), names=(), source=none, offset=offset, timestamp_ms=offset,
+                crc=crc, slice=none, topic=none, control={},
+            )  # fmt: skip
+
+
+def same_as_on_the_driver(world: DomainWorld, *, size: int = 1000, can_read: bool = True) -> Tasks:
+    expected, tables = MemoryTables(), MemoryTables()
+    tasks = Tasks(world, tables, can_read=can_read)
+    assert vars(run_once(world, tables, size=size, bulk=tasks)) == vars(run_once(world, expected, size=size))
+    assert contents(tables) == contents(expected)
+    return tasks
+
+
+@pytest.mark.parametrize("size", [1, 3, 1000])
+@pytest.mark.parametrize("max_part_bytes", [1, 1_000_000])
+def test_tasks_build_all_rows_also_of_batches_in_several_parts(size: int, max_part_bytes: int) -> None:
+    tasks = same_as_on_the_driver(busy_world(max_part_bytes=max_part_bytes), size=size)
+    assert tasks.rows == {"events": 8, "deliveries": 11}
+
+
+def test_events_without_a_record_get_nulls() -> None:
+    assert same_as_on_the_driver(world_made_anew()).rows["events"] == 15
+
+
+def test_no_event_is_read_by_two_tasks() -> None:
+    tasks = same_as_on_the_driver(busy_world()).tasks
+    assert len(tasks) > 1
+    assert sum(end - first for task in tasks for first, end in task.ranges.values()) == 8
+
+
+def test_the_driver_writes_the_events_that_the_tasks_cannot_read() -> None:
+    assert same_as_on_the_driver(busy_world(), can_read=False).rows == {"events": 0, "deliveries": 11}
+
+
+@pytest.mark.parametrize("size", [2, 1000])
+def test_repeated_conflicting_and_invalid_records_are_handled_as_on_the_driver(size: int) -> None:
+    world = busy_world()
+    world.send(world.effects[-1])
+    world.batch(("a", b"9"))
+    again = world.deliver("s", "bc")
+    world.append("receipts", 0, WireRecord(value=b"nonsense", headers=()))
+    world.report(again)
+    world.report(replace(again, g=again.g + 1))
+    world.report(world.deliver("t", "a"))
+    same_as_on_the_driver(world, size=size)
+
+
+def test_a_batch_whose_parts_are_interleaved_with_another_attempt_is_written_once() -> None:
+    world = DomainWorld(max_part_bytes=1)
+    stamped = max(world.batch(("a", b"1"), ("a", b"2"), ("a", b"3")).stamps, key=lambda one: len(one.rows))
+    world.logs["stamps"].clear()
+    first, second, third = encode_stamps(stamped, 1)
+    for part in (first, second, first, third):
+        world.append("stamps", stamped.partition, part)
+    assert same_as_on_the_driver(world).rows["events"] == 0
+
+
+@pytest.mark.parametrize("writes", range(1, 7))
+def test_a_crash_between_any_two_commits_heals(writes: int) -> None:
+    world, expected, tables = busy_world(), MemoryTables(), MemoryTables()
+    run_once(world, expected)
+    tables.crash_after = writes
+    with suppress(CrashedHere):
+        run_once(world, tables, bulk=Tasks(world, tables))
+    tables.crash_after = None
+    run_once(world, tables, bulk=Tasks(world, tables))
+    assert contents(tables) == contents(expected)
+
+
+def test_a_timestamp_beyond_the_column_is_null() -> None:
+    world, tables = busy_world(), MemoryTables()
+    tasks = Tasks(world, tables)
+    run_once(world, tables, bulk=tasks)
+    task = tasks.tasks[0]
+    far = [replace(one, timestamp_ms=one.offset - 1_700_000_000_000_000_000) for one in tasks._records(task)]
+    (found,) = rows.event_rows("d", task, far)
+    assert (found.column("event_time").null_count, found.column("read_crc32").null_count) == (len(found), 0)
