@@ -156,6 +156,22 @@ groups:
         annotations:
           summary: The lineage tables of domain {{ $labels.domain }} are more than 15 minutes behind.
           runbook: docs/operations/runbook.md#totalorderlineagebehind
+      - alert: TotalorderAuditViolated
+        expr: totalorder_audit_violations > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The audit {{ $labels.audit }} of domain {{ $labels.domain }} has found a violation.
+          runbook: docs/operations/runbook.md#totalorderauditviolated
+      - alert: TotalorderProofBehind
+        expr: totalorder_audit_proof_age_seconds > 900
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The proof of the order in domain {{ $labels.domain }} is more than 15 minutes old.
+          runbook: docs/operations/runbook.md#totalorderproofbehind
       - alert: TotalorderRelayLagging
         expr: totalorder_relay_lag_seconds > 30
         for: 5m

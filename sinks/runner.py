@@ -160,7 +160,7 @@ class Lineage:
             self._restart = lambda: self._run(spark, topics, facts)
             self._restart()
             if settings.audit:
-                self.audit = ContinuousAudit(_evidence(spark, settings), settings.audit_interval_s)
+                self.audit = ContinuousAudit(_evidence(spark, settings), settings.audit_interval_s, self._stopping)
                 self._ends.callback(self.audit.stop)
                 self.audit.start()
 
@@ -295,8 +295,15 @@ class Lineage:
         """Call this before `stop`. Audits the rest of the tables, and raises Contradiction for a violation."""
         if self.audit is None or not self._ended:
             return
-        with contextlib.suppress(Stopped):
+        try:
             self.audit.run()
+        except Stopped:
+            raise Error(
+                f"Lineage job stopped before its audits had finished (tables in {self.settings.root})",
+                remedy="The tables have caught up. Run `totalorder audit --incremental`",
+            ) from None
+        except (PySparkException, Py4JError, OSError) as error:
+            raise self._to_error(error) from error
         if names := [name for name, count in self.audit.violations.items() if count]:
             raise Contradiction(
                 f"Audits are violated: {', '.join(names)} (tables in {self.settings.root})",

@@ -90,8 +90,8 @@ class Bulk(Protocol):
     def append_events(self, plans: Sequence[BatchPlan]) -> int | None:
         """Returns the number of events whose record is missing, or None if it cannot read them and wrote nothing."""
 
-    def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> None:
-        """Appends all deliveries of these records."""
+    def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> bool:
+        """Appends all deliveries of these records, or returns False and writes nothing."""
 
 
 @dataclass(eq=False)
@@ -279,10 +279,10 @@ class LineageWriter:
             return
         planned = (ReceiptsPlan.of(*one) for one in usable)
         for plans in chunking.chunks(planned, lambda one: one.held_bytes, chunking.AT_ONCE_BYTES):
-            if (lasts := self._lasts_if_new(plans)) is None:
+            lasts = self._lasts_if_new(plans)
+            if lasts is None or not self._bulk.append_deliveries(plans):
                 self._write_receipts_here(self._usable((one.record for one in plans), written), written)
                 continue
-            self._bulk.append_deliveries(plans)
             self._deliveries |= lasts
             written.deliveries += sum(one.deliveries for one in plans)
 

@@ -18,7 +18,8 @@ _STOP_S = 30.0
 class ContinuousAudit:
     """Audits the tables every `interval_s` seconds. A violation or a failed run is logged, and never stops the job."""
 
-    def __init__(self, evidence: Evidence, interval_s: float) -> None:
+    def __init__(self, evidence: Evidence, interval_s: float, stopping: threading.Event | None = None) -> None:
+        """Once `stopping` is set, a run raises Stopped before its next audit."""
         self.outcome: Outcome | None = None
         """The outcome of the last run that finished."""
         self.failures = 0
@@ -27,7 +28,7 @@ class ContinuousAudit:
         self._log = structlog.get_logger().bind(tables=evidence.root)
         self._commits: dict[str, tuple[int, str]] = {}
         self._unproven_since_s = time.time()
-        self._stopping = threading.Event()
+        self._stopping = stopping or threading.Event()
         self._running = threading.Lock()
         self._thread = threading.Thread(target=self._loop, name="totalorder-audit", daemon=True)
 

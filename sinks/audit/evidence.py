@@ -84,6 +84,8 @@ class Evidence:
         try:
             with lock.held(waiting):
                 yield
+        except BrokenPipeError:  # from printing the results
+            raise
         except OSError as error:
             raise StateError(
                 f"Cannot record the audits under {self.root}: {error.strerror or error}",
@@ -121,7 +123,10 @@ class Evidence:
             dataset = open_local(self.root, name)
             if dataset is None or not {*dataset.schema.names, *TABLES[name].added} >= set(TABLES[name].names):
                 return self._collected(window, wanted)
-            rows += dataset.count_rows(filter=window.filter(name))
+            try:
+                rows += dataset.count_rows(filter=window.filter(name))
+            except (pa.ArrowException, OSError):  # Spark reads the file, or explains what is wrong with it.
+                return None
             if rows > EMBEDDED_ROWS:
                 return None
             tables[name] = dataset.scanner(columns=columns or ["domain"], filter=window.filter(name)).to_reader()

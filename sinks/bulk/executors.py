@@ -1,6 +1,7 @@
 """Runs the tasks on Spark. Each one reads its events from Kafka and writes one Delta file, without a shuffle."""
 
 import pickle
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -10,7 +11,6 @@ import pyarrow as pa
 import structlog
 from pyspark.sql import SparkSession
 
-from totalorder.errors import Error
 from totalorder.sinks.bulk import plan, rows
 from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, Ranges, ReceiptsPlan
 from totalorder.sinks.delta_api import DELTA_ERRORS
@@ -25,8 +25,8 @@ from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 from totalorder.streaming.source.reading.topic_ids import present_ids
 
 T = TypeVar("T")
-_UNREAD = "totalorder-lineage-task-cannot-read"
-"""Marks the error of a task that could not read its events."""
+_RAISED = re.compile(r"^[\w.]+: .+$", re.MULTILINE)
+"""The line of a Python traceback that has the exception."""
 
 
 class Executors:
@@ -58,21 +58,13 @@ class Executors:
         )
         unread = context.accumulator(0)
         tasks = plan.events_tasks(plans, context.defaultParallelism)
-        try:
-            self._append("events", tasks, partial(_events, of_job.domain, reader, unread))
-        except DELTA_ERRORS as error:
-            _, is_unread, reason = str(error).rpartition(f"{_UNREAD}: ")
-            if not is_unread:
-                raise
-            # A task has failed, so nothing was committed.
-            structlog.get_logger().warning("reading the events on the driver", reason=reason.partition("\n")[0])
-            return None
-        return int(unread.value)
+        is_written = self._append("events", tasks, partial(_events, of_job.domain, reader, unread))
+        return int(unread.value) if is_written else None
 
-    def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> None:
+    def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> bool:
         """See `Bulk`."""
         tasks = plan.deliveries_tasks(plans, self._spark.sparkContext.defaultParallelism)
-        self._append("deliveries", tasks, partial(rows.delivery_rows, self._settings.domain))
+        return self._append("deliveries", tasks, partial(rows.delivery_rows, self._settings.domain))
 
     def _is_all_there(self, ranges: Ranges) -> bool:
         facts = self._facts({source.topic for source in ranges})
@@ -84,10 +76,13 @@ class Executors:
             for (topic, topic_id, partition), (first, end) in ranges.items()
         )
 
-    def _append(self, name: str, tasks: Sequence[T], expand: Callable[[T], Iterable[pa.Table]]) -> None:
-        """Commits the rows of all tasks at once."""
+    def _append(self, name: str, tasks: Sequence[T], expand: Callable[[T], Iterable[pa.Table]]) -> bool:
+        """Commits the rows of all tasks at once, or returns False if Spark fails, as on executors without totalorder.
+
+        The driver then appends under the same transaction number, so the rows cannot be written twice.
+        """
         if not tasks:
-            return
+            return True
         shared = self._spark.sparkContext.broadcast([pickle.dumps(task) for task in tasks])
 
         def run(numbers: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -98,9 +93,14 @@ class Executors:
         columns = ", ".join(f"`{column.name}` {column.type}" for column in TABLES[name].columns)
         try:
             self._tables.commit(name, self._spark.range(len(tasks), numPartitions=len(tasks)).mapInArrow(run, columns))
+        except DELTA_ERRORS as error:
+            reason = next(iter(_RAISED.findall(str(error))), str(error).strip().partition("\n")[0])
+            structlog.get_logger().warning("building the rows on the driver", table=name, reason=reason[:300])
+            return False
         finally:
             with quietly("release the tasks"):
                 shared.destroy()
+        return True
 
 
 def _events(domain: str, reader: ReadPlan, unread: Any, task: EventsTask) -> Iterator[pa.Table]:
@@ -108,10 +108,7 @@ def _events(domain: str, reader: ReadPlan, unread: Any, task: EventsTask) -> Ite
         Range(topic=topic, topic_id=topic_id, partition=partition, begin=first, end=end, slices=(SliceEnd(0, end),))
         for (topic, topic_id, partition), (first, end) in task.ranges.items()
     )
-    try:
-        records = list(reading.read(replace(reader, ranges=ranges), verify=present_ids))
-    except Error as error:
-        raise RuntimeError(f"{_UNREAD}: {error.what}") from None
+    records = reading.read(replace(reader, ranges=ranges), verify=present_ids)
     for table in rows.event_rows(domain, task, records):
         unread.add(table.column("read_crc32").null_count)
         yield table

@@ -13,6 +13,8 @@ from harness.thread_sequencer import ThreadSequencer
 
 from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.sinks.audit.evidence import Evidence
+from totalorder.sinks.audit.incremental import audit_incrementally
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.tables import LineageTables
 
@@ -99,6 +101,33 @@ def test_the_lineage_job_runs_on_the_cluster(domain: Domain, tmp_path: Path, mon
             job.succeeds("caught up")
     assert job.logged("caught up")[0]["events"] == domain.sent
     assert job.other_lines() == []
+
+
+@pytest.mark.usefixtures("submitting")
+def test_the_audits_hold_after_an_executor_is_killed_during_a_backlog(
+    domain: Domain, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(ROOT)
+    with ThreadSequencer(domain.servers, domain.name, domain.topics), domain.subscriber() as subscriber:
+        domain.publish(100_000)
+        left = domain.sent
+        while left:
+            batch = subscriber.poll_batch(10_000, BOUND_S)
+            assert batch
+            subscriber.ack(batch)
+            left -= len(batch)
+    root = tmp_path / "tables"
+    flags = (*domain.flags, "--tables", root.as_uri(), "--until-caught-up", "--batch-records", 100_000)
+    with standalone(tmp_path / "spark") as cluster, Job(*submit_to(cluster, SHORT_RUN), "sinks/job.py", *flags) as job:
+        job.until("a task writes events", lambda: any((root / "events").glob("*.parquet")))
+        os.kill(cluster.executors()[0], signal.SIGKILL)
+        job.succeeds("caught up")
+    (written,) = job.logged("caught up")
+    assert (written["events"], written["deliveries"]) == (domain.sent, domain.sent)
+    assert not job.logged("building the rows on the driver")
+    outcome = audit_incrementally(Evidence(str(root), shared_session))
+    assert {result.audit.name for result in outcome.results if result.verdict == "violated"} == set()
+    assert outcome.proven_g > domain.sent
 
 
 def test_tables_can_be_created_on_a_shared_mount(tmp_path: Path) -> None:

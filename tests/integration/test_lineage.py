@@ -663,7 +663,7 @@ def test_the_executors_write_the_same_rows_as_the_driver(
 ) -> None:
     """If Kafka deletes an event after the driver has planned the tasks, the driver takes over."""
     kafka, on_driver, append = make_world(), set(), LineageTables.append
-    kafka.times_ms = chain([-1_700_000_000_000_000, 0], count(time.time_ns() // 1_000_000))
+    kafka.times_ms = chain([-1, 0], count(time.time_ns() // 1_000_000))
     kafka.push()
     if is_deleted:
         kafka_admin.delete_records({TopicPartition(kafka.world.topics["a"], 0): 1})

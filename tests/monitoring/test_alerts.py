@@ -46,6 +46,8 @@ CASES = {
     },
     "SubscriberNotPolling": {'totalorder_subscriber_poll_age_seconds{id="a"}': (1, "1+60x20")},
     "LineageBehind": {"totalorder_lineage_lag_seconds": (60, "1000x20")},
+    "AuditViolated": {'totalorder_audit_violations{audit="gaps"}': (0, "2x20")},
+    "ProofBehind": {"totalorder_audit_proof_age_seconds": (60, "1000x20")},
     "RelayLagging": {"totalorder_relay_lag_seconds": (5, "60x20")},
     "EdgeJournalFilling": {
         "totalorder_edge_journal_bytes": (90, "90x20"),

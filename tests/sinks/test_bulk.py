@@ -32,23 +32,26 @@ def _always_in_bulk(monkeypatch: pytest.MonkeyPatch) -> None:
 class Tasks:
     """A `Bulk` that runs the tasks of three cores in this process. `rows` counts what they built."""
 
-    def __init__(self, world: DomainWorld, tables: MemoryTables, *, can_read: bool = True) -> None:
-        self._world, self._tables, self._can_read = world, tables, can_read
+    def __init__(self, world: DomainWorld, tables: MemoryTables, *, can_run: bool = True) -> None:
+        self._world, self._tables, self._can_run = world, tables, can_run
         self.rows = {"events": 0, "deliveries": 0}
         self.tasks: list[EventsTask] = []
 
     def append_events(self, plans: Sequence[BatchPlan]) -> int | None:
         assert not any(len(one.logged.stamped.rows) for one in plans), "the driver keeps no rows"
-        if not self._can_read:
+        if not self._can_run:
             return None
         self.tasks = plan.events_tasks(plans, 3)
         found = [part for task in self.tasks for part in rows.event_rows("d", task, self._records(task))]
         self._append("events", found)
         return sum(part.column("read_crc32").null_count for part in found)
 
-    def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> None:
+    def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> bool:
+        if not self._can_run:
+            return False
         tasks = plan.deliveries_tasks(plans, 3)
         self._append("deliveries", [part for task in tasks for part in rows.delivery_rows("d", task)])
+        return True
 
     def _append(self, name: str, parts: list[pa.Table]) -> None:
         if parts:
@@ -66,9 +69,9 @@ class Tasks:
             )  # fmt: skip
 
 
-def same_as_on_the_driver(world: DomainWorld, *, size: int = 1000, can_read: bool = True) -> Tasks:
+def same_as_on_the_driver(world: DomainWorld, *, size: int = 1000, can_run: bool = True) -> Tasks:
     expected, tables = MemoryTables(), MemoryTables()
-    tasks = Tasks(world, tables, can_read=can_read)
+    tasks = Tasks(world, tables, can_run=can_run)
     assert vars(run_once(world, tables, size=size, bulk=tasks)) == vars(run_once(world, expected, size=size))
     assert contents(tables) == contents(expected)
     return tasks
@@ -91,8 +94,8 @@ def test_no_event_is_read_by_two_tasks() -> None:
     assert sum(end - first for task in tasks for first, end in task.ranges.values()) == 8
 
 
-def test_the_driver_writes_the_events_that_the_tasks_cannot_read() -> None:
-    assert same_as_on_the_driver(busy_world(), can_read=False).rows == {"events": 0, "deliveries": 11}
+def test_the_driver_writes_the_rows_if_the_tasks_fail() -> None:
+    assert same_as_on_the_driver(busy_world(), can_run=False).rows == {"events": 0, "deliveries": 0}
 
 
 @pytest.mark.parametrize("size", [2, 1000])
