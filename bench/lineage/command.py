@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import asdict, dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -21,7 +21,6 @@ import psutil
 from totalorder.bench.live.cluster import Cluster
 from totalorder.bench.live.load import READY_TIMEOUT_S, Worker, fill
 from totalorder.bench.outcome import Outcome, Request, Size, Table
-from totalorder.bench.timing import timed
 from totalorder.errors import Error
 from totalorder.sinks.runner import SPARK, Lineage
 from totalorder.sinks.session import delta_conf
@@ -80,7 +79,7 @@ def run(request: Request) -> Outcome:
     plan, backlogs = Plan.of(request.size), []
     request.say(f"Starting a broker and Spark with two executors ({_MASTER})")
     with Cluster(TOPICS, master=_MASTER, spark=delta_conf() | SPARK | _LOCAL) as cluster:
-        with cluster.sequencing(cluster.settings(_DOMAIN)), Worker(receive, cluster.servers, 0) as subscriber:
+        with _sequencing(cluster), Worker(receive, cluster.servers, 0) as subscriber:
             subscriber.hear("subscribe", 3 * READY_TIMEOUT_S)
         for number, events in enumerate((plan.small, plan.small, plan.large, plan.small)):
             request.say(f"Ordering, recording and auditing a backlog of {events:,} events")
@@ -89,8 +88,7 @@ def run(request: Request) -> Outcome:
             request.say(", ".join(f"{name} {value:,.1f}" for name, value in asdict(backlogs[-1]).items()))
             if number == 2:
                 request.say("Copying that backlog into Delta, and auditing all tables")
-                _, copy_s = timed(lambda begins=begins: _copy(cluster, begins))  # type: ignore[misc]
-                audit_s = _audit(cluster)
+                copy_s, audit_s = _copy(cluster, begins), _audit(cluster)
     data = summary(backlogs, copy_s=copy_s, audit_s=audit_s)
     return Outcome(data=data, tables=tables(data))
 
@@ -108,10 +106,14 @@ def receive(pipe: Connection, servers: str, expected: int) -> None:
     pipe.send("done")
 
 
+def _sequencing(cluster: Cluster) -> AbstractContextManager[object]:
+    return cluster.sequencing(cluster.settings(_DOMAIN, spark={}))  # A query cannot set Delta's static settings.
+
+
 def _backlog(cluster: Cluster, events: int) -> Backlog:
     fill(cluster.servers, TOPICS, [None] * events)
     began = time.monotonic()
-    with cluster.sequencing(cluster.settings(_DOMAIN)), Worker(receive, cluster.servers, events) as subscriber:
+    with _sequencing(cluster), Worker(receive, cluster.servers, events) as subscriber:
         subscriber.hear("receive the backlog", _TIMEOUT_S)
         order_s = time.monotonic() - began
     settings = LineageSettings(tables=str(cluster.folder / "tables"), domain=_DOMAIN, bootstrap_servers=cluster.servers)
@@ -155,9 +157,9 @@ def _ends(cluster: Cluster) -> dict[str, Mapping[int, int]]:
     return {topic: dict(found.latest) for topic, found in facts.items()}
 
 
-def _copy(cluster: Cluster, begins: Mapping[str, Mapping[int, int]]) -> None:
-    """Copies the event topics and the internal topics from these offsets, with one plain query for each kind."""
-    spark = cluster.spark.newSession()
+def _copy(cluster: Cluster, begins: Mapping[str, Mapping[int, int]]) -> float:
+    """Copies the event topics and the internal topics from these offsets, with a query each. Returns the time."""
+    spark, began = cluster.spark.newSession(), time.monotonic()
     for number, topics in enumerate(_copied(cluster)):
         options = {
             "kafka.bootstrap.servers": cluster.servers,
@@ -166,14 +168,16 @@ def _copy(cluster: Cluster, begins: Mapping[str, Mapping[int, int]]) -> None:
         }
         records = spark.read.format("kafka").options(**options).load()
         records.write.format("delta").save(str(cluster.folder / f"copy-{number}"))
+    return time.monotonic() - began
 
 
 def _audit(cluster: Cluster, *flags: str) -> float:
     command = [sys.executable, "-m", "totalorder.cli", "audit", "--tables", str(cluster.folder / "tables"), *flags]
-    done, seconds = timed(lambda: subprocess.run(command, capture_output=True, text=True, check=False))
+    began = time.monotonic()
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise Error(f"The audits did not pass: {done.stderr.strip() or done.stdout}")
-    return seconds
+    return time.monotonic() - began
 
 
 def summary(backlogs: Sequence[Backlog], *, copy_s: float, audit_s: float) -> dict[str, Any]:

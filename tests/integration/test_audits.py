@@ -617,7 +617,7 @@ def test_faults_that_spark_finds_are_told_in_one_line(
         assert word in told
         assert "Traceback" not in told
     with pytest.raises(SettingsError, match="needs a value for x"):
-        Auditor.of_views(spark).ask(parse_audit("mine", "SELECT :x"))
+        Auditor.of_views(spark, sql=[]).ask(parse_audit("mine", "SELECT :x"))
 
 
 def test_tables_of_a_version_without_ids_are_refused(

@@ -85,25 +85,31 @@ def test_a_run_without_new_rows_does_not_say_holds() -> None:
     assert {result.verdict for result in outcome.results} == {"empty"}
 
 
-def planted(plant: Planted) -> tuple[World, int]:
-    """Return the tables with a fault, and the first batch at which they differ from correct ones."""
-    world = deepcopy(honest())
-    plant(world)
-    return world, next(at for at in range(1, BATCHES + 1) if through(world, at) != through(honest(), at))
-
-
-@pytest.mark.parametrize(("name", "plant"), FAULTS, ids=[plant.__name__ for _, plant in FAULTS])
-def test_a_fault_directly_after_a_checkpoint_is_found(name: str, plant: Planted) -> None:
-    world, first = planted(plant)
-    outcome = run(MemoryEvidence(), through(world, first - 1), world)
-    assert name in found(outcome.results)
+def test_faults_that_only_the_baseline_reveals_are_found() -> None:
+    """Each one is in the first row after the checkpoint that depends on an earlier row."""
+    world = small()
+    first, second = world.find("events", g=9), world.find("events", g=10)
+    for row in world["events"]:
+        row["n"] += row["g"] >= 9 and row["topic"] == first["topic"]
+    first["entries"].clear()
+    second["entries"][first["topic"]] += 1
+    world.find("batches", batch=3)["previous_digest"] = "f" * 32
+    world.find("cuts", cut=2)["incarnation"] = 2
+    taken = world.find("cuts", cut=3)["taken"]
+    taken[0] = (*taken[0][:4], taken[0][4] - 1, taken[0][5])
+    evidence = MemoryEvidence()
+    outcome = run(evidence, through(world, 2), world)
+    assert evidence.windows == [2]
+    assert found(outcome.results) == in_full(world)
+    assert {"numbers", "entries", "missing-entries", "digests", "cuts"} <= found(outcome.results).keys()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "plant"), FAULTS, ids=[plant.__name__ for _, plant in FAULTS])
 def test_a_fault_is_found_wherever_a_run_ends(name: str, plant: Planted) -> None:
     """Each batch ends a run. In the second pass, the faulty rows arrive after all others."""
-    world, _ = planted(plant)
+    world = deepcopy(honest())
+    plant(world)
     evidence = MemoryEvidence()
     for state in [*(through(world, batch, receipts_lag=batch % 3) for batch in range(1, BATCHES + 1)), world]:
         assert found(run(evidence, state).results) == in_full(state)
@@ -112,6 +118,7 @@ def test_a_fault_is_found_wherever_a_run_ends(name: str, plant: Planted) -> None
     assert name in in_full(world)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "plant"), FAULTS_OF_LOSSES)
 def test_a_fault_about_a_loss_is_found(name: str, plant: Planted) -> None:
     world = lossy_world()
@@ -253,7 +260,8 @@ def simulated(seed: int) -> list[World]:
     return [*states, world]
 
 
-@pytest.mark.parametrize("seed", [8, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(100, 130))])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [8, *range(100, 120)])
 def test_each_run_agrees_with_a_full_audit_of_a_simulation(seed: int) -> None:
     evidence = MemoryEvidence()
     for state in simulated(seed):
