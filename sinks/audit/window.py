@@ -1,4 +1,4 @@
-"""Windows: the rows between two batch boundaries, with a summary of what came before (docs/adr/0048-audit-windows.md).
+"""Windows: the rows between two batch boundaries, with a summary of what came before (docs/adr/0050-audit-windows.md).
 
 Incremental audits, `--from` and `--until`, and audits of tables whose start has been deleted all run the same SQL on a
 window. The view `baseline` supplies the earlier facts that the SQL needs, such as each topic's last number.
