@@ -16,7 +16,7 @@ import pyarrow as pa
 import sqlglot
 from sqlglot import exp
 
-from totalorder.errors import Error, LimitExceeded
+from totalorder.errors import LimitExceeded, SettingsError
 from totalorder.sinks.audit.auditor import Auditor, Said, audits, words_used
 from totalorder.sinks.audit.cycles import CycleFinder
 from totalorder.sinks.audit.window import WHOLE, Window
@@ -115,7 +115,8 @@ def _errors(where: str) -> Iterator[None]:
     except duckdb.OutOfMemoryException as error:
         raise LimitExceeded(f"Out of memory: {where} is too large for DuckDB", remedy=_USE_SPARK) from error
     except (duckdb.Error, sqlglot.errors.SqlglotError) as error:
-        raise Error(f"DuckDB failed in {where}: {str(error).partition(chr(10))[0]}", remedy=_USE_SPARK) from error
+        reason = str(error).partition("\n")[0]
+        raise SettingsError(f"DuckDB failed in {where}: {reason}", remedy=_USE_SPARK) from error
 
 
 @lru_cache(maxsize=256)

@@ -115,7 +115,7 @@ def test_a_bad_progress_file_is_refused(tables: DeltaTables, world: World, audit
     (tables.root / "_audit").mkdir()
     (tables.root / "_audit/progress.json").write_text(text)
     code, verdicts, error = audit()
-    assert (code != 0, verdicts, words in error) == (True, {}, True)
+    assert (code, verdicts, words in error) == (2, {}, True)
 
 
 # --- retention --------------------------------------------------------------------------------------------------------

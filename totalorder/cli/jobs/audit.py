@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from totalorder.cli.options import Json, escape_controls, json_line, pairs, said_if_long, spark_settings
-from totalorder.errors import SettingsError
+from totalorder.errors import LimitExceeded, SettingsError, StateError
 from totalorder.java import SHORT_RUN
 from totalorder.text import few
 from totalorder.user_input import expand_home, user_path
@@ -140,10 +140,14 @@ def run(
         from totalorder.sinks.audit.evidence import Evidence
 
         evidence = Evidence(root, session, on_spark=engine == "spark" or bool(sql or values), said=said_if_long)
-        if incremental:
-            results = _audit_new(evidence, most_rows, acknowledge=acknowledge, as_json=as_json)
-        else:
-            results = _audit_window(evidence, points, asked, values, most_rows, html, own=bool(sql), as_json=as_json)
+        try:
+            if incremental:
+                results = _audit_new(evidence, most_rows, acknowledge=acknowledge, as_json=as_json)
+            else:
+                own = bool(sql)
+                results = _audit_window(evidence, points, asked, values, most_rows, html, own=own, as_json=as_json)
+        except (StateError, LimitExceeded) as error:  # Their exit code, 1, would mean that an audit is violated.
+            raise SettingsError(error.what, remedy=error.remedy) from error
     raise typer.Exit(1 if violated(results) else 0)
 
 
