@@ -20,6 +20,7 @@ measured AS (
     'to_delivery', percentile_approx(to_delivery, array(0.5, 0.95, 0.99)))) AS parts
   FROM ways
   GROUP BY GROUPING SETS ((), (topic), (subscriber))
+  HAVING count(*) > 0
 )
 SELECT topic, subscriber, deliveries, part.key AS part, part.value[0] AS p50, part.value[1] AS p95, part.value[2] AS p99
 FROM (SELECT *, posexplode(parts) AS (place, part) FROM measured)

@@ -80,3 +80,10 @@ def with_gaps(seed: int) -> tuple[sim_world.World, dict[str, pa.Table], list[dic
     with DuckAuditor(tables) as auditor:
         gaps = rows_of(ask_all(auditor, ["gaps"])[0])
     return (world, tables, gaps) if gaps else None
+
+
+def test_without_deliveries_there_is_no_latency() -> None:
+    """For the empty grouping set, DuckDB returns a row even without input, and Spark does not."""
+    world = lossy_world()
+    world["deliveries"].clear()
+    assert ask(world, "latency").rows == ()
