@@ -28,11 +28,13 @@ help:
 setup:
 	@$(PYTHON) scripts/setup.py
 
-# The set-up, and Chromium, Node.js, nginx and SSE libraries for the tests of relays with browsers and proxies.
+# The set-up, and Chromium, Node.js, nginx and SSE libraries for the tests of relays with browsers and proxies,
+# and PostgreSQL and Debezium for those of change data capture.
 browser:
-	@$(PYTHON) scripts/setup.py --browser
+	@$(PYTHON) scripts/setup.py --browser --cdc
 
-demo: setup
+demo:
+	@$(PYTHON) scripts/setup.py $(filter --cdc,$(ARGS))
 	@$(VENV)/totalorder demo $(ARGS)
 
 # Three workers, because broker tests wait so much that two would leave a third of two cores idle. Each starts its own

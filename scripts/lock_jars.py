@@ -28,6 +28,13 @@ ROOTS = {
         ("org.apache.logging.log4j", "log4j-slf4j-impl", "2.24.3"),
     ],
     "fastfs": [("com.globalmentor", "hadoop-bare-naked-local-fs", "0.1.0")],
+    "connect": [
+        ("org.apache.kafka", "connect-runtime", "4.3.1"),
+        ("org.apache.kafka", "connect-json", "4.3.1"),
+        ("org.slf4j", "slf4j-simple", "1.7.36"),
+    ],
+    "debezium-3.4": [("io.debezium", "debezium-connector-postgres", "3.4.3.Final")],
+    "debezium-3.7": [("io.debezium", "debezium-connector-postgres", "3.7.1.Final")],
 }
 
 # These are locked without their dependencies. Delta 4.5 also declares Unity Catalog's client, which tables that are

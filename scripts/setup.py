@@ -35,6 +35,9 @@ def main() -> None:
     if "--browser" in sys.argv:
         ensure_relay_test_programs()
         fetch_npm_packages()
+    if "--cdc" in sys.argv:
+        ensure_postgresql()
+        fetch_jars("connect", "debezium-3.7")
 
 
 def say(text: str) -> None:
@@ -145,6 +148,13 @@ def ensure_relay_test_programs() -> None:
             fail(f"the browser tests need {program} on PATH; install the package {package}")
 
 
+def ensure_postgresql() -> None:
+    """Installs PostgreSQL, which the demo, the benchmark and the tests of change data capture need."""
+    found = shutil.which("initdb") or any(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
+    if not found and not apt_install(("postgresql",)):
+        fail("change data capture needs PostgreSQL's initdb and pgbench on PATH; install the package postgresql")
+
+
 def fetch_npm_packages() -> None:
     """Downloads the archives of the pinned npm packages. Nothing is installed, and none of their scripts run."""
     archives = {}
@@ -189,9 +199,9 @@ def apt_install(names: "tuple[str, ...]") -> bool:
     return False
 
 
-def fetch_jars() -> None:
+def fetch_jars(*sets: str) -> None:
     """Downloads the jars with the Python of .venv, because its pyspark provides Ivy."""
-    if subprocess.run([str(VENV_PYTHON), "-m", "totalorder.jars"], check=False).returncode != 0:
+    if subprocess.run([str(VENV_PYTHON), "-m", "totalorder.jars", *sets], check=False).returncode != 0:
         fail("the jars could not be fetched (see above)")
 
 

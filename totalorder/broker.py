@@ -274,9 +274,9 @@ class LocalBroker:
             if port is not None:
                 _check_free(port)
         if self._port is None:
-            self._port = _free_port(besides=self._controller_port)
+            self._port = free_port(besides=self._controller_port)
         if self._controller_port is None:
-            self._controller_port = _free_port(besides=self._port)
+            self._controller_port = free_port(besides=self._port)
 
     def _own_settings(self) -> dict[str, str]:
         controller = f"{HOST}:{self._controller_port}"
@@ -425,7 +425,8 @@ def _check_free(port: int) -> None:
         )
 
 
-def _free_port(*, besides: int | None = None) -> int:
+def free_port(*, besides: int | None = None) -> int:
+    """Returns a local port that is free now."""
     for _ in range(_PORT_TRIES):
         port = random.choice(_FREE_PORTS)
         if port != besides and is_port_free(port):

@@ -30,8 +30,9 @@ from totalorder.errors import EnvironmentProblem
 from totalorder.java import find_java
 from totalorder.user_input import expand_home, user_path
 
-JAR_SETS = ("spark", "spark-4.3", "broker", "fastfs")
-"""The sets in the lock file. "spark" has the Kafka connector and Delta for Spark 4.2."""
+JAR_SETS = ("spark", "spark-4.3", "broker", "fastfs", "connect", "debezium-3.4", "debezium-3.7")
+"""The sets in the lock file. "spark" has the Kafka connector and Delta for Spark 4.2. Only the demo, benchmark and
+tests of change data capture use Kafka Connect and Debezium."""
 _NEEDED = ("spark", "broker", "fastfs")
 
 _LOCK_FILE = Path(__file__).with_name("data") / "jars.toml"
@@ -59,7 +60,7 @@ class Jar:
 
 
 def jar_paths(jar_set: str) -> list[Path]:
-    """Returns the verified files of `jar_set` ("spark", "broker" or "fastfs"), downloading any that are missing.
+    """Returns the verified files of `jar_set`, one of JAR_SETS, downloading any that are missing.
 
     "spark" stands for the set that matches the installed pyspark. Prints progress to stderr. Raises EnvironmentProblem
     if a jar cannot be downloaded or differs from the lock.

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from totalorder.broker import CLUSTER_FILE, HOST, LocalBroker, _check_free, _free_port, _new_cluster_id, _writing
+from totalorder.broker import CLUSTER_FILE, HOST, LocalBroker, _check_free, _new_cluster_id, _writing, free_port
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
 from totalorder.jars import jar_paths
 from totalorder.java import SHORT_RUN, find_java
@@ -225,7 +225,7 @@ class LocalCluster:
             for port in taken:
                 _check_free(port)
         while len(taken) < self._count * 3:
-            if (port := _free_port()) not in taken:
+            if (port := free_port()) not in taken:
                 taken.append(port)
         clients, controllers, others = (taken[n * self._count : (n + 1) * self._count] for n in range(3))
         voters = ",".join(f"{number}@{HOST}:{port}" for number, port in enumerate(controllers, 1))

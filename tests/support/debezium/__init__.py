@@ -1,0 +1,1 @@
+"""Support for the tests that use real Debezium or its records."""

@@ -1,0 +1,1 @@
+"""`totalorder demo --cdc`, and the PostgreSQL, Kafka Connect and Debezium that it shares with benchmarks and tests."""
