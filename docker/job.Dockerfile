@@ -24,6 +24,7 @@ COPY relay ./relay
 COPY edge ./edge
 COPY sites ./sites
 COPY monitoring ./monitoring
+COPY cdc ./cdc
 COPY upgrade ./upgrade
 COPY bench ./bench
 COPY conf ./conf

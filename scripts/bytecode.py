@@ -16,7 +16,7 @@ from zipfile import ZipFile
 ROOT = Path(__file__).resolve().parent.parent
 _FOLDERS = (
     *("bench", "edge", "monitoring", "relay", "sequencer", "sinks", "sites", "streaming", "subscriber", "totalorder"),
-    *("upgrade", "tests/support"),
+    *("cdc", "upgrade", "tests/support"),
 )
 
 

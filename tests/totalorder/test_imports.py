@@ -10,13 +10,13 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("totalorder", "sequencer", "subscriber", "streaming", "sinks", "relay", "edge", "bench")
-FOLDERS += ("sites", "monitoring", "upgrade")
+FOLDERS += ("cdc", "sites", "monitoring", "upgrade")
 LAYERS = {
     # From the top down. A name may import the names on later lines, and those on its own line.
     "totalorder": [
         "entry cli",
         "bench demo upgrade",
-        "sinks relay edge sites",
+        "cdc sinks relay edge sites",
         "streaming subscriber monitoring",
         "broker config config_file control_keys defects interrupts jars java local_cluster wait_notice _reaper",
         "kafka",
