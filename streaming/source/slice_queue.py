@@ -1,10 +1,11 @@
 """Holds the slices of the slice log that no batch has taken yet, in the form that the planner needs. Pure."""
 
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
-from itertools import takewhile
+from itertools import chain, takewhile
+from typing import NamedTuple
 
 import numpy as np
 
@@ -12,8 +13,6 @@ from totalorder.sequencer.wire.slices.log import SliceLog
 from totalorder.sequencer.wire.slices.records import Ints, KeyRecord, Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.offset_log import MAX_ADVANCES, MAX_LOOKS, places_of
-
-_NONE = np.zeros(0, np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,13 +55,11 @@ class PendingSlices:
         return result
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Slice:
-    """A slice by the job's own places, in ascending order."""
+class _Slice(NamedTuple):
+    """A slice by the job's own places. Most have a few advances, so numpy is used only for a whole batch."""
 
-    places: Ints
-    begins: Ints
-    ends: Ints
+    advances: list[tuple[int, int, int]]
+    """The place, first offset and end offset of each partition that advanced, by ascending place."""
     time_ms: int
     topic_order: tuple[str, ...]
     is_backlog: bool
@@ -91,9 +88,9 @@ class SliceQueue:
             if number not in ignored
         }
         self._log = SliceLog()
-        self._own_place = _NONE
+        self._own_place: list[int] = []
         """The job's place for each place of the log's layout, or -1."""
-        self._reached = begins.copy()
+        self._reached: list[int] = begins.tolist()
         self._slices: deque[_Slice] = deque()
         self._advances = 0
         self.has_gap = False
@@ -108,8 +105,9 @@ class SliceQueue:
 
     def precedes(self, key: KeyRecord) -> bool:
         """Returns whether batches have taken everything before a key record."""
-        places = self._places(key.layout)
-        return bool(((places < 0) | (key.ends <= self.begins[places])).all())
+        begins = self.begins.tolist()
+        ends = zip(self._places(key.layout), key.ends.tolist(), strict=True)
+        return all(place < 0 or end <= begins[place] for place, end in ends)
 
     def add(self, offset: int, value: bytes | None) -> None:
         """Adds the next record of the log."""
@@ -117,64 +115,53 @@ class SliceQueue:
         piece = log.add(offset, value)
         if log.layout is not None and log.layout is not former:
             self._own_place = self._places(log.layout)
-            self.has_gap |= self._keep(self._own_place, log.ends, log.layout, is_backlog=True)
-        elif piece is not None and len(piece.places):
-            self._keep(self._own_place[piece.places], piece.ends, piece.layout, is_backlog=piece.is_backlog)
+            self.has_gap |= self._keep(enumerate(log.ends.tolist()), log.layout, is_backlog=True)
+        elif piece is not None:
+            self._keep(zip(piece.places, piece.ends, strict=True), piece.layout, is_backlog=piece.is_backlog)
 
-    def _places(self, layout: Layout) -> Ints:
-        return np.array([self._place_of.get(source, -1) for source in layout.sources], np.int64)
+    def _places(self, layout: Layout) -> list[int]:
+        return [self._place_of.get(source, -1) for source in layout.sources]
 
-    def _keep(self, places: Ints, ends: Ints, layout: Layout, *, is_backlog: bool) -> bool:
-        """Queues the offsets that are neither taken nor queued. Returns whether there were any."""
-        new = np.flatnonzero((places >= 0) & (ends > self._reached[places]))
-        if not len(new):
+    def _keep(self, ends: Iterable[tuple[int, int]], layout: Layout, *, is_backlog: bool) -> bool:
+        """Queues the offsets that are neither taken nor queued. `ends` has the log's places. Returns whether any."""
+        reached, own = self._reached, [(self._own_place[place], end) for place, end in ends]
+        new = sorted((place, reached[place], end) for place, end in own if place >= 0 and end > reached[place])
+        if not new:
             return False
-        new = new[np.argsort(places[new])]
-        places, ends = places[new], ends[new]
-        self._slices.append(
-            _Slice(
-                places=places,
-                begins=self._reached[places],
-                ends=ends,
-                time_ms=self._log.time_ms,
-                topic_order=layout.topic_order,
-                is_backlog=is_backlog,
-            )
-        )
-        self._reached[places] = ends
-        self._advances += len(places)
+        self._slices.append(_Slice(new, self._log.time_ms, layout.topic_order, is_backlog))
+        for place, _, end in new:
+            reached[place] = end
+        self._advances += len(new)
         return True
 
     def take(self, ends: Ints) -> None:
         """Drops the offsets before `ends`, at which a batch has ended. No end may be lower than in `begins`."""
         assert (ends >= self.begins).all(), "a batch ends before the previous one"
-        self.begins, self._reached = ends.copy(), np.maximum(self._reached, ends)
-        rests = (_after(one, ends) for one in self._slices)
+        self.begins, self._reached, taken = ends.copy(), np.maximum(self._reached, ends).tolist(), ends.tolist()
+        rests = (_after(one, taken) for one in self._slices)
         self._slices = deque(rest for rest in rests if rest is not None)
-        self._advances = sum(len(one.places) for one in self._slices)
+        self._advances = sum(len(one.advances) for one in self._slices)
 
     def pending(self) -> PendingSlices:
         """Returns the queued slices, up to the first change of the topic order."""
         order = self._slices[0].topic_order if self._slices else ()
         found = list(takewhile(lambda one: one.topic_order == order, self._slices))
-        ends = np.concatenate([_NONE, *(one.ends for one in found)])
+        advances = chain.from_iterable(one.advances for one in found)
+        places, begins, ends = np.fromiter(chain.from_iterable(advances), np.int64).reshape(-1, 3).T
         return PendingSlices(
             topics=self._topics,
             begins=self.begins,
-            sizes=np.array([len(one.places) for one in found], np.int64),
-            places=np.concatenate([_NONE, *(one.places for one in found)]),
+            sizes=np.array([len(one.advances) for one in found], np.int64),
+            places=places,
             ends=ends,
-            counts=ends - np.concatenate([_NONE, *(one.begins for one in found)]),
+            counts=ends - begins,
             times=tuple(one.time_ms for one in found),
             topic_order=order,
             is_backlog=bool(found) and found[0].is_backlog,
         )
 
 
-def _after(one: _Slice, taken: Ints) -> _Slice | None:
+def _after(one: _Slice, taken: Sequence[int]) -> _Slice | None:
     """Returns the part of a slice after the offsets `taken`, or None if nothing is left."""
-    floor = taken[one.places]
-    left = one.ends > floor
-    if not left.any():
-        return None
-    return replace(one, places=one.places[left], begins=np.maximum(one.begins, floor)[left], ends=one.ends[left])
+    left = [(place, max(begin, taken[place]), end) for place, begin, end in one.advances if end > taken[place]]
+    return one._replace(advances=left) if left else None

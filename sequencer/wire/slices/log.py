@@ -49,22 +49,20 @@ class Slice:
     offset: int
     time_ms: int
     layout: Layout
-    places: Ints
-    begins: Ints
-    ends: Ints
+    places: Sequence[int]
+    begins: Sequence[int]
+    ends: Sequence[int]
     is_standby: bool = False
 
     @property
     def ranges(self) -> list[SliceRange]:
         """The offsets of each partition that advanced."""
-        sources = map(self.layout.sources.__getitem__, self.places.tolist())
-        return list(map(SliceRange, sources, self.begins.tolist(), self.ends.tolist()))
+        return list(map(SliceRange, map(self.layout.sources.__getitem__, self.places), self.begins, self.ends))
 
     @property
     def is_backlog(self) -> bool:
         """Whether the job may divide the slice among batches. If so, only the stamps give the order within it."""
-        size: int = sum((self.ends - self.begins).tolist())
-        return size > self.layout.backlog_above
+        return sum(self.ends) - sum(self.begins) > self.layout.backlog_above
 
 
 class SliceLog:
@@ -121,23 +119,24 @@ class SliceLog:
         return np.array(list(map(known.get, layout.sources, others.tolist())), np.int64)
 
     def _slice(self, offset: int, record: SampleRecord) -> Slice:
+        """Every reader does this 200 times a second, mostly for a few entries, which numpy would make slower."""
         assert self.layout is not None
         self.time_ms = max(record.time_ms, self.time_ms + 1)
-        places = begins = ends = _NONE
-        if len(record.advances):
-            named, claimed = self.layout.places(record.advances), record.advances["end"]
-            rises = (named >= 0) & (claimed > self.ends[named])
-            places = np.unique(named[rises])
-            begins = self.ends[places]
-            np.maximum.at(self.ends, named[rises], claimed[rises])
-            ends = self.ends[places]
+        known, reached = self.layout.places_by_hash, self.ends.data
+        begins: dict[int, int] = {}
+        for topic, partition, end in record.advances.tolist():
+            partitions = known.get(topic, ())
+            if partition < len(partitions) and end > reached[place := partitions[partition]]:
+                begins.setdefault(place, reached[place])
+                reached[place] = end
+        places = sorted(begins)
         return Slice(
             offset=offset,
             time_ms=self.time_ms,
             layout=self.layout,
             places=places,
-            begins=begins,
-            ends=ends,
+            begins=[begins[place] for place in places],
+            ends=[reached[place] for place in places],
             is_standby=record.is_standby,
         )
 

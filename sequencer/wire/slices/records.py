@@ -11,6 +11,7 @@ import struct
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from itertools import accumulate, pairwise
 from typing import Any
 
 import numpy as np
@@ -121,23 +122,16 @@ class Layout:
         return np.array([topic_hash(topic_id) for (_, topic_id), _ in self.topics], np.int64)
 
     @cached_property
-    def _by_hash(self) -> tuple[Ints, Ints, Ints]:
-        """The sorted topic hashes, with each topic's first place and partition count."""
-        sizes, order = np.array([partitions for _, partitions in self.topics], np.int64), np.argsort(self._hashes)
-        return self._hashes[order], (np.cumsum(sizes) - sizes)[order], sizes[order]
+    def places_by_hash(self) -> Mapping[int, range]:
+        """The places of each topic's partitions, by its `topic_hash`."""
+        bounds = pairwise(accumulate((partitions for _, partitions in self.topics), initial=0))
+        return {hashed: range(*both) for hashed, both in zip(self._hashes.tolist(), bounds, strict=True)}
 
     def advances(self, places: Ints, ends: Ints) -> npt.NDArray[np.void]:
         """Returns the entries of a sample record that give these partitions these end offsets."""
         entries = self._names[places]
         entries["end"] = ends
         return entries
-
-    def places(self, advances: npt.NDArray[np.void]) -> Ints:
-        """Returns the place of each entry of a sample record, or -1 if the layout lacks its partition."""
-        hashes, firsts, sizes = self._by_hash
-        wanted, partition = advances["topic"], advances["partition"]
-        topic = np.minimum(hashes.searchsorted(wanted), len(hashes) - 1)
-        return np.where((hashes[topic] == wanted) & (partition < sizes[topic]), firsts[topic] + partition, -1)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -206,7 +200,7 @@ def decode_record(value: bytes | None) -> SampleRecord | KeyRecord:
             return _key(body, time_ms, is_standby)
         _check_number(time_ms, 0, MAX_TIME_MS)
         advances = np.frombuffer(_decompressed(body) if flags & _COMPRESSED else body, ADVANCE)
-        if len(advances) > MAX_CUT_SOURCES or advances["end"].max(initial=0) > MAX_OFFSET:
+        if len(advances) > MAX_CUT_SOURCES or max(advances["end"].tolist(), default=0) > MAX_OFFSET:
             raise ValueError("it has too many partitions, or an end offset is out of range")
         return SampleRecord(time_ms=time_ms, advances=advances, is_standby=is_standby)
     except _UNREADABLE as error:
