@@ -15,12 +15,21 @@ import numpy as np
 import psutil
 
 from totalorder.bench.job.command import delays_between, percentiles_ms
-from totalorder.bench.live.load import Floats, Receiver, Worker, publish_paced, receive_ordered, receive_plain
+from totalorder.bench.live.load import (
+    Floats,
+    Receiver,
+    Worker,
+    publish_paced,
+    receive_live,
+    receive_ordered,
+    receive_plain,
+)
 from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
 from totalorder.broker import LocalBroker
 from totalorder.demo.processes import Process, Processes
 from totalorder.demo.run import SEQUENCER_READY
 from totalorder.errors import Error
+from totalorder.java import SHORT_RUN
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.kafka.kafka_python.clients import admin
 from totalorder.streaming.standby import READY as SAMPLER_READY
@@ -29,6 +38,9 @@ TOPICS = ("a", "b", "c", "d")
 DOMAIN = "bench"
 _START_S, _ARRIVAL_S, _END_S = 300.0, 120.0, 60.0
 _PLAIN, _LIVE = "plain", ("live-1", "live-2")
+_READERS, _READERS_RATE = (1, 6), 500
+_SPARING = ("--trigger-ms", "5000", "--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}")
+"""Makes the job leave the cores to the Readers, for which no delivery waits for a batch."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,16 +94,22 @@ class _Run:
         for number, client_name in enumerate(CLIENTS[::-1]):
             with self._receiving(client_name):
                 self._publish(plan.rates[-1], plan.warm_up_s if number == 0 else plan.phase_s / 4)
-                self._phases(client_name)
+                self._phases(client_name, plan.rates)
         idle = {"job": self._idle(job), "passive_standby": self._idle(sampler)}
+        self._stop(job)
+        job = self._start_job(*_SPARING)
+        for count in _READERS:
+            with self._reading(count):
+                self._publish(_READERS_RATE, plan.phase_s)
+                self._phases(f"readers_{count}", [_READERS_RATE])
         with self._receiving("confluent"):
             pause_s, job = self._restart(job)
             self._stop(job)
-            self._phases("standby")
+            self._phases("standby", plan.rates)
         idle["active_standby"] = self._idle(sampler)
         self._stop(sampler)
         with self._receiving(None):
-            self._phases("nothing")
+            self._phases("nothing", sorted({*plan.rates, _READERS_RATE}))
         return summary(self._delays, self._cpu, idle, pause_s)
 
     # --- processes ----------------------------------------------------------------------------------------------------
@@ -103,9 +121,9 @@ class _Run:
         self._processes.until(lambda: ready in process.log_text(), what=f"Starting {command}", timeout_s=_START_S)
         return process
 
-    def _start_job(self) -> Process:
-        checkpoint = str(self._processes.folder / "checkpoint")
-        return self._start("sequence", SEQUENCER_READY, "--topics", ",".join(TOPICS), "--checkpoint-dir", checkpoint)
+    def _start_job(self, *more: str) -> Process:
+        folder = str(self._processes.folder / "checkpoint")
+        return self._start("sequence", SEQUENCER_READY, "--topics", ",".join(TOPICS), "--checkpoint-dir", folder, *more)
 
     def _stop(self, process: Process) -> None:
         process.terminate()
@@ -120,6 +138,14 @@ class _Run:
                 arguments = (self._servers, TOPICS, DOMAIN, client, True, f"{name}-{self._started}")
                 self._receivers[name] = stack.enter_context(Receiver(receive_ordered, *arguments))
             self._sent = 0
+            return stack.pop_all()
+
+    def _reading(self, count: int) -> ExitStack:
+        """Starts a plain consumer and a number of live Readers."""
+        with self._receiving(None) as stack:
+            for number in range(1, count + 1):
+                reader = Receiver(receive_live, self._servers, TOPICS, DOMAIN)
+                self._receivers[f"live-{number}"] = stack.enter_context(reader)
             return stack.pop_all()
 
     # --- measurements -------------------------------------------------------------------------------------------------
@@ -137,13 +163,13 @@ class _Run:
         rows = {name: receiver.all_of(self._sent, _ARRIVAL_S) for name, receiver in self._receivers.items()}
         if short := [name for name, found in rows.items() if len(found) != self._sent]:
             raise Error(f"Events missing or repeated: {short[0]} has {len(rows[short[0]])} of {self._sent}")
-        if _LIVE[0] in rows and not np.array_equal(rows[_LIVE[0]][:, 0], rows[_LIVE[1]][:, 0]):
+        if _LIVE[1] in rows and not np.array_equal(rows[_LIVE[0]][:, 0], rows[_LIVE[1]][:, 0]):
             raise Error("The live subscribers disagree on the order", remedy="Please report this as a bug")
         return began, rows
 
-    def _phases(self, case: str) -> None:
+    def _phases(self, case: str, rates: Sequence[int]) -> None:
         for _ in range(self._plan.rounds):
-            for rate in self._plan.rates:
+            for rate in rates:
                 before = self._receivers_cpu_s()
                 began, rows = self._publish(rate, self._plan.phase_s)
                 after = self._receivers_cpu_s()
@@ -196,6 +222,8 @@ def longest_pause_s(rows: Floats, began: float) -> float:
 _CASES = {
     "confluent": "job, confluent",
     "kafka-python": "job, kafka-python",
+    "readers_1": "job every 5 s, one Reader",
+    "readers_6": "job every 5 s, six Readers",
     "standby": "standby only, confluent",
     "nothing": "no sampler, no subscribers",
 }
@@ -227,7 +255,7 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
     rows = [
         (label, rate, *(f"{figures[key]:.1f}" if key in figures else "" for key in keys))
         for case, label in _CASES.items()
-        for rate, figures in data["cases"][case].items()
+        for rate, figures in data["cases"].get(case, {}).items()
     ]
     idle = [(f"idle CPU, {name.replace('_', ' ')}", f"{share:.1%}") for name, share in data["idle_core_share"].items()]
     return [

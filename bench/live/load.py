@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from totalorder.errors import EnvironmentProblem, Error
 from totalorder.kafka.factory import Client
-from totalorder.subscriber import Subscriber
+from totalorder.subscriber import Reader, Subscriber
 
 Floats = npt.NDArray[np.float64]
 VALUE_BYTES = 200
@@ -245,6 +245,14 @@ def receive_ordered(
             return [value for value in batch.value if value is not None]
 
         _note(pipe, values)
+
+
+def receive_live(
+    pipe: Connection, servers: str, topics: Sequence[str], domain: str, client: Client = "confluent"
+) -> None:
+    """Receives the topics with a live Reader that polls batches."""
+    with Reader(topics, start="now", live=True, domain=domain, bootstrap_servers=servers, client=client) as reader:
+        _note(pipe, lambda: [value for value in reader.poll_batch(_AT_ONCE, _POLL_S).value if value is not None])
 
 
 def _note(pipe: Connection, values: Callable[[], list[bytes]]) -> None:

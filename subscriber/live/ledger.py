@@ -80,8 +80,10 @@ class Ledger:
     def is_next(self, item: Event | Lost) -> bool:
         """Return whether a stamped item is the oldest unconfirmed delivery."""
         head = self.unconfirmed[0]
-        is_same = place_of(item) == (head.source, head.offset)
-        return is_same and (isinstance(item, Lost) or crc32(item.value or b"") == head.crc)
+        if isinstance(item, Lost):
+            return place_of(item) == (head.source, head.offset)
+        is_same = item.offset == head.offset and (item.kafka_topic, item.topic_id, item.partition) == head.source
+        return is_same and crc32(item.value or b"") == head.crc
 
     def confirm(self, item: Event | Lost) -> None:
         """Confirm the oldest unconfirmed delivery with its stamp."""

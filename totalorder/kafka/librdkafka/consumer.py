@@ -326,6 +326,11 @@ class LibrdkafkaConsumer:
     # --- topic ids ----------------------------------------------------------------------------------------------------
 
     @property
+    def is_drained(self) -> bool:
+        """Whether all records that were received have been returned."""
+        return not self._full
+
+    @property
     def doubtful(self) -> set[str]:
         """The topics that have received messages since the last call of `doubts`."""
         return {at.topic for at in self._doubtful}

@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from totalorder.kafka.base_transport import TopicDescription
+from totalorder.kafka.base_transport import TopicDescription, is_lively
 from totalorder.kafka.config import plain_names
 from totalorder.kafka.librdkafka.transport import LibrdkafkaTransport, _IdRequest
 from totalorder.kafka.live import AT_ONCE, BACKOFF, PAUSE_MS, TRUST_S, IdChecks, Pacer
@@ -32,6 +32,10 @@ class LibrdkafkaLiveTransport(LibrdkafkaTransport):
         if len(found := super()._poll(left_s)) < self._most:  # Otherwise more may be buffered.
             self._pacer.fetched(found)
         return found
+
+    def _only_waits(self) -> bool:
+        """True between the fetches of a steady flow, where a check of topic ids is usually made in advance."""
+        return is_lively(self._received_at) and self._others.is_drained and not self._by_id.due
 
     def _ask(self) -> None:
         """Confirms the records of recently checked topics, and repeats a check before it runs out.

@@ -187,7 +187,7 @@ class LibrdkafkaTransport(KafkaTransport):
             for reader, settings in zip((self._first, self._others), self._fetching, strict=True):
                 reader.replace(Consumer(self._departures.renewed(settings)))
         self._raise_failed()
-        for wait_s in (0.0, timeout_s) if timeout_s > 0 else (0.0,):
+        for wait_s in (0.0, timeout_s) if timeout_s > 0 and not self._only_waits() else (timeout_s,):
             waited, other = self._first, self._others
             if not waited.is_reading:
                 waited, other = other, waited
@@ -200,8 +200,13 @@ class LibrdkafkaTransport(KafkaTransport):
                 return found
         return []
 
+    def _only_waits(self) -> bool:
+        """Returns whether nothing but a new message can bring records, so that a poll can wait at once."""
+        return False
+
     def _slice_s(self) -> float:
-        if self._id_request is not None or (self._has_backlog and time.monotonic() - self._received_at < _PRESSED_S):
+        is_checking = self._id_request is not None and not self._only_waits()
+        if is_checking or (self._has_backlog and time.monotonic() - self._received_at < _PRESSED_S):
             return _PRESSED_SLICE_S
         return _LIVELY_SLICE_S if is_lively(self._received_at) else SLICE_S
 
