@@ -7,8 +7,6 @@ import msgspec
 
 WHOLE_DOMAIN = "*"
 """The name of the tree that carries all topics of a domain. Every other tree is named after its one topic."""
-ALL_TOPICS = "(?s).*"
-"""The pattern with which a Reader reads that tree."""
 
 Key = tuple[int, ...]
 """A place in the order that is known before the stamps, as in a LivePosition."""

@@ -12,7 +12,7 @@ from totalorder.errors import Contradiction, Error, EventsLost, SequencerUnavail
 from totalorder.relay.core.errors import Refusal, quoted
 from totalorder.relay.core.frames import ReadRequest
 from totalorder.relay.core.lanes import Lane, Lead, LossInLead, contradiction
-from totalorder.relay.core.spans import ALL_TOPICS, WHOLE_DOMAIN
+from totalorder.relay.core.spans import WHOLE_DOMAIN
 from totalorder.relay.core.views import View
 from totalorder.relay.live.resume import check_in_feed, check_in_memory
 from totalorder.relay.server.feed import Feed, FeedStart, locate
@@ -24,6 +24,7 @@ from totalorder.sequencer.wire.names import valid_topic
 from totalorder.subscriber import LivePosition, Position
 from totalorder.subscriber.filters import EventFields, Filter, Headers
 from totalorder.subscriber.live_position import MAX_DOMAIN_CHARS, confirmed_of, parse_position, scope_of
+from totalorder.subscriber.reading.topic_filter import ALL_TOPICS
 
 MAX_TOPICS = 100
 """The most topics that one client may name."""

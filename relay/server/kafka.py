@@ -8,10 +8,11 @@ from typing import Any, Literal
 
 from totalorder.errors import SettingsError
 from totalorder.relay.core.errors import DomainRecreated
-from totalorder.relay.core.spans import ALL_TOPICS, WHOLE_DOMAIN, Entry, EventEntry, LiveSpan, LossEntry
+from totalorder.relay.core.spans import WHOLE_DOMAIN, Entry, EventEntry, LiveSpan, LossEntry
 from totalorder.relay.live.chunks import LiveChunker
 from totalorder.relay.server.feed import Chunk, FeedStart
 from totalorder.subscriber import AsyncReader, Event, LivePosition, Lost, Position
+from totalorder.subscriber.reading.topic_filter import ALL_TOPICS
 
 _BATCH_EVENTS = 1_000
 _POLL_S = 0.25

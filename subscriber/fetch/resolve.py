@@ -16,7 +16,7 @@ from totalorder.subscriber.live_position import LivePosition, RecordRef, fold, s
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.machine import losses_in
 from totalorder.subscriber.reading.stamps import CompleteBatch
-from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.reading.topic_filter import ALL_TOPICS, TopicFilter
 
 _WAIT_S = 0.2
 _ALL_BATCHES = 2**63 - 1
@@ -70,7 +70,7 @@ class PositionResolver:
             return position.confirmed
         choice = own or choices[0]
         partitions = self._transport.partitions(DomainTopics(domain=position.domain).stamps)
-        scanned = own or TopicFilter(pattern="(?s).*")
+        scanned = own or TopicFilter(pattern=ALL_TOPICS)
         locator = StartLocator(
             self._transport, position.domain, scanned, partitions, lambda *given: self._waited(position, choice, *given)
         )

@@ -5,6 +5,9 @@ from collections.abc import Mapping
 
 from totalorder.sequencer.wire.position import partitions_of
 
+ALL_TOPICS = "(?s).*"
+"""The pattern that selects every topic."""
+
 
 class TopicFilter:
     """A set of topic names, or a regular expression that must match the whole name."""

@@ -80,9 +80,10 @@ def test_stamps_and_grants_are_the_engines(
         requests = [subscribe("s", [a, b]), b"no request", b"", None, b"x" * (MAX_CONTROL_BYTES + 5)]
         for request in requests:
             producer.send(control, key=b"s", value=request, partition=0)
+        yesterday_ms = int(time.time() - 86_400) * 1000
         for number in range(40):
             producer.send(a, value=b"%d" % number, partition=number % 2)
-            producer.send(b, key=b"k", value=None if number % 3 else b"", timestamp_ms=number * 10**6)
+            producer.send(b, key=b"k", value=None if number % 3 else b"", timestamp_ms=yesterday_ms + number * 10**6)
         producer.flush()
         until_processed(sequencer, events=80, controls=5)
         producer.send(control, key=b"s", value=subscribe("s", [b], generation=2), partition=0)

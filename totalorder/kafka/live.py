@@ -22,6 +22,8 @@ BACKOFF = "fetch.queue.backoff.ms"
 PAUSE_MS = 4
 """The usual pause after a fetch that brought records. Without it, every write to any partition costs one fetch."""
 _LONGEST_PAUSE_S = 0.05
+_QUEUED_S = 0.0015
+"""The pause is the square of a response's delay divided by this. A busy broker adds 2 ms, and a saturated one 6 ms."""
 _MUCH_BYTES, _RECORD_BYTES = 1 << 16, 100
 """A poll with this many bytes needs no pause, because it has paid for its fetch. Each record counts 100 bytes more."""
 _RECENT, _REMEMBERED = 9, 1_000
@@ -98,8 +100,8 @@ class Pacer:
         self._recent.append(round_trip_s)
         self._remembered.append(round_trip_s)
         # The median ignores single slow responses, and the margin the jitter of a long link.
-        queued_s = median_low(self._recent) - 1.25 * min(self._remembered)
-        self.pause_s = min(_LONGEST_PAUSE_S, max(self._least_s, 2 * queued_s))
+        queued_s = max(0.0, median_low(self._recent) - 1.25 * min(self._remembered))
+        self.pause_s = min(_LONGEST_PAUSE_S, max(self._least_s, queued_s**2 / _QUEUED_S))
 
     def fetched(self, records: Sequence[Record]) -> None:
         """Start a pause if a poll has returned records, but few."""
