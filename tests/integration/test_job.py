@@ -1,6 +1,7 @@
 """The job on a real broker and real Spark: one session, one broker, a domain for each test."""
 
 import shutil
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
