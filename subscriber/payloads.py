@@ -79,7 +79,9 @@ class _MsgspecDeserializer:
         return msgspec, (self._types,)
 
 
-def confluent(deserializer: "Callable[[bytes | None, SerializationContext], P]") -> Callable[[Event], P]:
+def confluent(
+    deserializer: "Callable[[bytes | None, SerializationContext], P]", *, key: bool = False
+) -> Callable[[Event], P]:
     """Adapt a confluent-kafka deserializer for Avro, Protobuf or JSON with a schema registry.
 
     The deserializer makes one blocking registry request for each topic and each schema. With AsyncSubscriber, access
@@ -88,6 +90,7 @@ def confluent(deserializer: "Callable[[bytes | None, SerializationContext], P]")
 
     Args:
         deserializer: The confluent-kafka deserializer for record values.
+        key: Whether to read the record's key instead of its value.
 
     Returns:
         A function to pass as `deserializer`.
@@ -95,9 +98,11 @@ def confluent(deserializer: "Callable[[bytes | None, SerializationContext], P]")
     from confluent_kafka.serialization import MessageField, SerializationContext
 
     def read(event: Event) -> P:
-        context = SerializationContext(event.kafka_topic, MessageField.VALUE, list(event.headers))
+        context = SerializationContext(
+            event.kafka_topic, MessageField.KEY if key else MessageField.VALUE, list(event.headers)
+        )
         try:
-            return deserializer(event.value, context)
+            return deserializer(event.key if key else event.value, context)
         except Exception as error:
             if (registry := _asked_by(error)) is None:
                 raise

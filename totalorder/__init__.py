@@ -8,6 +8,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from totalorder import cdc as cdc
     from totalorder.broker import LocalBroker as LocalBroker
     from totalorder.edge import (
         EdgeEvent as EdgeEvent,
@@ -138,6 +139,8 @@ __all__ = ["__version__", *sorted(_HOMES.keys() - _OF_EXTRAS.keys())]
 
 
 def __getattr__(name: str) -> object:
+    if name == "cdc":  # a package that needs an extra
+        return import_module("totalorder.cdc")
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'totalorder' has no attribute {name!r}")

@@ -9,7 +9,9 @@ from totalorder.subscriber.delivery.order import Order
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
-Kind = Literal["grant", "answers", "stamps", "event", "renewal", "broker", "topic", "log", "history", "cuts", "site"]
+Kind = Literal[
+    "grant", "answers", "stamps", "event", "renewal", "broker", "topic", "log", "history", "cuts", "site", "transaction"
+]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,6 +31,7 @@ class Wait:
     - "history" (at start-up): the records being searched for the start position.
     - "cuts" (at start-up): a record on `<domain>.cuts` that lists all topics, to resolve a pattern.
     - "site": the next slices of a federation's site, which `topic` names.
+    - "transaction": the remaining records of a source transaction, whose id is in `topic` (totalorder.cdc).
 
     Attributes:
         kind: The kind of wait. Fields that do not apply to it are None.
@@ -64,6 +67,7 @@ _DESCRIPTIONS = {
     "broker": "a response from a Kafka broker",
     "topic": "the topic {topic}, which the sequencer creates when it first runs",
     "site": "site {topic}",
+    "transaction": "the rest of {topic}",
     "log": "the end of {topic}",
     "history": "the search of {topic} to finish",
     "cuts": "a record on {topic} that lists all topics, which the domain's next batch writes",

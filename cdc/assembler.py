@@ -1,0 +1,324 @@
+"""Turns ordered events into whole transactions. It has no clock, and does I/O only through the functions it is given.
+
+A transaction takes the place of its first END record. Everything later waits until it is whole, so that place does
+not depend on the chosen tables.
+"""
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from totalorder.cdc import problems
+from totalorder.cdc.backlog import Backlog, Events, Point
+from totalorder.cdc.changes import Transaction
+from totalorder.cdc.connector import Connector
+from totalorder.cdc.pending import Held, Pending
+from totalorder.cdc.records import (
+    CONNECTOR,
+    Boundary,
+    CustomDecoder,
+    Deserializer,
+    Envelope,
+    JsonDecoder,
+    Notification,
+    Schema,
+    drop_placeholders,
+    other_connector,
+    record_id,
+    topic_of,
+)
+from totalorder.cdc.rows import MOVES, PARTIAL, Disk, identity
+from totalorder.cdc.snapshot import Scan, Snapshot
+from totalorder.errors import Error
+from totalorder.subscriber.event import Event
+
+Item = Transaction | tuple[Event, Point]
+"""A transaction, which has its own point, or an ordinary event with the point after it."""
+Handler = Callable[[Event], None]
+MAX_MEMORY_BYTES = 64 << 20
+_OPS = {"c": "insert", "u": "update", "d": "delete", "t": "truncate", "r": "insert"}
+_KEY_CHANGE = ("__debezium.newkey", "__debezium.oldkey")
+_ROW_BYTES, _COLUMN_BYTES = 400, 80
+"""What a decoded row takes beyond the length of its record."""
+
+
+def topics_of(tables: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return the topics that the assembler needs."""
+    names = ((prefix, name) for prefix, chosen in tables.items() for name in ("transaction", "notification", *chosen))
+    return [topic_of(*each) for each in names]
+
+
+class Assembler:
+    """Takes events with `feed`, and returns transactions and ordinary events from `take`.
+
+    Args:
+        tables: The chosen tables of each connector's topic prefix.
+        marks: What a previous process has delivered; see Cursor.
+        disk: Where rows go beyond `max_memory_bytes`.
+        partitions: Returns the number of partitions of a topic.
+        skip: The ids of the transactions and records to discard.
+        deserializers: The deserializers of values and of keys, unless the records are JSON.
+        keeps_records: Whether each row keeps its raw events. Overlapping transactions then follow a snapshot's rows
+            instead of being merged by key, because a merged row has no record.
+    """
+
+    def __init__(
+        self,
+        tables: Mapping[str, Sequence[str]],
+        marks: Mapping[str, int],
+        *,
+        disk: Disk,
+        partitions: Callable[[str], int],
+        max_memory_bytes: int = MAX_MEMORY_BYTES,
+        skip: Collection[str] = (),
+        deserializers: tuple[Deserializer, Deserializer] | None = None,
+        keeps_records: bool = False,
+    ) -> None:
+        self._backlog = Backlog(marks, disk, max_memory_bytes)
+        self._skip, self._deserializers, self._keeps_records = frozenset(skip), deserializers, keeps_records
+        self._schemas: list[Schema | None] = [None]
+        self._ready: deque[Item] = deque()
+        self._failure: Error | None = None
+        self._read = 0
+        self._is_idle = False
+        self._handlers: dict[str, Handler] = {}
+        self._skipped: list[str] = []
+        self.connectors: dict[str, Connector] = {}
+        for prefix, chosen in tables.items():
+            connector = self.connectors[prefix] = Connector(
+                prefix,
+                chosen,
+                self._backlog,
+                schemas=self._schemas,
+                skip=self._skip,
+                partitions=partitions,
+                merges_by_key=not keeps_records,
+            )
+            self._handlers |= {topic_of(prefix, table): self._row_handler(connector, table) for table in chosen}
+            self._handlers[topic_of(prefix, "transaction")] = self._boundary_handler(connector)
+            notification = partial(self._notification, connector, self._decoder(Notification))
+            self._handlers[topic_of(prefix, "notification")] = notification
+
+    def _decoder(self, kind: Any, *, is_key: bool = False) -> JsonDecoder | CustomDecoder:
+        if self._deserializers is None:
+            return JsonDecoder(kind, self._schemas, is_key=is_key)
+        return CustomDecoder(kind, self._deserializers[is_key], is_key=is_key)
+
+    # --- input --------------------------------------------------------------------------------------------------------
+
+    def feed(self, events: Iterable[Event], *, is_last: bool = True) -> None:
+        """Take the next events. `is_last` means that no more are ready. An error is raised later, by `take`."""
+        backlog, handlers, skip, read = self._backlog, self._handlers, self._skip, self._read
+        if self._failure is not None:
+            return
+        try:
+            for event in events:
+                handler = handlers.get(event.topic)
+                if handler is None:
+                    self._ordinary(event)
+                elif skip and record_id(event) in skip:
+                    self._skipped.append(f"record {record_id(event)}")
+                elif event.value is not None:  # END does not count tombstones
+                    handler(event)
+                backlog.last = event
+                read += 1
+                if backlog.size > backlog.max_bytes:
+                    backlog.spill()
+        except Error as error:
+            self._failure = error
+        self._read, self._is_idle = read, is_last
+
+    def _ordinary(self, event: Event) -> None:
+        backlog, key = self._backlog, _offset_key(event)
+        if event.offset < backlog.marks.get(key, 0):
+            return
+        if backlog.queue:
+            backlog.enqueue(event)
+        else:
+            self._deliver_event(event, key)
+
+    def _deliver_event(self, event: Event, key: str) -> None:
+        backlog = self._backlog
+        backlog.mark(key, event.offset + 1)
+        after = next(iter(backlog.held)).after if backlog.held else event
+        self._ready.append(
+            (event, (after if after is None or after.sequence < event.sequence else event, backlog.marks))
+        )
+
+    def _boundary_handler(self, connector: Connector) -> Handler:
+        decode, take = self._decoder(Boundary).__call__, connector.boundary
+        return lambda event: take(event, decode(event))
+
+    def _notification(self, connector: Connector, decode: Callable[[Event], Notification], event: Event) -> None:
+        value = decode(event)
+        if value.type == "STARTED":
+            self._advance(None, None)  # what a new snapshot replaces must not depend on the sizes of the batches
+        connector.notification(event, value)
+
+    def _row_handler(self, connector: Connector, table: str) -> Handler:
+        """Return the function for the records of one table. It runs for every row, so it avoids calls."""
+        decoder, backlog, keeps_records = self._decoder(Envelope), self._backlog, self._keeps_records
+        decode, decode_key = decoder.__call__, self._decoder(dict[str, Any] | None, is_key=True).__call__
+        transactions, latest = connector.open, connector.latest[table]
+        headers: object = None
+        run: bytes | None = None
+        moves = 0
+
+        def handle(event: Event) -> None:
+            nonlocal headers, run, moves
+            value: Envelope = decode(event)
+            source, block, after, sent_ms = value.source, value.transaction, value.after, event.timestamp_ms
+            if source.connector != CONNECTOR:
+                raise other_connector(source.connector, event)
+            if event.headers != headers:
+                headers, named = event.headers, dict(event.headers)
+                run, moves = named.get("__debezium.context.runId"), MOVES * any(name in named for name in _KEY_CHANGE)
+            op, flags, lsn = _OPS.get(value.op), moves, source.lsn
+            if op is None or (after is None and op in ("insert", "update")):
+                raise problems.malformed(table, event, f"the operation {value.op!r:.20} without a new row")
+            key = None if event.key is None else decode_key(event)
+            size = _ROW_BYTES + decoder.size + _COLUMN_BYTES * len(after or value.before or ())
+            records = None
+            if keeps_records:
+                records, size = (event[:9],), size + len(event.value or b"") + _ROW_BYTES
+            order: int | str
+            if value.op == "r":
+                if source.snapshot == "incremental":
+                    return self._incremental(connector, table, event)
+                rows = connector.scanned(table, lsn, run, sent_ms, size)
+                if rows is None:
+                    return None
+                order, number = identity(after if key is None else key), 0
+            else:
+                if block is None or lsn is None:
+                    raise problems.no_transaction(table, event)
+                xid = block.id.partition(":")[0]
+                rows = transactions.get(xid)
+                if rows is None or rows.previous is None:
+                    if (rows := _opened(connector, rows, xid, source.sequence, lsn, event)) is None:
+                        return None
+                    if run not in connector.runs:
+                        connector.runs[run] = sent_ms
+                latest[event.partition] = (rows.previous or 0, run, sent_ms)
+                if after is not None and (op == "update" or moves) and drop_placeholders(after):
+                    flags |= PARTIAL
+                order, number = lsn, block.total_order
+            rows.recent.append(
+                (table, op, key, value.before, after, decoder.schema, order, number, sent_ms, run, flags, records)
+            )
+            rows.size += size
+            backlog.size += size
+            return None
+
+        return handle
+
+    def _incremental(self, connector: Connector, table: str, event: Event) -> None:
+        if f"{connector.prefix}:incremental" not in self._skip:
+            raise problems.incremental(connector.prefix, table, event)
+        self._skipped.append(f"a row of an incremental snapshot of {table}")
+
+    # --- output -------------------------------------------------------------------------------------------------------
+
+    def take(self, most: int) -> list[Item]:
+        """Return up to `most` items. When all items before a problem are returned, raise its error."""
+        ready = self._ready
+        try:
+            self._advance(most, None if self._is_idle else self._read)
+            if not ready and self._failure is None:
+                self._check()
+        except Error as error:
+            self._failure = error
+        if len(ready) > most:
+            return [ready.popleft() for _ in range(most)]
+        if not ready and self._failure is not None:
+            raise self._failure
+        items = list(ready)
+        ready.clear()
+        return items
+
+    def _advance(self, most: int | None, read: int | None) -> None:
+        backlog, ready, connectors = self._backlog, self._ready, self.connectors
+        queue = backlog.queue
+        while queue and (most is None or len(ready) < most):
+            head, item = queue[0], None
+            if head.is_gone:
+                pass
+            elif isinstance(head, Pending) and connectors[head.prefix].is_whole(head, read):
+                item = connectors[head.prefix].deliver(head)
+            elif isinstance(head, Events):
+                backlog.release(head)
+                for event in head.all():
+                    self._deliver_event(event, _offset_key(event))
+            elif isinstance(head, Snapshot) and connectors[head.prefix].is_ready(head, read):
+                item = connectors[head.prefix].deliver_snapshot(head)
+            else:
+                assert isinstance(head, Pending | Snapshot), "scans have no place of their own"
+                if not connectors[head.prefix].replace(head):
+                    break
+            queue.popleft()
+            if item is not None:
+                ready.append(item)
+
+    def _check(self) -> None:
+        """Raise an error if delivery is waiting for something that cannot come."""
+        backlog = self._backlog
+        if backlog.queue and isinstance(head := backlog.queue[0], Pending | Snapshot):
+            self.connectors[head.prefix].check_missing(head)
+        if isinstance(oldest := next(iter(backlog.held), None), Pending):
+            self.connectors[oldest.prefix].check_oldest(oldest)
+        if backlog.is_full:
+            raise backlog.full(": ".join(self.waiting() or ("a snapshot",)))
+
+    def waiting(self) -> tuple[str, str] | None:
+        """Return the id of the transaction that delivery or the cursor is waiting for, and what has arrived of it."""
+        backlog = self._backlog
+        head: Held | None = backlog.queue[0] if backlog.queue else next(iter(backlog.held), None)
+        if isinstance(head, Pending | Snapshot | Scan) and not head.is_gone:
+            return self.connectors[head.prefix].describe(head)
+        return None
+
+    def point(self) -> Point | None:
+        """Return the point after all items that `take` has returned, or None if more are ready."""
+        return None if self._ready else self._backlog.point()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing is waiting."""
+        return not (self._backlog.held or self._ready or self._failure)
+
+    def skipped(self) -> list[str]:
+        """Return descriptions of what `skip` has discarded since the last call."""
+        found = []
+        for each in (self._skipped, *(connector.skipped for connector in self.connectors.values())):
+            found += each
+            each.clear()
+        return found
+
+
+def _offset_key(event: Event) -> str:
+    return f"offset/{event.topic_id}/{event.partition}"
+
+
+def _opened(
+    connector: Connector, entry: Pending | None, xid: str, sequence: str | None, lsn: int, event: Event
+) -> Pending | None:
+    """Return the transaction of a row that may be its first, or None if that transaction is already delivered.
+
+    Row LSNs are not in commit order, but `sequence` starts with the LSN of the commit before the row's own. That is
+    null in the first transaction after a snapshot, whose repeats are kept until another END shows what they are.
+    """
+    previous = None
+    if sequence is None or not sequence.startswith("[null"):
+        text = (sequence or "")[2:].partition('"')[0]
+        if not text.isdecimal():
+            raise problems.malformed(event.topic, event, f"the sequence {sequence!r:.100}")
+        previous = int(text)
+        if entry is None and previous < connector.done:
+            return None
+    elif lsn >= connector.done:
+        previous = lsn  # it is not a repeat, and its commit is later than this
+    if entry is None:
+        entry = connector.new(xid, event.timestamp_ms)
+    entry.previous = previous
+    return entry

@@ -1,0 +1,110 @@
+"""What has arrived of a transaction, and whether it is whole."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+from totalorder.cdc.rows import ORDER, RUN, SENT_MS, TABLE, Disk, Row, Rows, distinct, groups, order_of, with_key_change
+from totalorder.subscriber.event import Event
+
+_APPEND_SKEW_MS = 5_000
+"""With LogAppendTime, a row may get a timestamp this much before that of a BEGIN which was sent before it."""
+
+
+class Held(Rows):
+    """Something that is not delivered yet, and therefore holds the cursor back.
+
+    Attributes:
+        after: The event before its first record, or None at the start.
+        first_ms: The timestamp of its first record.
+        is_gone: Whether it was merged into a snapshot or replaced by one. It may still be in the queue.
+    """
+
+    __slots__ = ("after", "first_ms", "is_gone")
+
+    def __init__(self, after: Event | None, first_ms: int) -> None:
+        Rows.__init__(self)
+        self.after, self.first_ms, self.is_gone = after, first_ms, False
+
+
+class Pending(Held):
+    """A transaction.
+
+    Attributes:
+        previous: The LSN of the commit before it, if a row has it.
+        begins: The number of BEGIN records before the first END.
+        begun_ms: The timestamp of the last of those.
+        expected: The first END's counts for the chosen tables. None before that END.
+        commit: The LSN of the commit.
+        commit_ms: The time of the commit.
+        ended_ms: The timestamp of the first END.
+        is_simple: Whether it is whole, in memory and sorted, with one copy of each row and one row per LSN.
+    """
+
+    __slots__ = (
+        *("begins", "begun_ms", "commit", "commit_ms", "ended_ms", "expected"),
+        *("_on_disk", "is_simple", "prefix", "previous", "xid"),
+    )
+
+    def __init__(self, prefix: str, xid: str, after: Event | None, first_ms: int) -> None:
+        self.recent, self.runs = [], ()  # inlined, because this runs for every transaction
+        self.after, self.first_ms, self.prefix, self.xid = after, first_ms, prefix, xid
+        self.is_gone = self.is_simple = False
+        self.size = self._spilled = self.begins = self.begun_ms = self.commit = self.commit_ms = self.ended_ms = 0
+        self.previous: int | None = None
+        self.expected: dict[str, int] | None = None
+        self._on_disk: Mapping[str, int] | None = None
+
+    @property
+    def id(self) -> str:
+        """See Transaction."""
+        return f"{self.prefix}:{self.xid}"
+
+    def check_simple(self) -> bool:
+        """Set and return `is_simple`, which holds for nearly all transactions."""
+        assert self.expected is not None, "only END has the counts"
+        rows, found = self.recent, dict[str, int]()
+        if self.begins == 1 and not self.runs:
+            rows.sort(key=order_of)
+            last = None
+            for row in rows:
+                if row[ORDER] == last:
+                    return False
+                last, table = row[ORDER], row[TABLE]
+                found[table] = found.get(table, 0) + 1
+            self.is_simple = found == self.expected
+        return self.is_simple
+
+    def _distinct(self) -> Iterator[list[Row]]:
+        until_ms = self.ended_ms if self.begins == 1 else -1
+        return (group if len(group) == 1 else distinct(group, until_ms) for group in groups(self))
+
+    def copies(self) -> Mapping[str, int]:
+        """Return the number of copies per table, without reading the disk."""
+        return Counter(row[TABLE] for row in self.recent) + Counter(self._on_disk)
+
+    def spill(self, disk: Disk) -> None:
+        """See Rows."""
+        if self.recent:
+            self._on_disk = self.copies()
+            super().spill(disk)
+
+    def count(self) -> Mapping[str, int]:
+        """Return the number of distinct rows per table that END's counts cover. It reads all rows.
+
+        After a second BEGIN, END counts only the rows sent since then. The connector sends no row again that Kafka had
+        acknowledged, and those precede the second BEGIN in the total order. So no uncounted row can still be to come.
+        """
+        rows = (row for group in self._distinct() for row in group)
+        if self.begins > 1:
+            since_ms = self.begun_ms
+            runs = {row[RUN] for row in self if row[SENT_MS] >= since_ms} - {None}
+            rows = (row for row in rows if row[SENT_MS] >= since_ms - (_APPEND_SKEW_MS if row[RUN] in runs else 0))
+        return Counter(row[TABLE] for row in rows)
+
+    def ordered(self) -> Iterator[Row]:
+        """Yield the rows to deliver."""
+        for group in self._distinct():
+            if len(group) == 1:
+                yield group[0]
+            else:
+                yield from with_key_change(group)

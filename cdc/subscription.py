@@ -1,0 +1,64 @@
+"""The Subscriber below `Transactions`. It starts at the saved cursor, which a standby reads only when it is active."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from totalorder.kafka.transport import Transport
+from totalorder.subscriber.api.call_guard import CallGuard
+from totalorder.subscriber.api.domain_subscription import LiveSubscriptionSource, StampedSubscriptionSource
+from totalorder.subscriber.api.options import Options
+from totalorder.subscriber.api.source import SubscriptionSource
+from totalorder.subscriber.api.subscriber import Subscriber
+from totalorder.subscriber.event import Event
+from totalorder.subscriber.monitoring.metrics import Metrics
+from totalorder.subscriber.monitoring.monitor import Hold
+from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.session.settings import SessionSettings
+from totalorder.subscriber.start import Start
+
+FindStart = Callable[[Transport], Start]
+
+
+class _Stamped(StampedSubscriptionSource):
+    def __init__(self, options: Options, guard: CallGuard, find_start: FindStart) -> None:
+        self._find_start = find_start
+        super().__init__(options, guard)
+
+    def _start(self, settings: SessionSettings, choice: TopicFilter, nonce: str) -> None:
+        transport = self.options.transport or self._connect()
+        try:
+            start = self._find_start(transport)
+        finally:
+            if self.options.transport is None:
+                transport.close()
+        super()._start(replace(settings, start=start), choice, nonce)
+
+
+class _Live(_Stamped, LiveSubscriptionSource):
+    pass
+
+
+class CursorSubscriber(Subscriber[Event]):
+    """A Subscriber that calls `find_start` just before it subscribes, and whose metrics include the assembler's wait.
+
+    Attributes:
+        hold: What the assembler is waiting for.
+        is_stalled: Whether that wait was reported as a stall.
+    """
+
+    hold: Hold | None = None
+    is_stalled = False
+
+    def __init__(self, topics: list[str], find_start: FindStart, **options: Any) -> None:
+        self._find_start = find_start
+        super().__init__(topics, **options)
+
+    def _new_source(self, options: Options) -> SubscriptionSource:
+        self._id, self._store = options.id, None
+        return (_Live if options.live else _Stamped)(options, self._guard, self._find_start)
+
+    def metrics(self) -> Metrics:
+        """See Subscriber."""
+        metrics = super().metrics()
+        return replace(metrics, hold=metrics.hold or self.hold, stalled=metrics.stalled or self.is_stalled)

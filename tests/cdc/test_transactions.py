@@ -1,0 +1,185 @@
+"""`Transactions` on a real broker, with the model's records."""
+
+import logging
+import sqlite3
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+import sqlalchemy
+from debezium import model
+from debezium.checker import check, expected_changes
+from debezium.published import WAIT_S, poll_until, published, take
+
+import totalorder as to
+from totalorder.cdc import Cursor, IncompleteTransaction, Transaction, Transactions, transactions, watch
+from totalorder.subscriber.delivery import ack_tracker
+
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
+
+
+@pytest.fixture
+def source(broker, kafka_admin, unique_name, monkeypatch):
+    monkeypatch.setattr(transactions, "_CHECK_S", 0.1)
+    with published(broker, kafka_admin, unique_name("cdc")) as found:
+        yield found
+
+
+@pytest.fixture
+def database(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "app.db")) as connection:
+        yield connection
+
+
+@pytest.fixture
+def store(tmp_path):
+    return to.SqlitePositions(tmp_path / "app.db")
+
+
+def ids(items):
+    return [item.id if isinstance(item, Transaction) else item.value for item in items]
+
+
+@pytest.mark.parametrize("live", [False, True])
+def test_each_item_takes_effect_once_through_restarts(source, tmp_path, live):
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/app.db")
+    runs = source.connector.runs(source.commits, crashes=2)
+    for run in runs:
+        source.send([*run, source.click()])
+    source.send([source.click(b"last")])
+    committed = []
+
+    def commit(item):
+        with engine.begin() as connection:
+            stream.ack(item, within=connection)
+        committed.append(item)
+
+    for most in (3, 7, None):
+        with source.stream(also=[source.clicks], positions=to.SqlAlchemyPositions(engine), live=live) as stream:
+            poll_until(stream, lambda items, most=most: len(items) == most or b"last" in ids(items), commit)
+            if most is not None:
+                take(stream, 1)  # not acknowledged, so it comes again
+    check(source.commits, list(model.TABLES), [item for item in committed if isinstance(item, Transaction)])
+    assert [item.offset for item in committed if isinstance(item, to.Event)] == [0, 1, 2, 3]
+    engine.dispose()
+
+
+def test_a_cursor_in_kafka_or_in_the_application_resumes_among_interleaved_records(source):
+    one, two, three = source.busy(3)
+    first, second = source.records(one), source.records(two)
+    rows = [each for each in second if not each.topic.endswith(".transaction")]
+    with source.stream(live=True) as stream:
+        source.send(first[:-1])
+        source.send(rows[:1])  # the cursor after the first transaction lies before its END
+        source.send(first[-1:])
+        (delivered,) = take(stream, 1)
+        text = str(stream.cursor_after(delivered))
+        stream.ack(delivered)
+        assert str(stream.cursor) == text
+    source.send([each for each in second if each is not rows[0]] + source.records(three))
+    with source.stream() as stream:
+        assert ids(take(stream, 2)) == [source.id(two), source.id(three)]
+        with pytest.raises(to.ForeignEvent):
+            stream.ack(delivered)
+    with source.stream(id="other", start=Cursor.parse(text)) as stream:
+        assert ids(take(stream, 2)) == [source.id(two), source.id(three)]
+    with source.stream(start="earliest") as stream:
+        assert ids(take(stream, 1)) == [source.id(one)]
+
+
+def test_rollbacks_repeats_and_a_takeover_are_detected(source, database, store):
+    source.send(source.records(*source.busy(4)))
+    with source.stream(positions=store) as stream:
+        first, second, third, fourth = take(stream, 4)
+        with pytest.raises(to.SettingsError, match="needs a connection"):
+            stream.ack(first)
+        stream.ack(first, within=database)
+        database.rollback()
+        with pytest.raises(to.NotCommitted), database:
+            stream.ack(second, within=database)
+        with database:
+            stream.ack(first, within=database)
+            stream.ack([first, second], within=database)
+        with pytest.raises(to.AlreadyDone), database:
+            stream.ack(second, within=database)
+        with source.stream(positions=store) as successor:
+            with pytest.raises(to.Fenced), database:
+                stream.ack(third, within=database)
+            assert ids(take(successor, 2)) == ids([third, fourth])
+
+
+def test_a_standby_reads_the_cursor_when_it_becomes_active(source, database, store, caplog):
+    caplog.set_level(logging.INFO, "totalorder.subscriber")
+    one, two = source.busy(2)
+    source.send(source.records(one, two))
+    with ThreadPoolExecutor(1) as pool:
+        with source.stream(positions=store, standby=True) as active:
+            waiting = pool.submit(source.stream, positions=store, standby=True)
+            first, _ = poll_until(active, lambda items: len(items) == 2 and "is a standby" in caplog.text)
+            with database:
+                active.ack(first, within=database)
+        with waiting.result(WAIT_S) as successor:
+            assert ids(take(successor, 1)) == [source.id(two)]
+
+
+def test_a_missing_row_is_reported_then_stops_delivery_and_only_an_operator_skips_it(source, caplog):
+    connector, stalls, commits = source.connector, [], source.commits
+    for at, keys in ((1, [1, 2]), (2, range(10, 30))):
+        rows = [({"id": key}, None, {"id": key}) for key in keys]
+        commits[at].writes = [
+            model.Write(commits[at].lsn - 99 + n, model.CHILD, "insert", *r) for n, r in enumerate(rows)
+        ]
+    begin, _, *rest = connector.transaction(commits, 1, commits[0].lsn)
+    source.send([begin, *rest])
+    with source.stream(stalled_after_s=0.3, on_stalled=stalls.append) as stream:
+        assert poll_until(stream, lambda _: stalls) == []
+        assert (stream.metrics().stalled, stalls[0].wait.kind) == (True, "transaction")
+        assert f"{source.id(1)}: public.child has 1 of 2 rows" in caplog.text
+        source.send(source.records(2))
+        with pytest.raises(IncompleteTransaction, match=r"public\.child has 1 of 2 rows") as caught:
+            take(stream, 1)
+        with pytest.raises(IncompleteTransaction):
+            stream.poll()
+    with source.stream(skip=[caught.value.id]) as stream:
+        assert ids(take(stream, 1)) == [source.id(2)]
+    assert f"Discarded transaction {source.id(1)}" in caplog.text
+
+
+def test_an_idle_source_gets_its_snapshot_and_the_cursor_passes_other_tables(source, database, store, monkeypatch):
+    monkeypatch.setattr(watch, "SILENCE_S", 0.3)
+    source.send(source.connector.snapshot(source.commits, 0))
+    with source.stream(tables={source.name: [model.PARENT]}, positions=store) as stream:
+        (snapshot,) = take(stream, 1)
+        check(source.commits[:1], [model.PARENT], [snapshot])
+        with database:
+            stream.ack(snapshot, within=database)
+        source.commits[9].writes = [model.Write(1, model.CHILD, "truncate")]
+        source.send(source.records(9))
+
+        def saved():
+            return Cursor.parse(database.execute("SELECT state FROM totalorder_cursors").fetchall()[0][0])
+
+        assert poll_until(stream, lambda _: saved().marks[f"commit/{source.name}"] == source.commits[9].lsn) == []
+
+
+def test_a_transaction_may_exceed_the_limit_on_unacknowledged_events(source, monkeypatch):
+    monkeypatch.setattr(ack_tracker, "MAX_UNACKNOWLEDGED", 1_000)
+    monkeypatch.setattr(transactions, "_MOST_UNSAVED", 100)
+    commit = source.commits[1]
+    commit.writes = [model.Write(100 + n, model.CHILD, "insert", {"id": n}, None, {"id": n}) for n in range(1_500)]
+    source.send(source.records(1))
+    with source.stream(max_buffered=20, max_memory_bytes=100_000) as stream:
+        (transaction,) = take(stream, 1)
+    assert [change[:5] for change in transaction.changes] == expected_changes(commit, model.TABLES)
+
+
+def test_unsuitable_topics_are_refused_together(broker, kafka_admin, unique_name):
+    name = unique_name("cdc")
+    topics = {
+        f"{name}.transaction": {"num_partitions": 2},
+        f"{name}.public.a": {"num_partitions": 2, "configs": {"cleanup.policy": "compact"}},
+    }
+    kafka_admin.create_topics(topics)
+    kafka_admin.wait_for_topics(list(topics), timeout_ms=60_000)
+    with pytest.raises(to.SettingsError, match=r"transaction has 2 partitions.*public\.a is compacted"):
+        Transactions({name: ["public.a"]}, id="x", domain=name, bootstrap_servers=broker.bootstrap_servers)

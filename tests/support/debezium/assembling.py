@@ -1,0 +1,45 @@
+"""Runs the assembler on a list of events."""
+
+from random import Random
+
+from debezium.model import PARTITIONS
+from totalorder.cdc import Transaction
+from totalorder.cdc.assembler import Assembler, topics_of
+from totalorder.cdc.spill import Spill
+
+
+def assembler_for(tables, marks=None, **options) -> Assembler:
+    return Assembler(tables, marks or {}, disk=Spill(), partitions=lambda _: PARTITIONS, **options)
+
+
+def drain(assembler: Assembler) -> list:
+    found = []
+    while items := assembler.take(3):
+        found += items
+    return found
+
+
+def deliveries(events, tables, *, also=(), point=(None, {}), random=None, **options):
+    """Yield each item with the point after it. At the end the connectors are silent, so snapshots are closed."""
+    random, topics = random or Random(0), {*topics_of(tables), *also}
+    events = [event for event in events if event.topic in topics and (point[0] is None or event.g > point[0].g)]
+    assembler, at = assembler_for(tables, point[1], **options), 0
+
+    def ready():
+        while items := assembler.take(3):
+            yield from ((item, item._point) if isinstance(item, Transaction) else item for item in items)
+
+    while at < len(events):
+        count = random.choice([1, 1, 3, 20, 200])
+        assembler.feed(events[at : at + count], is_last=at + count >= len(events) or random.random() < 0.3)
+        at += count
+        yield from ready()
+    for _ in tables:
+        for connector in assembler.connectors.values():
+            if connector.activity() is not None:
+                connector.settle()
+        yield from ready()
+
+
+def assembled(events, tables, **options) -> list:
+    return [item for item, _ in deliveries(events, tables, **options)]
