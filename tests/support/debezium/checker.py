@@ -20,7 +20,7 @@ def _without(row: dict, columns) -> dict:
 
 
 def check(commits: list[Commit], tables, transactions) -> None:
-    """Each snapshot must be a state of the source, and the rest must be its commits from there, exactly and in order."""
+    """Each snapshot must be a state of the source, and the rest exactly its commits from there, in order."""
     candidates: list[int] = []  # the commits that the replica may be at
     for transaction in transactions:
         changes = [tuple(change[:5]) for change in transaction.changes]

@@ -45,7 +45,7 @@ class Published:
 
     def send(self, records):
         """Publish records, and wait until Kafka has them."""
-        for each in records:
+        for each in (each for each in records if each.key or each.value):  # kafka-python refuses the others
             self.producer.send(each.topic, each.value, each.key, list(each.headers), each.partition, each.sent_ms)
         self.producer.flush()
 
