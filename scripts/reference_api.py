@@ -29,7 +29,13 @@ SECTIONS = {
         "parse_position",
     ),
     "Handlers and payloads": ("Retry", "payloads"),
-    "Position stores": ("SqlitePositions", "SqlAlchemyPositions", "PositionStore"),
+    "Position stores": (
+        "SqlitePositions",
+        "SqlAlchemyPositions",
+        "KafkaPositions",
+        "KafkaTransaction",
+        "PositionStore",
+    ),
     "Callbacks and metrics": ("Granted", "Changed", "Stalled", "Wait", "Hold", "Metrics"),
     "Relay clients": ("RelayReader", "AsyncRelayReader"),
     "Edge groups": ("EdgeGroup", "EdgeEvent", "Missed", "Place", "Uplink"),
@@ -55,6 +61,8 @@ The signatures use these type names:
 """
 _INTERNAL_METHODS = {
     "EventBatch": {"__init__", "with_deserializer"},
+    "KafkaPositions": {"claim", "reset"},
+    "KafkaTransaction": {"__init__"},
     "Lost": {"of"},
     "PositionStore": {"claim", "begin", "reset", "read", "move", "write"},
     "TypedEvent": {"of"},

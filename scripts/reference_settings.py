@@ -16,13 +16,14 @@ from reference_cli import commands
 from reference_markdown import one_line
 
 from totalorder.config import ENV_PREFIX, Settings
+from totalorder.export.settings import ExportSettings
 from totalorder.sinks.settings import LineageSettings
 
 TOP = """# Job settings
 
 *Generated from the settings classes by `make reference`.*
 
-The sequencer and the lineage job read settings from three sources. Later ones override earlier ones:
+The sequencer, the lineage job and exports read settings from three sources. Later ones override earlier ones:
 
 1. The TOML file given with `--config`. The files in `conf/` are commented examples.
 2. Environment variables. Write a list as comma-separated names, and a table as JSON:
@@ -38,6 +39,7 @@ Two more variables affect installation. `TOTALORDER_CACHE` sets the directory fo
 JOBS: dict[str, tuple[str, type[BaseModel]]] = {
     "Sequencer": ("sequence", Settings),
     "Lineage job": ("lineage", LineageSettings),
+    "Export": ("export", ExportSettings),
 }
 _BOUNDS = {"gt": "more than", "ge": "at least", "le": "at most"}
 

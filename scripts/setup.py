@@ -35,6 +35,8 @@ def main() -> None:
     if "--browser" in sys.argv:
         ensure_relay_test_programs()
         fetch_npm_packages()
+        if shutil.which("kcat") is None and not apt_install(("kcat",)):
+            fail("the tests of ordered topics need kcat on PATH; install the package kcat")
     if "--cdc" in sys.argv:
         ensure_postgresql()
         fetch_jars("connect", "debezium-3.7")

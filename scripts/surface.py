@@ -48,7 +48,11 @@ NAMES = (
 )
 PROGRAMS = ("jars", "sinks.job", "sinks.schema", "streaming.daemon", "streaming.job")
 """Modules that users name in commands and in Spark's settings."""
-SETTINGS = {"sequence": "totalorder.config:Settings", "lineage": "totalorder.sinks.settings:LineageSettings"}
+SETTINGS = {
+    "sequence": "totalorder.config:Settings",
+    "lineage": "totalorder.sinks.settings:LineageSettings",
+    "export": "totalorder.export.settings:ExportSettings",
+}
 JSON_SOURCES = {
     "audit": ["cli.jobs.audit:_Lines"],
     "broker": ["cli.admin.broker"],

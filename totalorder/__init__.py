@@ -72,6 +72,10 @@ if TYPE_CHECKING:
         payloads as payloads,
     )
     from totalorder.subscriber.monitoring.tracing import handler_span as handler_span
+    from totalorder.subscriber.positions.kafka import (
+        KafkaPositions as KafkaPositions,
+        KafkaTransaction as KafkaTransaction,
+    )
     from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions as SqlAlchemyPositions
 
 __version__ = "0.3.0"
@@ -101,6 +105,7 @@ _ERRORS = (
     "WireError",
 )
 _OF_EXTRAS = {
+    **dict.fromkeys(("KafkaPositions", "KafkaTransaction"), "totalorder.subscriber.positions.kafka"),
     "SqlAlchemyPositions": "totalorder.subscriber.positions.sqlalchemy",
     **dict.fromkeys(("AccessDenied", "AsyncRelayReader", "RelayReader", "RelayUnavailable"), "totalorder.relay"),
     **dict.fromkeys(("EdgeEvent", "EdgeGroup", "Missed", "Place", "Uplink"), "totalorder.edge"),

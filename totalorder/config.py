@@ -30,8 +30,8 @@ from totalorder.user_input import expand_home, expand_locations
 
 ENV_PREFIX = "TOTALORDER_"
 DAY_MS = 86_400_000
-_OTHER_VARIABLES = ("cache", "ivy_settings")
-"""Options that exist only as environment variables."""
+_OTHER_VARIABLES = ("cache", "ivy_settings", "to_bootstrap_servers", "to_kafka_config")
+"""Options that exist only as environment variables, and an export's settings that resemble those of the jobs."""
 _TYPO_SIMILARITY = 0.8
 """The similarity at which a name counts as a typo. It allows two swapped letters in the shortest, five-letter name."""
 

@@ -30,9 +30,9 @@ from totalorder.errors import EnvironmentProblem
 from totalorder.java import find_java
 from totalorder.user_input import expand_home, user_path
 
-JAR_SETS = ("spark", "spark-4.3", "broker", "fastfs", "connect", "debezium-3.4", "debezium-3.7")
+JAR_SETS = ("spark", "spark-4.3", "broker", "fastfs", "connect", "debezium-3.4", "debezium-3.7", "mirror")
 """The sets in the lock file. "spark" has the Kafka connector and Delta for Spark 4.2. Only the demo, benchmark and
-tests of change data capture use Kafka Connect and Debezium."""
+tests of change data capture use Kafka Connect and Debezium. `bench export` runs MirrorMaker 2 on Kafka Connect."""
 _NEEDED = ("spark", "broker", "fastfs")
 
 _LOCK_FILE = Path(__file__).with_name("data") / "jars.toml"

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Collection, Iterator, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from totalorder.config import Settings
 
@@ -15,10 +15,30 @@ class Acl(NamedTuple):
     operations: tuple[str, ...]
     topics: tuple[str, ...]
 
+    @property
+    def _flag(self) -> str:
+        return "--topic"
+
     def command(self, principal: str) -> str:
         """Returns the command that grants them, without the options that connect it to a cluster."""
-        words = [*(f"--operation {name}" for name in self.operations), *(f"--topic {name}" for name in self.topics)]
+        words = [
+            *(f"--operation {name}" for name in self.operations),
+            *(f"{self._flag} {name}" for name in self.topics),
+        ]
         return " ".join([f"kafka-acls.sh --add --allow-principal {principal}", *words])
+
+
+class TransactionalIdAcl(Acl):
+    """An Acl whose `topics` are transactional ids."""
+
+    __slots__ = ()
+
+    @property
+    def _flag(self) -> str:
+        return "--transactional-id"
+
+    def _asdict(self) -> dict[str, Any]:
+        return {"operations": self.operations, "topics": (), "transactional_ids": self.topics}
 
 
 def acls(settings: Settings, events: Collection[str], missing: Collection[str] = ()) -> dict[str, list[Acl]]:
@@ -44,6 +64,12 @@ def acls(settings: Settings, events: Collection[str], missing: Collection[str] =
         "lineage": [Acl((READ,), (*read, own.stamps, own.grants, own.cuts, own.receipts))],
     }
     return {role: [acl for acl in found if acl.topics] for role, found in roles.items()}
+
+
+def export_acls(target: str) -> list[Acl]:
+    """Returns what an export needs on the cluster of its ordered topic, in addition to a live subscriber's ACLs."""
+    position = f"{target}.position"
+    return [Acl((CREATE, READ, WRITE, DESCRIBE_CONFIGS), (target, position)), TransactionalIdAcl((WRITE,), (position,))]
 
 
 def lacking(needed: Collection[Acl], allowed: Mapping[str, Collection[str] | None]) -> Iterator[Acl]:

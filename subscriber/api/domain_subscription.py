@@ -209,7 +209,7 @@ class StampedSubscriptionSource(SubscriptionSource):
 
     def choose(self, topics: Iterable[str] | None, pattern: str | None) -> TopicFilter:
         """See SubscriptionSource."""
-        if pattern is not None and self.options.positions is not None:
+        if pattern is not None and self.options.positions is not None and not self.options.positions._allows_patterns:
             raise SettingsError(
                 "pattern= cannot be used with positions=: a topic can join at any time, and that change locks the "
                 "stored position, so it would wait for the application's own open transaction",

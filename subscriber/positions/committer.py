@@ -132,6 +132,7 @@ class PositionCommitter:
         """Return whether every transaction that acknowledged an event is known to be committed."""
         if self._stored is None:
             return True
+        self._stored.end_transaction()
         self.machine.acknowledge(self._stored.committed())
         return not self._stored.is_open
 

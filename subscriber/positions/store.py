@@ -101,6 +101,11 @@ class PositionStore(ABC):
     """
 
     adopt: bool
+    _allows_patterns = False
+    """Whether `_end_transaction` always can, so that the topics may change during any poll."""
+
+    def _end_transaction(self) -> None:  # noqa: B027
+        """Commit the application's open transaction, if the store is allowed to. A new grant would wait for it."""
 
     @abstractmethod
     def _prepare(self) -> None:

@@ -123,6 +123,7 @@ class StoreSync:
         """Claim the id for a generation of this process, and determine where it resumes."""
         holder = Holder(id=self._id, domain=self._domain, generation=generation, nonce=self._nonce)
         if self._holder is not None:
+            self.end_transaction()
             check_held(holder, self._store.claim(holder, kafka))
         elif anew:
             self.done = kafka
@@ -176,6 +177,10 @@ class StoreSync:
         while self._acked and self._acked[-1][0] >= sequence:
             self._acked.pop()  # that transaction was rolled back, and its events are being processed again
         self._acked.append((sequence, position))
+
+    def end_transaction(self) -> None:
+        """Commit the open transaction, if the store is allowed to."""
+        self._store._end_transaction()
 
     @property
     def is_open(self) -> bool:

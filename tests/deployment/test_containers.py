@@ -144,6 +144,23 @@ def test_the_chart_passes_an_account_and_variables_and_delays_the_stop_of_relays
 
 
 @pytest.mark.long
+def test_the_chart_runs_each_export_with_standbys(tmp_path):
+    billing = {"to": "billing.events", "topics": ["orders", "payments"], "toKafkaSecret": "far", "keysSecret": "key"}
+    values = VALUES | {"exports": {"billing": billing, "all": {"to": "all", "pattern": "shop-.*", "replicas": 1}}}
+    assert helm(tmp_path, values, "lint", "--strict").returncode == 0
+    pods = rendered(tmp_path, values)[0]
+    flags = {name: parsed(pods[f"export-{name}"]["containers"][0]["args"]) for name in values["exports"]}
+    assert [(each["id"], each["to"], each["standby"]) for each in flags.values()] == [
+        ("billing", "billing.events", True),
+        ("all", "all", True),
+    ]
+    assert (list(flags["billing"]["topics"]), flags["all"]["pattern"]) == (billing["topics"], "shop-.*")
+    mounts = {mount["mountPath"] for mount in pods["export-billing"]["containers"][0]["volumeMounts"]}
+    assert {str(Path(flags["billing"][name]).parent) for name in ("to_kafka_config", "control_key_file")} <= mounts
+    assert "Set exports.x.to" in helm(tmp_path, VALUES | {"exports": {"x": {"topics": ["a"]}}}, "template").stderr
+
+
+@pytest.mark.long
 def test_rendering_without_a_cluster_leaves_the_immutable_policy_alone(tmp_path):
     assert "podManagementPolicy" not in helm(tmp_path, VALUES, "template").stdout
     chosen = helm(tmp_path, VALUES | {"podManagementPolicy": "Parallel"}, "template").stdout

@@ -16,6 +16,7 @@ LAYERS = {
     "totalorder": [
         "entry cli",
         "bench demo upgrade",
+        "export",
         "cdc sinks relay edge sites",
         "streaming subscriber monitoring",
         "broker config config_file control_keys defects interrupts jars java local_cluster wait_notice _reaper",

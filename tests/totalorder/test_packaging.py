@@ -51,7 +51,14 @@ def test_completion_offers_every_public_name() -> None:
     """Including the names of extras, which `import *` leaves out."""
     relay = {"AccessDenied", "AsyncRelayReader", "RelayReader", "RelayUnavailable"}
     edge = {"EdgeEvent", "EdgeGroup", "Missed", "Place", "Uplink"}
-    assert set(dir(totalorder)) == {*totalorder.__all__, "SqlAlchemyPositions", *relay, *edge}
+    assert set(dir(totalorder)) == {
+        *totalorder.__all__,
+        "KafkaPositions",
+        "KafkaTransaction",
+        "SqlAlchemyPositions",
+        *relay,
+        *edge,
+    }
 
 
 def test_the_door_is_light() -> None:

@@ -39,7 +39,11 @@ RELEASED = {
     },
 }
 """The format versions of each package version. Add an entry for a new one, and never change an existing entry."""
-RELEASED["0.3.0"] = RELEASED["0.2.0"] | {"subscriber/live_position.py": 1}
+RELEASED["0.3.0"] = RELEASED["0.2.0"] | {
+    "subscriber/live_position.py": 1,
+    "totalorder/export/records.py": 1,
+    "totalorder/kafka/librdkafka/transactions.py": 1,
+}
 
 
 def in_code():

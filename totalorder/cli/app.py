@@ -42,6 +42,7 @@ COMMANDS = (
     "subscribe",
     "parked",
     "read",
+    "export",
     "relay",
     "edge",
     "admin.status",

@@ -41,6 +41,7 @@ _BENCHMARKS = {
     "sites": "The paper's figures 9 to 14 on five sites, simulated for its chain of topic managers and for the merge.",
     "federation": "Latency and traffic across sites, on real brokers and jobs with delayed links.",
     "lineage": "The lineage job and the audits, compared with ordering the same backlog and with copying it.",
+    "export": "An ordered topic, compared with a bare transactional copy, MirrorMaker 2 and a live Reader.",
     "epto": "The figures of the EpTO paper, simulated with the edge group's ordering code.",
 }
 _WRITING = ("bytes", "growth", "figures", "partitions", "order", "scribe", "replication", "epto", "sites")

@@ -84,6 +84,21 @@ sampler:
     requests: {cpu: 200m, memory: 256Mi}
     limits: {cpu: "1", memory: 512Mi}
 
+# Ordered topics (docs/guides/ordered-topics.md). Each entry is a Deployment whose replicas stand by for each other.
+# Its key is the subscriber id, and must also be a valid part of a Kubernetes name.
+exports: {}
+#  billing:
+#    to: billing.events
+#    # Give either topics or pattern.
+#    topics: [orders, payments]
+#    replicas: 2
+#    # The name of a Secret with the file control-key, if the domain requires signatures.
+#    keysSecret: ""
+#    # The name of a Secret with the file client.properties, if the ordered topic is on another cluster.
+#    toKafkaSecret: ""
+#    args: [--partitions=12]
+#    resources: {requests: {cpu: 500m, memory: 384Mi}, limits: {cpu: "2", memory: 512Mi}}
+
 lineage:
   enabled: false
   # Settings as in conf/lineage.toml. Without `tables`, the tables are on the volume.

@@ -48,10 +48,10 @@ class ManagedBroker(LocalBroker):
             admin.create_topics({name: {"num_partitions": partitions, "configs": dotted}}, wait_for_metadata=True)
         return name
 
-    def allow(self, user, operations, topics):
+    def allow(self, user, operations, topics, resource=ResourceType.TOPIC):
         """Grants operations such as "DescribeConfigs", and waits until the broker applies them."""
         kinds = {kind.name.replace("_", "").lower(): kind for kind in ACLOperation}
-        patterns = [ResourcePattern(ResourceType.TOPIC, topic) for topic in topics]
+        patterns = [ResourcePattern(resource, topic) for topic in topics]
         acls = [
             ACL(f"User:{user}", "*", kinds[name.lower()], ACLPermissionType.ALLOW, pattern)
             for name in operations
@@ -84,7 +84,10 @@ class ManagedBroker(LocalBroker):
             options.setdefault(name, []).append(value)
         if program == "kafka-acls.sh":
             user = options["--allow-principal"][0].removeprefix("User:")
-            self.allow(user, options["--operation"], options["--topic"])
+            if "--transactional-id" in options:
+                self.allow(user, options["--operation"], options["--transactional-id"], ResourceType.TRANSACTIONAL_ID)
+            else:
+                self.allow(user, options["--operation"], options["--topic"])
         else:
             configs = dict(pair.split("=") for pair in options["--config"])
             self.create(options["--topic"][0], int(options["--partitions"][0]), **configs)

@@ -9,6 +9,9 @@ from types import SimpleNamespace
 from operations.domain import values
 from prometheus_client import CollectorRegistry, generate_latest
 
+from totalorder.export.loop import Export
+from totalorder.export.monitoring import ExportMetrics
+from totalorder.export.settings import ExportSettings
 from totalorder.monitoring.assessment import assess
 from totalorder.monitoring.domain_metrics import StatusMetrics
 from totalorder.monitoring.jobs import LineageMetrics, SamplerMetrics, SequencerMetrics
@@ -110,6 +113,7 @@ def all_metrics():
     found = values(generate_latest(registry).decode()) | asyncio.run(_relay())
     lost = StatusMetrics("shop")
     lost.status = assess(observation(subscriptions=(subscription("late", replace(backlog(5, 5, 0), lost=1)),)))
-    for component in (sequencer_metrics()[0], status_metrics(1), lost, lineage, sampler, edge):
+    export = ExportMetrics(Export(ExportSettings(id="billing", to="out")), SubscriberCollector(), "shop")
+    for component in (sequencer_metrics()[0], status_metrics(1), lost, lineage, sampler, edge, export):
         found |= _scraped(component)
     return found

@@ -42,6 +42,10 @@ to create and, if a permission is missing, the ACLs. Give it the sequencer's set
 
 The exit code is 1 if a check fails. Warnings do not change it.
 """
+_ADDITIONS = {
+    "live-subscriber": ", in addition to a subscriber's",
+    "export": " on the ordered topic's cluster, in addition to a live subscriber's",
+}
 
 
 def _settings() -> Iterable[type["BaseModel"]]:
@@ -78,22 +82,33 @@ def run(
     kafka_config: JobKafkaConfig = None,
     spark: JobSpark = None,
     acls: Annotated[bool, typer.Option("--acls", help="Print the ACLs even if no permission is missing.")] = False,
+    exports: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--export-to",
+            metavar="TOPIC",
+            help="Also print the ACLs of an export to this topic. Repeatable.  [default: a placeholder]",
+        ),
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Loads the settings, with flags taking precedence, and runs the checks."""
-    given = given_flags(locals(), without=("config", "acls", "as_json"))
+    given = given_flags(locals(), without=("config", "acls", "exports", "as_json"))
     from totalorder.config import load_settings
 
     settings = load_settings(config, given, command="check")
     from totalorder.streaming.driver.diagnosis import diagnose
+    from totalorder.streaming.driver.permissions import export_acls
     from totalorder.streaming.recover import _store
 
     found = diagnose(settings, partial(_store, settings, check=True))
+    found.acls["export"] = [acl for name in exports or ["ORDERED_TOPIC"] for acl in export_acls(name)]
     if as_json:
         print(json_line(_as_json(found)))
     else:
         is_lacking = any(finding.text.startswith("Missing permission") for finding in found.findings)
-        print(escape_controls("\n".join(_lines(found, with_acls=acls or is_lacking, pattern=settings.topic_pattern))))
+        with_acls = acls or is_lacking or bool(exports)
+        print(escape_controls("\n".join(_lines(found, with_acls=with_acls, pattern=settings.topic_pattern))))
     if found.failures:
         raise typer.Exit(1)
 
@@ -117,8 +132,7 @@ def _lines(found: "Diagnosis", *, with_acls: bool, pattern: str | None) -> Itera
         yield "\n# Internal topics. The job creates them itself if it has the Create permission."
         yield from (topic.command for topic in found.topics)
     for role, needed in found.acls.items() if with_acls else ():
-        more = ", in addition to a subscriber's" if role == "live-subscriber" else ""
-        yield f"\n# ACLs for the role {role}{more}. Replace the user name."
+        yield f"\n# ACLs for the role {role}{_ADDITIONS.get(role, '')}. Replace the user name."
         yield from (acl.command(f"User:{role}") for acl in needed)
     if with_acls and pattern:
         yield f"\n# Later topics that match {pattern} need the same ACLs. See --resource-pattern-type prefixed."

@@ -26,10 +26,10 @@ labels:
 {{- end }}
 {{- end }}
 
-{{/* The pod of a component, whose command starts with "args". */}}
+{{/* The pod of a component, whose command starts with "args". An export passes its values as "component". */}}
 {{- define "totalorder.pod" -}}
 {{- $values := .root.Values }}
-{{- $component := index $values .name }}
+{{- $component := .component | default (index $values .name) }}
 {{- $kafkaSecret := $component.kafkaSecret | default $values.kafkaSecret }}
 {{- $preStopSeconds := ternary (dig "preStopSeconds" 10 $component | int) 0 (eq .name "relay") }}
 {{- $isJob := hasKey $component "storage" -}}
@@ -97,7 +97,8 @@ spec:
         timeoutSeconds: 5
         failureThreshold: 6
       readinessProbe:
-        httpGet: {path: /readyz, port: metrics}
+        {{- /* A standby export is not ready, and a rollout would wait for it for ever. */}}
+        httpGet: {path: {{ ternary "/healthz" "/readyz" (hasKey . "component") }}, port: metrics}
         periodSeconds: 5
         timeoutSeconds: 5
       resources:
@@ -114,6 +115,9 @@ spec:
         {{- if $kafkaSecret }}
         - {name: kafka, mountPath: /etc/totalorder/kafka, readOnly: true}
         {{- end }}
+        {{- if $component.toKafkaSecret }}
+        - {name: to-kafka, mountPath: /etc/totalorder/to-kafka, readOnly: true}
+        {{- end }}
         {{- if $component.keysSecret }}
         - {name: keys, mountPath: /etc/totalorder/keys, readOnly: true}
         {{- end }}
@@ -125,7 +129,7 @@ spec:
       configMap:
         name: {{ include "totalorder.name" . }}
     {{- end }}
-    {{- range $volume, $secret := dict "kafka" $kafkaSecret "keys" $component.keysSecret }}
+    {{- range $volume, $secret := dict "kafka" $kafkaSecret "keys" $component.keysSecret "to-kafka" $component.toKafkaSecret }}
     {{- if $secret }}
     - name: {{ $volume }}
       secret:

@@ -1,0 +1,183 @@
+"""`totalorder bench export`: an export compared with a bare transactional copy, MirrorMaker 2 and a live Reader.
+
+The copiers run one after another on the same backlog, which is already stamped. Each rate is measured at the target,
+from a tenth of the backlog onwards, so it leaves out the start of the process.
+"""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import psutil
+from kafka import TopicPartition
+from kafka.admin import OffsetSpec
+
+from totalorder.bench.export import copiers
+from totalorder.bench.live.cluster import Cluster
+from totalorder.bench.live.load import READY_TIMEOUT_S, Receiver, Worker, fill, publish_paced
+from totalorder.bench.outcome import Outcome, Request, Size, Table
+from totalorder.errors import Error
+from totalorder.kafka.kafka_python import clients
+from totalorder.subscriber import Reader
+
+TOPICS = ("a", "b", "c", "d")
+RATE = 500
+_DOMAIN = "export"
+_TIMEOUT_S = 1_800.0
+_SAMPLE_S = 0.1
+_WARM_UP_S = 3
+_KEYS = 10_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The events in the backlog, and the seconds for which latency is measured."""
+
+    events: int
+    seconds: int
+
+    @classmethod
+    def of(cls, size: Size) -> "Plan":
+        return size.pick(
+            smoke=cls(events=20_000, seconds=2),
+            quick=cls(events=1_000_000, seconds=12),
+            full=cls(events=10_000_000, seconds=60),
+        )
+
+
+def run(request: Request) -> Outcome:
+    """Measures the backlog with each copier, then latency, and then a takeover."""
+    plan, data = Plan.of(request.size), dict[str, Any]()
+    request.say(f"Starting a broker and Spark, and ordering a backlog of {plan.events:,} events")
+    with Cluster(TOPICS) as cluster:
+        keys = [f"key-{number}" for number in range(_KEYS)]
+        fill(cluster.servers, TOPICS, keys * (plan.events // _KEYS))
+        with cluster.sequencing(cluster.settings(_DOMAIN, starting_offsets="earliest")):
+            with Worker(_read_backlog, cluster.servers, plan.events) as reader:
+                reader.hear("read the backlog", _TIMEOUT_S)
+            data["backlog"] = _backlogs(cluster, plan.events, request)
+        with cluster.sequencing(cluster.settings(_DOMAIN, starting_offsets="earliest", trigger_ms=5_000)):
+            request.say(f"Measuring latency at {RATE} events/s, and a takeover")
+            data |= _latencies(cluster, plan.seconds)
+    data |= {"events": plan.events, "rate": RATE, "commit_interval_ms": copiers.COMMIT_MS}
+    return Outcome(data=data, tables=tables(data))
+
+
+def _read_backlog(pipe: Any, servers: str, events: int) -> None:
+    with Reader(TOPICS, domain=_DOMAIN, bootstrap_servers=servers, client="confluent") as reader:
+        while events > 0:
+            events -= len(reader.poll_batch(10_000, 1.0))
+    pipe.send("done")
+
+
+def _wait(condition: Callable[[], bool], what: str, timeout_s: float = _TIMEOUT_S) -> None:
+    deadline = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() >= deadline:
+            raise Error(f"Timed out after {timeout_s:g} s: {what}")
+        time.sleep(_SAMPLE_S)
+
+
+def _backlogs(cluster: Cluster, events: int, request: Request) -> dict[str, dict[str, float]]:
+    servers, log, found = cluster.servers, cluster.folder / "export.log", {}
+
+    def measure(name: str, pid: int | None, targets: Sequence[str]) -> None:
+        found[name] = _copy(cluster, psutil.Process(pid), targets, events)
+        request.say(f"{name}: " + ", ".join(f"{key} {value:,.1f}" for key, value in found[name].items()))
+
+    mirrored = [f"source.{topic}" for topic in TOPICS]
+    cluster.make_topics(["bare", "live", "stamped", *mirrored], 1, retention_ms="-1")
+    with Worker(copiers.bare_loop, servers, TOPICS, "bare") as worker:
+        measure("bare loop", worker.pid, ["bare"])
+    for name, to, flag in (("export", "live", "--live"), ("export --no-live", "stamped", "--no-live")):
+        with copiers.export(servers, TOPICS, _DOMAIN, to, log, "--start", "earliest", flag) as process:
+            measure(name, process.pid, [to])
+    with copiers.mirror_maker(servers, TOPICS, cluster.folder) as process:
+        measure("MirrorMaker 2", process.pid, mirrored)
+    return found
+
+
+def _copy(cluster: Cluster, process: psutil.Process, targets: Sequence[str], events: int) -> dict[str, float]:
+    """Follows the targets' end offsets. They include one marker per transaction, which is negligible."""
+    places, samples = {TopicPartition(topic, 0): OffsetSpec.LATEST for topic in targets}, []
+    with clients.admin(cluster.servers) as admin:
+
+        def is_done() -> bool:
+            if process.status() == psutil.STATUS_ZOMBIE:
+                logs = "\n".join(path.read_text()[-2_000:] for path in cluster.folder.glob("*.log"))
+                raise Error(f"The process that writes {targets[0]} has ended:\n{logs}")
+            copied = sum(end.offset for end in admin.list_partition_offsets(places).values())
+            samples.append((time.monotonic(), copied, sum(process.cpu_times()[:2]), process.memory_info().rss / 1e6))
+            return bool(copied >= events)
+
+        _wait(is_done, f"copying to {targets[0]}")
+    rows = np.array(samples)
+    rows = rows[max(0, int(np.argmax(rows[:, 1] >= events / 10)) - 1) :]
+    seconds, copied, cpu_s, _ = rows[-1] - rows[0]
+    return {
+        "events_per_s": float(copied / seconds),
+        "cpu_us_per_event": float(cpu_s / copied * 1e6),
+        "first_half_mb": float(rows[: len(rows) // 2, 3].max()),
+        "peak_mb": float(rows[:, 3].max()),
+    }
+
+
+def _latencies(cluster: Cluster, seconds: int) -> dict[str, Any]:
+    servers, logs = cluster.servers, [cluster.folder / f"{name}.log" for name in ("active", "standby")]
+    with ExitStack() as stack:
+        processes = []
+        for log, line in zip(logs, ("exporting to", "is a standby"), strict=True):
+            processes.append(stack.enter_context(copiers.export(servers, TOPICS, _DOMAIN, "out", log, "--standby")))
+            _wait(lambda log=log, line=line: line in log.read_text(), "an export starts", 3 * READY_TIMEOUT_S)  # type: ignore[misc]
+        receivers = {
+            "live Reader": stack.enter_context(Receiver(copiers.receive_live, servers, TOPICS, _DOMAIN)),
+            **{
+                level: stack.enter_context(Receiver(copiers.receive_exported, servers, "out", level))
+                for level in ("read_uncommitted", "read_committed")
+            },
+        }
+        measured, total = RATE * (_WARM_UP_S + seconds), RATE * (_WARM_UP_S + seconds + 3)
+        stack.enter_context(Worker(publish_paced, servers, TOPICS, RATE, total / RATE))
+        latency = {}
+        for name, receiver in receivers.items():
+            rows = receiver.all_of(measured, seconds + READY_TIMEOUT_S)[RATE * _WARM_UP_S : measured]
+            p50, p99 = np.percentile((rows[:, 1] - rows[:, 0]) * 1000, (50, 99)).tolist()
+            latency[name] = {"p50_ms": p50, "p99_ms": p99}
+        processes[0].kill()
+        rows = receivers["read_committed"].all_of(total, 2 * READY_TIMEOUT_S)
+        if len(rows) != total:
+            raise Error(f"The consumer received {len(rows)} of {total} events across the takeover")
+    return {"latency": latency, "takeover_s": float(np.diff(rows[measured - 1 :, 1]).max())}
+
+
+def tables(data: Mapping[str, Any]) -> list[Table]:
+    """Formats the results."""
+    bare = data["backlog"]["bare loop"]["events_per_s"]
+    backlog = [
+        (
+            name,
+            f"{one['events_per_s']:,.0f}",
+            f"{one['events_per_s'] / bare:.2f}",
+            f"{one['cpu_us_per_event']:.1f}",
+            f"{one['first_half_mb']:.0f}",
+            f"{one['peak_mb']:.0f}",
+        )
+        for name, one in data["backlog"].items()
+    ]
+    latency = [(name, f"{one['p50_ms']:.0f}", f"{one['p99_ms']:.0f}") for name, one in data["latency"].items()]
+    return [
+        Table(
+            title=f"A backlog of {data['events']:,} events of 200 bytes",
+            columns=("Copier", "Events/s", "Of the bare loop", "CPU µs per event", "MB in the first half", "Peak MB"),
+            rows=backlog,
+        ),
+        Table(
+            title=f"Latency at {data['rate']} events/s, with a commit every {data['commit_interval_ms']} ms",
+            columns=("Consumer", "p50 ms", "p99 ms"),
+            rows=latency,
+        ),
+        Table(title="A standby takes over after kill -9", columns=("Pause, s",), rows=[(f"{data['takeover_s']:.1f}",)]),
+    ]

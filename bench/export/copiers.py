@@ -1,0 +1,113 @@
+"""The programs that copy topics to one topic, each in a process of its own, and the consumers of that topic."""
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, Consumer, Producer, TopicPartition
+
+from totalorder.bench.live.load import _note
+from totalorder.jars import jar_paths
+from totalorder.java import find_java
+from totalorder.subscriber import Reader
+
+COMMIT_MS = 100
+_AT_ONCE, _POLL_S = 2_000, 0.1
+
+
+@contextmanager
+def _running(command: Sequence[str], log: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    with log.open("a") as file, subprocess.Popen(command, stdout=file, stderr=file) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@contextmanager
+def export(
+    servers: str, topics: Sequence[str], domain: str, to: str, log: Path, *flags: str
+) -> Iterator["subprocess.Popen[bytes]"]:
+    """Runs `totalorder export`, and kills it at the end."""
+    command = [sys.executable, "-m", "totalorder.cli", "export", *topics, "-b", servers, "--domain", domain]
+    with _running([*command, "--id", to, "--to", to, "--commit-interval-ms", str(COMMIT_MS), *flags], log) as process:
+        yield process
+
+
+@contextmanager
+def mirror_maker(servers: str, topics: Sequence[str], folder: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    """Runs MirrorMaker 2's source connector with one task, which copies each topic to `source.TOPIC`, at least once."""
+    converter = "org.apache.kafka.connect.converters.ByteArrayConverter"
+    worker = {
+        "bootstrap.servers": servers,
+        "key.converter": converter,
+        "value.converter": converter,
+        "offset.storage.file.filename": folder / "mirror.offsets",
+        "listeners": "http://127.0.0.1:0",
+        "plugin.discovery": "service_load",
+        "producer.linger.ms": 5,
+        "producer.batch.size": 1_000_000,
+        "producer.compression.type": "lz4",
+    }
+    connector = {
+        "name": "mirror",
+        "connector.class": "org.apache.kafka.connect.mirror.MirrorSourceConnector",
+        "tasks.max": 1,
+        "topics": ",".join(topics),
+        "source.cluster.alias": "source",
+        "target.cluster.alias": "target",
+        "source.cluster.bootstrap.servers": servers,
+        "target.cluster.bootstrap.servers": servers,
+        "replication.factor": 1,
+        "offset-syncs.topic.replication.factor": 1,
+        "sync.topic.acls.enabled": "false",
+    }
+    paths = [folder / "worker.properties", folder / "mirror.properties"]
+    for path, settings in zip(paths, (worker, connector), strict=True):
+        path.write_text("".join(f"{name}={value}\n" for name, value in settings.items()), encoding="utf-8")
+    classes = os.pathsep.join(map(str, [*jar_paths("connect"), *jar_paths("mirror")]))
+    command = [str(find_java().executable), "-Xmx1g", "-cp", classes, "org.apache.kafka.connect.cli.ConnectStandalone"]
+    with _running([*command, *map(str, paths)], folder / "mirror.log") as process:
+        yield process
+
+
+def bare_loop(_: Connection, servers: str, topics: Sequence[str], to: str) -> None:
+    """Copies records as they arrive, with their offsets in the same transactions and the export's producer settings."""
+    shared = {"bootstrap.servers": servers, "log_level": 0}
+    consumer = Consumer({**shared, "group.id": to, "enable.auto.commit": False, "fetch.queue.backoff.ms": 5})
+    consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING) for topic in topics])
+    producer = Producer({**shared, "transactional.id": to, "compression.type": "lz4", "retry.backoff.ms": 2})
+    producer.init_transactions()
+    while True:
+        producer.begin_transaction()
+        due = time.monotonic() + COMMIT_MS / 1000
+        while time.monotonic() < due:
+            for one in consumer.consume(_AT_ONCE, 0.01):
+                producer.produce(to, one.value(), one.key(), 0, timestamp=one.timestamp()[1], headers=one.headers())
+        offsets = [at for at in consumer.position(consumer.assignment()) if at.offset >= 0]
+        producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata())
+        producer.commit_transaction()
+
+
+def receive_live(pipe: Connection, servers: str, topics: Sequence[str], domain: str) -> None:
+    """Receives the topics with a live Reader."""
+    with Reader(topics, domain=domain, bootstrap_servers=servers, start="now", live=True, client="confluent") as reader:
+        _note(pipe, lambda: [value for value in reader.poll_batch(_AT_ONCE, _POLL_S).value if value is not None])
+
+
+def receive_exported(pipe: Connection, servers: str, topic: str, isolation: str) -> None:
+    """Receives an ordered topic with a plain consumer."""
+    consumer = Consumer({"bootstrap.servers": servers, "group.id": "bench", "isolation.level": isolation})
+    consumer.assign([TopicPartition(topic, 0, OFFSET_END)])
+
+    def values() -> list[bytes]:
+        first = consumer.poll(_POLL_S)
+        came = [] if first is None else [first, *consumer.consume(_AT_ONCE, 0)]
+        return [value for record in came if record.error() is None and (value := record.value()) is not None]
+
+    _note(pipe, values)

@@ -1,0 +1,29 @@
+{{- range $id, $given := .Values.exports | default dict }}
+{{- $resources := dict "requests" (dict "cpu" "500m" "memory" "384Mi") "limits" (dict "cpu" "2" "memory" "512Mi") }}
+{{- $component := merge (deepCopy $given) (dict "resources" $resources) }}
+{{- $to := required (printf "Set exports.%s.to." $id) $given.to }}
+{{- $args := list "export" (print "--id=" $id) (print "--to=" $to) "--standby" "--log-format=json" }}
+{{- if eq (empty $given.topics) (empty $given.pattern) }}
+{{- fail (printf "Set either exports.%s.topics or exports.%s.pattern." $id $id) }}
+{{- end }}
+{{- $args = concat $args ($given.topics | default (list (print "--pattern=" $given.pattern))) }}
+{{- if $given.keysSecret }}
+{{- $args = append $args "--control-key-file=/etc/totalorder/keys/control-key" }}
+{{- end }}
+{{- if $given.toKafkaSecret }}
+{{- $args = append $args "--to-kafka-config=/etc/totalorder/to-kafka/client.properties" }}
+{{- end }}
+{{- $context := dict "root" $ "name" (print "export-" $id) "args" $args "component" $component }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "totalorder.metadata" $context | nindent 2 }}
+spec:
+  replicas: {{ dig "replicas" 2 $given }}
+  selector:
+    matchLabels:
+      {{- include "totalorder.selector" $context | nindent 6 }}
+  template:
+    {{- include "totalorder.pod" $context | nindent 4 }}
+{{- end }}

@@ -1,0 +1,286 @@
+"""A position store in a Kafka topic, for applications that consume, transform and produce exactly once."""
+
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from types import TracebackType
+from typing import Any, Self
+
+from totalorder.errors import BrokerUnavailable, SettingsError, StateError, StoreUnavailable
+from totalorder.kafka.librdkafka.transactions import State, TransactionalWriter
+from totalorder.subscriber.position import Position
+from totalorder.subscriber.positions import store
+from totalorder.subscriber.positions.store import Execute, Holder, PositionRow, PositionStore, Transaction
+
+_FIELDS = {"domain": str, "id": str, "position": str, "generation": int, "nonce": str}
+
+
+class KafkaTransaction:
+    """An open transaction of a KafkaPositions. As a context manager, it commits unless the block raises."""
+
+    def __init__(self, positions: "KafkaPositions") -> None:
+        self._positions, self._writer = positions, positions._writer
+        self._row: State | None = None
+        """The row that an acknowledgement in this transaction has written."""
+
+    def produce(
+        self,
+        topic: str,
+        value: bytes | None = None,
+        *,
+        key: bytes | None = None,
+        headers: Sequence[tuple[str, bytes | None]] = (),
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> None:
+        """Add a record to the transaction. It is sent in the background.
+
+        Args:
+            topic: An existing topic on the store's cluster.
+            value: The record value.
+            key: The record key.
+            headers: Pairs of name and value.
+            partition: By default the key decides, as in Java's producer.
+            timestamp_ms: By default the current time.
+
+        Raises:
+            Fenced: Another process took over the id, or the transaction expired.
+            LimitExceeded: The record is too large.
+        """
+        self._check_open()
+        place = -1 if partition is None else partition
+        self._writer.produce(topic, value, key, place, headers=list(headers), timestamp=timestamp_ms or 0)
+
+    def commit(self) -> None:
+        """Commit the records together with the acknowledged position.
+
+        Raises:
+            Fenced: Another process took over the id, or the transaction expired.
+            Error: Kafka refused a record or did not respond. Create a new Subscriber, which resumes after the last
+                commit.
+        """
+        with self._positions._lock:
+            self._check_open()
+            try:
+                self._writer.commit(self._row)
+                self._positions._row = self._row or self._positions._row
+            finally:
+                self.close()
+
+    def close(self) -> None:
+        """Abort the transaction unless it has ended."""
+        with self._positions._lock:
+            if self._is_open():
+                self._positions._open = None
+                self._writer.abort()
+
+    def _is_open(self) -> bool:
+        return self._positions._open is self
+
+    def _check_open(self) -> None:
+        if not self._is_open():
+            raise SettingsError("The Kafka transaction has ended", remedy="Start another one with transaction()")
+        if not self._writer.is_open:
+            raise StoreUnavailable("The Kafka transaction has failed", remedy="Close it, and repeat its work")
+
+    def _execute(self, statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
+        row = self._row or self._positions._row
+        changed = _changed(row, statement, values)
+        self._row = changed or self._row
+        return int(changed is not None), _rows(row)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if error is None and self._is_open():
+            self.commit()
+        self.close()
+
+
+class KafkaPositions(PositionStore):
+    """Keeps one subscriber id's position in a Kafka topic, in the same transactions as the records that you produce.
+
+        with KafkaPositions("billing.position") as store:
+            with Subscriber(["orders"], id="billing", domain="shop", positions=store) as subscriber:
+                for event in subscriber:
+                    with store.transaction() as transaction:
+                        transaction.produce("invoices", invoice_of(event), key=event.key)
+                        subscriber.ack(event, within=transaction)
+
+    Consumers with `isolation.level=read_committed` then get each record exactly once. `Subscriber.run` passes such a
+    transaction to its handler. A commit takes several milliseconds, so use `poll_batch` for high rates. This class
+    needs the extra `fast`.
+
+    Args:
+        topic: The topic for the position, which is created if it is missing. Each id needs its own. Its name is also
+            the transactional id.
+        bootstrap_servers: The brokers to which you produce. They need not be the domain's.
+        kafka: Kafka client settings, by their Java names.
+        adopt: Set this once to move an id that had no store to this one. It resumes from the position saved in Kafka.
+
+    Raises:
+        SettingsError: `topic` is not a valid name.
+    """
+
+    def __init__(
+        self,
+        topic: str,
+        *,
+        bootstrap_servers: str = "localhost:9092",
+        kafka: Mapping[str, Any] | None = None,
+        adopt: bool = False,
+    ) -> None:
+        self._use(TransactionalWriter(topic, bootstrap_servers, kafka or {}), adopt=adopt)
+
+    def _use(self, writer: TransactionalWriter, *, adopt: bool) -> None:
+        self._writer, self.adopt = writer, adopt
+        self._lock = threading.RLock()  # an AsyncSubscriber polls in another thread
+        self._open: KafkaTransaction | None = None
+        self._row: State | None = None
+        """The committed row. Once this process has taken over the writer, nobody else can change it."""
+        self._nonce: str | None = None
+        """The process for which the writer took over."""
+
+    def __str__(self) -> str:
+        return f"the position topic {self._writer.topic}"
+
+    def transaction(self) -> KafkaTransaction:
+        """Start a transaction. Only one can be open at a time.
+
+        Returns:
+            The transaction, for `with` and for `ack(event, within=...)`.
+
+        Raises:
+            SettingsError: No Subscriber has started with this store, or a transaction is open.
+        """
+        with self._lock:
+            if self._nonce is None or self._open is not None:
+                raise SettingsError(
+                    f"Cannot start a transaction: {self} {'has an open one' if self._open else 'has no Subscriber'}",
+                    remedy="Create the Subscriber first, and end each transaction before the next",
+                )
+            self._writer.begin()
+            self._open = KafkaTransaction(self)
+            return self._open
+
+    def close(self) -> None:
+        """Abort any open transaction and disconnect. Close the Subscriber first."""
+        with self._lock:
+            self._open = self._nonce = None
+            self._writer.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.close()
+
+    # --- PositionStore ------------------------------------------------------------------------------------------------
+
+    def claim(self, holder: Holder, order: Position | None) -> PositionRow | None:
+        """See PositionStore."""
+        self._take_over(holder, order)
+        return super().claim(holder, order)
+
+    def reset(self, holder: Holder, position: Position) -> bool:
+        """See PositionStore."""
+        self._take_over(holder, position)
+        return super().reset(holder, position)
+
+    def _take_over(self, holder: Holder, order: Position | None) -> None:
+        """Fence the previous process, unless it is a later one. Generation 0 only reads the row."""
+        with self._lock, self._wrapping_errors("be claimed", "Create a new Subscriber; nothing is lost"):
+            if holder.nonce == self._nonce:
+                return
+            row = self._row = self._checked(self._writer.read(), holder)
+            is_same_order = row is not None and (order is None or _is_in(row, store._pattern(order)))
+            if holder.generation > (row["generation"] if row is not None and is_same_order else 0):
+                self._open = self._nonce = None
+                self._row, self._nonce = self._checked(self._writer.take_over(), holder), holder.nonce
+                self._taken_over()
+
+    def _taken_over(self) -> None:
+        """Let a subclass check the final row of the previous process."""
+
+    def _checked(self, state: State | None, holder: Holder) -> State | None:
+        if state is None:
+            return None
+        if any(type(state.get(name)) is not kind for name, kind in _FIELDS.items()):
+            raise StateError(
+                f"Stored position is invalid: {self} has another kind of state", remedy="Use another topic"
+            )
+        if (state["domain"], state["id"]) != (holder.domain, holder.id):
+            raise SettingsError(
+                f"Position topic is in use: {self} belongs to subscriber {state['id']!r} of {state['domain']!r}",
+                remedy="Give each id its own topic",
+            )
+        return {name: state[name] for name in _FIELDS}
+
+    @property
+    def _failures(self) -> tuple[type[Exception], ...]:
+        return (BrokerUnavailable,)
+
+    def _prepare(self) -> None:
+        """The writer creates the topic."""
+
+    def _own(self, *, waits: bool) -> nullcontext[Execute]:  # noqa: ARG002
+        return nullcontext(self._execute)
+
+    def _execute(self, statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
+        with self._lock:
+            if (changed := _changed(self._row, statement, values)) is not None:
+                if self._open is not None or not self._writer.is_active:
+                    raise StoreUnavailable(
+                        f"{self} cannot write a position: a transaction is open or has failed",
+                        remedy="End each transaction before you change the topics",
+                    )
+                self._writer.commit(changed)
+                self._row = changed
+            elif statement == store._INSERT:
+                raise StoreUnavailable(f"{self} already has a position")
+            return int(changed is not None), _rows(self._row)
+
+    def _within(self, connection: Any) -> Execute:
+        if connection is None or connection is not self._open:
+            raise SettingsError(
+                f"within = {connection!r} is not the open transaction of {self}",
+                remedy="Pass the result of the store's transaction()",
+            )
+        self._open._check_open()
+        return self._open._execute
+
+    def _transaction(self, *, is_async: bool) -> Transaction:  # noqa: ARG002
+        transaction = self.transaction()
+        return Transaction(transaction, transaction._is_open)
+
+
+def _is_in(row: State, pattern: object) -> bool:
+    return bool(row["position"].startswith(str(pattern).removesuffix("%")))
+
+
+def _changed(row: State | None, statement: str, values: Mapping[str, Any]) -> State | None:
+    """Return the row after one of PositionStore's statements, or None if the statement does not change it."""
+    holder = {name: values.get(name) for name in ("domain", "id", "generation", "nonce")}
+    if row is None:
+        return {**holder, "position": values["place"]} if statement == store._INSERT else None
+    if (row["domain"], row["id"]) != (values["domain"], values["id"]):
+        return None
+    match statement:
+        case store._CLAIM if row["generation"] < values["generation"] and _is_in(row, values["order"]):
+            return row | holder
+        case store._RESET if row["generation"] < values["generation"] or not _is_in(row, values["order"]):
+            return row | holder | {"position": values["place"]}
+        case store._MOVE if row == holder | {"position": values["before"]}:
+            return row | {"position": values["place"]}
+        case store._REPAIR if row["position"] == values["before"]:
+            return row | {"position": values["place"]}
+    return None
+
+
+def _rows(row: State | None) -> list[PositionRow]:
+    return [] if row is None else [PositionRow(row["position"], row["generation"], row["nonce"])]

@@ -1,0 +1,164 @@
+"""An export writes the domain's order, unchanged and once, across restarts, takeovers and changes of its topics."""
+
+import json
+import time
+
+import pytest
+from kafka import TopicPartition
+from ordered_topics.shop import values
+from waiting import wait_until
+
+from totalorder import EventsLost, Fenced, parse_position
+from totalorder.export import records
+from totalorder.export.loop import Export
+from totalorder.export.verify import Verdict
+
+pytestmark = pytest.mark.broker
+
+
+def test_records_are_unchanged_and_a_restart_continues_the_order(shop):
+    now_ms = round(time.time() * 1000)
+    odd = [("a", b"1"), ("null", None), ("a", b""), (records.TOPIC, b"its own")]
+    shop.send(shop.orders, None, key=b"tombstone", timestamp=now_ms - 5_000)
+    shop.send(shop.payments, b"", key=b"", headers=odd)
+    shop.send(shop.payments, bytes(range(256)))
+    shop.publish(97)
+    with shop.exporting() as running:
+        running.wait_for(100)
+        shop.sequencer.stamping.clear()
+        shop.publish(100)
+        running.wait_for(200)  # without stamps
+        shop.sequencer.stamping.set()
+    shop.publish(100)
+    shop.export(100)  # with start="earliest" again
+    order, (written,) = shop.order(300), shop.partitions()
+
+    def unchanged(one, added=0):
+        return one.key, one.value, one.timestamp_ms, one.headers[: len(one.headers) - added]
+
+    assert [unchanged(record, 5) for record in written] == [unchanged(event) for event in order]
+    for number, (record, event) in enumerate(zip(written, order, strict=True), 1):
+        added = {name.removeprefix("totalorder."): value.decode() for name, value in record.headers[-5:]}
+        added.pop("position")
+        source = {"topic": event.topic, "partition": str(event.partition), "offset": str(event.offset)}
+        assert added == {**source, "sequence": str(number)}
+    position = parse_position(records.header(written[149].headers, records.POSITION).decode())
+    assert values(shop.order(150, start=position)) == values(order[150:])
+    assert shop.verify() == Verdict(equal=300)
+
+
+def test_each_partition_is_the_filtered_order_of_its_header_values(shop):
+    for n in range(60):
+        headers = [("tenant", b"first"), ("tenant", b"t%d" % (n % 9))] if n % 10 else []
+        shop.producer.produce(shop.topics[n % 2], json.dumps({"n": n}).encode(), b"k", headers=headers)
+    shop.producer.flush(30)
+    shop.export(50, partitions=4, partition_by="header:tenant", where="n >= 10", live=False)
+    order = shop.order(50, where="n >= 10")
+    expected = [[], [], [], []]
+    for event in order:
+        by_key = event._replace(key=event.headers[-1][1] if event.headers else None)
+        expected[records.placement("key", 4)(by_key)].append(event.value)
+    assert [values(partition) for partition in shop.partitions()] == expected
+    assert sum(map(bool, expected)) > 2
+    assert shop.verify() == Verdict(equal=50)
+
+
+def test_a_topic_joins_a_pattern_while_a_transaction_is_open(shop, monkeypatch):
+    from totalorder.sequencer.wire.stamps import KafkaTopic
+    from totalorder.subscriber.session.topic_selector import TopicSelector
+
+    known, matchers = [shop.orders], []
+
+    def read_cuts(_, matcher, **__):  # The sequencer of these tests writes no cuts.
+        matcher.knows, matcher._named = True, {KafkaTopic(name, "id") for name in known}
+        matchers.append(matcher)
+
+    monkeypatch.setattr(TopicSelector, "_read_cuts", read_cuts)
+    pattern = {"pattern": f"{shop.domain}-.*"}
+    with shop.exporting(commit_interval_ms=10_000, **pattern) as running:
+        topic = running.export.topic
+        shop.send(shop.orders, b"before")
+        running.wait(lambda: topic.state.sequence == 1, "the event is written")
+        known.append(shop.payments)
+        read_cuts(None, matchers[0])
+        matchers[0].moved = True
+        running.wait(lambda: topic.state.since == 1, "the topic joins")
+        shop.send(shop.payments, b"after")
+        running.wait(lambda: topic.state.sequence == 2, "its event is written")
+    assert values(shop.exported()) == [b"before", b"after"]
+    assert shop.verify(**pattern) == Verdict(equal=1, earlier=1)
+
+
+def test_a_second_process_fences_the_first_and_repeats_its_open_transaction(shop):
+    with shop.exporting(commit_interval_ms=10_000) as first:
+        shop.publish(40)
+        first.wait(lambda: first.export.topic.state.sequence == 40, "the events are written")
+        with shop.exporting() as second:
+            with pytest.raises(Fenced):
+                first.join()
+            shop.publish(10)
+            second.wait(lambda: second.export.topic.saved["export"]["sequence"] == 50, "all are committed")
+    assert values(shop.exported()) == values(shop.order(50))
+
+
+def test_a_start_that_another_process_has_overtaken_repeats_nothing(shop, monkeypatch):
+    shop.publish(20)
+    shop.export(20)
+    shop.publish(20)
+    late = Export(shop.settings(), "earliest")
+    prepare = late.topic.prepare
+    monkeypatch.setattr(late.topic, "prepare", lambda: prepare() and None)  # as if it had looked before that export
+    monkeypatch.setattr("ordered_topics.shop.Export", lambda *_: late)
+    shop.export(20)
+    assert values(shop.exported()) == values(shop.order(40))
+
+
+def test_a_standby_takes_over(shop):
+    shop.publish(10)
+    with shop.exporting(standby=True) as first:
+        first.wait_for(10)
+        with shop.exporting(standby=True) as second:
+            second.wait(lambda: second.export.state == "standby", "the second process waits")
+            first.export.stop()
+            first.join()
+            shop.publish(10)
+            second.wait_for(10)
+    assert values(shop.exported()) == values(shop.order(20))
+
+
+@pytest.mark.slow
+def test_an_expired_transaction_is_repeated_by_the_same_process(shop):
+    with shop.exporting(to_kafka={"transaction.timeout.ms": "5000"}) as running:
+        topic, out = running.export.topic, f"{shop.domain}.out"
+
+        def freeze():
+            del topic._before_commit
+            topic._before_commit()
+            wait_until(lambda: shop.inspector.ranges(out, 1)[0].stop > 0, "Kafka aborts the transaction", bound_s=60)
+
+        topic._before_commit = lambda: freeze() if any(topic._counts) else None
+        shop.publish(30)
+        running.wait_for(30)
+    assert values(shop.exported()) == values(shop.order(30))
+    assert shop.exported()[0].offset > 0
+
+
+def test_deleted_events_stop_the_export_or_leave_a_marker_in_each_partition(shop):
+    shop.publish(4)
+    shop.export(4, partitions=2)
+    shop.send(shop.orders, b"kept", partition=1)
+    shop.order(5)
+    shop.send(shop.orders, b"deleted", partition=0)
+    shop.order(6)
+    shop.send(shop.payments, b"last", partition=0)
+    shop.admin.delete_records({TopicPartition(shop.orders, 0): 2})
+    with pytest.raises(EventsLost):
+        shop.run()
+    assert values(shop.exported())[4:] == [b"kept"]
+    shop.export(2, on_lost="skip")
+    *_, one, other, last = shop.exported()
+    assert (one.partition, other.partition, last.value) == (0, 1, b"last")
+    assert (one.key, one.value, one.headers) == (None, None, other.headers)
+    facts = {"topic": shop.orders, "partition": 0, "first_offset": 1, "last_offset": 1}
+    assert json.loads(records.header(one.headers, records.LOST)) == {"v": 1, "kind": "events", "site": None, **facts}
+    assert shop.verify() == Verdict(equal=5, markers=1, unverifiable=1)

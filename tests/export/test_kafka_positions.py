@@ -1,0 +1,81 @@
+"""KafkaPositions commits an application's records and its position together."""
+
+import pytest
+from ordered_topics.shop import values
+
+import totalorder as to
+
+pytestmark = pytest.mark.broker
+
+
+@pytest.fixture
+def out(shop):
+    shop.create(f"{shop.domain}.out")
+    return f"{shop.domain}.out"
+
+
+def store_of(shop):
+    return shop.enter_context(to.KafkaPositions(f"{shop.domain}.position", bootstrap_servers=shop.servers))
+
+
+def subscriber_of(shop, store, **more):
+    more = {"id": "app", "live": True, **more}
+    return to.Subscriber(shop.topics, domain=shop.domain, bootstrap_servers=shop.servers, positions=store, **more)
+
+
+def copy_one(subscriber, transaction, out):
+    event = subscriber.poll(60)
+    transaction.produce(out, event.value, key=event.key)
+    subscriber.ack(event, within=transaction)
+
+
+def test_a_new_process_fences_an_open_transaction_and_resumes_after_the_last_commit(shop, out):
+    first, second = store_of(shop), store_of(shop)
+    with subscriber_of(shop, first) as old:
+        shop.publish(6)
+        with first.transaction() as transaction:
+            copy_one(old, transaction, out)
+        unfinished = first.transaction()
+        copy_one(old, unfinished, out)
+        first._writer._flush()
+        with subscriber_of(shop, second) as new:
+            with pytest.raises(to.Fenced):
+                unfinished.commit()
+            for _ in range(5):
+                with second.transaction() as transaction:
+                    copy_one(new, transaction, out)
+        old._guard.failure = to.Fenced("close at once")
+    assert values(shop.partitions()[0]) == values(shop.order(6))
+
+
+def test_run_aborts_the_records_of_a_failed_attempt(shop, out):
+    store, seen = store_of(shop), []
+    with subscriber_of(shop, store, live=False) as subscriber:
+        shop.publish(3)
+
+        def handle(event, transaction):
+            transaction.produce(out, event.value)
+            seen.append(event.value)
+            if len(seen) == 2:
+                store._writer._flush()
+                raise ValueError("once")
+            if len(seen) == 4:
+                subscriber.stop()
+
+        subscriber.run(handle, retry=to.Retry(), signals=False)
+        with pytest.raises(to.SettingsError, match="not the open transaction"):
+            store.write(object(), None, None, None)
+    assert values(shop.partitions()[0]) == values(shop.order(3))
+    with pytest.raises(to.SettingsError, match="belongs to subscriber 'app'"):
+        subscriber_of(shop, store_of(shop), id="other")
+    shop.delete(f"{shop.domain}.position")
+    with pytest.raises(to.StateError, match="Stored position is missing"):
+        subscriber_of(shop, store_of(shop))
+
+
+def test_a_topic_that_would_expire_the_position_is_refused(shop):
+    shop.create(f"{shop.domain}.position")
+    with pytest.raises(to.SettingsError, match="Unsuitable position topic"):
+        subscriber_of(shop, store_of(shop))
+    with pytest.raises(to.SettingsError, match="has no Subscriber"):
+        store_of(shop).transaction()

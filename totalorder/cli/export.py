@@ -1,0 +1,221 @@
+"""`totalorder export`: writes the total order to an ordinary Kafka topic."""
+
+import logging
+import signal
+from collections.abc import Iterable
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
+from totalorder.cli.extras import require
+from totalorder.cli.federation import Federation, Home, place_of
+from totalorder.cli.jobs.options import (
+    ConfigFile,
+    JobDomain,
+    JobKafka,
+    JobKafkaConfig,
+    JobServers,
+    LogFormat,
+    command_of,
+    given_flags,
+)
+from totalorder.cli.options import kafka_settings, pairs
+from totalorder.errors import SettingsError
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+    from totalorder.export.settings import ExportSettings
+
+_HELP = """Write topics in their total order to one Kafka topic, which any client can read.
+
+Consumers with isolation.level=read_committed get each event exactly once. The records keep their keys, values, headers
+and timestamps. The export runs until Ctrl-C or SIGTERM, and the next process of its id continues where it stopped.
+"""
+
+
+def _settings() -> Iterable[type["BaseModel"]]:
+    from totalorder.export.settings import ExportSettings
+
+    return (ExportSettings,)
+
+
+def register(app: typer.Typer) -> None:
+    """Add the command."""
+    app.command("export", cls=command_of(_settings), help=_HELP)(run)
+
+
+def _option(name: str, text: str, metavar: str | None = None) -> Any:
+    return typer.Option(name, metavar=metavar, help=text)
+
+
+def run(
+    topics: Annotated[list[str] | None, typer.Argument(help="The topics. Alternatively, use --pattern.")] = None,
+    id: Annotated[str | None, _option("--id", "The subscriber id of the export.  [required]")] = None,  # noqa: A002
+    to: Annotated[
+        str | None, _option("--to", "The ordered topic. It is created if needed.  [required]", "TOPIC")
+    ] = None,
+    pattern: Annotated[
+        str | None,
+        _option("--pattern", "Export all current and future Kafka topics whose whole name matches.", "REGEX"),
+    ] = None,
+    where: Annotated[str | None, _option("--where", "Export only matching events.", "CONDITION")] = None,
+    start: Annotated[
+        str | None,
+        _option(
+            "--start",
+            "Where a new export starts. One that has a saved position resumes there instead.  [default: now]",
+            "now|earliest|POSITION|TIME",
+        ),
+    ] = None,
+    partitions: Annotated[
+        int | None, _option("--partitions", "The number of partitions of the ordered topic.  [default: 1 if it is new]")
+    ] = None,
+    partition_by: Annotated[
+        str | None, _option("--partition-by", "What places a record in a partition.", "key|header:NAME")
+    ] = None,
+    commit_interval_ms: Annotated[
+        int | None, _option("--commit-interval-ms", "How long a transaction collects records.")
+    ] = None,
+    on_lost: Annotated[
+        str | None,
+        _option(
+            "--on-lost", 'When Kafka has deleted source events: "fail", or "skip" and write a marker.', "fail|skip"
+        ),
+    ] = None,
+    live: Annotated[
+        bool | None, _option("--live/--no-live", "Export events without waiting for their stamps.  [default: live]")
+    ] = None,
+    standby: Annotated[
+        bool | None, _option("--standby", "Wait while another --standby process holds the id, and then take over.")
+    ] = None,
+    verify: Annotated[
+        bool, _option("--verify", "Compare the topic with the domain's order and exit, with 1 if they differ.")
+    ] = False,
+    reset: Annotated[
+        bool, _option("--reset", "Move the export to --start, accept the topic as it is, and exit.")
+    ] = False,
+    config: ConfigFile = None,
+    domain: JobDomain = None,
+    bootstrap_servers: JobServers = None,
+    kafka: JobKafka = None,
+    kafka_config: JobKafkaConfig = None,
+    federation: Federation = None,
+    home: Home = None,
+    to_bootstrap_servers: Annotated[
+        str | None,
+        _option("--to-bootstrap-servers", "The brokers of the ordered topic, if they are others.", "HOST:PORT,…"),
+    ] = None,
+    to_kafka: Annotated[
+        list[str] | None, _option("--to-kafka", "A client setting for the ordered topic. Repeatable.", "KEY=VALUE")
+    ] = None,
+    to_kafka_config: Annotated[
+        str | None, _option("--to-kafka-config", "Client settings for the ordered topic, in a properties file.", "FILE")
+    ] = None,
+    to_configs: Annotated[
+        list[str] | None,
+        _option(
+            "--to-config", "A config for creating the ordered topic, such as retention.ms. Repeatable.", "KEY=VALUE"
+        ),
+    ] = None,
+    replication_factor: Annotated[
+        int | None, _option("--replication-factor", "Replication factor of new topics. -1 uses the broker's default.")
+    ] = None,
+    lease_s: Annotated[
+        int | None, _option("--lease", "The subscription expires after this long without a process.", "SECONDS")
+    ] = None,
+    start_timeout_s: Annotated[
+        float | None, _option("--start-timeout", "Wait this long for the sequencer.", "SECONDS")
+    ] = None,
+    receipts: Annotated[
+        bool | None, _option("--receipts/--no-receipts", "Write delivery receipts for audits.  [default: receipts]")
+    ] = None,
+    control_key_file: Annotated[
+        str | None, _option("--control-key-file", "File whose first line is the key for signing requests.", "FILE")
+    ] = None,
+    log_format: LogFormat = None,
+    metrics_port: MetricsPort = None,
+    metrics_host: JobMetricsHost = None,
+) -> None:
+    """Loads the settings, with flags taking precedence, and exports, verifies or resets."""
+    given = given_flags(locals(), without=("config", "verify", "reset", "replication_factor"))
+    given |= {
+        "topics": topics or None,
+        "replication_factor": replication_factor,
+        "to_kafka": kafka_settings(to_kafka) or None,
+        "to_configs": pairs("--to-config", to_configs, example="retention.ms=-1") or None,
+    }
+    if reset and (verify or start is None):
+        raise SettingsError("--reset needs --start, and excludes --verify", remedy="Say where the export continues")
+    require("fast")
+    from totalorder.export.settings import load_export_settings
+
+    settings = load_export_settings(config, given)
+    _configure_logging(settings.log_format)
+    if verify:
+        _verify(settings)
+    else:
+        _export(settings, resets=reset)
+
+
+class _Forward(logging.Handler):
+    """Passes the library's log to structlog. Errors are omitted, because they are printed on exit."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        import structlog
+
+        if record.levelno < logging.ERROR:
+            structlog.get_logger().log(record.levelno, record.getMessage())
+
+
+def _configure_logging(log_format: str) -> None:
+    from totalorder.streaming.spark.process_io import configure_logging
+
+    configure_logging(log_format)
+    for name in ("totalorder.export", "totalorder.subscriber"):
+        log = logging.getLogger(name)
+        log.setLevel(logging.INFO)
+        log.handlers = [_Forward()]
+
+
+def _verify(settings: "ExportSettings") -> None:
+    from totalorder.export.verify import verify
+
+    verdict = verify(settings)
+    print(f"{settings.to} matches the order: {verdict.equal:,} records are equal to their events.")
+    for count, text in (
+        (verdict.markers, "Loss markers"),
+        (verdict.unverifiable, "Not compared, because Kafka has removed their events or stamps"),
+        (verdict.earlier, "Not compared, because they precede a reset, a change of topics or filter, or retention"),
+    ):
+        if count:
+            print(f"{text}: {count:,}")
+
+
+def _export(settings: "ExportSettings", *, resets: bool) -> None:
+    from totalorder.export.loop import Export
+    from totalorder.export.monitoring import ExportMetrics
+    from totalorder.monitoring.server import serving
+    from totalorder.monitoring.subscribers import SubscriberCollector
+    from totalorder.sites.federation import Federation as Sites
+
+    start = None if settings.start is None else place_of("--start", settings.start, "now", "earliest")
+    subscribers = SubscriberCollector()
+    export = Export(settings, start, resets=resets, on_start=subscribers.add)
+
+    def stop(number: int, _: object) -> None:
+        signal.signal(number, signal.SIG_DFL)  # A second signal ends the process at once, which is safe too.
+        export.stop()
+        if export.state == "starting":
+            raise KeyboardInterrupt
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, stop)
+    with ExitStack() as stack:
+        if settings.metrics_port is not None and not resets:
+            source = settings.domain if settings.federation is None else Sites.load(settings.federation).name
+            metrics = ExportMetrics(export, subscribers, source)
+            stack.enter_context(serving(metrics, settings.metrics_port, settings.metrics_host))
+        export.run()

@@ -1,0 +1,143 @@
+"""An export's settings. Flags override the environment (`TOTALORDER_…`), which overrides the TOML file."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from pydantic import Field, field_validator
+from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
+
+from totalorder.config import ENV_PREFIX, load
+from totalorder.config_file import leaves
+from totalorder.errors import SettingsError
+
+MAX_PARTITIONS = 10_000
+
+
+class ExportSettings(BaseSettings):
+    """The settings of `totalorder export`."""
+
+    model_config = SettingsConfigDict(env_prefix=ENV_PREFIX, extra="forbid", frozen=True, validate_default=True)
+
+    id: str = Field(min_length=1)
+    """The subscriber id. A new process of the id replaces the previous one."""
+    to: str = Field(min_length=1, max_length=240)
+    """The ordered topic. It is created if it is missing, and so is `<to>.position`."""
+    topics: Annotated[tuple[str, ...], NoDecode] = ()
+    """The topics to export. Set either this or `pattern`."""
+    pattern: str | None = None
+    """A regular expression that selects current and future Kafka topics by their whole name."""
+    where: str | None = None
+    """A content filter. Only matching events are exported."""
+    start: str | None = None
+    """Where a new export starts: "now" (the default), "earliest", a position or a time. An export that has a saved
+    position resumes there instead, unless you give `--reset`."""
+    on_lost: Literal["fail", "skip"] = "fail"
+    """When Kafka has deleted events that are not exported yet: stop, or write a loss marker to every partition."""
+    partitions: int | None = Field(default=None, ge=1, le=MAX_PARTITIONS)
+    """The number of partitions. If it is not set, a new topic gets one and an existing topic may have any number."""
+    partition_by: str = "key"
+    """What places a record in a partition: "key" or "header:NAME"."""
+    commit_interval_ms: int = Field(default=100, ge=0, le=10_000)
+    """How long a transaction collects records. It adds to the latency of `read_committed` consumers."""
+    live: bool = True
+    """Whether events are exported before their stamps. An export from a federation always waits for them."""
+    standby: bool = False
+    """Whether to wait while another process with this id and setting is active. Not available with `federation`."""
+    lease_s: int = Field(default=86_400, ge=0)
+    """The subscription ends if no process renews it for this many seconds. 0 means never."""
+    start_timeout_s: float = Field(default=60.0, gt=0, le=86_400)
+    """Seconds to wait for the sequencer's grant."""
+    receipts: bool = True
+    """Whether to write delivery receipts, which audits use."""
+    domain: str = "totalorder"
+    """The domain to read."""
+    bootstrap_servers: str = "localhost:9092"
+    """The brokers of the domain. They also hold the ordered topic unless `to_bootstrap_servers` is set."""
+    federation: str | None = None
+    """A federation file, whose sites are read instead of `domain`."""
+    home: str | None = None
+    """With `federation`: the site that stores the subscription."""
+    control_key_file: str | None = None
+    """A file whose first line is the key for signing requests, if the domain requires signatures."""
+    to_bootstrap_servers: str | None = None
+    """The brokers of the ordered topic, if it is on another cluster. `kafka` does not apply to them."""
+    to_kafka_config: str | None = None
+    """A Kafka client's properties file. It supplies `to_bootstrap_servers` and `to_kafka`."""
+    replication_factor: int = Field(default=-1, ge=-1, le=32_767)
+    """The replication factor of the two new topics, or -1 for the broker's default."""
+    log_format: Literal["console", "json"] = "console"
+    """The format of log lines."""
+    metrics_port: int | None = Field(default=None, ge=1, le=65_535)
+    """The port for `/metrics`, `/healthz` and `/readyz`. If it is not set, the export does not serve them."""
+    metrics_host: str = "127.0.0.1"
+    """The address for `metrics_port`. With "0.0.0.0", other machines can connect, without a login."""
+    kafka_config: str | None = None
+    """A Kafka client's properties file. It supplies `bootstrap_servers` and `kafka`."""
+    kafka: dict[str, str] = {}
+    """Client settings for `bootstrap_servers`, with the Java client's names, such as `security.protocol`."""
+    to_kafka: dict[str, str] = {}
+    """Client settings for writing the ordered topic. Those that tune the producer are `batch.size`,
+    `compression.type` (lz4), `linger.ms` (5) and `transaction.timeout.ms` (60000)."""
+    to_configs: dict[str, str] = {}
+    """Kafka configs for creating the ordered topic, such as `retention.ms`."""
+
+    @field_validator("topics", mode="before")
+    @classmethod
+    def _split(cls, value: object) -> object:
+        return tuple(name.strip() for name in value.split(",") if name.strip()) if isinstance(value, str) else value
+
+    @field_validator("to_kafka", "to_configs", mode="before")
+    @classmethod
+    def _flat(cls, value: object) -> object:
+        """Restores dotted names, which TOML parses as nested tables."""
+        if not isinstance(value, Mapping):
+            return value
+        texts = {".".join(parts): leaf for parts, leaf in leaves(value)}
+        return {name: str(leaf).lower() if isinstance(leaf, int) else leaf for name, leaf in texts.items()}
+
+    @field_validator("partition_by")
+    @classmethod
+    def _by(cls, value: str) -> str:
+        if value != "key" and not (value.startswith("header:") and value.removeprefix("header:")):
+            raise ValueError('must be "key" or "header:NAME"')
+        return value
+
+    @property
+    def position_topic(self) -> str:
+        """The topic of the saved position, whose name is also the transactional id."""
+        return f"{self.to}.position"
+
+    def target(self) -> tuple[str, dict[str, str]]:
+        """Returns the target's brokers and client settings. Another cluster never gets the source's login."""
+        servers, kafka = self.to_bootstrap_servers, self.to_kafka
+        if self.to_kafka_config is not None:
+            from totalorder.kafka.properties import read_properties
+
+            found = read_properties(self.to_kafka_config)
+            return servers or found.bootstrap_servers or self.bootstrap_servers, found.kafka | kafka
+        return (self.bootstrap_servers, self.kafka | kafka) if servers is None else (servers, kafka)
+
+    def source(self) -> dict[str, Any]:
+        """Returns the arguments that a Subscriber and a Reader of the exported events share."""
+        shared = {"topics": self.topics or None, "pattern": self.pattern, "client": "confluent"}
+        if self.federation is not None:
+            return shared | {"federation": self.federation}
+        return shared | {"domain": self.domain, "bootstrap_servers": self.bootstrap_servers, "kafka": self.kafka}
+
+
+def load_export_settings(config: Path | None, flags: Mapping[str, Any]) -> ExportSettings:
+    """Loads settings from a TOML file, the environment and flags, in rising priority. Raises SettingsError."""
+    settings = load(ExportSettings, config, flags, command="export")
+    if settings.federation is not None and (settings.standby or settings.pattern):
+        raise SettingsError(
+            f"Not available with --federation: {'--standby' if settings.standby else '--pattern'}",
+            remedy="List the topics, and run one process under a supervisor that restarts it",
+        )
+    timeout_ms = settings.target()[1].get("transaction.timeout.ms", "")
+    if timeout_ms.isdecimal() and int(timeout_ms) < 2 * settings.commit_interval_ms:
+        raise SettingsError(
+            f"Transactions would expire: transaction.timeout.ms is {timeout_ms}",
+            remedy=f"Use at least twice the commit interval, which is {settings.commit_interval_ms} ms",
+        )
+    return settings

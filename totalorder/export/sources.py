@@ -1,0 +1,44 @@
+"""Checks that an export does not read what it writes."""
+
+from contextlib import closing
+from typing import Any
+
+from totalorder.errors import SettingsError
+from totalorder.export.settings import ExportSettings
+from totalorder.export.topic import OrderedTopic
+from totalorder.kafka.librdkafka.inspector import TopicInspector
+from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sites.core.position import FederationPosition
+from totalorder.sites.federation import Federation
+from totalorder.subscriber import parse_position
+from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.validation import check_name, checked_choice
+
+
+def parse_any_position(text: str) -> Any:
+    """Parses the position of a domain or of a federation."""
+    return FederationPosition.parse(text) if "@" in text else parse_position(text)
+
+
+def check_sources(settings: ExportSettings, topic: OrderedTopic) -> None:
+    """Raises SettingsError if the export selects its own topics, or would write to an internal topic of its domain."""
+    choice = checked_choice("An export", settings.topics or None, settings.pattern)
+    sources = [(settings.domain, settings.bootstrap_servers, settings.kafka, choice)]
+    if settings.federation is not None:
+        federation = Federation.load(settings.federation)
+        sites = [(federation.site(site), names) for site, names in federation.topics_by_site(settings.topics).items()]
+        sources = [(site.domain, site.bootstrap_servers, dict(site.kafka), TopicFilter(names)) for site, names in sites]
+    for domain, servers, kafka, choice in sources:
+        check_name(settings.id, domain)
+        own = DomainTopics(domain=domain).own()
+        for name in (name for name in (topic.name, topic.topic) if name in own or choice.selects(name)):
+            with closing(TopicInspector(servers, kafka)) as source:
+                if source.cluster_id() != topic.inspector.cluster_id():
+                    continue
+            if name in own:
+                raise SettingsError(f"Invalid target: {name} is a topic of the domain", remedy="Use another --to")
+            raise SettingsError(
+                f"Export would read its own output: its {'pattern matches' if choice.pattern else 'topics include'} "
+                f"{name}",
+                remedy="Use another --to, or select other topics",
+            )

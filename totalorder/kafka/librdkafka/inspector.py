@@ -1,0 +1,159 @@
+"""Describes, creates and reads back the topics that a transactional writer owns."""
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
+from typing import NamedTuple, TypeVar
+
+from kafka import TopicPartition
+from kafka.admin import ConfigResource, ConfigResourceType, OffsetSpec
+
+from totalorder.errors import BrokerUnavailable, Error
+from totalorder.kafka.factory import transport_of
+from totalorder.kafka.kafka_python import clients, topic_creation
+from totalorder.kafka.retry import OUTAGE_S
+from totalorder.kafka.transport import Partition, Record
+
+T = TypeVar("T")
+_REQUEST_MS = 5_000
+_POLL_S = 0.1
+_RETRY_S = 0.5
+_OPEN_S = 90.0
+"""Longer than Kafka takes to abort a transaction with the default timeout."""
+_FIRST_WINDOW = 64
+_MOST_BUFFERED = 500
+"""A partition is paused while this many of its records wait for the caller."""
+
+
+class TopicInfo(NamedTuple):
+    """An existing topic. `configs` has its effective settings."""
+
+    id: str
+    partitions: int
+    configs: Mapping[str, str]
+
+
+class TopicInspector:
+    """Requests to one cluster. Each waits out an outage of up to OUTAGE_S. Not thread-safe."""
+
+    def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str]) -> None:
+        self._servers = bootstrap_servers
+        with ExitStack() as made:
+            self._admin = made.enter_context(clients.admin(bootstrap_servers, kafka, request_timeout_ms=_REQUEST_MS))
+            self._transport = transport_of("confluent")(bootstrap_servers, kafka)
+            made.callback(self._transport.close)
+            self.close = made.pop_all().close
+
+    def _ask(self, request: Callable[[], T]) -> T:
+        deadline = time.monotonic() + OUTAGE_S
+        while True:
+            try:
+                with clients.kafka_errors(self._servers):
+                    return request()
+            except BrokerUnavailable:
+                if time.monotonic() >= deadline:
+                    raise
+            time.sleep(_RETRY_S)
+
+    def cluster_id(self) -> str:
+        """Returns the id of the cluster."""
+        return str(self._ask(self._admin.describe_cluster)["cluster_id"])
+
+    def describe(self, topic: str) -> TopicInfo | None:
+        """Returns None if the topic does not exist."""
+        partitions = self._transport.partitions(topic)
+        if not partitions or not (topic_id := self._transport.topic_id(topic)):
+            return None
+        resources = [ConfigResource(ConfigResourceType.TOPIC, topic)]
+        for _ in range(10):  # A broker that has not learned of a new topic returns no configs either.
+            found = self._ask(lambda: self._admin.describe_configs(resources, config_filter="all"))["topic"][topic]
+            if found:
+                return TopicInfo(topic_id, partitions, {name: entry["value"] for name, entry in found.items()})
+            time.sleep(_POLL_S)
+        if not self._transport.partitions(topic):
+            return None
+        raise Error(
+            f"Missing permission: DescribeConfigs on topic {topic}",
+            remedy="Grant it. `totalorder check --acls` prints the ACLs",
+        )
+
+    def create(self, topic: topic_creation.NewTopic) -> TopicInfo:
+        """Creates the topic unless it exists, and describes it."""
+        self._ask(lambda: topic_creation.create(self._admin, [topic]))
+        deadline = time.monotonic() + OUTAGE_S
+        while (info := self.describe(topic.name)) is None:
+            if time.monotonic() >= deadline:
+                raise BrokerUnavailable(f"Topic {topic.name} was created, but {self._servers} does not list it")
+            time.sleep(_POLL_S)
+        return info
+
+    def ranges(self, topic: str, partitions: int) -> list[range]:
+        """Returns the offsets of each partition, up to the first record of an open transaction."""
+        places = [Partition(topic, number) for number in range(partitions)]
+        starts, ends = self._transport.beginning_offsets(places), self._transport.end_offsets(places)
+        return [range(starts[at], ends[at]) for at in places]
+
+    def settled_ranges(self, topic: str, partitions: int) -> list[range]:
+        """Like `ranges`, but first waits until the transactions that are open now have ended."""
+        wanted = {TopicPartition(topic, number): OffsetSpec.LATEST for number in range(partitions)}
+        ends, deadline = self._ask(lambda: self._admin.list_partition_offsets(wanted)), time.monotonic() + _OPEN_S
+        while True:
+            ranges = self.ranges(topic, partitions)
+            if all(ranges[at.partition].stop >= end.offset for at, end in ends.items()):
+                return ranges
+            if time.monotonic() >= deadline:
+                raise BrokerUnavailable(
+                    f"Cannot read {topic} to its end: a transaction has been open for {_OPEN_S:g} s",
+                    remedy="Find its producer with kafka-transactions.sh. The topic must have only one writer",
+                )
+            time.sleep(_POLL_S)
+
+    def last(self, topic: str, partition: int, offsets: range) -> Record | None:
+        """Returns the last committed record within the offsets. It searches backwards in growing windows."""
+        end, size = offsets.stop, _FIRST_WINDOW
+        while end > offsets.start:
+            begin = max(offsets.start, end - size)
+            if found := deque(self.read(topic, {partition: range(begin, end)})[0], maxlen=1):
+                return found[0]
+            end, size = begin, size * 8
+        return None
+
+    def read(self, topic: str, ranges: Mapping[int, range]) -> list[Iterator[Record]]:
+        """Returns an iterator over the committed records of each range. They may be read in any interleaving.
+
+        Read all of them to the end before the next call, or close the inspector.
+        """
+        transport = self._transport
+        buffers: dict[int, deque[Record]] = {number: deque() for number, offsets in ranges.items() if offsets}
+        for number in buffers:
+            transport.read(Partition(topic, number), ranges[number].start)
+
+        def fetch() -> None:
+            for record in transport.poll(_POLL_S):
+                if (buffer := buffers.get(record.partition)) is not None:
+                    buffer.append(record)
+                    if len(buffer) == _MOST_BUFFERED:
+                        transport.pause(record.at)
+
+        def records(number: int) -> Iterator[Record]:
+            if number not in buffers:
+                return
+            at, end, buffer = Partition(topic, number), ranges[number].stop, buffers[number]
+            reached, deadline = -1, 0.0
+            while (buffer[0].offset if buffer else transport.position(at)) < end:
+                if buffer:
+                    yield buffer.popleft()
+                    continue
+                if transport.position(at) != reached:
+                    reached, deadline = transport.position(at), time.monotonic() + OUTAGE_S
+                elif time.monotonic() >= deadline:
+                    raise BrokerUnavailable(
+                        f"Read timed out: {topic}[{number}] returned nothing after offset {reached}"
+                    )
+                transport.resume(at)
+                fetch()
+            del buffers[number]
+            transport.stop(at)
+
+        return [records(number) for number in ranges]
