@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from totalorder.errors import Error, EventsLost
 from totalorder.sequencer.wire.names import DomainTopics
@@ -65,12 +65,7 @@ class SiteEvent(_AtSite, TypedEvent[P]):
 
 
 class LiveSiteEvent(SiteEvent[P], LiveEvent):  # type: ignore[misc]
-    """A SiteEvent that is delivered before its stamp. Its `g`, `n`, `entries` and `position` raise Error."""
-
-    @property
-    def position(self) -> NoReturn:
-        """Raises Error."""
-        raise Error("A live event has no position", remedy="Use the position of the Subscriber or Reader")
+    """A SiteEvent that does not wait for its stamp. Its `g`, `n` and `entries` raise Error."""
 
 
 class SiteLost(_AtSite, Lost):

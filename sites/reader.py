@@ -50,6 +50,8 @@ class FederationReadingSource(FederationSource, ReadingSource):
         try:
             stream = self.stream
             stream.directory.connect({*chosen, *stream.watched}, stream.settings.start_timeout_s)
+            if isinstance(until, FederationPosition):
+                self._last = stream.stamped_key(until)
             stream.begin(stream.locate(chosen, start), self._schedule(chosen, until))
         except BaseException:
             self.stream.close()

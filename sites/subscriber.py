@@ -66,10 +66,10 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         if len(options.id) > _MOST_ID_CHARS:
             raise SettingsError(f"Subscriber id too long: the limit is {_MOST_ID_CHARS} characters with federation=")
         self._check_place("start", options.start, "saved", "now", "earliest")
-        if store is not None and (options.live or self.stream.settings.tolerance):
+        if store is not None and self.stream.settings.tolerance:
             raise SettingsError(
-                "Not available with positions=: live=True, max_wait_ms and max_buffered_events",
-                remedy="A store needs one exact position for each event. Leave out one of them",
+                "Not available with positions=: max_wait_ms and max_buffered_events",
+                remedy="A store needs the events in their order. Leave out one of them",
             )
         self._nonce = options.nonce or secrets.token_hex(12)
         own = SubscriptionSettings(
@@ -78,6 +78,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
             start=options.start,
             home=None if options.home is None else self._federation.site(options.home).name,
             save_interval_s=options.save_interval_s or (_LIVE_SAVE_S if options.live else 0.0),
+            is_live=options.live,
         )
         stored = None if store is None else StoredPosition(store, self.name, options.id)
         self.subscription = Subscription(self.stream, own, stored)

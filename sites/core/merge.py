@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from totalorder.errors import Contradiction, SettingsError
 from totalorder.sites.core.membership import NEVER, NOTICE_MS, Absence, Membership, last_slice_time, order_time
-from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition
+from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition, Within, inside
 from totalorder.sites.core.schedule import Phase, Schedule, all_topics, remaining, topics_at
 from totalorder.sites.core.stamps import AwaitedStamp
 
@@ -22,8 +22,9 @@ _MOST_MARKS = 64
 class Item(NamedTuple):
     """An event or loss notice of one site.
 
-    A live event has no `g`, and a loss that may affect any topic has no `topic`. A loss with `slice_ms` 0 belongs to no
-    slice, and directly follows the item before it. `place` is the Kafka partition and offset in a live stream.
+    An event before its stamp has `within` and no `g`. A loss that may affect any topic has no `topic`. A loss with
+    `slice_ms` 0 belongs to no slice, and directly follows the item before it. `place` is the Kafka partition and offset
+    in a live stream.
     """
 
     slice_ms: int
@@ -32,6 +33,7 @@ class Item(NamedTuple):
     payload: Any
     place: tuple[Hashable, int] | None = None
     stamp: AwaitedStamp | None = None
+    within: Within | None = None
 
     @property
     def through_ms(self) -> int:
@@ -54,11 +56,17 @@ class Delivery(NamedTuple):
     time_ms: int
     is_late: bool
     base: FederationPosition
+    withins: Mapping[str, Within] = {}
+
+    @property
+    def stamped_position(self) -> FederationPosition:
+        """The position after the item, without the live events of incomplete slices. Resuming needs no new stamp."""
+        return self.base if self.item.g is None else self.base.after(self.site, self.item.g)
 
     @property
     def position(self) -> FederationPosition:
-        """The position after the item. For a live event it is the end of the last slice that is fully delivered."""
-        return self.base if self.item.g is None else self.base.after(self.site, self.item.g)
+        """The position after the item."""
+        return inside(self.stamped_position, self.withins)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,6 +90,8 @@ class Lane:
         self.absences: tuple[Absence, ...] = ()
         self.taken_ms = 0
         """The slice time of the last item that was removed."""
+        self.unstamped: Item | None = None
+        """The last event that was delivered before its stamp, unless the cursor covers it."""
         self._offsets: dict[Hashable, int] = {}
         """The last offset of each partition in the newest slice."""
         self._marks: deque[tuple[int, int]] = deque()
@@ -142,7 +152,19 @@ class Lane:
         through_ms, g = max(through_ms, self.cursor.through_ms), self.cursor.g
         while self._marks and self._marks[0][0] <= through_ms:
             g = max(g, self._marks.popleft()[1])
-        self.cursor = self.cursor._replace(g=g, through_ms=through_ms)
+        within = self.cursor.within  # Streams start after that event, so any new g covers it.
+        if within is not None and (g > self.cursor.g or through_ms >= within.slice_ms):
+            within = None
+        if self.unstamped is not None and through_ms >= self.unstamped.slice_ms:
+            self.unstamped = None
+        self.cursor = self.cursor._replace(g=g, through_ms=through_ms, within=within)
+
+    @property
+    def start(self) -> tuple[int, Within | None]:
+        """The g after which a new stream must start, and a later event if it must start after that one instead."""
+        within = self.cursor.within
+        is_needed = within is not None and self.read_g == self.cursor.g and self.frontier_ms < within.slice_ms
+        return self.read_g, within if is_needed else None
 
 
 class Merge:
@@ -282,17 +304,25 @@ class Merge:
             lane.cursor = lane.cursor._replace(last_ms=item.slice_ms)
         if item.g is None:
             self._remove(lane)
-            return Delivery(lane.site, item, time_ms, is_late, self.position())
+            own = {} if item.within is None else {lane.site: item.within}  # also at the end of a slice, to compare
+            lane.unstamped = item if own else lane.unstamped
+            return Delivery(lane.site, item, time_ms, is_late, self.position(), self._withins() | own)
         if self._base is None or self._base[:2] != (lane, item.slice_ms):
             self._base = lane, item.slice_ms, self.position()
         self._remove(lane)
-        return Delivery(lane.site, item, time_ms, is_late, self._base[2])
+        return Delivery(lane.site, item, time_ms, is_late, self._base[2], self._withins())
+
+    def _withins(self) -> dict[str, Within]:
+        return {site: item.within for site, lane in self.lanes.items() if (item := lane.unstamped) and item.within}
 
     def _remove(self, lane: Lane) -> None:
         item, _ = lane.items.popleft()
         lane.taken_ms = item.through_ms
         if item.g is not None:
-            lane.cursor = lane.cursor._replace(g=item.g)
+            lane.cursor = lane.cursor._replace(g=item.g, within=None)
+            stamp = lane.unstamped and lane.unstamped.stamp
+            if stamp and 0 < stamp.g < item.g:  # A loss notice can come after live events that it precedes.
+                lane.unstamped = None
 
     def _limit_ms(self) -> int:
         """Return the time through which neither a watched site nor a possible rejoin holds delivery back."""
@@ -359,7 +389,10 @@ class Merge:
         return any(lane.frontier_ms + NOTICE_MS // 2 > self._checked_ms for lane in lanes if not lane.is_sealed)
 
     def position(self) -> FederationPosition:
-        """Return the position after everything that was delivered. It also advances while the topics are idle."""
+        """Return the position after what was delivered, except for the live events of incomplete slices.
+
+        It also advances while the topics are idle.
+        """
         time_ms, rank, g = self._key
         for lane in self.lanes.values():
             lane.advance(time_ms if lane.rank < rank else time_ms - 1)
@@ -367,6 +400,10 @@ class Merge:
         complete_ms = max(self._complete_ms, min(time_ms, first_ms) - 1)
         cursors = tuple(lane.cursor for lane in self.lanes.values()) or self._ended
         return FederationPosition(self._federation, time_ms, rank, g, complete_ms, cursors)
+
+    def exact_position(self) -> FederationPosition:
+        """Return the position after everything that was delivered."""
+        return inside(self.position(), self._withins())
 
     def awaited(self) -> dict[str, int]:
         """Return the frontier of each site that could still send the next item."""

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from totalorder.errors import SequencerUnavailable, SettingsError
+from totalorder.errors import Contradiction, EventsLost, SequencerUnavailable, SettingsError
 from totalorder.kafka.compacted import read_compacted_to_end
 from totalorder.kafka.factory import Client, transport_of
 from totalorder.kafka.transport import Partition, Record, Transport
@@ -16,7 +16,10 @@ from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import ADVANCE, SampleRecord, encode_record
 from totalorder.sequencer.wire.stamps_codec import WireRecord
+from totalorder.sites.core.position import Within
 from totalorder.sites.federation import Site
+from totalorder.subscriber.live_position import UNBOUNDED, LivePosition, RecordRef, Window
+from totalorder.subscriber.position import Position
 
 OUTAGE_S = 10.0
 """How long one attempt waits for a site. Callers repeat attempts until their own timeout."""
@@ -78,6 +81,22 @@ class KafkaSiteClient:
                         return g
                     g, deadline = item.g, time.monotonic() + _LOCATE_S
             return g
+
+    def stamp_of(self, log: str, g: int, event: Within) -> int:
+        """See SiteClient. The window belongs to no choice of topics, so the slice log verifies the event."""
+        from totalorder.subscriber.api.reader import Reader
+
+        record, confirmed = RecordRef(event.topic, event.partition, event.offset), Position(self.site.domain, log, 0)
+        start = LivePosition(confirmed.at(max(g, 0)), "e", event[:5], record, Window(UNBOUNDED, 1, 0, 0))
+        try:
+            with Reader[Any]([self._names.slices], start=start, **self.reader_arguments()) as reader:
+                return int(reader.position.g)
+        except (Contradiction, EventsLost) as error:
+            raise type(error)(
+                f"Cannot resume after a live event of site {self.site.name!r}. {error.what}",
+                remedy="Check whether Kafka has removed that site's events, stamps or slices. To receive the event's "
+                'slice again, start at the position without the part from "~" to the next "/", and with "@1" for "@2"',
+            ) from None
 
     def newest_ms(self) -> int:
         """See SiteClient."""

@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple, Protocol, TypeVar
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.sites.core.merge import Item
+from totalorder.sites.core.position import Within
 
 T = TypeVar("T")
 
@@ -46,6 +47,10 @@ class SiteClient(Protocol):
         """Return the g after which the site's events follow `start`."""
         ...
 
+    def stamp_of(self, log: str, g: int, event: Within) -> int:
+        """Return the g of a live event that follows `g`. Raises SequencerUnavailable if it is not stamped soon."""
+        ...
+
     def newest_ms(self) -> int:
         """Return the time of the site's newest slice."""
         ...
@@ -70,8 +75,11 @@ class Links(Protocol):
         """Start a request. Those to one site run in order."""
         ...
 
-    def follow(self, site: str, log: str, topics: frozenset[str], g: int) -> Follower:
-        """Start a stream of the events after `g` of the stamps topic `log`. Without topics it has only a frontier."""
+    def follow(self, site: str, log: str, topics: frozenset[str], g: int, within: Within | None) -> Follower:
+        """Start a stream of the events after `g` of the stamps topic `log`. Without topics it has only a frontier.
+
+        With `within`, the stream waits for that event's stamp and starts after it.
+        """
         ...
 
     def wait(self, timeout_s: float) -> None:

@@ -100,9 +100,9 @@ def _fitting(position: FederationPosition) -> FederationPosition:
     return position
 
 
-def check_room(federation: str, sites: list[str]) -> None:
+def check_room(federation: str, sites: list[str], *, is_live: bool) -> None:
     """Raise SettingsError if a position of these sites could outgrow the column. The widths allow g up to 2^48."""
-    if len(federation) + 44 + sum(len(site) + 48 for site in sites) > MOST_CHARS:
+    if len(federation) + 44 + 72 * is_live + sum(len(site) + 48 for site in sites) > MOST_CHARS:
         raise SettingsError(
             f"Too many sites for a position store: a position of {len(sites)} sites may not fit its column",
             remedy="Store str(event.position) in a column of your own, and resume with a Reader",

@@ -128,6 +128,17 @@ class MergedStream:
         timeout_s = self.settings.start_timeout_s
         return self.directory.gather(topics, lambda site, client: client.locate(topics[site], start), timeout_s)
 
+    def stamped_key(self, position: FederationPosition) -> tuple[int, int, int]:
+        """Return a position's key with its exact g, waiting for its event's stamp if it had none."""
+        ranks, timeout_s = self.directory.federation.ranks, self.settings.start_timeout_s
+        cursor = next((one for one in position.cursors if ranks.get(one.site) == position.rank), None)
+        if cursor is None or (within := cursor.within) is None:
+            return position.key
+        self.directory.connect([cursor.site], timeout_s)
+        start = self._log(cursor.site), cursor.g, within
+        found = self.directory.gather([cursor.site], lambda _, client: client.stamp_of(*start), timeout_s, skips=False)
+        return position.time_ms, position.rank, found[cursor.site]
+
     def _cursor(self, site: str, g: int | None, time_ms: int) -> Cursor:
         through_ms = last_slice_time(self.directory.membership.absences(site), time_ms)
         return Cursor(site, log_digest(self._log(site)), UNKNOWN_G if g is None else g, through_ms)
@@ -191,7 +202,8 @@ class MergedStream:
         if feed.follower is None:
             if feed.error is not None or now < feed.retry_at:
                 return
-            feed.follower = self._links.follow(site, self._log(site), feed.topics, lane.read_g if lane else UNKNOWN_G)
+            start = lane.start if lane else (UNKNOWN_G, None)
+            feed.follower = self._links.follow(site, self._log(site), feed.topics, *start)
         try:
             while (lane is None or len(lane.items) < self._capacity) and (update := feed.follower.take()) is not None:
                 feed.moved_at = now

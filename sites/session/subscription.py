@@ -41,6 +41,7 @@ class SubscriptionSettings:
     start: FederationStart | Literal["saved"] = "saved"
     home: str | None = None
     save_interval_s: float = 0.0
+    is_live: bool = False
 
 
 class _Request(NamedTuple):
@@ -148,7 +149,7 @@ class Subscription:
                 remedy="Check whether the database was replaced. If the id had no store before, adopt=True resumes "
                 f"after its acknowledged position. {_START_NOW}",
             )
-        if stored is not None and stored < progress.position:
+        if stored is not None and stored.compare(progress.position) == -1:
             raise StateError(
                 f"Stored position is out of date: the store has {who} at {stored}, but Kafka has {progress.position}",
                 remedy="The database may have been restored from a backup. To receive the events in between, restart "
@@ -158,7 +159,8 @@ class Subscription:
 
     def _check_room(self, topics: Topics) -> None:
         if self.stored is not None:
-            check_room(self._directory.federation.name, sorted({*topics, *all_topics(self._schedule)}))
+            sites = sorted({*topics, *all_topics(self._schedule)})
+            check_room(self._directory.federation.name, sites, is_live=self._settings.is_live)
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
@@ -286,7 +288,7 @@ class Subscription:
         if self.stored is not None:
             self.stored.write(within, sequence, delivery.position)
         elif sequence > self.acknowledged:
-            self.acknowledged, self._position = sequence, delivery.position
+            self.acknowledged, self._position = sequence, delivery.stamped_position
             if not self._settings.save_interval_s:
                 self.save()
                 return
@@ -299,7 +301,7 @@ class Subscription:
             self.stored.refresh()
             self.acknowledged = max(self.acknowledged, self.stored.sequence)
             if self.acknowledged == self.handed:
-                self.stored.advance(self.stream.merge.position())
+                self.stored.advance(self.stream.merge.exact_position())
             self._position = self.stored.done
         elif self.acknowledged == self.handed:
             self._position = self.stream.merge.position()

@@ -9,20 +9,22 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import closing, suppress
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from totalorder.errors import BrokerUnavailable, Contradiction, EventsLost
+from totalorder.errors import BrokerUnavailable, Contradiction, EventsLost, SequencerUnavailable
 from totalorder.kafka.factory import Client
+from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core.merge import Item
-from totalorder.sites.core.position import UNKNOWN_G
+from totalorder.sites.core.position import UNKNOWN_G, Within
 from totalorder.sites.core.stamps import AwaitedStamps
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.client import KafkaSiteClient, reader_arguments
 from totalorder.sites.session.links import Update
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.live.events import place_in
 from totalorder.subscriber.position import Position
 
 T = TypeVar("T")
@@ -122,10 +124,10 @@ class KafkaLinks:
         self._requests[site].queue.put((request, result))
         return result
 
-    def follow(self, site: str, log: str, topics: frozenset[str], g: int) -> ThreadFollower:
+    def follow(self, site: str, log: str, topics: frozenset[str], g: int, within: Within | None) -> ThreadFollower:
         """See Links."""
         where = self._federation.site(site)
-        updates = self._events(where, Position(where.domain, log, 0), topics, g) if topics else self._times(where)
+        updates = self._events(where, log, topics, g, within) if topics else self._times(where)
         follower = ThreadFollower(f"totalorder-{site}-stream", updates, self._max_buffered, self._news)
         self._followers = [*(other for other in self._followers if other.thread.is_alive()), follower]
         return follower
@@ -137,12 +139,19 @@ class KafkaLinks:
                 yield Update((), time_ms, UNKNOWN_G) if time_ms > last_ms else None
                 last_ms = time_ms
 
-    def _events(self, site: Site, origin: Position, topics: frozenset[str], g: int) -> Iterator[Update | None]:
+    def _events(
+        self, site: Site, log: str, topics: frozenset[str], g: int, within: Within | None
+    ) -> Iterator[Update | None]:
         from totalorder.sites.session.timed_reader import TimedReader
 
         if g == UNKNOWN_G:
             with closing(KafkaSiteClient(site, self._client)) as client:
                 g = client.locate(topics, "earliest")
+        while within is not None:  # A site whose job is down holds delivery back, like any other late site.
+            with closing(KafkaSiteClient(site, self._client)) as client, suppress(SequencerUnavailable):
+                g, within = client.stamp_of(log, g, within), None
+            yield None
+        origin = Position(site.domain, log, 0)
         settings: dict[str, Any] = {"on_lost": "skip", "live": self._live, "max_buffered": self._max_buffered}
         last = (0, g)
         reader = TimedReader[Any](topics, start=origin.at(g), **settings, **reader_arguments(site, self._client))
@@ -173,7 +182,11 @@ class KafkaLinks:
             )
         if self._live:
             stamp = stamps.of(Source(found.kafka_topic, found.topic_id, found.partition), found.offset)
-            return Item(slice_ms, None, found.topic, found, ((found.topic_id, found.partition), found.offset), stamp)
+            place = (found.topic_id, found.partition), found.offset
+            if (where := place_in(found)) is None:
+                return Item(slice_ms, stamp.g or None, found.topic, found, place, stamp)
+            within = Within._make((*where.key, topic_ref(found.topic_id)))
+            return Item(slice_ms, None, found.topic, found, place, stamp, within)
         return Item(slice_ms, found.g, found.topic, found)
 
     def wait(self, timeout_s: float) -> None:

@@ -30,6 +30,12 @@ def _without_place(event: tuple[object, ...]) -> tuple[object, ...]:
     return (*event[:_PLACE], None, *event[_PLACE + 1 :]) if isinstance(event, LiveEvent) else tuple(event)
 
 
+def place_in(event: Event) -> Place | None:
+    """Return the Place of a LiveEvent, if it has one."""
+    place: object = event[_PLACE]
+    return place if isinstance(place, Place) else None
+
+
 class LiveEvent(Event):
     """An event that is delivered in its final order without waiting for its stamp.
 

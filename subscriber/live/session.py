@@ -23,6 +23,7 @@ from totalorder.subscriber.live.feed import LiveFeed
 from totalorder.subscriber.live.ledger import Ledger, place_of
 from totalorder.subscriber.live.machine import LiveMachine
 from totalorder.subscriber.live.places import Place, Places
+from totalorder.subscriber.live_position import Key
 from totalorder.subscriber.session.observer import Observer
 
 LOG = logging.getLogger("totalorder.subscriber")
@@ -380,8 +381,10 @@ class LiveSession(Observer, ABC, Generic[S]):
             sequence = self.ledger.deliver_live(source, record.offset, record.value)
         self._reached[source], self._stamps_lead_until = record.offset + 1, -math.inf
         self.delivered_live += 1
-        where = self._places.live(key, last_g) if self._has_places else None
-        return LiveEvent.at(record, topic, tag, sequence, self._stamped.ready.origin, where)
+        return LiveEvent.at(record, topic, tag, sequence, self._stamped.ready.origin, self._live_place(key, last_g))
+
+    def _live_place(self, key: Key, last_g: int) -> Place | None:
+        return self._places.live(key, last_g) if self._has_places else None
 
     def _lacks_slice(self) -> bool:
         """Return whether the next stamped event should wait until the log has been read as far as its slice."""

@@ -1,6 +1,7 @@
 """Federations on a real broker: three domains behind links that can be cut, stamped by the engine in threads."""
 
 import json
+import sqlite3
 import threading
 from contextlib import ExitStack, closing
 
@@ -101,6 +102,27 @@ def test_subscribers_agree_live_and_by_stamps_and_resume(shop, capsys):
     wait_until(
         lambda: not any(one.name.startswith(prefixes) for one in threading.enumerate()), "the sites' threads end"
     )
+
+
+def test_a_store_resumes_a_live_subscriber_within_a_slice(shop, tmp_path):
+    path = tmp_path / "application.db"
+    with shop.subscriber("s", live=True, positions=to.SqlitePositions(path)) as first:
+        shop.publish("eu", "us")
+        events = take(first, 2)
+        shop.jobs["us"].stamping.clear()
+        shop.publish(*["us"] * 40)
+        events += take(first, 40)
+        last = next(at for at in range(2, 41) if events[at].time_ms == events[at + 1].time_ms)
+        with closing(sqlite3.connect(path)) as database:
+            database.execute("BEGIN")
+            first.ack(events[last], within=database)
+            database.commit()
+        shop.jobs["us"].stamping.set()
+    assert "~" in str(events[last].position)
+    with shop.subscriber("s", live=True, positions=to.SqlitePositions(path)) as second:
+        assert values(take(second, 41 - last)) == values(events[last + 1 :])
+    with to.Reader(shop.names, federation=shop.path, until=events[last].position) as reader:
+        assert values(reader) == values(events[: last + 1])
 
 
 @pytest.mark.long

@@ -1,9 +1,12 @@
 """What applications and operators see, on simulated sites."""
 
 import asyncio
+import random
 import sqlite3
+from contextlib import closing
 from dataclasses import replace
-from itertools import islice
+from functools import partial
+from itertools import combinations, islice, product
 
 import pytest
 from federations.network import Network, SimLinks
@@ -239,6 +242,63 @@ def test_a_position_store_is_the_authority(shop, tmp_path):
         shop.subscriber(positions=to.SqlitePositions(tmp_path / "restored.db"))
 
 
+def publish_in_few_slices(shop, rng):
+    for _ in range(3):
+        for _ in range(6):
+            rng.choice((shop.eu, shop.us)).publish(rng.choice("ab"))
+        shop.rest(0.3)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_live_subscriber_with_a_store_applies_each_event_once_although_it_keeps_crashing(shop, tmp_path, seed):
+    rng, path = random.Random(seed), tmp_path / "application.db"
+    topics, applied = ["eu/a", "eu/b", "us/a", "us/b"], []
+    shop.subscriber(topics, positions=to.SqlitePositions(path), live=True).close()
+    with closing(sqlite3.connect(path)) as database:
+        for _ in range(12):
+            subscriber = shop.subscriber(topics, positions=to.SqlitePositions(path), live=rng.random() < 0.8)
+            shop.rest(rng.choice((0, 1)))
+            shop.eu.is_stamping = shop.us.is_stamping = False
+            publish_in_few_slices(shop, rng)
+            for event in islice(iter(partial(subscriber.poll, 2), None), rng.randrange(30)):
+                database.execute("BEGIN")
+                subscriber.ack(event, within=database)
+                database.commit()
+                applied.append((event.site, event.value))
+                str(subscriber.position)  # This moves the stored position on, if everything is acknowledged.
+            shop.eu.is_stamping = shop.us.is_stamping = True
+    rest = drain(shop.subscriber(topics, positions=to.SqlitePositions(path)))
+    expected = drain(shop.reader(topics))
+    assert applied + [(event.site, event.value) for event in rest] == [(event.site, event.value) for event in expected]
+
+
+def test_every_live_event_has_a_position_that_compares_and_resumes_with_any_topics(shop):
+    everything, some = ["eu/a", "eu/b", "us/a", "us/b"], ["eu/a", "us/b"]
+    live = shop.reader(everything, live=True)
+    shop.eu.is_stamping = shop.us.is_stamping = False
+    publish_in_few_slices(shop, random.Random(1))
+    events = drain(live)
+    positions = [to.FederationPosition.parse(str(event.position)) for event in events]
+    assert all(first < second for first, second in combinations(positions, 2))
+    waiting = shop.reader(some, start=positions[0], live=True)
+    assert waiting.poll(5) is None
+    shop.eu.is_stamping = shop.us.is_stamping = True
+    shop.rest(3)
+    for count, position in enumerate(positions, 1):
+        later = names(event for event in events[count:] if f"{event.site}/{event.topic}" in some)
+        assert names(drain(shop.reader(some, start=position, live=bool(count % 2)))) == later
+        assert names(shop.reader(everything, until=position)) == names(events[:count])
+    assert names(drain(waiting)) == names(event for event in events[1:] if f"{event.site}/{event.topic}" in some)
+    stamped = [event.position for event in drain(shop.reader(everything))]
+    results = {
+        (mine.compare(theirs), (a > b) - (a < b))
+        for (a, mine), (b, theirs) in product(*map(enumerate, (positions, stamped)))
+    }
+    assert {found for found, true in results if found != true} == {None}
+    with pytest.raises(to.SettingsError, match="only that stamp can decide"):
+        sorted([positions[0], stamped[0]])
+
+
 @pytest.mark.parametrize(("limit", "early"), [({"max_wait_ms": 2_000}, 3), ({"max_buffered_events": 2}, 1)])
 def test_the_unreliable_service_tags_late_events(shop, limit, early):
     subscriber = shop.subscriber(**limit)
@@ -376,7 +436,7 @@ def test_a_recreated_domain_is_refused(shop):
         *(({name: "x"}, f"Not available with federation=: {name}") for name in ("domain", "pattern", "control_key")),
         ({"lease_s": 5}, "Not available with federation=: lease_s"),
         ({"standby": True}, "Not available with federation=: standby"),
-        ({"live": True, "positions": to.SqlitePositions("unused.db")}, "Not available with positions="),
+        ({"max_wait_ms": 5, "positions": to.SqlitePositions("unused.db")}, "Not available with positions="),
         ({"start": to.Position("d", "log", 1)}, "Position belongs to one domain"),
         ({"start": to.FederationPosition("other", 0, 0, 0, 0, ())}, "Position belongs to another federation"),
         ({"home": "mars"}, "Unknown site"),

@@ -21,6 +21,7 @@ def test_runs_pass_and_meet_every_situation():
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("first", range(0, 2_000, 100))
 def test_two_thousand_runs(first):
     assert sum(map(simulate, range(first, first + 100)), Counter())["delivered"]

@@ -4,8 +4,10 @@ import random
 from collections import deque
 from concurrent.futures import Future
 
-from totalorder.errors import BrokerUnavailable
+from totalorder.errors import BrokerUnavailable, Contradiction, SequencerUnavailable
 from totalorder.sites.core.merge import Item
+from totalorder.sites.core.position import Within
+from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.links import Update
 from totalorder.subscriber.event import Event
@@ -46,6 +48,13 @@ class SimSite:
 
     def locate(self, topics, start):
         return self.stamped_g if start == "now" else 0
+
+    def stamp_of(self, log, g, event):
+        if event.offset <= g:
+            raise Contradiction("the stamps have passed its event")
+        if event.offset > self.stamped_g:
+            raise SequencerUnavailable("simulated delay")
+        return event.offset
 
     def newest_ms(self):
         return self.time_ms
@@ -100,9 +109,10 @@ class Network:
 
 
 class SimFollower:
-    def __init__(self, site, topics, g, live, rng):
+    def __init__(self, site, topics, g, within, live, rng):
         self.site, self.topics, self.g, self.live, self.rng = site, topics, max(g, 0), live, rng
         self.start_g, self.outbox, self.is_closed = self.g, deque(), False
+        self.within, self.unsettled = within, deque()
 
     def step(self, is_reachable):
         if self.is_closed or len(self.outbox) > 3 or self.rng.random() < 0.2:
@@ -113,6 +123,14 @@ class SimFollower:
                 self.is_closed = True
             return
         site = self.site
+        if self.within is not None:
+            if self.within.offset > site.stamped_g:
+                return
+            self.g = self.start_g = site.stamp_of(site.log, self.g, self.within)
+            self.within = None
+        while self.unsettled and self.unsettled[0][0] <= site.stamped_g:
+            g, stamp = self.unsettled.popleft()
+            stamp.n, stamp.g, stamp.is_settled = g, g, True
         end = len(site.sliced) if self.live or not self.topics else site.stamped_g
         first, self.g = self.g, max(self.g, min(end, self.g + self.rng.choice((1, 3, 50))))
         items = [self._item(g) for g in range(first + 1, self.g + 1) if site.events[g - 1][0] in self.topics]
@@ -123,9 +141,14 @@ class SimFollower:
     def _item(self, g):
         topic, slice_ms = self.site.events[g - 1][0], self.site.sliced[g - 1][0]
         event = Event(topic, topic, "id", 0, g, None, str(g).encode(), (), 0, g, g, {}, None, 0)
-        if self.live:
-            return Item(slice_ms, None, topic, LiveEvent.without_stamp(event, 0), (topic, g))
-        return Item(slice_ms, g, topic, event)
+        if not self.live:
+            return Item(slice_ms, g, topic, event)
+        event, stamp = LiveEvent.without_stamp(event, 0), AwaitedStamp()
+        if g <= self.site.stamped_g and not self.unsettled and self.rng.random() < 0.5:
+            stamp.n, stamp.g, stamp.is_settled = g, g, True
+            return Item(slice_ms, g, topic, event, (topic, g), stamp)
+        self.unsettled.append((g, stamp))
+        return Item(slice_ms, None, topic, event, (topic, g), stamp, Within(slice_ms, 0, 0, 0, g, 0))
 
     def take(self):
         if self.outbox and isinstance(self.outbox[0], Exception):
@@ -152,9 +175,9 @@ class SimLinks:
         self.calls[site].append((request, result := Future()))
         return result
 
-    def follow(self, site, log, topics, g):
+    def follow(self, site, log, topics, g, within):
         self.used.add(site)
-        self.followers.append(SimFollower(self.network.sites[site], topics, g, self.live, self.network.rng))
+        self.followers.append(SimFollower(self.network.sites[site], topics, g, within, self.live, self.network.rng))
         return self.followers[-1]
 
     def reaches(self, site):
