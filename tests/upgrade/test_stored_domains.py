@@ -133,6 +133,7 @@ def test_the_domain_of_each_release_continues(name, spark, tmp_path):
         check_lineage(domain, spark, order)
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_an_upgrade_that_is_killed_at_every_step_loses_nothing(spark, tmp_path):
     points = tmp_path / "points"
