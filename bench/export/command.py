@@ -43,7 +43,7 @@ class Plan:
     def of(cls, size: Size) -> "Plan":
         return size.pick(
             smoke=cls(events=20_000, seconds=2),
-            quick=cls(events=1_000_000, seconds=12),
+            quick=cls(events=300_000, seconds=10),
             full=cls(events=10_000_000, seconds=60),
         )
 
@@ -59,7 +59,6 @@ def run(request: Request) -> Outcome:
             with Worker(_read_backlog, cluster.servers, plan.events) as reader:
                 reader.hear("read the backlog", _TIMEOUT_S)
             data["backlog"] = _backlogs(cluster, plan.events, request)
-        with cluster.sequencing(cluster.settings(_DOMAIN, starting_offsets="earliest", trigger_ms=5_000)):
             request.say(f"Measuring latency at {RATE} events/s, and a takeover")
             data |= _latencies(cluster, plan.seconds)
     data |= {"events": plan.events, "rate": RATE, "commit_interval_ms": copiers.COMMIT_MS}
@@ -67,7 +66,7 @@ def run(request: Request) -> Outcome:
 
 
 def _read_backlog(pipe: Any, servers: str, events: int) -> None:
-    with Reader(TOPICS, domain=_DOMAIN, bootstrap_servers=servers, client="confluent") as reader:
+    with Reader(TOPICS, domain=_DOMAIN, bootstrap_servers=servers, client="confluent", warn_unseen=False) as reader:
         while events > 0:
             events -= len(reader.poll_batch(10_000, 1.0))
     pipe.send("done")

@@ -8,11 +8,15 @@ from contextlib import ExitStack, closing
 import pytest
 from federations import checker
 from harness.thread_sequencer import ThreadSequencer
+from ordered_topics.shop import Running
 from waiting import wait_until
 
 import totalorder as to
 from totalorder.cli.app import main
 from totalorder.demo.sites.proxy import Delay, DelayingProxy
+from totalorder.export.loop import Export
+from totalorder.export.settings import ExportSettings
+from totalorder.export.verify import Verdict, verify
 from totalorder.kafka.kafka_python import clients
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sites.clocks import ClockFollower
@@ -188,3 +192,17 @@ def test_a_clock_that_is_a_year_ahead_pulls_the_other_site_along(shop):
     with closing(ClockFollower(federation, federation.site("eu"))), shop.subscriber("s", live=True) as subscriber:
         shop.publish("eu")
         assert take(subscriber, 1)[0].time_ms > ahead_ms
+
+
+def test_an_export_writes_the_order_of_a_federation(shop, broker, unique_name):
+    given = {"federation": shop.path, "bootstrap_servers": broker.bootstrap_servers, "start_timeout_s": WAIT_S}
+    settings = ExportSettings(id="export", to=unique_name("global"), topics=shop.names, **given)
+    for _ in range(2):
+        shop.publish("eu", "us", "us", "eu")
+        running = Running(Export(settings, "earliest"))
+        try:
+            running.wait_for(4)
+        finally:
+            running.export.stop()
+            running.join()
+    assert verify(settings) == Verdict(equal=8)

@@ -1,5 +1,6 @@
 """`totalorder export`: writes the total order to an ordinary Kafka topic."""
 
+import gc
 import logging
 import signal
 from collections.abc import Iterable
@@ -123,9 +124,6 @@ def run(
     replication_factor: Annotated[
         int | None, _option("--replication-factor", "Replication factor of new topics. -1 uses the broker's default.")
     ] = None,
-    lease_s: Annotated[
-        int | None, _option("--lease", "The subscription expires after this long without a process.", "SECONDS")
-    ] = None,
     start_timeout_s: Annotated[
         float | None, _option("--start-timeout", "Wait this long for the sequencer.", "SECONDS")
     ] = None,
@@ -214,6 +212,9 @@ def _export(settings: "ExportSettings", *, resets: bool) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, stop)
     with ExitStack() as stack:
+        # Events form no cycles, and frequent collections would scan the buffered ones again and again.
+        stack.callback(gc.set_threshold, *gc.get_threshold())
+        gc.set_threshold(50_000, 20, 100)
         if settings.metrics_port is not None and not resets:
             source = settings.domain if settings.federation is None else Sites.load(settings.federation).name
             metrics = ExportMetrics(export, subscribers, source)

@@ -140,7 +140,8 @@ class Export:
         settings = self.settings
         if settings.federation is None:
             key = read_keys(settings.control_key_file)[0] if settings.control_key_file else None
-            arguments = {"live": settings.live, "lease_s": settings.lease_s, "control_key": key, **arguments}
+            # With a lease, the events after its expiry would be missing from the topic.
+            arguments = {"live": settings.live, "lease_s": 0, "control_key": key, **arguments}
         self.state = "standby" if arguments.get("standby") else "starting"
         with cancelled_when(lambda: self._is_stopped):
             return Subscriber(

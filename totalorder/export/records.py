@@ -6,11 +6,12 @@ docs/reference/formats.md specifies them.
 import json
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 from kafka.partitioner import murmur2
 
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.live.events import LiveEvent
 
 TOPIC, PARTITION, OFFSET = "totalorder.topic", "totalorder.partition", "totalorder.offset"
 POSITION, SEQUENCE, SITE, LOST = "totalorder.position", "totalorder.sequence", "totalorder.site", "totalorder.lost"
@@ -48,14 +49,21 @@ def placement(partition_by: str, partitions: int) -> Callable[[Event], int]:
 
 def headers_of(event: Event, sequence: int) -> list[tuple[str, Any]]:
     """Returns the event's own headers, followed by those that the export adds."""
-    site = getattr(event, "site", None)
+    _, topic, _, partition, offset, _, _, own, _, _, g, place, _, _, origin = cast("tuple[Any, ...]", event)
+    kind = type(event)
+    if kind is LiveEvent and place.window is None:  # Its stamp came first, and a stamped position is much cheaper.
+        kind, g = Event, place.g
+    if kind is Event:
+        position = f"{origin.domain}/{origin.log}/{g}"
+    else:
+        position = str(event.position)
+        own = (*own, (SITE, site)) if (site := getattr(event, "site", None)) else own
     return [
-        *event.headers,
-        *(() if site is None else ((SITE, site),)),
-        (TOPIC, event.kafka_topic),
-        (PARTITION, b"%d" % event.partition),
-        (OFFSET, b"%d" % event.offset),
-        (POSITION, str(event.position)),
+        *own,
+        (TOPIC, topic),
+        (PARTITION, b"%d" % partition),
+        (OFFSET, b"%d" % offset),
+        (POSITION, position),
         (SEQUENCE, b"%d" % sequence),
     ]
 

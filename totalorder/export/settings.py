@@ -44,8 +44,6 @@ class ExportSettings(BaseSettings):
     """Whether events are exported before their stamps. An export from a federation always waits for them."""
     standby: bool = False
     """Whether to wait while another process with this id and setting is active. Not available with `federation`."""
-    lease_s: int = Field(default=86_400, ge=0)
-    """The subscription ends if no process renews it for this many seconds. 0 means never."""
     start_timeout_s: float = Field(default=60.0, gt=0, le=86_400)
     """Seconds to wait for the sequencer's grant."""
     receipts: bool = True

@@ -2,6 +2,7 @@
 
 import logging
 import math
+import re
 import time
 from collections.abc import Iterable, Mapping
 from functools import partial
@@ -19,6 +20,7 @@ from totalorder.kafka.librdkafka.transactions import State, TransactionalWriter,
 from totalorder.subscriber.event import Event, Lost, place
 
 LOG = logging.getLogger("totalorder.export")
+_POSITION = re.compile(rb"[\w@~./-]{1,2000}")
 _DESCRIBE_S = 10.0
 """How often a busy export checks the topic's id, partitions and configs."""
 _RESET = (
@@ -149,12 +151,12 @@ class OrderedTopic(TransactionalWriter):
     def _check_unused(self, ranges: list[range]) -> None:
         if not any(offsets.stop for offsets in ranges):
             return
-        if (position := self._newest(ranges)[1]) is None:
+        if (position := self._newest(ranges)[1]) is None or not _POSITION.fullmatch(position):
             raise StateError(f"Target is not empty: {self.name} has records that no export wrote", remedy=_RESET)
         raise StateError(
             f"Saved position is missing: {self.name} has exported records, but {self.topic} was deleted or emptied",
             remedy="To continue after the last record, run this command once with --reset --start "
-            f"{position.decode('ascii', 'replace')!r:.2000}",
+            f"{position.decode()!r}",
         )
 
     def _check_records(self) -> list[range]:

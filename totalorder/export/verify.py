@@ -61,7 +61,7 @@ def _sequence(record: Record) -> int:
 
 
 def _text(record: Record, name: str) -> str:
-    return (records.header(record.headers, name) or b"").decode("utf-8", "replace")
+    return (records.header(record.headers, name) or b"").decode("latin-1").encode("unicode_escape").decode()
 
 
 def _difference(record: Record, what: str) -> Contradiction:

@@ -1,0 +1,157 @@
+"""An export refuses what would lose, repeat or reorder events, and its remedies work."""
+
+import re
+import time
+
+import pytest
+from kafka import TopicPartition
+from kafka.admin import ConfigResource, ConfigResourceType
+from ordered_topics.shop import Shop, values
+from waiting import wait_until
+
+from totalorder import Contradiction, SettingsError, StateError, parse_position
+from totalorder.export import records
+from totalorder.export.topic import OrderedTopic, Unwritable
+from totalorder.export.verify import Verdict
+
+pytestmark = pytest.mark.broker
+
+
+def alter(shop, topic, name, value):
+    shop.admin.alter_configs([ConfigResource(ConfigResourceType.TOPIC, topic, {name: value})])
+    wait_until(lambda: shop.inspector.describe(topic).configs[name] == value, "the broker has the config")
+
+
+def position_in(error):
+    return parse_position(re.search(r"'(shop[^']+/[^']+)'", str(error.value))[1])
+
+
+def test_unsuitable_targets_are_refused_before_anything_is_written(shop):
+    shop.create(compacted := f"{shop.domain}.compacted", cleanup_policy="compact,delete")
+    shop.create(used := f"{shop.domain}.used", 2)
+    shop.send(used)
+    for given, message in (
+        ({"pattern": f"{shop.domain}.*"}, "its pattern matches"),
+        ({"pattern": r".*\.position", "to_bootstrap_servers": shop.servers}, "its pattern matches"),
+        ({"to": shop.orders}, "its topics include"),
+        ({"to": f"{shop.domain}.stamps"}, "is a topic of the domain"),
+        ({"to": "a b"}, "Invalid topic name"),
+        ({"to": compacted}, "Target is compacted"),
+        ({"to": used, "partitions": 3}, "has 2, not 3"),
+        ({"to": used}, "records that no export wrote"),
+    ):
+        with pytest.raises((SettingsError, StateError), match=message):
+            shop.run(**given)
+    assert not [name for name in shop.admin.list_topics() if re.match(rf"{shop.domain}\.(out|.*position$)", name)]
+
+
+def test_a_changed_target_is_refused_until_it_is_reset(shop):
+    out = f"{shop.domain}.out"
+    shop.publish(10)
+    shop.export(10, partitions=2)
+    with pytest.raises(SettingsError, match="belongs to the export with id 'export'"):
+        shop.run(id="other")
+    with pytest.raises(StateError, match="Partitioning has changed"):
+        shop.run(partition_by="header:tenant")
+    shop.admin.create_partitions({out: 3})
+    wait_until(lambda: shop.inspector.describe(out).partitions == 3, "the partition is added")
+    with pytest.raises(StateError, match="would continue in 3 by key"):
+        shop.run()
+    shop.delete(out)
+    with pytest.raises(StateError, match="Target was deleted"):
+        shop.run()
+    shop.create(out)
+    with pytest.raises(StateError, match="Target was recreated"):
+        shop.run()
+    shop.run("earliest", resets=True)
+    shop.export(10)
+    assert values(shop.exported()) == values(shop.order(10))
+    assert shop.verify() == Verdict(equal=10, earlier=10)
+
+
+def test_a_foreign_record_stops_a_running_export_and_the_next_one(shop):
+    with shop.exporting() as running:
+        shop.publish(4)
+        running.wait_for(4)
+        shop.send(f"{shop.domain}.out", b"foreign")
+        shop.publish(4)
+        with pytest.raises(StateError, match=r"Foreign record: .*out\[0\]@"):
+            running.join()
+    with pytest.raises(Contradiction, match="the export did not write it"):
+        shop.verify()
+    with pytest.raises(StateError, match="Foreign record") as error:
+        shop.run()
+    shop.run(position_in(error), resets=True)
+    shop.export(4)
+    assert values(shop.exported()) == [b"foreign", *values(shop.order(8))]
+    assert shop.verify() == Verdict(equal=4, earlier=4)
+
+
+def test_a_deleted_position_is_found_again_in_the_last_record(shop):
+    shop.publish(10)
+    shop.export(10, partitions=3)
+    shop.delete(f"{shop.domain}.out.position")
+    shop.publish(10)
+    with pytest.raises(StateError, match="Saved position is missing") as error:
+        shop.run()
+    shop.run(position_in(error), resets=True)
+    shop.export(10)
+    assert values(shop.exported()) == values(shop.order(20))
+    assert [records.sequence_of(record.headers) for record in shop.exported()] == list(range(1, 21))
+
+
+def test_an_event_that_the_target_cannot_hold_stops_the_export_after_the_earlier_ones(shop):
+    out, now_ms, day_ms = f"{shop.domain}.out", round(time.time() * 1000), 86_400_000
+    shop.create(out, max_message_bytes="2000", retention_ms=str(day_ms), message_timestamp_after_max_ms="60000")
+    cases = (
+        ({"value": bytes(1_900)}, "Record too large", "max.message.bytes", "4000"),
+        ({"timestamp": now_ms - 2 * day_ms}, "would delete it at once", "retention.ms", "-1"),
+        ({"timestamp": now_ms + 1_800_000}, "too far ahead", "message.timestamp.after.max.ms", str(day_ms)),
+    )
+    for fields, *_ in cases:
+        shop.send(shop.orders, b"good", partition=0)
+        shop.send(shop.orders, partition=0, **fields)
+    for number, (_, message, config, value) in enumerate(cases):
+        with pytest.raises(Unwritable, match=message):
+            shop.run()
+        assert len(shop.exported()) == 2 * number + 1
+        alter(shop, out, config, value)
+    shop.export(1)
+    assert shop.verify() == Verdict(equal=6)
+
+
+def test_two_exports_that_feed_each_other_stop_before_a_repeat(broker, unique_name):
+    with Shop(broker.bootstrap_servers, unique_name("shop"), "there") as shop:
+        (there,) = shop.more
+        with shop.exporting(to=there) as forth, shop.exporting(id="back", topics=[there], to=shop.payments):
+            shop.send(shop.orders, b"once")
+            with pytest.raises(Unwritable, match="Exports feed each other"):
+                forth.join()
+        assert values(shop.exported(there)) == [b"once"]
+
+
+def test_verify_names_the_first_difference(shop):
+    shop.publish(4)
+    a, b, c, d = order = shop.order(4)
+
+    def verify(name, events):
+        topic = OrderedTopic(shop.settings(to=f"{shop.domain}.{name}"))
+        shop.callback(topic.close)
+        topic.prepare()
+        topic.take_over()
+        topic.commit({"position": str(a.position.at(0))})
+        topic.write(events)
+        topic.commit({"position": str(d.position)})
+        return shop.verify(to=topic.name)
+
+    for name, events, message in (
+        ("swapped", [a, c, b, d], r"@\d+: it is .*, but the order has"),
+        ("short", [a, b, c], "is missing"),
+        ("changed", [a, b._replace(value=b"other"), c, d], "wrong value"),
+    ):
+        with pytest.raises(Contradiction, match=message):
+            verify(name, events)
+    assert verify("equal", order) == Verdict(equal=4)
+    equal = f"{shop.domain}.equal"
+    shop.admin.delete_records({TopicPartition(equal, 0): 1})
+    assert shop.verify(to=equal) == Verdict(equal=2, earlier=2)
