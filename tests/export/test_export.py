@@ -11,6 +11,7 @@ from waiting import wait_until
 from totalorder import EventsLost, Fenced, parse_position
 from totalorder.export import records
 from totalorder.export.loop import Export
+from totalorder.export.topic import OrderedTopic
 from totalorder.export.verify import Verdict
 
 pytestmark = pytest.mark.broker
@@ -101,6 +102,21 @@ def test_a_second_process_fences_the_first_and_repeats_its_open_transaction(shop
     assert values(shop.exported()) == values(shop.order(50))
 
 
+def test_a_writer_that_was_replaced_between_transactions_reports_it(shop):
+    shop.publish(8)
+    old, new = OrderedTopic(shop.settings(partitions=4)), OrderedTopic(shop.settings())
+    for topic in (old, new):
+        shop.callback(topic.close)
+        topic.prepare()
+        topic.take_over()
+        topic.commit({})
+    events = shop.order(8)
+    with pytest.raises(Fenced, match="another process has taken over"):  # noqa: PT012
+        old.write(events)
+        old.commit({})
+    assert shop.exported() == []
+
+
 def test_a_start_that_another_process_has_overtaken_repeats_nothing(shop, monkeypatch):
     shop.publish(20)
     shop.export(20)
@@ -126,7 +142,7 @@ def test_a_standby_takes_over(shop):
     assert values(shop.exported()) == values(shop.order(20))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_expired_transaction_is_repeated_by_the_same_process(shop):
     with shop.exporting(to_kafka={"transaction.timeout.ms": "5000"}) as running:
         topic, out = running.export.topic, f"{shop.domain}.out"

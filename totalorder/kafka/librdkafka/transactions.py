@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 
@@ -27,6 +27,7 @@ VERSION = 1
 KEY = b"position"
 MAX_STATE_BYTES = 500_000
 State = dict[str, Any]
+T = TypeVar("T")
 _SLICE_S = 0.5
 _ABORT_S = 5.0
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
@@ -249,7 +250,7 @@ class TransactionalWriter:
 
     def _serve(self, serve: Callable[[float], int], timeout_s: float) -> int:
         try:
-            return serve(timeout_s)
+            return _serving(serve, timeout_s)
         except KafkaException as error:  # confluent-kafka raises a fatal error from whichever call serves callbacks
             raise self._failed(error.args[0], "write a transaction's records") from None
 
@@ -257,7 +258,7 @@ class TransactionalWriter:
         """Discards the open transaction, if any. If that fails, the writer is no longer active."""
         if self.is_open:
             try:
-                self._producer.abort_transaction(_ABORT_S)
+                _serving(self._producer.abort_transaction, _ABORT_S)
             except KafkaException:
                 self._drop_producer()  # The next writer, or the transaction's timeout, ends it.
             self.is_open = False
@@ -267,7 +268,7 @@ class TransactionalWriter:
         outage = _Outage()
         while True:
             try:
-                call(_SLICE_S)
+                _serving(call, _SLICE_S)
             except KafkaException as error:
                 if not error.args[0].retriable():
                     raise self._failed(error.args[0], doing) from None
@@ -315,7 +316,7 @@ class TransactionalWriter:
         if producer is not None:
             with suppress(KafkaException):
                 producer.purge()
-                producer.flush(0)
+                _serving(producer.flush, 0)
 
     def close(self) -> None:
         """Discards the open transaction and disconnects. `take_over` connects again."""
@@ -323,6 +324,21 @@ class TransactionalWriter:
         self._drop_producer()
         if (inspector := self.__dict__.pop("inspector", None)) is not None:
             inspector.close()
+
+
+def _serving(call: Callable[[float], T], timeout_s: float) -> T:
+    """Makes a call that runs callbacks.
+
+    confluent-kafka 2.16 sets the exception for a fatal error or a signal, and still runs the pending delivery
+    callbacks. Python then raises SystemError, with that exception as its cause.
+    """
+    try:
+        return call(timeout_s)
+    except SystemError as error:
+        cause: BaseException | None = error
+        while isinstance(cause, SystemError):
+            cause = cause.__cause__ or cause.__context__
+        raise cause or KafkaException(KafkaError(KafkaError._FATAL, str(error))) from None
 
 
 def _state_topic(name: str, replicas: int) -> topic_creation.NewTopic:
