@@ -4,7 +4,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError, StoreUnavailable
 from totalorder.kafka.librdkafka.transactions import State, TransactionalWriter
@@ -246,13 +246,14 @@ class KafkaPositions(PositionStore):
             return int(changed is not None), _rows(self._row)
 
     def _within(self, connection: Any) -> Execute:
-        if connection is None or connection is not self._open:
+        transaction = self._open
+        if transaction is None or transaction is not cast("object", connection):
             raise SettingsError(
                 f"within = {connection!r} is not the open transaction of {self}",
                 remedy="Pass the result of the store's transaction()",
             )
-        self._open._check_open()
-        return self._open._execute
+        transaction._check_open()
+        return transaction._execute
 
     def _transaction(self, *, is_async: bool) -> Transaction:  # noqa: ARG002
         transaction = self.transaction()

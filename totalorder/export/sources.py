@@ -27,7 +27,9 @@ def check_sources(settings: ExportSettings, topic: OrderedTopic) -> None:
     if settings.federation is not None:
         federation = Federation.load(settings.federation)
         sites = [(federation.site(site), names) for site, names in federation.topics_by_site(settings.topics).items()]
-        sources = [(site.domain, site.bootstrap_servers, dict(site.kafka), TopicFilter(names)) for site, names in sites]
+        sources = [
+            (site.domain, site.bootstrap_servers, dict(site.kafka), TopicFilter(tuple(names))) for site, names in sites
+        ]
     for domain, servers, kafka, choice in sources:
         check_name(settings.id, domain)
         own = DomainTopics(domain=domain).own()

@@ -170,6 +170,8 @@ class OrderedTopic(TransactionalWriter):
                     remedy=f"Check the cluster for an unclean leader election or a restore. {_RESET}",
                 )
         unchecked = {number: range(max(checked[number], at.start), at.stop) for number, at in enumerate(ranges)}
+        position = (self.saved or {}).get("position")
+        reached = f". The export is at {position!r}" if position else ""
         for found in self.inspector.read(self.name, unchecked):
             before = 0
             for record in found:
@@ -177,10 +179,7 @@ class OrderedTopic(TransactionalWriter):
                 if not before < sequence <= self.state.sequence:
                     raise StateError(
                         f"Foreign record: this export did not write {self.name}[{record.partition}]@{record.offset}",
-                        remedy=f"Allow only the export to write to the topic. {_RESET}"
-                        + (
-                            f". The export is at {self.saved['position']!r}" if "position" in (self.saved or {}) else ""
-                        ),
+                        remedy=f"Allow only the export to write to the topic. {_RESET}{reached}",
                     )
                 before = sequence
         self.state.checked = [offsets.stop for offsets in ranges]

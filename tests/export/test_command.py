@@ -1,0 +1,72 @@
+"""The settings and the command line of `totalorder export`."""
+
+import subprocess
+
+import pytest
+from operations.domain import free_port, get, scrape
+from waiting import wait_until
+
+from totalorder.cli.app import main
+from totalorder.export.settings import load_export_settings
+
+LOGIN = {"security.protocol": "SSL"}
+
+
+def test_a_settings_file_is_overridden_by_flags_and_has_dotted_names(tmp_path):
+    path = tmp_path / "export.toml"
+    lines = [
+        'id = "billing"',
+        'to = "out"',
+        'topics = ["a", "b"]',
+        "partitions = 3",
+        "[to_configs]",
+        "retention.ms = -1",
+    ]
+    path.write_text("\n".join(lines))
+    settings = load_export_settings(path, {"partitions": 4})
+    assert (settings.topics, settings.partitions, settings.to_configs) == (("a", "b"), 4, {"retention.ms": "-1"})
+
+
+def test_another_cluster_does_not_get_the_login_of_the_source(tmp_path):
+    given = {"id": "x", "to": "out", "bootstrap_servers": "near:1", "kafka": LOGIN, "to_kafka": {"linger.ms": "1"}}
+    (tmp_path / "far").write_text("bootstrap.servers=far:2\n")
+    assert load_export_settings(None, given).target() == ("near:1", LOGIN | {"linger.ms": "1"})
+    for far in ({"to_bootstrap_servers": "far:2"}, {"to_kafka_config": str(tmp_path / "far")}):
+        assert load_export_settings(None, given | far).target() == ("far:2", {"linger.ms": "1"})
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("a --id x", "the setting to is missing"),
+        ("--id x --to out", "either topics or a pattern"),
+        ("a --id x --to out --partition-by value", '"key" or "header:NAME"'),
+        ("a --id x --to out --reset", "--reset needs --start"),
+        ("a --id x --to out --start tomorrow", "is unknown"),
+        ("a --id x --to out --federation f --standby", "Not available with --federation"),
+        ("a --id x --to out --to-kafka transaction.timeout.ms=100", "transaction.timeout.ms"),
+    ],
+)
+def test_a_mistake_is_reported_before_anything_connects(words, message, capsys):
+    with pytest.raises(SystemExit) as end:
+        main(["export", *words.split(), "-b", "127.0.0.1:1"])
+    assert (end.value.code, message in capsys.readouterr().err) == (2, True)
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_the_command_serves_metrics_stops_gracefully_and_verifies(shop):
+    port = free_port()
+    shop.publish(5)
+    process = shop.command("--start", "earliest", "--metrics-port", str(port))
+
+    def committed():
+        assert process.poll() is None
+        return [value for name, value in scrape(port).items() if name.startswith("totalorder_export_events_total")]
+
+    wait_until(lambda: committed() == [5], "the events are committed", bound_s=180)
+    assert get(port, "/readyz") == (200, "ok\n")
+    process.terminate()
+    assert process.wait(90) == 0
+    output = shop.command("--verify", stdout=subprocess.PIPE, text=True).communicate(timeout=180)[0]
+    assert output == f"{shop.domain}.out matches the order: 5 records are equal to their events.\n"
