@@ -1,5 +1,6 @@
 """Reads local tables without Spark, which needs several seconds of CPU time to open one."""
 
+import os
 from typing import Any
 
 import pyarrow as pa
@@ -7,6 +8,7 @@ import pyarrow.compute as pc
 from deltalake import DeltaTable
 from deltalake.exceptions import DeltaError
 from pyarrow.dataset import ParquetReadOptions
+from pyarrow.fs import LocalFileSystem, SubTreeFileSystem
 
 from totalorder.sinks import chunking
 from totalorder.sinks.decode import SCHEMAS
@@ -24,9 +26,15 @@ def open_local(root: str, name: str) -> Any | None:
     """Returns a table as an Arrow dataset that skips files by their statistics, or None if only Spark can read it."""
     table = _table(root, name)
     try:
-        return None if table is None else table.to_pyarrow_dataset(parquet_read_options=_PARQUET)
+        return None if table is None else _dataset(table, root, name)
     except _UNREADABLE:
         return None
+
+
+def _dataset(table: DeltaTable, root: str, name: str) -> Any:
+    # With deltalake's own file system, Arrow's threads would call into Python for every read.
+    files = SubTreeFileSystem(os.path.abspath(f"{root}/{name}"), LocalFileSystem())
+    return table.to_pyarrow_dataset(filesystem=files, parquet_read_options=_PARQUET)
 
 
 def _table(root: str, name: str) -> DeltaTable | None:
@@ -47,7 +55,7 @@ def read_small(root: str, name: str) -> pa.Table | None:
         sizes = pa.table(table.get_add_actions(flatten=True)).column("size_bytes")
         if (pc.sum(sizes).as_py() or 0) > SMALL_BYTES:
             return None
-        rows = _rows(table.to_pyarrow_dataset(parquet_read_options=_PARQUET))
+        rows = _rows(_dataset(table, root, name))
         if rows is None:
             return None
         for column in TABLES[name].to_add(rows.column_names):

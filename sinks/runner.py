@@ -53,11 +53,14 @@ _REFUSALS_S, _REFUSAL_PAUSE_S = 300.0, 1.0
 _POLL_S = 0.05
 _FORMER_DRIVER_S = 60.0
 """How long to wait for the JVM of a killed job to exit."""
+_ADAPTIVE = "spark.sql.adaptive.enabled"
 SPARK = {
     "spark.driver.memory": "2g",
     # Full JIT compilation pays off for batches this large, unlike the sequencer's small ones (ADR 6).
     "spark.driver.extraJavaOptions": "-XX:+UseParallelGC",
     "spark.sql.shuffle.partitions": "2",
+    # Each commit queries the Delta log, and adaptive execution would split that small query into three jobs.
+    _ADAPTIVE: "false",
     # Send larger tables to the tasks as Arrow. Below the default of 48 MB the driver converts them to rows, which costs
     # more than writing them.
     "spark.sql.execution.arrow.localRelationThreshold": "64k",
@@ -387,6 +390,7 @@ class Lineage:
 
 def _evidence(spark: SparkSession, settings: LineageSettings) -> Evidence:
     own = spark.newSession()  # for the audits' views and settings
+    own.conf.set(_ADAPTIVE, settings.spark.get(_ADAPTIVE, "true"))
     return Evidence(settings.root, lambda: own)
 
 

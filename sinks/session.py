@@ -30,7 +30,7 @@ def delta_conf() -> dict[str, str]:
         # Other readers treat the default INT96 as nanoseconds, which cover only the years 1677 to 2262.
         "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
         # These tables have small logs. With the default of 50 tasks, each snapshot takes a second.
-        "spark.databricks.delta.snapshotPartitions": "2",
+        "spark.databricks.delta.snapshotPartitions": "1",
         # Listing all files with each commit costs a Spark job. The checksums are still written.
         "spark.databricks.delta.allFilesInCrc.enabled": "false",
         # The warehouse is unused, but Spark creates it, by default in the working directory.

@@ -67,7 +67,7 @@ class LineageTables:
         self._numbers: dict[str, int] = {}
         """The job's last transaction number in each table, or 0."""
         self._empty: set[str] = set()
-        """Tables that this object created and has not written to. Any other writer would fence this job."""
+        """Tables that were empty when they were opened, and still are. Any other writer would fence this job."""
 
     def open(self) -> None:
         """Creates missing tables. Raises StateError if an existing one belongs to another domain or has other columns.
@@ -109,6 +109,8 @@ class LineageTables:
         snapshot = self._snapshot(name)
         self._require_own(name, table, snapshot.metadata())
         self._add_columns(name, table, list(snapshot.metadata().schema().fieldNames()))
+        if not snapshot.numOfFiles():
+            self._empty.add(name)
         numbers = snapshot.transactions()
         return int(numbers.apply(APP_ID)) if numbers.contains(APP_ID) else 0
 
@@ -305,11 +307,14 @@ class LineageTables:
             return
         topics, members, begins = zip(*intervals, strict=True)
         columns = [[self._domain] * len(intervals), topics, members, begins, list(intervals.values())]
-        changed = self._spark.createDataFrame(pa.table(columns, schema=SCHEMAS["sequencing_groups"]))
+        rows = pa.table(columns, schema=SCHEMAS["sequencing_groups"])
+        if "sequencing_groups" in self._empty:  # A merge costs as much as two appends.
+            self.append("sequencing_groups", rows)
+            return
+        changed = self._spark.createDataFrame(rows)
         for attempt in range(_MERGE_ATTEMPTS):
             try:
                 self._merge_groups(changed)
-                self._empty.discard("sequencing_groups")
                 return
             except DELTA_ERRORS as error:  # a compaction may have run concurrently
                 if _CONFLICT not in str(error) or attempt == _MERGE_ATTEMPTS - 1:
