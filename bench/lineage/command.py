@@ -1,6 +1,6 @@
 """`totalorder bench lineage`: the lineage job and the audits, compared with ordering the same backlog and copying it.
 
-One domain with one subscriber gets four backlogs: two small ones, a large one and a third small one. Each is ordered,
+One domain with one subscriber gets three backlogs: a small one, a large one and another small one. Each is ordered,
 delivered, recorded and audited incrementally. Spark runs with two executor processes, so that the driver's CPU time can
 be told from theirs. The audits run as commands, so their times include starting Python.
 """
@@ -47,7 +47,7 @@ class Plan:
     def of(cls, size: Size) -> "Plan":
         return size.pick(
             smoke=cls(small=200, large=2_000),
-            quick=cls(small=80_000, large=400_000),
+            quick=cls(small=100_000, large=1_000_000),
             full=cls(small=200_000, large=2_000_000),
         )
 
@@ -75,18 +75,18 @@ class Backlog:
 
 
 def run(request: Request) -> Outcome:
-    """Measures the four backlogs, and copies and fully audits the domain after the large one."""
+    """Measures the three backlogs, and copies and fully audits the domain after the large one."""
     plan, backlogs = Plan.of(request.size), []
     request.say(f"Starting a broker and Spark with two executors ({_MASTER})")
     with Cluster(TOPICS, master=_MASTER, spark=delta_conf() | SPARK | _LOCAL) as cluster:
         with _sequencing(cluster), Worker(receive, cluster.servers, 0) as subscriber:
             subscriber.hear("subscribe", 3 * READY_TIMEOUT_S)
-        for number, events in enumerate((plan.small, plan.small, plan.large, plan.small)):
+        for number, events in enumerate((plan.small, plan.large, plan.small)):
             request.say(f"Ordering, recording and auditing a backlog of {events:,} events")
             begins = _ends(cluster)
             backlogs.append(_backlog(cluster, events))
             request.say(", ".join(f"{name} {value:,.1f}" for name, value in asdict(backlogs[-1]).items()))
-            if number == 2:
+            if number == 1:
                 request.say("Copying that backlog into Delta, and auditing all tables")
                 copy_s, audit_s = _copy(cluster, begins), _audit(cluster)
     data = summary(backlogs, copy_s=copy_s, audit_s=audit_s)
@@ -182,7 +182,7 @@ def _audit(cluster: Cluster, *flags: str) -> float:
 
 def summary(backlogs: Sequence[Backlog], *, copy_s: float, audit_s: float) -> dict[str, Any]:
     """Returns the measurements and their ratios. The model assumes that only the executors' time divides by cores."""
-    _, early, large, late = backlogs
+    early, large, late = backlogs
     return {
         "backlogs": [asdict(one) for one in backlogs],
         "copy_s": copy_s,
@@ -192,7 +192,7 @@ def summary(backlogs: Sequence[Backlog], *, copy_s: float, audit_s: float) -> di
         "driver_share": large.driver_cpu_s / (large.driver_cpu_s + large.executors_cpu_s),
         "memory_large_to_small": large.driver_mb / early.driver_mb,
         "incremental_late_to_early": late.incremental_s / early.incremental_s,
-        "audit_to_order": audit_s / sum(one.order_s for one in backlogs[:3]),
+        "audit_to_order": audit_s / sum(one.order_s for one in backlogs[:2]),
         "model_events_per_s": large.events / (large.driver_cpu_s + large.executors_cpu_s / CORES),
     }
 
