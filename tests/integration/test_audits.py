@@ -1,9 +1,16 @@
-"""Each audit finds the faults planted for it, and finds nothing in correct tables."""
+"""Each audit finds the faults planted for it, and finds nothing in correct tables.
+
+Tests with the fixture `engine` run on both engines, but CI runs them only on DuckDB. There, two tests run every audit
+on Spark: on correct tables, and on tables that violate all audits.
+"""
 
 import io
 import json
 import random
 import shutil
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from datetime import timedelta
 from itertools import combinations, pairwise
 from pathlib import Path
@@ -19,17 +26,16 @@ from pyspark.sql import (
     functions as F,  # noqa: N812
 )
 from rich.console import Console
+from sim.audits import DuckAuditor, ask_all
 
 from totalorder.cli import app
 from totalorder.cli.jobs.audit import show_rows
 from totalorder.errors import SettingsError
 from totalorder.sinks import chunking, local_reader, session
 from totalorder.sinks.audit import auditor as audit, evidence
-from totalorder.sinks.audit.auditor import FEW_ROWS, KNOWN, SQL_CONF, Auditor, Result, audits, parse_audit
+from totalorder.sinks.audit.auditor import FEW_ROWS, SQL_CONF, Auditor, Result, audits, parse_audit
 from totalorder.sinks.audit.report import LATENCIES
 from totalorder.sinks.schema import TABLES
-
-pytestmark = pytest.mark.spark
 
 AUDITS = {audit.name: audit for audit in audits() if not audit.view}
 
@@ -43,9 +49,29 @@ def spark(spark: SparkSession) -> SparkSession:
     return own
 
 
-def ask(spark: SparkSession, world: World, *names: str, **values: str) -> list[Result]:
-    world.register(spark)
-    auditor = Auditor.of_views(spark, sql=[KNOWN, *(AUDITS[name].sql for name in names)])
+Engine = Callable[[World], Auditor]
+
+
+@pytest.fixture
+def on_spark(spark: SparkSession) -> Engine:
+    def opened(world: World) -> Auditor:
+        world.register(spark)
+        return Auditor.of_views(spark)
+
+    return opened
+
+
+@pytest.fixture(params=["duckdb", pytest.param("spark", marks=[pytest.mark.spark, pytest.mark.long])])
+def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
+    with ExitStack() as ends:
+        if request.param == "spark":
+            yield request.getfixturevalue("on_spark")
+        else:
+            yield lambda world: ends.enter_context(DuckAuditor(world.arrow()))
+
+
+def ask(engine: Engine, world: World, *names: str, **values: str) -> list[Result]:
+    auditor = engine(world)
     return [auditor.ask(AUDITS[name], values, most_rows=100) for name in names]
 
 
@@ -61,8 +87,9 @@ def world() -> World:
 ASKED = [name for name, audit in AUDITS.items() if not audit.parameters]
 
 
-def test_nothing_is_found_in_honest_tables(spark: SparkSession) -> None:
-    results = ask(spark, honest_world(history(11)), *ASKED)
+@pytest.mark.spark
+def test_nothing_is_found_in_honest_tables(on_spark: Engine) -> None:
+    results = ask(on_spark, honest_world(history(11)), *ASKED)
     assert {r.audit.name: r.rows for r in results if r.verdict == "violated"} == {}
     assert {r.audit.name for r in results if r.verdict == "information"} == {
         "compacted", "given-up", "latency", "losses", "not-stamped-yet"
@@ -71,13 +98,12 @@ def test_nothing_is_found_in_honest_tables(spark: SparkSession) -> None:
     assert all(result.rows_examined for result in results)
 
 
-@pytest.mark.long
-def test_nothing_is_found_where_order_is_promised_for_pairs_only(spark: SparkSession) -> None:
+def test_nothing_is_found_where_order_is_promised_for_pairs_only(engine: Engine) -> None:
     """With m = 2, subscribers may deviate from the order of g for topics that no one else shares."""
     world = honest_world(history(12), m=2, seed=2)
     steps = [(a, b) for name in "rstuv" for a, b in pairwise(received_by(world, name)) if a["g"] > b["g"]]
     assert steps, "every subscriber follows g: the test would prove nothing"
-    results = ask(spark, world, "pairwise-order", "common-order", "gaps", "entries", "missing-entries", "subscribed")
+    results = ask(engine, world, "pairwise-order", "common-order", "gaps", "entries", "missing-entries", "subscribed")
     assert {r.audit.name: r.rows for r in results if r.verdict == "violated"} == {}
     assert [r.audit.name for r in results if r.verdict == "information"] == ["common-order"]
 
@@ -98,33 +124,29 @@ IN_STEP = (
 """Audits that compare tables, or count."""
 
 
-@pytest.mark.long
-def test_a_lineage_that_began_late_is_judged_from_there_on(spark: SparkSession, world: World) -> None:
+def test_a_lineage_that_began_late_is_judged_from_there_on(engine: Engine, world: World) -> None:
     cut = min(row["g"] for row in world["events"] if row["batch"] == 4)
     for table in ("events", "batches"):
         world.tables[table] = [row for row in world[table] if row["batch"] >= 4]
     world.tables["subscriptions"] = [row for row in world["subscriptions"] if row["g"] >= cut]
-    assert [r.audit.name for r in ask(spark, world, *IN_STEP) if r.verdict == "violated"] == []
+    assert [r.audit.name for r in ask(engine, world, *IN_STEP) if r.verdict == "violated"] == []
 
 
-@pytest.mark.long
-def test_what_is_not_known_in_full_yet_is_not_judged(spark: SparkSession, world: World) -> None:
+def test_what_is_not_known_in_full_yet_is_not_judged(engine: Engine, world: World) -> None:
     """Stamps partition 1 and the responses lag the other tables."""
     world.tables["events"] = [r for r in world["events"] if r["stamps_partition"] != 1 or r["batch"] <= 6]
     world.tables["batches"] = [r for r in world["batches"] if r["stamps_partition"] != 1 or r["batch"] <= 6]
     world.tables["subscriptions"] = world["subscriptions"][:-4]
-    assert [r.audit.name for r in ask(spark, world, *IN_STEP) if r.verdict == "violated"] == []
+    assert [r.audit.name for r in ask(engine, world, *IN_STEP) if r.verdict == "violated"] == []
 
 
 # --- planted faults ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("name", "plant"), FAULTS)
-def test_a_planted_fault_is_found_and_nothing_else(
-    spark: SparkSession, world: World, name: str, plant: Planted
-) -> None:
+def test_a_planted_fault_is_found_and_nothing_else(engine: Engine, world: World, name: str, plant: Planted) -> None:
     expected = plant(world)
-    (result,) = ask(spark, world, name)
+    (result,) = ask(engine, world, name)
     assert result.verdict == "violated"
     found = rows(result)
     for row in expected:
@@ -134,26 +156,42 @@ def test_a_planted_fault_is_found_and_nothing_else(
     assert found == []
 
 
-def test_a_topic_that_joins_a_group_is_missed_where_it_did_not_advance(spark: SparkSession) -> None:
+@pytest.mark.spark
+def test_both_engines_find_the_same_rows_where_every_audit_is_violated(on_spark: Engine, world: World) -> None:
+    for plant in dict(reversed(FAULTS)).values():
+        plant(world)
+    (retired,) = (row for row in world["subscriptions"] if row["kind"] == "retired")
+    world["subscriptions"].append(retired | {"kind": "skipped", "g": 1})
+    world.tables["deliveries"] = [row for row in world["deliveries"] if row["subscriber"] != "v"]
+    auditor = on_spark(world)
+    with DuckAuditor(world.arrow()) as embedded:
+        for one, other in zip(ask_all(auditor), ask_all(embedded), strict=True):
+            assert one.verdict == ("information" if one.audit.judges == "never" else "violated"), one.audit.name
+            assert (one.verdict, one.columns, Counter(one.rows)) == (other.verdict, other.columns, Counter(other.rows))
+        assert (auditor.known(), auditor.not_judged()) == (embedded.known(), embedded.not_judged())
+        assert embedded.not_judged() == ("v",)
+
+
+def test_a_topic_that_joins_a_group_is_missed_where_it_did_not_advance(engine: Engine) -> None:
     items = [change("r", "ab"), *events("a"), change("s", "ac"), *events("a")]
     world = honest_world(items)
     joined = world.find("events", g=4)
     assert joined["entries"].pop("c") == 0
-    (result,) = ask(spark, world, "missing-entries")
+    (result,) = ask(engine, world, "missing-entries")
     assert [(row["g"], row["missing_entry"], row["reason"]) for row in rows(result)] == [(4, "c", "joined or left")]
 
 
-def test_a_circle_of_three_that_no_pair_shows_is_found(spark: SparkSession) -> None:
+def test_a_circle_of_three_that_no_pair_shows_is_found(engine: Engine) -> None:
     world = honest_world([change("r", "ab"), change("s", "bc"), change("t", "ac"), *events("abc")])
     first, second = received_by(world, "t")
     first["delivery_index"], second["delivery_index"] = 2, 1
-    pairwise, common = ask(spark, world, "pairwise-order", "common-order")
+    pairwise, common = ask(engine, world, "pairwise-order", "common-order")
     assert pairwise.verdict == "holds"
     assert common.verdict == "violated"
     assert sorted(row["subscriber"] for row in rows(common)) == ["r", "s", "t"]
 
 
-def test_a_forged_g_neither_hides_a_disagreement_nor_makes_one(spark: SparkSession) -> None:
+def test_a_forged_g_neither_hides_a_disagreement_nor_makes_one(engine: Engine) -> None:
     """All receipts carry a g that matches t's order, so g decreases for r and s, whose order is correct."""
     items = [change("r", "abc"), change("s", "abc"), change("t", "abc"), *events("abcabcabc")]
     world = honest_world(items)
@@ -161,15 +199,15 @@ def test_a_forged_g_neither_hides_a_disagreement_nor_makes_one(spark: SparkSessi
     forged = {row["offset"] * 10 + row["partition"]: 100 - at for at, row in enumerate(order)}
     for row in world["deliveries"]:
         row["g"] = forged[row["offset"] * 10 + row["partition"]]
-    assert [r.verdict for r in ask(spark, world, "pairwise-order", "common-order")] == ["holds", "holds"]
+    assert [r.verdict for r in ask(engine, world, "pairwise-order", "common-order")] == ["holds", "holds"]
     for at, row in enumerate(order, 1):
         row["delivery_index"] = len(order) + 1 - at
-    pairwise, common = ask(spark, world, "pairwise-order", "common-order")
+    pairwise, common = ask(engine, world, "pairwise-order", "common-order")
     assert (pairwise.verdict, common.verdict) == ("violated", "violated")
     assert {(row["one"], row["other"]) for row in rows(pairwise)} == {("r", "t"), ("s", "t")}
 
 
-def test_pairs_that_disagree_are_those_of_the_dumb_twin(spark: SparkSession) -> None:
+def test_pairs_that_disagree_are_those_of_the_dumb_twin(engine: Engine) -> None:
     """300 random small domains at once, each with subscribers and topics of its own, and any g."""
     rng = random.Random(7)
     template = honest_world([change("r", "a"), *events("a")])["deliveries"][0]
@@ -189,69 +227,67 @@ def test_pairs_that_disagree_are_those_of_the_dumb_twin(spark: SparkSession) -> 
                 expected.add((one, other))
     world = honest_world([change("r", "a"), *events("a")])
     world.tables["deliveries"] = deliveries
-    world.register(spark)
-    result = Auditor.of_views(spark).ask(AUDITS["pairwise-order"], most_rows=100_000)
+    result = engine(world).ask(AUDITS["pairwise-order"], most_rows=100_000)
     found = {tuple(sorted((row["one"], row["other"]))) for row in rows(result)}
     assert found == expected
     assert 20 < len(expected) < 600
 
 
-def test_slices_of_a_topic_and_of_its_successor_in_one_batch_are_told_apart(spark: SparkSession) -> None:
+def test_slices_of_a_topic_and_of_its_successor_in_one_batch_are_told_apart(engine: Engine) -> None:
     """Both topics start at offset 0, the old one in the first slice and the new one in the last."""
     world = honest_world([change("r", "ab"), *events("abab"), ANEW, *events("abab")], batch_size=10)
     parts = {(part[2], part[4]): part[0] for part in world.find("cuts", cut=1)["taken"] if part[1] == "all"}
     assert (parts[OLD, 0], parts[NEW, 0]) == (0, 2)
     names = ("slices", "taken-by-cut", "cuts", "batches", "published", "gaps", "duplicates", "numbers", "retired")
-    assert {result.audit.name: result.rows for result in ask(spark, world, *names)} == dict.fromkeys(names, ())
+    assert {result.audit.name: result.rows for result in ask(engine, world, *names)} == dict.fromkeys(names, ())
 
 
-def test_what_is_lost_begins_where_stamps_end_as_soon_as_they_are_known(spark: SparkSession, world: World) -> None:
+def test_what_is_lost_begins_where_stamps_end_as_soon_as_they_are_known(engine: Engine, world: World) -> None:
     """Responses are ahead of stamps: the old topic's last batches are not in the tables yet."""
     (retired,) = (row for row in world["subscriptions"] if row["kind"] == "retired")
     ends = [row["batch"] for row in world["batches"] if row["g"] >= retired["g"]]
     for table in ("events", "batches"):
         world.tables[table] = [row for row in world[table] if row["batch"] < min(ends) - 1]
-    assert [result.rows for result in ask(spark, world, "retired")] == [()]
+    assert [result.rows for result in ask(engine, world, "retired")] == [()]
 
 
-def test_a_batch_of_events_that_name_no_topic_takes_no_position(spark: SparkSession, world: World) -> None:
+def test_a_batch_of_events_that_name_no_topic_takes_no_position(engine: Engine, world: World) -> None:
     last = [row for row in world["batches"] if row["batch"] == max(row["batch"] for row in world["batches"])]
     for row in last:
         ends = [(*source, offset + 1) for *source, offset in row["next_offsets"]]
         more = {"batch": row["batch"] + 1, "events": 0, "next_offsets": ends, "cut": row["cut"] + 1}
         world["batches"].append(row | more | {"previous_digest": row["digest"], "digest": "f" * 32})
-    (result,) = ask(spark, world, "batches")
+    (result,) = ask(engine, world, "batches")
     assert result.verdict == "holds", result.rows
     for row in world["batches"][-len(last) :]:
         row["g"] -= 1
-    (result,) = ask(spark, world, "batches")
+    (result,) = ask(engine, world, "batches")
     assert [row["fault"].startswith("ends at g") for row in rows(result)] == [True] * len(last)
 
 
-def test_of_several_cuts_of_a_number_the_last_counts(spark: SparkSession, world: World) -> None:
+def test_of_several_cuts_of_a_number_the_last_counts(engine: Engine, world: World) -> None:
     never_ran = world.find("cuts", cut=5)
     for row in world["cuts"]:
         row["cuts_offset"] *= 2
     world["cuts"].append(never_ran | {"cuts_offset": never_ran["cuts_offset"] - 1, "taken": never_ran["taken"][:1]})
     names = ("cuts", "slices", "taken-by-cut")
-    assert [result.verdict for result in ask(spark, world, *names)] == ["holds"] * 3
+    assert [result.verdict for result in ask(engine, world, *names)] == ["holds"] * 3
     world["cuts"][-1]["cuts_offset"] += 2
-    assert [result.verdict for result in ask(spark, world, *names)] == ["violated", "holds", "violated"]
+    assert [result.verdict for result in ask(engine, world, *names)] == ["violated", "holds", "violated"]
 
 
-def test_without_cuts_nothing_is_said_of_them(spark: SparkSession, world: World) -> None:
+def test_without_cuts_nothing_is_said_of_them(engine: Engine, world: World) -> None:
     world.tables["cuts"] = []
     names = ("cuts", "slices", "taken-by-cut")
-    assert [result.verdict for result in ask(spark, world, *names)] == ["empty"] * 3
+    assert [result.verdict for result in ask(engine, world, *names)] == ["empty"] * 3
 
 
 # --- losses -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
-def test_what_is_told_as_lost_is_missing_nowhere_and_listed(spark: SparkSession) -> None:
+def test_what_is_told_as_lost_is_missing_nowhere_and_listed(engine: Engine) -> None:
     world = lossy_world()
-    results = {result.audit.name: result for result in ask(spark, world, *ASKED)}
+    results = {result.audit.name: result for result in ask(engine, world, *ASKED)}
     assert {name: result.rows for name, result in results.items() if result.verdict == "violated"} == {}
     assert {results[name].verdict for name in ("skipped", "gaps", "pairwise-order", "published")} == {"holds"}
     event = world.find("events", g=4)
@@ -263,15 +299,15 @@ def test_what_is_told_as_lost_is_missing_nowhere_and_listed(spark: SparkSession)
 
 
 @pytest.mark.parametrize(("name", "plant"), FAULTS_OF_LOSSES)
-def test_a_fault_about_a_loss_is_found(spark: SparkSession, name: str, plant: Planted) -> None:
+def test_a_fault_about_a_loss_is_found(engine: Engine, name: str, plant: Planted) -> None:
     world = lossy_world()
     expected = plant(world)
-    (result,) = ask(spark, world, name)
+    (result,) = ask(engine, world, name)
     assert result.verdict == "violated"
     assert [{key: row[key] for key in told} for row, told in zip(rows(result), expected, strict=True)] == expected
 
 
-def test_what_goes_with_its_stamps_is_listed_and_excuses_nothing_else(spark: SparkSession) -> None:
+def test_what_goes_with_its_stamps_is_listed_and_excuses_nothing_else(engine: Engine) -> None:
     """r and s lose the same stamps and resume at different positions. s also omits an event."""
     world = honest_world([change("r", "ab"), change("s", "ab"), *events("abababab")])
     stamps = f"{world['deliveries'][0]['domain']}.stamps"
@@ -280,7 +316,7 @@ def test_what_goes_with_its_stamps_is_listed_and_excuses_nothing_else(spark: Spa
         for g in gone:
             world["deliveries"].remove(world.find("deliveries", subscriber=name, g=g))
         world.find("deliveries", subscriber=name, g=through).update(notice, tag="lost")
-    asked = ask(spark, world, "gaps", "losses", "published", "pairwise-order")
+    asked = ask(engine, world, "gaps", "losses", "published", "pairwise-order")
     gaps, losses, *others = asked
     assert [(row["subscriber"], row["g"]) for row in rows(gaps)] == [("s", 8)]
     assert {row["how"] for row in rows(losses)} == {"before its stamps were read"}
@@ -292,17 +328,17 @@ def test_what_goes_with_its_stamps_is_listed_and_excuses_nothing_else(spark: Spa
 # --- informational audits ---------------------------------------------------------------------------------------------
 
 
-def test_deliveries_beyond_all_stamps_are_shown(spark: SparkSession, world: World) -> None:
+def test_deliveries_beyond_all_stamps_are_shown(engine: Engine, world: World) -> None:
     """A receipt refers to a nonexistent event at a position that was never assigned."""
     last = max(world["deliveries"], key=lambda row: (row["subscriber"], row["delivery_index"]))
     forged = {"kafka_topic": "nowhere", "offset": 7, "g": 10**6, "n": 1, "delivery_index": last["delivery_index"] + 1}
     world["deliveries"].append(last | forged)
-    (shown,) = ask(spark, world, "not-stamped-yet")
+    (shown,) = ask(engine, world, "not-stamped-yet")
     assert shown.rows == ((last["subscriber"], 1, 10**6, 10**6),)
 
 
-def test_what_was_lost_with_a_topic_is_shown(spark: SparkSession, world: World) -> None:
-    (shown,) = ask(spark, world, "losses")
+def test_what_was_lost_with_a_topic_is_shown(engine: Engine, world: World) -> None:
+    (shown,) = ask(engine, world, "losses")
     (answer,) = (row for row in world["subscriptions"] if row["kind"] == "retired")
     ((partition, begin, end),) = answer["lost"]
     (row,) = rows(shown)
@@ -311,20 +347,21 @@ def test_what_was_lost_with_a_topic_is_shown(spark: SparkSession, world: World) 
     assert (row["how"], row["subscriber"]) == ("with its topic", None)
     # The request is repeated by a process that had seen more.
     world["subscriptions"].append(answer | {"g": 10**6, "lost": [(partition, begin, end + 3), (2, 7, 8)]})
-    assert [(row["partition"], row["offsets"], row["lost_g"]) for row in rows(*ask(spark, world, "losses"))] == [
+    assert [(row["partition"], row["offsets"], row["lost_g"]) for row in rows(*ask(engine, world, "losses"))] == [
         (partition, 5, answer["g"]), (2, 1, 10**6)
     ]  # fmt: skip
 
 
-def test_each_delivery_has_one_latency(spark: SparkSession, world: World) -> None:
+def test_each_delivery_has_one_latency(engine: Engine, world: World) -> None:
     """This also holds if a recreated topic has an event at the same offset."""
     firsts = [row for row in world["deliveries"] if row["tag"] is None]
-    (result,) = ask(spark, world, "latency")
+    (result,) = ask(engine, world, "latency")
     assert {row["deliveries"] for row in rows(result) if row["topic"] is row["subscriber"] is None} == {len(firsts)}
-    assert sum(count for _, count in Auditor.of_views(spark).query(LATENCIES)[1]) == len(firsts)
+    assert sum(count for _, count in engine(world).query(LATENCIES)[1]) == len(firsts)
 
 
-def test_given_up_tails_and_histories_are_shown(spark: SparkSession) -> None:
+@pytest.mark.spark
+def test_given_up_tails_and_histories_are_shown(on_spark: Engine) -> None:
     """A second process starts afresh, two events after the last one that the first received."""
     items = [change("r", "ab"), change("s", "ab"), *events("abab"), change("r", "ab"), *events("ab")]
     world = honest_world(items)
@@ -332,7 +369,7 @@ def test_given_up_tails_and_histories_are_shown(spark: SparkSession) -> None:
         row for row in world["deliveries"] if row["subscriber"] == "s" or row["g"] not in (5, 6)
     ]
     gaps, given_up, history_of_r, who = ask(
-        spark, world, "gaps", "given-up", "history", "who-received", subscriber="r", topic="a", n="3"
+        on_spark, world, "gaps", "given-up", "history", "who-received", subscriber="r", topic="a", n="3"
     )
     assert (gaps.verdict, given_up.verdict) == ("holds", "information")
     assert [(row["topic"], row["events"], row["first_g"]) for row in rows(given_up)] == [("a", 1, 5), ("b", 1, 6)]
@@ -349,9 +386,9 @@ def test_given_up_tails_and_histories_are_shown(spark: SparkSession) -> None:
     ]
 
 
-def test_latencies_are_those_of_the_rows(spark: SparkSession) -> None:
+def test_latencies_are_those_of_the_rows(engine: Engine) -> None:
     world = honest_world([change("r", "ab"), change("s", "a"), *events("ab")])
-    (result,) = ask(spark, world, "latency")
+    (result,) = ask(engine, world, "latency")
     found = {(row["topic"], row["subscriber"], row["part"]): row for row in rows(result)}
     assert {key[:2]: row["deliveries"] for key, row in found.items()} == {
         (None, None): 3, ("a", None): 2, ("b", None): 1, (None, "r"): 2, (None, "s"): 1
@@ -361,8 +398,9 @@ def test_latencies_are_those_of_the_rows(spark: SparkSession) -> None:
     assert [row["part"] for row in rows(result)[:3]] == [part for part, _ in parts]
 
 
-def test_what_informs_fits_on_80_columns(spark: SparkSession, world: World) -> None:
-    for result in ask(spark, world, "latency", "who-received", topic="a", n="7"):
+@pytest.mark.spark
+def test_what_informs_fits_on_80_columns(on_spark: Engine, world: World) -> None:
+    for result in ask(on_spark, world, "latency", "who-received", topic="a", n="7"):
         console = Console(width=80, file=io.StringIO())
         show_rows(console, result.columns, result.rows)
         text = cast("io.StringIO", console.file).getvalue()
@@ -373,14 +411,13 @@ def test_what_informs_fits_on_80_columns(spark: SparkSession, world: World) -> N
 # --- what the audits cannot check -------------------------------------------------------------------------------------
 
 
-def test_who_was_granted_and_has_no_receipts_is_named(spark: SparkSession, world: World) -> None:
+def test_who_was_granted_and_has_no_receipts_is_named(engine: Engine, world: World) -> None:
     world.tables["deliveries"] = [row for row in world["deliveries"] if row["subscriber"] not in ("s", "u")]
     world["subscriptions"].append(world["subscriptions"][0] | {"subscriber": "x", "kind": "rejected", "g": 10**6})
-    world.register(spark)
-    assert Auditor.of_views(spark).not_judged() == ("s", "u")
+    assert engine(world).not_judged() == ("s", "u")
 
 
-def test_a_process_that_tells_nothing_is_named_though_others_of_its_id_tell(spark: SparkSession, world: World) -> None:
+def test_a_process_that_tells_nothing_is_named_though_others_of_its_id_tell(engine: Engine, world: World) -> None:
     """Otherwise a single receipt in an id's name would hide that all others are missing."""
     told: dict[str, set[str]] = {}
     for row in world["deliveries"]:
@@ -388,36 +425,34 @@ def test_a_process_that_tells_nothing_is_named_though_others_of_its_id_tell(spar
     name = next(name for name, nonces in sorted(told.items()) if len(nonces) > 1)
     nonce = world.find("subscriptions", subscriber=name, kind="granted")["nonce"]
     world.tables["deliveries"] = [row for row in world["deliveries"] if row["nonce"] != nonce]
-    world.register(spark)
-    assert Auditor.of_views(spark).not_judged() == (f"{name} (process {nonce})",)
+    assert engine(world).not_judged() == (f"{name} (process {nonce})",)
 
 
-def test_nobody_who_tells_is_named(spark: SparkSession, world: World) -> None:
-    world.register(spark)
-    assert Auditor.of_views(spark).not_judged() == ()
+def test_nobody_who_tells_is_named(engine: Engine, world: World) -> None:
+    assert engine(world).not_judged() == ()
 
 
-def test_a_receipt_from_far_beyond_all_stamps_is_found_an_hour_later(spark: SparkSession, world: World) -> None:
+def test_a_receipt_from_far_beyond_all_stamps_is_found_an_hour_later(engine: Engine, world: World) -> None:
     beyond = world["deliveries"][-1] | {"g": 10**15, "n": 10**15, "offset": 10**15, "delivery_index": 10**6}
     world["deliveries"].append(beyond)
-    (late,) = ask(spark, world, "published")
+    (late,) = ask(engine, world, "published")
     assert late.verdict == "holds", "stamps may be on their way"
     beyond["receipt_time"] = world["batches"][-1]["stamped_time"] - timedelta(minutes=61)
-    (found,) = ask(spark, world, "published")
+    (found,) = ask(engine, world, "published")
     assert found.verdict == "violated"
     assert [row["g"] for row in rows(found)] == [10**15]
     # One stamps partition lags, so its stamps may still arrive.
     world.tables["batches"] = [row for row in world["batches"] if row["batch"] == 1 or row["stamps_partition"] > 0]
     world.tables["batches"][0]["stamped_time"] = beyond["receipt_time"]
     assert world["batches"][0]["stamps_partition"] == 0
-    assert [row["g"] for row in rows(ask(spark, world, "published")[0]) if row["g"] == 10**15] == []
+    assert [row["g"] for row in rows(ask(engine, world, "published")[0]) if row["g"] == 10**15] == []
 
 
-def test_what_has_nothing_to_judge_does_not_hold(spark: SparkSession, world: World) -> None:
+def test_what_has_nothing_to_judge_does_not_hold(engine: Engine, world: World) -> None:
     world.tables["deliveries"] = []
     world.tables["events"] = []
     names = ["pairwise-order", "gaps", "published", "subscribed", "entries", "missing-entries", "numbers", "batches"]
-    verdicts = {r.audit.name: r.verdict for r in ask(spark, world, *names)}
+    verdicts = {r.audit.name: r.verdict for r in ask(engine, world, *names)}
     assert verdicts == dict.fromkeys(names, "empty") | {"batches": "violated"}
 
 
@@ -450,6 +485,7 @@ def run(*args: object) -> int:
     return code
 
 
+@pytest.mark.spark
 def test_the_command_gives_verdicts_and_exit_codes(
     delta: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -469,6 +505,7 @@ def test_the_command_gives_verdicts_and_exit_codes(
     assert (told["verdict"], told["rows"], told["more_rows"]) == ("violated", [{"topic": "a", "n": 1}], True)
 
 
+@pytest.mark.spark
 def test_sql_prints_a_table_or_lines(delta: Path, capfd: pytest.CaptureFixture[str]) -> None:
     query = "SELECT topic, entries FROM events WHERE topic = :t ORDER BY g"
     assert run("sql", "--tables", delta, query, "--json", "--rows", 1, "--param", "t=a") == 0
@@ -477,6 +514,7 @@ def test_sql_prints_a_table_or_lines(delta: Path, capfd: pytest.CaptureFixture[s
     assert "o'clock\\" in capfd.readouterr().out
 
 
+@pytest.mark.spark
 @pytest.mark.parametrize(
     ("sql", "told"),
     [
@@ -504,6 +542,7 @@ def test_what_python_has_no_value_for_is_shown_as_spark_writes_it(
     assert row["t"] == (told or {"+58881-01-01": ["2026-01-02 03:04:05.006"]})
 
 
+@pytest.mark.spark
 def test_a_question_opens_what_it_names_and_nothing_else(
     delta: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -525,6 +564,7 @@ def test_a_question_opens_what_it_names_and_nothing_else(
     assert opened == ["deliveries", "batches", "subscriptions", "events"], "events last: a batch comes after its events"
 
 
+@pytest.mark.spark
 def test_large_tables_are_asked_as_small_ones_are_and_columns_before_rows(
     delta: Path, spark: SparkSession, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -542,12 +582,14 @@ def test_large_tables_are_asked_as_small_ones_are_and_columns_before_rows(
         assert "nonsense" in capfd.readouterr().err
 
 
+@pytest.mark.spark
 @pytest.mark.parametrize(("few", "partitions", "planned_anew"), [(20_000, "1", "false"), (1, "4", "true")])
 def test_few_rows_are_asked_in_one_piece(
     spark: SparkSession, written: Path, monkeypatch: pytest.MonkeyPatch, few: int, partitions: str, planned_anew: str
 ) -> None:
     own = spark.newSession()
     own.conf.set("spark.sql.shuffle.partitions", "4")
+    own.conf.set("spark.sql.adaptive.enabled", "true")
     monkeypatch.setattr(audit, "_FEW", few)
     assert Auditor(own, str(written)).known() == (60, 60)
     assert own.conf.get("spark.sql.shuffle.partitions") == partitions
@@ -555,6 +597,7 @@ def test_few_rows_are_asked_in_one_piece(
     assert own.conf.get("spark.sql.codegen.wholeStage") == "false"
 
 
+@pytest.mark.spark
 def test_small_files_may_hold_more_than_is_read_at_once(
     written: Path, spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -570,6 +613,7 @@ def test_small_files_may_hold_more_than_is_read_at_once(
     assert local_reader.read_small(str(written), "events") is not None
 
 
+@pytest.mark.spark
 @pytest.mark.parametrize("name", ["a%20b", "a b", "a`b", "a#b?c*", "a\nb", "a\\b", "s3:x", "'\""])
 def test_a_root_of_any_name_is_read_as_it_is_or_left_to_spark(written: Path, tmp_path: Path, name: str) -> None:
     (tmp_path / "a b").mkdir()
@@ -578,6 +622,7 @@ def test_a_root_of_any_name_is_read_as_it_is_or_left_to_spark(written: Path, tmp
     assert (rows is None) == (name in ("a%20b", "a\nb", "a\\b"))
 
 
+@pytest.mark.spark
 def test_a_relative_root_with_a_colon_is_no_uri(
     delta: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -588,6 +633,7 @@ def test_a_relative_root_with_a_colon_is_no_uri(
     assert json.loads(capfd.readouterr().out) == {"n": 48}
 
 
+@pytest.mark.spark
 def test_times_of_96_bits_are_read_as_they_are(spark: SparkSession, written: Path, tmp_path: Path) -> None:
     """An older version wrote timestamps in this form."""
     far = spark.read.format("delta").load(str(written / "batches"))
@@ -600,6 +646,7 @@ def test_times_of_96_bits_are_read_as_they_are(spark: SparkSession, written: Pat
     assert set(rows.column("stamped_time").cast(pa.int64()).to_pylist()) == {1_796_058_000_000_000_000}
 
 
+@pytest.mark.spark
 def test_faults_that_spark_finds_are_told_in_one_line(
     delta: Path, spark: SparkSession, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -620,6 +667,7 @@ def test_faults_that_spark_finds_are_told_in_one_line(
         Auditor.of_views(spark, sql=[]).ask(parse_audit("mine", "SELECT :x"))
 
 
+@pytest.mark.spark
 def test_tables_of_a_version_without_ids_are_refused(
     delta: Path, spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -13,6 +13,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from itertools import chain, count, repeat
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -152,6 +153,12 @@ def make_world(
         yield make
 
 
+def stored(root: str, name: str) -> list[dict[str, Any]]:
+    """Return a table's rows in the order of their key, without Spark."""
+    rows = OutsideTable(f"{root}/{name}").to_pyarrow_table()
+    return rows.sort_by([(key, "ascending") for key in TABLES[name].key]).to_pylist()
+
+
 def assert_complete(kafka: KafkaWorld) -> None:
     """Check that the tables equal the in-memory tables of a fault-free run. Reading them without Spark is fast."""
     expected = MemoryTables(kafka.world.domain)
@@ -160,11 +167,11 @@ def assert_complete(kafka: KafkaWorld) -> None:
         wanted = expected.rows(name)
         found = OutsideTable(f"{kafka.settings.tables}/{name}").to_pyarrow_table()
         assert found.column_names == wanted.column_names
-        told, stored = (
+        told, written = (
             rows.cast(SCHEMAS[name]).sort_by([(key, "ascending") for key in table.key]).drop_columns(table.arrival)
             for rows in (wanted, found)
         )
-        assert stored.to_pylist() == told.to_pylist(), name
+        assert written.to_pylist() == told.to_pylist(), name
         assert len(told) > 0
 
 
@@ -184,13 +191,11 @@ def test_the_tables_hold_what_the_log_says(make_world: MakeWorld, spark: SparkSe
     lineage = kafka.run(spark, payload=True)
     assert (lineage.written.events, lineage.written.deliveries, lineage.written.answers) == (8, 11, 5)
     assert_complete(kafka)
-    assert_complete_in_spark(kafka, spark)
-    events = kafka.frame(spark, "events")
-    assert events.where("read_crc32 = crc32 and event_time is not null").count() == 8
+    events = kafka.frame(spark, "events").where("read_crc32 = crc32 and event_time is not null")
     values = [bytes(row["payload"]) for row in events.select("payload").collect()]
     assert sorted(values) == sorted(value for of in kafka.world.events.values() for value in of)
-    times = kafka.frame(spark, "batches").selectExpr("unix_millis(batch_time) as ms").distinct().collect()
-    assert sorted(row["ms"] for row in times) == [1_001_000, 1_002_000, 1_003_000, 1_004_000]
+    times = {row["batch_time"].timestamp() for row in stored(kafka.settings.tables, "batches")}
+    assert times == {1_001, 1_002, 1_003, 1_004}
     for name, table in TABLES.items():
         comments = [(field.name, field.metadata["comment"]) for field in kafka.frame(spark, name).schema]
         assert comments == [(column.name, column.comment) for column in table.columns]
@@ -274,7 +279,6 @@ def test_values_and_records_of_any_size_come_in_parts(
 
 
 @pytest.mark.long
-@pytest.mark.long
 def test_a_topic_that_was_made_anew_is_another_one(
     make_world: MakeWorld, spark: SparkSession, kafka_admin: KafkaAdminClient
 ) -> None:
@@ -338,6 +342,27 @@ def query_of_the_page(root: str) -> object:
     return said[0]
 
 
+def test_the_job_resumes_within_a_batch_and_after_crashes_between_tables(
+    make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first run ends within a batch and leaves changes without groups. The second leaves events without a batch."""
+    kafka = make_world(max_part_bytes=1)
+    whole = list(kafka.world.logs["stamps"])
+    cut = max(at for at, record in enumerate(whole) if record.headers["part"] == b"1")
+    for name, stamps in (("sequencing_groups", whole[:cut]), ("batches", whole)):
+        kafka.world.logs["stamps"] = stamps
+        kafka.push()
+        with monkeypatch.context() as patched:
+            die_before(name, patched)
+            with pytest.raises(Error, match="CrashedHere"):
+                kafka.run(spark)
+    written = kafka.run(spark).written
+    assert (written.events, written.repeated) == (0, 0)
+    assert 0 < written.batches < 8
+    assert_complete(kafka)
+
+
+@pytest.mark.long
 def test_a_crash_between_any_two_tables_heals(
     make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -392,6 +417,7 @@ def test_what_kafka_has_twice_is_written_once_and_must_be_the_same(make_world: M
         kafka.run(spark)
 
 
+@pytest.mark.long
 def test_the_parts_of_a_batch_may_come_in_two_runs(make_world: MakeWorld, spark: SparkSession) -> None:
     kafka = make_world(max_part_bytes=1)
     whole = list(kafka.world.logs["stamps"])
@@ -538,7 +564,8 @@ def test_times_beyond_python_s_and_a_root_of_two_lines(spark: SparkSession, tmp_
     assert (column.physical_type, column.logical_type.type) == ("INT64", "TIMESTAMP")
     read = pq.read_table(file).column("event_time").cast(pa.int64())
     assert sorted(read.to_pylist()) == far.cast(pa.int64()).to_pylist()
-    columns, found = Auditor(spark.newSession(), root).query("SELECT max(event_time), min(event_time) FROM events")
+    query = "SELECT max(event_time), min(event_time) FROM events"
+    columns, found = Auditor(spark.newSession(), root, sql=[query]).query(query)
     assert (len(columns), found) == (2, [("+58884-10-23 08:00:00.000007", "+58884-10-23 08:00:00")])
 
 
@@ -652,6 +679,21 @@ def test_change_feed_time_travel_and_compaction(make_world: MakeWorld, spark: Sp
         list(compact(spark, f"{kafka.settings.root}-none", 0))
 
 
+def test_the_executors_write_the_rows_of_a_large_micro_batch(
+    make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kafka, on_driver, append = make_world(), set(), LineageTables.append
+    kafka.times_ms = count(first_ms := time.time_ns() // 1_000_000)
+    kafka.push()
+    monkeypatch.setattr(plan, "BULK_BYTES", 1)
+    monkeypatch.setattr(LineageTables, "append", lambda *given: (on_driver.add(given[1]), append(*given)))
+    kafka.run(spark)
+    assert on_driver == TABLES.keys() - {"events", "deliveries"}
+    assert_complete(kafka)
+    events = [row for row in stored(kafka.settings.tables, "events") if row["crc32"] == row["read_crc32"]]
+    assert sorted(round(row["event_time"].timestamp() * 1000) - first_ms for row in events) == list(range(8))
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("is_deleted", [False, True])
 def test_the_executors_write_the_same_rows_as_the_driver(
@@ -735,16 +777,16 @@ def test_the_lineage_of_a_real_job_and_a_real_subscriber(
             assert event is not None
             subscriber.ack(event)
             delivered.append((event.kafka_topic, event.partition, event.offset, event.n, event.g))
-    settings = LineageSettings(tables=str(tmp_path / "tables"), domain=domain, bootstrap_servers=servers)
+    settings = LineageSettings(tables=str(tmp_path / "tables"), domain=domain, bootstrap_servers=servers, audit=True)
     with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
         lineage.wait()
-    tables = LineageTables(spark, settings.root, domain)
-    columns = ["kafka_topic", "partition", "offset", "n", "g"]
-    rows = tables.frame("deliveries").orderBy("generation", "delivery_index").select(*columns)
-    assert [tuple(row) for row in rows.collect()] == delivered
-    rows = tables.frame("events").where("crc32 = read_crc32").orderBy("g").select(*columns)
-    assert [tuple(row) for row in rows.collect()] == delivered
-    (grant,) = tables.frame("subscriptions").where("kind = 'granted'").collect()
+        lineage.check_audits()
+    assert {result.verdict for result in lineage.audit.outcome.results} == {"holds"}
+    assert lineage.audit.proven_g >= delivered[-1][-1]
+    place = itemgetter("kafka_topic", "partition", "offset", "n", "g")
+    assert list(map(place, stored(settings.root, "deliveries"))) == delivered
+    assert [place(row) for row in stored(settings.root, "events") if row["crc32"] == row["read_crc32"]] == delivered
+    (grant,) = (row for row in stored(settings.root, "subscriptions") if row["kind"] == "granted")
     assert (grant["subscriber"], sorted(grant["topics"])) == ("r", sorted(topics))
 
 

@@ -20,7 +20,9 @@ from releases.stored import FIRST, NAMES, StoredDomain, last_commit, saved_state
 import totalorder as to
 from totalorder.kafka.kafka_python import clients
 from totalorder.sinks import local_reader
-from totalorder.sinks.audit.auditor import Auditor, choose
+from totalorder.sinks.audit.auditor import Auditor
+from totalorder.sinks.audit.evidence import Evidence
+from totalorder.sinks.audit.incremental import audit_incrementally
 from totalorder.sinks.local_reader import read_small
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.schema import TABLES, VERSION, VERSION_PROPERTY
@@ -110,9 +112,9 @@ def check_lineage(domain, spark, order):
     deliveries = read_small(str(domain.tables), "deliveries").to_pylist()
     assert sorted(each["g"] for each in deliveries if each["subscriber"] == "witness") == [each[0] for each in order]
     assert read_small(str(domain.tables), "cuts").sort_by("cut")["slice_times"][-1].as_py()
-    auditor = Auditor(spark.newSession(), str(domain.tables))
-    results = [auditor.ask(audit) for audit in choose(()) if audit.judges != "never"]
-    assert {each.audit.name: each.rows for each in results if each.verdict != "holds"} == {}
+    outcome = audit_incrementally(Evidence(str(domain.tables), spark.newSession))
+    assert {each.audit.name: each.rows for each in outcome.results if each.verdict != "holds"} == {}
+    assert (outcome.after_g, outcome.proven_g >= order[-1][0]) == (0, True)
 
 
 def schema_versions(domain):
