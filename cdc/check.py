@@ -1,0 +1,183 @@
+"""Finds the connector settings, topics and tables that would not work, without changing anything."""
+
+import json
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from totalorder.cdc.assembler import Assembler, topics_of
+from totalorder.cdc.errors import UnsupportedRecord
+from totalorder.cdc.records import PLACEHOLDER, topic_of
+from totalorder.cdc.spill import Spill
+from totalorder.cdc.topics import topic_problems
+from totalorder.errors import Error, SettingsError
+from totalorder.kafka.properties import parse_properties
+from totalorder.kafka.scan import records_of
+from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.subscriber.event import Event
+
+POSTGRES = "io.debezium.connector.postgresql.PostgresConnector"
+_JSON = "org.apache.kafka.connect.json.JsonConverter"
+_HARMFUL_TRANSFORMS = {
+    **dict.fromkeys(("ExtractNewRecordState", "Flatten", "ExtractField", "HoistField"), "removes the envelope"),
+    "EventRouter": "replaces the envelope and the topic",
+    **dict.fromkeys(("RegexRouter", "TimestampRouter"), "renames the topics"),
+    **dict.fromkeys(("ByLogicalTableRouter", "ToLogicalTopicRouter", "ContentBasedRouter"), "renames the topics"),
+    "Filter": "drops rows that END still counts",
+    "DropHeaders": "may drop the headers that mark a new primary key",
+}
+_DEFAULTS = {
+    "topic.transaction": "transaction",
+    "topic.delimiter": ".",
+    "topic.naming.strategy": "io.debezium.schema.SchemaTopicNamingStrategy",
+    "unavailable.value.placeholder": PLACEHOLDER,
+    "errors.tolerance": "none",
+    "skip.messages.without.change": "false",
+    "extended.headers.enabled": "true",
+    "transaction.metadata.factory": "io.debezium.pipeline.txmetadata.DefaultTransactionMetadataFactory",
+}
+"""Settings that must keep their default."""
+_ENCODINGS = {"decimal.handling.mode": "precise", "time.precision.mode": "adaptive", "binary.handling.mode": "bytes"}
+"""The defaults that a replica assumes for records without schemas."""
+_CHANGING_ROWS = re.compile(r"message\.key\.columns|column\.((ex|in)clude\.list|(mask|truncate)\..*)|snapshot\.select\..*")
+_SAMPLE = 20
+
+
+class Finding(NamedTuple):
+    """A problem, which stops or falsifies delivery, or a warning about something that could not be checked."""
+
+    text: str
+    is_problem: bool = True
+
+
+def parse_settings(text: str, name: str) -> dict[str, str]:
+    """Return the settings in a JSON document of Kafka Connect's REST API, or in a properties file."""
+    if not text.lstrip().startswith(("{", "[")):
+        return parse_properties(text)
+    try:
+        found = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise SettingsError(f"Invalid JSON in {name}: {error}", remedy="Correct the file") from None
+    settings = found.get("config", found) if isinstance(found, dict) else None
+    if not isinstance(settings, dict):
+        raise SettingsError(f"No settings in {name}", remedy="Use the output of GET /connectors/NAME/config")
+    return {key: value if isinstance(value, str) else json.dumps(value) for key, value in settings.items()}
+
+
+def check_settings(settings: Mapping[str, str], prefix: str) -> Iterator[Finding]:
+    """Check a connector's settings, which may include those of its worker."""
+
+    def value(name: str, default: str = "") -> str:
+        return settings.get(name, default).strip()
+
+    def wrong(name: str, wanted: str, why: str, *, is_problem: bool = True) -> Finding:
+        now = f"is {value(name)!r}" if name in settings else "is not set"
+        return Finding(f"{name} {now}, so {why}. Set it to {wanted}", is_problem)
+
+    if value("connector.class").rpartition(".")[2] != POSTGRES.rpartition(".")[2]:
+        yield Finding(f"connector.class is {value('connector.class')!r}. Only {POSTGRES} is supported")
+        return
+    if value("topic.prefix") != prefix:
+        yield wrong("topic.prefix", prefix, "the topics have other names")
+    if value("provide.transaction.metadata").lower() != "true":
+        yield wrong("provide.transaction.metadata", "true", "no END records count the rows")
+    if value("skipped.operations", "t").lower() != "none":
+        yield wrong("skipped.operations", "none", "changes are omitted (by default, truncates)")
+    if "sink" not in _items(value("notification.enabled.channels")):
+        yield wrong("notification.enabled.channels", "sink", "nothing counts a snapshot's rows")
+    if value("notification.sink.topic.name") != (topic := topic_of(prefix, "notification")):
+        yield wrong("notification.sink.topic.name", topic, "the notifications are not read")
+    for name, default in _DEFAULTS.items():
+        if value(name, default).lower() != default.lower():
+            yield wrong(name, f"{default}, the default", "records are not as expected")
+    for name in (name for name in settings if re.fullmatch(r"topic\.creation\..+\.cleanup\.policy", name)):
+        if "compact" in value(name):
+            yield wrong(name, "delete", "new topics lose records that END counts")
+    if value("topic.creation.default.partitions", "1") != "1":
+        yield Finding(
+            "topic.creation.default.partitions is not 1. Create the transaction and notification topics yourself, "
+            "with one partition",
+            is_problem=False,
+        )
+    if value("signal.data.collection") or set(_items(value("signal.enabled.channels"))) - {"source"}:
+        yield Finding("Signals are enabled. An execute-snapshot signal stops delivery, so send none", is_problem=False)
+    for name in filter(_CHANGING_ROWS.fullmatch, settings):
+        yield Finding(f"{name} changes the rows or their keys, so a replica may differ from its source", False)
+    for alias in _items(value("transforms")):
+        kind = value(f"transforms.{alias}.type").rpartition(".")[2].partition("$")[0]
+        if kind in _HARMFUL_TRANSFORMS:
+            yield Finding(f"Transform {alias!r} ({kind}) {_HARMFUL_TRANSFORMS[kind]}. Remove it")
+        else:
+            yield Finding(f"Transform {alias!r} ({kind}) must keep every record, its topic and its envelope", False)
+    if value("interval.handling.mode").lower() != "string":
+        yield wrong("interval.handling.mode", "string", "intervals are approximated", is_problem=False)
+    for part in ("key", "value"):
+        converter, name = value(f"{part}.converter"), f"{part}.converter.replace.null.with.default"
+        if converter == _JSON and value(name).lower() != "false":
+            yield wrong(name, "false", "NULL arrives as the column's default", is_problem=part == "value")
+        elif not converter:
+            yield Finding(f"{part}.converter is not set here. Pass the worker's settings too, to check it", False)
+        elif converter != _JSON and "Avro" not in converter:
+            yield wrong(f"{part}.converter", f"{_JSON} or an Avro converter", "the encoding is unknown")
+    if value("value.converter.decimal.format").upper() == "NUMERIC":
+        yield wrong("value.converter.decimal.format", "BASE64", "decimals lose digits")
+    if value("value.converter") != _JSON or value("value.converter.schemas.enable").lower() == "false":
+        for name, default in _ENCODINGS.items():
+            if value(name, default).lower() != default:
+                yield wrong(name, f"{default}, or use JSON with schemas", "a replica cannot tell the encoding")
+
+
+def _items(text: str) -> list[str]:
+    return [item.strip() for item in text.split(",") if item.strip()]
+
+
+def check_tables(settings: Mapping[str, str], tables: Sequence[str]) -> Iterator[Finding]:
+    """Name the tables that the connector's filters leave out."""
+    for kind in ("schema", "table"):
+        for mode in ("include", "exclude"):
+            name = f"{kind}.{mode}.list"
+            try:
+                patterns = [re.compile(each, re.IGNORECASE) for each in _items(settings.get(name, ""))]
+            except re.error as error:
+                yield Finding(f"{name} was not checked: {error}", is_problem=False)
+                continue
+            for table in tables if patterns else ():
+                text = table if kind == "table" else table.partition(".")[0]
+                if any(pattern.fullmatch(text) for pattern in patterns) == (mode == "exclude"):
+                    yield Finding(f"Table {table} is not captured, because of {name}. Add it, or leave it out")
+
+
+def check_topics(
+    transport: Transport, prefix: str, tables: Sequence[str], read: Collection[str] | None, *, is_json: bool
+) -> Iterator[Finding]:
+    """Check the topics and their newest records. `read` has the topics that the domain reads, if they are known."""
+    yield from map(Finding, topic_problems(transport, {prefix: tables}))
+    for topic in topics_of({prefix: tables}):
+        count = transport.partitions(topic)
+        if not count:
+            yield Finding(f"Topic {topic} does not exist yet, so it was not checked", is_problem=False)
+        elif read is not None and topic not in read:
+            yield Finding(f"Topic {topic} is not read by the domain. Add it to the sequencer's topics or pattern")
+        if count and is_json:
+            yield from _check_records(prefix, tables, _newest(transport, [Partition(topic, n) for n in range(count)]))
+
+
+def _newest(transport: Transport, partitions: list[Partition]) -> list[Record]:
+    firsts, ends = transport.beginning_offsets(partitions), transport.end_offsets(partitions)
+    at = max(partitions, key=lambda each: ends[each] - firsts[each])
+    return list(records_of(transport, at, max(firsts[at], ends[at] - _SAMPLE)))
+
+
+def _check_records(prefix: str, tables: Sequence[str], records: list[Record]) -> Iterator[Finding]:
+    """Decode each record on its own, as the assembler would."""
+    for one in records:
+        assembler = Assembler({prefix: tables}, {}, disk=Spill(), partitions=lambda _: 1)
+        where = (one.topic, one.topic, "", one.partition, one.offset)
+        assembler.feed([Event(*where, one.key, one.value, one.headers, one.timestamp_ms, 1, 1, {}, None, 1)])
+        try:
+            assembler.take(1)
+        except UnsupportedRecord as error:
+            yield Finding(str(error))
+            return
+        except Error:
+            pass  # one record is only a part of its transaction

@@ -1,0 +1,109 @@
+"""`totalorder cdc check`: names each connector setting, topic and table that would not work."""
+
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from totalorder.cli.extras import require
+from totalorder.cli.options import (
+    DEFAULT_BOOTSTRAP_SERVERS,
+    DEFAULT_DOMAIN,
+    BootstrapServers,
+    Domain,
+    Kafka,
+    escape_controls,
+    kafka_settings,
+)
+from totalorder.errors import SettingsError
+
+HELP = """Check a connector's settings, its topics and a replica's tables, before anything runs.
+
+It changes nothing. The exit code is 1 if there is a problem. Warnings do not change it.
+"""
+_MOST_BYTES = 1 << 20
+
+
+def run(
+    connector: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--connector",
+            metavar="FILE",
+            help="The connector's settings, as JSON or properties; - reads standard input. Repeatable: give the "
+            "worker's file first, to check its converters too.",
+        ),
+    ] = None,
+    prefix: Annotated[
+        str | None, typer.Option("--prefix", help="The connector's topic.prefix.  [default: from --connector]")
+    ] = None,
+    to: Annotated[str | None, typer.Option("--to", metavar="URL", help="The target of `cdc apply`.")] = None,
+    tables: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--table",
+            metavar="SCHEMA.TABLE",
+            help="A table to check. Repeatable.  [default: those of --to, or else all that have a topic]",
+        ),
+    ] = None,
+    domain: Domain = DEFAULT_DOMAIN,
+    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
+    kafka: Kafka = None,
+) -> None:
+    """Prints one line per finding."""
+    require("cdc")
+    from totalorder.cdc.check import Finding, check_settings, check_tables, check_topics, parse_settings
+    from totalorder.cdc.replica.database import check_target
+    from totalorder.cdc.topics import checked_tables
+    from totalorder.kafka.factory import transport_of
+    from totalorder.kafka.kafka_python import clients
+    from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
+
+    settings = {key: value for name in connector or () for key, value in parse_settings(_read(name), name).items()}
+    prefix = prefix or settings.get("topic.prefix")
+    if not prefix:
+        raise SettingsError("The topic prefix is unknown", remedy="Give --prefix, or --connector with topic.prefix")
+    chosen, client, problems = checked_tables({prefix: tables})[prefix] if tables else [], kafka_settings(kafka), 0
+
+    def report(*findings: Finding) -> None:
+        nonlocal problems
+        for finding in findings:
+            problems += finding.is_problem
+            print(escape_controls(f"{'problem' if finding.is_problem else 'warning'}: {finding.text}."), flush=True)
+
+    if connector:
+        report(*check_settings(settings, prefix))
+    else:
+        report(Finding("The connector's settings were not checked. Give --connector", is_problem=False))
+    if to is not None:
+        chosen, texts = check_target(to, chosen)
+        report(*(Finding(text.removesuffix(".")) for text in texts))
+    report(*check_tables(settings, chosen))
+    with closing(transport_of("kafka-python")(bootstrap_servers, client)) as transport:
+        if to is None and not tables:
+            with clients.kafka_errors(bootstrap_servers), clients.admin(bootstrap_servers, client) as admin:
+                names = [name.removeprefix(f"{prefix}.") for name in admin.list_topics() if name.startswith(f"{prefix}.")]
+            chosen = sorted(name for name in names if "." in name)
+        read = DomainTopicList(domain, bootstrap_servers, client).look_up(transport)
+        if read is None:
+            report(Finding(f"The topics of domain {domain!r} are unknown until its sequencer has run", is_problem=False))
+        elif read.topic_by not in (None, "topic"):
+            report(Finding(f"Domain {domain!r} has topic_by={read.topic_by}. Use a domain with topic_by=topic"))
+        is_json = "Avro" not in settings.get("value.converter", "")
+        report(*check_topics(transport, prefix, chosen, read and read.names, is_json=is_json))
+    print(f"Tables checked: {len(chosen)}. Problems: {problems}.")
+    if problems:
+        raise typer.Exit(1)
+
+
+def _read(name: str) -> str:
+    try:
+        with sys.stdin.buffer if name == "-" else Path(name).open("rb") as file:
+            data = file.read(_MOST_BYTES + 1)
+    except OSError as error:
+        raise SettingsError(f"Cannot read {name}: {error.strerror}", remedy="Check --connector") from None
+    if len(data) > _MOST_BYTES:
+        raise SettingsError(f"Too large: {name} has more than {_MOST_BYTES:,} bytes", remedy="Check --connector")
+    return data.decode("utf-8-sig", "replace")
