@@ -39,7 +39,9 @@ _DEFAULTS = {
 """Settings that must keep their default."""
 _ENCODINGS = {"decimal.handling.mode": "precise", "time.precision.mode": "adaptive", "binary.handling.mode": "bytes"}
 """The defaults that a replica assumes for records without schemas."""
-_CHANGING_ROWS = re.compile(r"message\.key\.columns|column\.((ex|in)clude\.list|(mask|truncate)\..*)|snapshot\.select\..*")
+_CHANGING_ROWS = re.compile(
+    r"message\.key\.columns|column\.((ex|in)clude\.list|(mask|truncate)\..*)|snapshot\.select\..*"
+)
 _SAMPLE = 20
 
 

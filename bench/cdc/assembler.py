@@ -1,6 +1,6 @@
 """The assembler's speed and memory, on records with the layout of Debezium's. It needs no broker.
 
-    python -m totalorder.bench.cdc.assembler [ROWS_OF_THE_LARGE_TRANSACTION]
+python -m totalorder.bench.cdc.assembler [ROWS_OF_THE_LARGE_TRANSACTION]
 """
 
 import json

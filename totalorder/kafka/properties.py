@@ -42,9 +42,7 @@ def read_properties(path: str | Path) -> ClientProperties:
         raise SettingsError(f"Cannot decode the Kafka properties file {path}", remedy="Save it as UTF-8") from None
     found = {}
     for number, line in _logical_lines(text):
-        pair = _PAIR.fullmatch(line)
-        assert pair is not None
-        name, value = _unescaped(pair[1]), _unescaped(pair[2])
+        name, value = _pair(line)
         if not _NAME.fullmatch(name):
             raise SettingsError(
                 f"Invalid line in {path}: line {number} does not start with the name of a Kafka setting",
@@ -58,6 +56,17 @@ def read_properties(path: str | Path) -> ClientProperties:
     ignored = {name for name in settings if name in DECIDED or _OF_APPLICATIONS.fullmatch(name)}
     kafka = {name: value for name, value in settings.items() if name not in ignored}
     return ClientProperties(servers, expand_locations(kafka))
+
+
+def parse_properties(text: str) -> dict[str, str]:
+    """Returns all entries of a text in Java's properties format."""
+    return dict(_pair(line) for _, line in _logical_lines(text))
+
+
+def _pair(line: str) -> tuple[str, str]:
+    pair = _PAIR.fullmatch(line)
+    assert pair is not None
+    return _unescaped(pair[1]), _unescaped(pair[2])
 
 
 def _logical_lines(text: str) -> Iterator[tuple[int, str]]:

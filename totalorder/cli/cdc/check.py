@@ -84,11 +84,15 @@ def run(
     with closing(transport_of("kafka-python")(bootstrap_servers, client)) as transport:
         if to is None and not tables:
             with clients.kafka_errors(bootstrap_servers), clients.admin(bootstrap_servers, client) as admin:
-                names = [name.removeprefix(f"{prefix}.") for name in admin.list_topics() if name.startswith(f"{prefix}.")]
+                names = [
+                    name.removeprefix(f"{prefix}.") for name in admin.list_topics() if name.startswith(f"{prefix}.")
+                ]
             chosen = sorted(name for name in names if "." in name)
         read = DomainTopicList(domain, bootstrap_servers, client).look_up(transport)
         if read is None:
-            report(Finding(f"The topics of domain {domain!r} are unknown until its sequencer has run", is_problem=False))
+            report(
+                Finding(f"The topics of domain {domain!r} are unknown until its sequencer has run", is_problem=False)
+            )
         elif read.topic_by not in (None, "topic"):
             report(Finding(f"Domain {domain!r} has topic_by={read.topic_by}. Use a domain with topic_by=topic"))
         is_json = "Avro" not in settings.get("value.converter", "")

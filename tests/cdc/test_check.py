@@ -1,0 +1,98 @@
+"""`totalorder cdc check`."""
+
+import json
+import sqlite3
+from contextlib import closing
+
+import pytest
+from debezium import model
+from debezium.published import published
+from waiting import wait_until
+
+import totalorder as to
+from totalorder.cdc.check import POSTGRES, check_settings, check_tables, parse_settings
+from totalorder.cli.app import main
+
+JSON = "org.apache.kafka.connect.json.JsonConverter"
+WORKER = "".join(
+    f"{part}.converter={JSON}\n{part}.converter.replace.null.with.default = false\n" for part in ("key", "value")
+)
+
+
+def settings(prefix="shop"):
+    return {
+        "connector.class": POSTGRES,
+        "topic.prefix": prefix,
+        "provide.transaction.metadata": "true",
+        "skipped.operations": "none",
+        "interval.handling.mode": "string",
+        "notification.enabled.channels": "log, sink",
+        "notification.sink.topic.name": f"{prefix}.notification",
+    }
+
+
+@pytest.mark.parametrize(
+    ("changes", "named"),
+    [
+        ({}, None),
+        ({"connector.class": "io.debezium.connector.mysql.MySqlConnector"}, "MySqlConnector"),
+        ({"provide.transaction.metadata": None}, "provide.transaction.metadata is not set"),
+        ({"skipped.operations": None}, "truncates"),
+        ({"notification.enabled.channels": "log"}, "notification.enabled.channels"),
+        ({"notification.sink.topic.name": "notes"}, "shop.notification"),
+        ({"errors.tolerance": "all"}, "errors.tolerance"),
+        ({"topic.creation.default.cleanup.policy": "compact"}, "cleanup.policy"),
+        ({"transforms": "a", "transforms.a.type": "io.debezium.transforms.ExtractNewRecordState"}, "envelope"),
+        ({"value.converter.replace.null.with.default": None}, "NULL arrives"),
+        ({"value.converter": "org.apache.kafka.connect.storage.StringConverter"}, "encoding is unknown"),
+        ({"value.converter.schemas.enable": "false", "time.precision.mode": "connect"}, "time.precision.mode"),
+        ({"time.precision.mode": "connect"}, None),
+    ],
+)
+def test_each_wrong_setting_is_named(changes, named):
+    given = parse_settings(WORKER, "worker") | settings() | changes
+    findings = list(check_settings({name: value for name, value in given.items() if value is not None}, "shop"))
+    assert [(each.is_problem, named in each.text) for each in findings] == ([] if named is None else [(True, True)])
+
+
+def test_tables_that_the_connector_leaves_out_are_named():
+    given = {"table.include.list": r"public\.order.*, other\.a", "schema.exclude.list": "other"}
+    findings = check_tables(given, ["public.orders", "public.customers", "other.a"])
+    assert [each.text.split()[1] for each in findings] == ["other.a", "public.customers"]
+
+
+def test_settings_are_read_from_both_forms_of_the_rest_api():
+    assert parse_settings('{"name": "x", "config": {"a.b": true}}', "f") == parse_settings('{"a.b": "true"}', "f")
+    for text in ('{"a"', "[]"):
+        with pytest.raises(to.SettingsError, match="in f"):
+            parse_settings(text, "f")
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_the_command_checks_settings_topics_records_and_the_target(broker, kafka_admin, unique_name, tmp_path, capsys):
+    name = unique_name("cdc")
+    (tmp_path / "worker").write_text(WORKER)
+    (tmp_path / "connector").write_text(json.dumps(settings(name)))
+
+    def check(*words):
+        files = ["--connector", str(tmp_path / "worker"), "--connector", str(tmp_path / "connector")]
+        with pytest.raises(SystemExit) as end:
+            main(["cdc", "check", "--domain", name, "-b", broker.bootstrap_servers, *files, *words])
+        return end.value.code, capsys.readouterr().out
+
+    with published(broker, kafka_admin, name) as source:
+        records = source.records(*source.busy(3))
+        source.send(records)
+        wait_until(lambda: check() == (0, "Tables checked: 3. Problems: 0.\n"), "the domain lists its topics")
+        flat = model.Record(f"{name}.public.flat", 0, None, b'{"id": 1}', (), records[0].sent_ms)
+        kafka_admin.create_topics({flat.topic: {"num_partitions": 1}})
+        kafka_admin.wait_for_topics([flat.topic], timeout_ms=60_000)
+        source.send([flat])
+        with closing(sqlite3.connect(tmp_path / "replica.db")) as database:
+            database.executescript("CREATE TABLE flat (id int PRIMARY KEY); CREATE TABLE absent (id int PRIMARY KEY)")
+        code, text = check("--to", f"sqlite:///{tmp_path}/replica.db")
+    assert code == 1
+    assert f"problem: Topic {flat.topic} is not read by the domain" in text
+    assert f"problem: Record {flat.topic}:0:0 does not have Debezium's structure" in text
+    assert f"warning: Topic {name}.public.absent does not exist" in text
