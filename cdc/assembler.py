@@ -61,6 +61,7 @@ class Assembler:
         deserializers: The deserializers of values and of keys, unless the records are JSON.
         keeps_records: Whether each row keeps its raw events. Overlapping transactions then follow a snapshot's rows
             instead of being merged by key, because a merged row has no record.
+        wants_all: Whether `take` raises OtherTables when the connector announces rows of a table that is not chosen.
     """
 
     def __init__(
@@ -74,6 +75,7 @@ class Assembler:
         skip: Collection[str] = (),
         deserializers: tuple[Deserializer, Deserializer] | None = None,
         keeps_records: bool = False,
+        wants_all: bool = False,
     ) -> None:
         self._backlog = Backlog(marks, disk, max_memory_bytes)
         self._skip, self._deserializers, self._keeps_records = frozenset(skip), deserializers, keeps_records
@@ -94,6 +96,7 @@ class Assembler:
                 skip=self._skip,
                 partitions=partitions,
                 merges_by_key=not keeps_records,
+                wants_all=wants_all,
             )
             self._handlers |= {topic_of(prefix, table): self._row_handler(connector, table) for table in chosen}
             self._handlers[topic_of(prefix, "transaction")] = self._boundary_handler(connector)
@@ -181,7 +184,7 @@ class Assembler:
             size = _ROW_BYTES + decoder.size + _COLUMN_BYTES * len(after or value.before or ())
             records = None
             if keeps_records:
-                records, size = (event[:9],), size + len(event.value or b"") + _ROW_BYTES
+                records, size = (event,), size + len(event.value or b"") + _ROW_BYTES
             order: int | str
             if value.op == "r":
                 if source.snapshot == "incremental":

@@ -1,7 +1,7 @@
 """The rules for the records of one Debezium connector (docs/adr/0052)."""
 
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -12,6 +12,7 @@ from totalorder.cdc.pending import Held, Pending
 from totalorder.cdc.records import Boundary, Notification, Schema, topic_of
 from totalorder.cdc.rows import Changes, Row, Rows
 from totalorder.cdc.snapshot import CLOCK_SKEW_MS, Scan, Snapshot
+from totalorder.errors import Error
 from totalorder.subscriber.event import Event
 
 Latest = dict[int, tuple[int, bytes | None, int]]
@@ -22,6 +23,14 @@ _STARTED_WITHIN_MS = 60_000
 _RECOUNT = 8
 """A transaction is counted again once this fraction of its size has been read, so the total work stays linear."""
 _ROW_BYTES = 1_000
+
+
+class OtherTables(Error):
+    """The connector has announced tables that are not chosen. Reading must resume from the cursor, with them."""
+
+    def __init__(self, tables: list[str]) -> None:
+        super().__init__(f"The subscription needs the new tables {', '.join(tables)}")
+        self.tables = tables
 
 
 class Connector:
@@ -46,9 +55,11 @@ class Connector:
         skip: Collection[str],
         partitions: Callable[[str], int],
         merges_by_key: bool,
+        wants_all: bool,
     ) -> None:
         self.prefix, self.tables, self._backlog, self._schemas = prefix, tables, backlog, schemas
         self._skip, self._partitions, self._merges_by_key = skip, partitions, merges_by_key
+        self._wants_all = wants_all
         self._commit_key, self._snapshot_key = f"commit/{prefix}", f"snapshot/{prefix}"
         self.done = self._ended = backlog.marks.get(self._commit_key, 0)
         self.open: dict[str, Pending] = {}
@@ -98,6 +109,8 @@ class Connector:
             self._forget(entry)
 
     def _end(self, entry: Pending, commit: int, sent_ms: int, value: Boundary) -> None:
+        if self._wants_all:
+            self._require(count.data_collection for count in value.data_collections or ())
         if self._begun.pop(entry.xid, None) is None and entry.id not in self._skip:
             raise problems.no_begin(entry)
         if self._begun or not self._recent:
@@ -119,6 +132,10 @@ class Connector:
         self._recent.append(entry.xid)
         self._queue.append(entry)
         self._backlog.queue.append(entry)
+
+    def _require(self, tables: Iterable[str]) -> None:
+        if others := sorted({table for table in tables if "." in table[1:]} - self.latest.keys()):
+            raise OtherTables(others)
 
     def _without_end(self, entry: Pending) -> None:
         """Handle a transaction whose END can no longer come."""
@@ -171,6 +188,8 @@ class Connector:
         if value.aggregate_type != "Initial Snapshot" or sent_ms < self._snapshot_ms:
             return
         self._boundaries += 1
+        if self._wants_all:
+            self._require([*data.get("data_collections", "").split(","), data.get("scanned_collection", "")])
         if value.type == "STARTED":
             self._start_snapshot(min(sent_ms, value.timestamp or sent_ms))
         elif snapshot is None or snapshot.since_ms is None or snapshot.completed_ms is not None:

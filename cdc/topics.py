@@ -18,13 +18,13 @@ def names(argument: str, values: object) -> list[str]:
     return list(dict.fromkeys(found))
 
 
-def checked_tables(tables: object, also: Sequence[str] = ()) -> dict[str, list[str]]:
+def checked_tables(tables: object, also: Sequence[str] = (), *, may_be_empty: bool = False) -> dict[str, list[str]]:
     """Return the chosen tables of each prefix. Raises SettingsError."""
     if not isinstance(tables, Mapping) or not tables:
         raise SettingsError(f"Invalid tables: {tables!r:.200}", remedy=_EXAMPLE)
     chosen = {prefix: names(f"tables of {prefix!r}", tables[prefix]) for prefix in names("prefixes", tables)}
     for prefix, listed in chosen.items():
-        if not listed:
+        if not listed and not may_be_empty:
             raise SettingsError(f"No tables are chosen for the prefix {prefix!r}", remedy=_EXAMPLE)
         for table in listed:
             if "." not in table:

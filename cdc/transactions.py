@@ -79,7 +79,8 @@ class Transactions:
             several partitions. Subscriber lists the other errors.
     """
 
-    _keeps_records = False
+    _keeps_records = _wants_all = False
+    """See Assembler. An export sets them."""
 
     def __init__(
         self,
@@ -98,13 +99,14 @@ class Transactions:
         **options: Any,
     ) -> None:
         also, skip, disk = names("also", also), names("skip", skip), Spill(spill_dir)
-        self._tables, self._start, self._deserializer = checked_tables(tables, also), start, deserializer
+        self._tables = checked_tables(tables, also, may_be_empty=self._wants_all)
+        self._start, self._deserializer = start, deserializer
         _check_arguments(start, deserializer, key_deserializer, options)
         check_positions(positions)
         check_count("max_memory_bytes", max_memory_bytes)
         disk.check()
         nonce = options.pop("nonce", None) or secrets.token_hex(12)
-        self._sql = None if positions is None else SqlCursors(positions, id=id, domain=domain, nonce=nonce)
+        self._store = self._new_cursors(positions, id, domain, nonce)
         self._kafka = KafkaCursors(id=id, domain=domain)
         self._loaded: Cursor | None = None
         topics = [*topics_of(self._tables), *also]
@@ -128,6 +130,7 @@ class Transactions:
             if deserializer is None or key_deserializer is None
             else (deserializer, key_deserializer),
             keeps_records=self._keeps_records,
+            wants_all=self._wants_all,
         )
         self._watch = Watch(self._assembler, subscriber, self._options.stalled_after_s, self._options.on_stalled)
         self._delivered = self._acknowledged = 0
@@ -145,11 +148,15 @@ class Transactions:
         self._check_at = self._save_at = self._idle_save_at = self._options.clock()
         self._token = object()
 
+    def _new_cursors(self, positions: PositionStore | None, id: str, domain: str, nonce: str) -> SqlCursors | None:  # noqa: A002
+        """Return the store that `ack` writes to with `within`."""
+        return None if positions is None else SqlCursors(positions, id=id, domain=domain, nonce=nonce)
+
     def _find_start(self, transport: Transport) -> Start:
         if problems := list(topic_problems(transport, self._tables)):
             raise SettingsError("Unsuitable topics for change data capture", remedy=". ".join(problems))
-        if self._sql is not None:
-            text = self._sql.load()
+        if self._store is not None:
+            text = self._store.load()
             self._loaded = Cursor.parse(text) if text is not None and self._start == "saved" else None
         elif self._start == "saved":
             self._loaded = self._kafka.load(transport)
@@ -161,8 +168,8 @@ class Transactions:
         """Return where this process started, with everything that previous ones have delivered."""
         subscriber = self._started
         start = self._loaded or Cursor(position=subscriber.position)
-        if self._sql is not None:
-            claimed = self._sql.claim(start, subscriber.metrics().generation, resets=self._start != "saved")
+        if self._store is not None:
+            claimed = self._store.claim(start, subscriber.metrics().generation, resets=self._start != "saved")
             return Cursor(position=start.position, marks=claimed.marks)
         if self._loaded is None or self._start != "saved":
             self._kafka.write(subscriber._transport, start)
@@ -302,18 +309,18 @@ class Transactions:
             ForeignEvent: This stream did not deliver the item.
         """
         self._started._check()
-        if (within is None) != (self._sql is None):
+        if (within is None) != (self._store is None):
             raise SettingsError(
-                "within= requires positions=" if self._sql is None else "ack() needs a connection with positions=",
+                "within= requires positions=" if self._store is None else "ack() needs a connection with positions=",
                 remedy="Pass positions= and call ack(item, within=connection) in the transaction that holds the item's "
                 "effects, or use neither",
             )
         if isinstance(item, list) and not item:
             return
         number, point = self._find(item[-1] if isinstance(item, list) else item) or (0, self._point)
-        if self._sql is not None:
+        if self._store is not None:
             try:
-                self._sql.write(within, number, self._cursor(point))
+                self._store.write(within, number, self._cursor(point))
             except (Fenced, StateError) as error:
                 self._started._guard.failure = error
                 raise
@@ -323,7 +330,7 @@ class Transactions:
             return
         self._acknowledged = number
         self._unsaved.append((number, point))
-        if self._sql is None and self._options.clock() >= self._save_at:
+        if self._store is None and self._options.clock() >= self._save_at:
             self._save()
 
     def _save(self) -> None:
@@ -331,12 +338,12 @@ class Transactions:
         unsaved = self._unsaved
         if not unsaved:
             return
-        if self._sql is None:
+        if self._store is None:
             saved = unsaved[-1][0]
             self._kafka.write(self._started._transport, self._cursor(unsaved[-1][1]))
             self._save_at = self._options.clock() + self._options.save_interval_s
         else:
-            saved = self._sql.committed()
+            saved = self._store.committed()
         while unsaved and unsaved[0][0] <= saved:
             self._point = unsaved.popleft()[1]
         self._saved = self._cursor(self._point)
@@ -384,9 +391,9 @@ class Transactions:
             self._floor = (0 if point[0] is None else point[0].sequence, cursor.position)
         else:
             return
-        if self._sql is None:
+        if self._store is None:
             self._kafka.write(self._started._transport, cursor)
-        elif not self._sql.advance(cursor):
+        elif not self._store.advance(cursor):
             return
         self._point, self._saved = point, cursor
 

@@ -4,7 +4,8 @@
 
 Kafka does not order events across topics, but the domain does. An order that is published at least an offset sample
 after the broker acknowledged its customer is delivered after that customer (docs/guarantees.md). The foreign key then
-holds without retries or a table of orphans.
+holds without retries or a table of orphans. Debezium does not wait for those acknowledgements, so its topics need
+totalorder.cdc (docs/guides/cdc.md).
 
 Events are JSON: {"id": 1, "name": "Ann"} and {"id": 7, "customer": 1}.
 """

@@ -69,5 +69,5 @@ def test_avro_gives_the_same_transactions_and_needs_its_deserializers():
         check(commits, [model.PARENT], assembled(events, TABLES, deserializers=readers, max_memory_bytes=5_000))
         with pytest.raises(UnsupportedRecord, match="key_deserializer"):
             assembled(events, TABLES)
-        with pytest.raises(to.PayloadError, match=r"value of record shop\.notification:0:0"):
+        with pytest.raises(to.PayloadError, match=r"value of record shop\..*Invalid magic byte"):
             assembled(model.events_of(records), TABLES, deserializers=readers)

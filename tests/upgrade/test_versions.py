@@ -40,6 +40,7 @@ RELEASED = {
 }
 """The format versions of each package version. Add an entry for a new one, and never change an existing entry."""
 RELEASED["0.3.0"] = RELEASED["0.2.0"] | {
+    "cdc/cursor.py": 1,
     "sinks/audit/progress.py": 1,
     "subscriber/live_position.py": 1,
     "totalorder/export/records.py": 1,

@@ -62,6 +62,19 @@ def run(
         str | None,
         _option("--pattern", "Export all current and future Kafka topics whose whole name matches.", "REGEX"),
     ] = None,
+    cdc: Annotated[
+        str | None,
+        _option(
+            "--cdc",
+            "Export the rows of the Debezium connector with this topic prefix, in commit order and in whole "
+            "transactions, from the earliest event.",
+            "PREFIX",
+        ),
+    ] = None,
+    skip: Annotated[
+        list[str] | None,
+        _option("--skip", "With --cdc: discard a transaction that an error has named. Repeatable.", "TRANSACTION"),
+    ] = None,
     where: Annotated[str | None, _option("--where", "Export only matching events.", "CONDITION")] = None,
     start: Annotated[
         str | None,
@@ -141,6 +154,7 @@ def run(
     given = given_flags(locals(), without=("config", "verify", "reset", "replication_factor"))
     given |= {
         "topics": topics or None,
+        "skip": skip or None,
         "replication_factor": replication_factor,
         "to_kafka": kafka_settings(to_kafka) or None,
         "to_configs": pairs("--to-config", to_configs, example="retention.ms=-1") or None,
@@ -152,6 +166,8 @@ def run(
 
     settings = load_export_settings(config, given)
     _configure_logging(settings.log_format)
+    if verify and settings.cdc is not None:
+        raise SettingsError("Not available with --cdc: --verify", remedy="It compares with the order of raw events")
     if verify:
         _verify(settings)
     else:
@@ -172,7 +188,7 @@ def _configure_logging(log_format: str) -> None:
     from totalorder.streaming.spark.process_io import configure_logging
 
     configure_logging(log_format)
-    for name in ("totalorder.export", "totalorder.subscriber"):
+    for name in ("totalorder.cdc", "totalorder.export", "totalorder.subscriber"):
         log = logging.getLogger(name)
         log.setLevel(logging.INFO)
         log.handlers = [_Forward()]
@@ -201,7 +217,12 @@ def _export(settings: "ExportSettings", *, resets: bool) -> None:
 
     start = None if settings.start is None else place_of("--start", settings.start, "now", "earliest")
     subscribers = SubscriberCollector()
-    export = Export(settings, start, resets=resets, on_start=subscribers.add)
+    kind = Export
+    if settings.cdc is not None:
+        from totalorder.export.cdc import CdcExport
+
+        kind = CdcExport
+    export = kind(settings, start, resets=resets, on_start=subscribers.add)
 
     def stop(number: int, _: object) -> None:
         signal.signal(number, signal.SIG_DFL)  # A second signal ends the process at once, which is safe too.

@@ -27,6 +27,11 @@ class ExportSettings(BaseSettings):
     """The topics to export. Set either this or `pattern`."""
     pattern: str | None = None
     """A regular expression that selects current and future Kafka topics by their whole name."""
+    cdc: str | None = Field(default=None, min_length=1)
+    """The topic prefix of a Debezium connector, whose rows are exported in commit order and in whole transactions.
+    `topics` may choose its tables' topics, and add ordinary ones. Without such a choice, all tables are exported."""
+    skip: Annotated[tuple[str, ...], NoDecode] = ()
+    """With `cdc`: the transactions or records to discard, as errors name them."""
     where: str | None = None
     """A content filter. Only matching events are exported."""
     start: str | None = None
@@ -80,7 +85,7 @@ class ExportSettings(BaseSettings):
     to_configs: dict[str, str] = {}
     """Kafka configs for creating the ordered topic, such as `retention.ms`."""
 
-    @field_validator("topics", mode="before")
+    @field_validator("topics", "skip", mode="before")
     @classmethod
     def _split(cls, value: object) -> object:
         return tuple(name.strip() for name in value.split(",") if name.strip()) if isinstance(value, str) else value
@@ -132,6 +137,7 @@ def load_export_settings(config: Path | None, flags: Mapping[str, Any]) -> Expor
             f"Not available with --federation: {'--standby' if settings.standby else '--pattern'}",
             remedy="List the topics, and run one process under a supervisor that restarts it",
         )
+    _check_cdc(settings)
     timeout_ms = settings.target()[1].get("transaction.timeout.ms", "")
     if timeout_ms.isdecimal() and int(timeout_ms) < 2 * settings.commit_interval_ms:
         raise SettingsError(
@@ -139,3 +145,21 @@ def load_export_settings(config: Path | None, flags: Mapping[str, Any]) -> Expor
             remedy=f"Use at least twice the commit interval, which is {settings.commit_interval_ms} ms",
         )
     return settings
+
+
+def _check_cdc(settings: ExportSettings) -> None:
+    if settings.cdc is None:
+        if settings.skip:
+            raise SettingsError("--skip needs --cdc", remedy="Leave it out")
+        return
+    given = {
+        "--pattern": settings.pattern is not None,
+        "--where": settings.where is not None,
+        "--federation": settings.federation is not None,
+        "--on-lost skip": settings.on_lost == "skip",
+        f"--start {settings.start}": settings.start not in (None, "earliest"),
+    }
+    for flag in (flag for flag, is_given in given.items() if is_given):
+        raise SettingsError(
+            f"Not available with --cdc: {flag}", remedy="Leave it out, because it would split transactions"
+        )
