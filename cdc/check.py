@@ -5,10 +5,10 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from totalorder.cdc.assembler import Assembler, topics_of
+from totalorder.cdc.assembly.assembler import Assembler, topics_of
+from totalorder.cdc.assembly.records import PLACEHOLDER, topic_of
+from totalorder.cdc.assembly.spill import Spill
 from totalorder.cdc.errors import UnsupportedRecord
-from totalorder.cdc.records import PLACEHOLDER, topic_of
-from totalorder.cdc.spill import Spill
 from totalorder.cdc.topics import topic_problems
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.properties import parse_properties

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from totalorder.cdc.assembler import topics_of
-from totalorder.cdc.records import topic_of
+from totalorder.cdc.assembly.assembler import topics_of
+from totalorder.cdc.assembly.records import topic_of
 from totalorder.errors import SettingsError
 from totalorder.kafka.transport import Transport
 

@@ -8,13 +8,13 @@ from inspect import signature
 from types import TracebackType
 from typing import Any, Literal, Self
 
-from totalorder.cdc.assembler import MAX_MEMORY_BYTES, Assembler, Item, topics_of
-from totalorder.cdc.backlog import Point
+from totalorder.cdc.assembly.assembler import MAX_MEMORY_BYTES, Assembler, Item, topics_of
+from totalorder.cdc.assembly.backlog import Point
+from totalorder.cdc.assembly.records import Deserializer
+from totalorder.cdc.assembly.spill import Spill
 from totalorder.cdc.changes import Transaction
 from totalorder.cdc.cursor import Cursor
 from totalorder.cdc.cursor_store import KafkaCursors, SqlCursors
-from totalorder.cdc.records import Deserializer
-from totalorder.cdc.spill import Spill
 from totalorder.cdc.subscription import CursorSubscriber
 from totalorder.cdc.topics import checked_tables, names, topic_problems
 from totalorder.cdc.watch import Watch

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable
 
-from totalorder.cdc.assembler import Assembler
+from totalorder.cdc.assembly.assembler import Assembler
 from totalorder.cdc.subscription import CursorSubscriber
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.monitoring.monitor import Hold, Stalled, Wait

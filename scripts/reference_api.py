@@ -37,6 +37,10 @@ SECTIONS = {
         "PositionStore",
     ),
     "Callbacks and metrics": ("Granted", "Changed", "Stalled", "Wait", "Hold", "Metrics"),
+    "Change data capture": (
+        *("cdc.Transactions", "cdc.Transaction", "cdc.Change", "cdc.Cursor"),
+        *("cdc.IncompleteTransaction", "cdc.UnsupportedRecord"),
+    ),
     "Relay clients": ("RelayReader", "AsyncRelayReader"),
     "Edge groups": ("EdgeGroup", "EdgeEvent", "Missed", "Place", "Uplink"),
     "A broker for tests": ("LocalBroker", "LocalCluster"),
@@ -89,6 +93,8 @@ def page() -> str:
 
 
 def named(name: str) -> Any:
+    if name.startswith("cdc."):
+        return getattr(totalorder.cdc, name.removeprefix("cdc."))
     return getattr(totalorder if name in dir(totalorder) else totalorder.subscriber, name)
 
 

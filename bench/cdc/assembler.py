@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from itertools import islice
 
 from totalorder.cdc import Transaction
-from totalorder.cdc.assembler import Assembler
-from totalorder.cdc.spill import Spill
+from totalorder.cdc.assembly.assembler import Assembler
+from totalorder.cdc.assembly.spill import Spill
 from totalorder.subscriber import Event, Position
 
 TABLES = [f"public.pgbench_{name}" for name in ("accounts", "tellers", "branches", "history")]

@@ -9,8 +9,9 @@ from debezium.assembling import assembled, assembler_for, deliveries, drain
 from debezium.model import CHILD, KEYLESS, PARENT, PLACEHOLDER, Commit, Debezium, Write, events_of
 
 import totalorder as to
-from totalorder.cdc import Cursor, IncompleteTransaction, UnsupportedRecord, backlog
-from totalorder.cdc.spill import Spill
+from totalorder.cdc import Cursor, IncompleteTransaction, UnsupportedRecord
+from totalorder.cdc.assembly import backlog
+from totalorder.cdc.assembly.spill import Spill
 
 TABLES = {"shop": list(model.TABLES)}
 

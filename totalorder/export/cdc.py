@@ -7,8 +7,8 @@ from contextlib import closing
 from typing import Any, cast
 
 from totalorder.cdc import Cursor, IncompleteTransaction, Transaction, Transactions, UnsupportedRecord
-from totalorder.cdc.connector import OtherTables
-from totalorder.cdc.rows import RECORDS, Changes
+from totalorder.cdc.assembly.connector import OtherTables
+from totalorder.cdc.assembly.rows import RECORDS, Changes
 from totalorder.cdc.topics import checked_tables
 from totalorder.control_keys import read_keys
 from totalorder.errors import EventsLost, Fenced, LimitExceeded, SettingsError, SubscriptionEnded
@@ -72,7 +72,9 @@ class _TopicCursors:
 class _RawTransactions(Transactions):
     _keeps_records = True
 
-    def __init__(self, cursors: _TopicCursors, tables: dict[str, list[str]], *, wants_all: bool, **options: Any) -> None:
+    def __init__(
+        self, cursors: _TopicCursors, tables: dict[str, list[str]], *, wants_all: bool, **options: Any
+    ) -> None:
         self._cursors, self._wants_all = cursors, wants_all
         super().__init__(tables, **options)
 
@@ -106,7 +108,7 @@ class CdcExport(Export):
             topics = (f"{self._prefix}.transaction", f"{self._prefix}.notification", *settings.topics)
             check_sources(settings.model_copy(update={"topics": topics}), self.topic)
             saved = self.topic.prepare()
-            if saved is not None and not self._resets and saved.get("cdc", {}).get("prefix") != self._prefix:
+            if saved is not None and saved.get("cdc", {}).get("prefix") != self._prefix:
                 raise SettingsError(
                     f"Target is in use: {settings.to} was not written with --cdc {self._prefix}",
                     remedy="Export to a new topic",
@@ -145,7 +147,7 @@ class CdcExport(Export):
                 client="confluent",
                 live=settings.live,
                 standby=settings.standby and not self._resets,
-                lease_s=settings.lease_s,
+                lease_s=0,
                 receipts=settings.receipts,
                 start_timeout_s=settings.start_timeout_s,
                 max_buffered=BATCH_EVENTS,

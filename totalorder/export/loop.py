@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any
 
 from totalorder.control_keys import read_keys
-from totalorder.errors import Error, EventsLost, Fenced, StoreUnavailable, SubscriptionEnded
+from totalorder.errors import Error, EventsLost, Fenced, SettingsError, StoreUnavailable, SubscriptionEnded
 from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import check_sources, parse_any_position
 from totalorder.export.topic import LOG, OrderedTopic, Unwritable
@@ -113,7 +113,12 @@ class Export:
         store = self._store
         with closing(store):
             check_sources(self.settings, self.topic)
-            if self.topic.prepare() is None or self._resets:
+            saved = self.topic.prepare()
+            if saved is not None and "cdc" in saved:
+                raise SettingsError(
+                    f"Target is in use: {self.topic.name} was written with --cdc", remedy="Export to a new topic"
+                )
+            if saved is None or self._resets:
                 store.start = self._start or _SAVED
             elif self._start is not None:
                 LOG.info("resuming at the saved position: --start applies only to a new export, or with --reset")

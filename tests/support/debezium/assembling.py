@@ -4,8 +4,8 @@ from random import Random
 
 from debezium.model import PARTITIONS
 from totalorder.cdc import Transaction
-from totalorder.cdc.assembler import Assembler, topics_of
-from totalorder.cdc.spill import Spill
+from totalorder.cdc.assembly.assembler import Assembler, topics_of
+from totalorder.cdc.assembly.spill import Spill
 
 
 def assembler_for(tables, marks=None, **options) -> Assembler:

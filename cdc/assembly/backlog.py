@@ -4,8 +4,8 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping
 from itertools import chain
 
-from totalorder.cdc.pending import Held
-from totalorder.cdc.rows import Disk
+from totalorder.cdc.assembly.pending import Held
+from totalorder.cdc.assembly.rows import Disk
 from totalorder.errors import LimitExceeded
 from totalorder.subscriber.event import Event
 

@@ -3,7 +3,19 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from totalorder.cdc.rows import ORDER, RUN, SENT_MS, TABLE, Disk, Row, Rows, distinct, groups, order_of, with_key_change
+from totalorder.cdc.assembly.rows import (
+    ORDER,
+    RUN,
+    SENT_MS,
+    TABLE,
+    Disk,
+    Row,
+    Rows,
+    distinct,
+    groups,
+    order_of,
+    with_key_change,
+)
 from totalorder.subscriber.event import Event
 
 _APPEND_SKEW_MS = 5_000

@@ -9,12 +9,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from totalorder.cdc import problems
-from totalorder.cdc.backlog import Backlog, Events, Point
-from totalorder.cdc.changes import Transaction
-from totalorder.cdc.connector import Connector
-from totalorder.cdc.pending import Held, Pending
-from totalorder.cdc.records import (
+from totalorder.cdc.assembly import problems
+from totalorder.cdc.assembly.backlog import Backlog, Events, Point
+from totalorder.cdc.assembly.connector import Connector
+from totalorder.cdc.assembly.pending import Held, Pending
+from totalorder.cdc.assembly.records import (
     CONNECTOR,
     Boundary,
     CustomDecoder,
@@ -28,8 +27,9 @@ from totalorder.cdc.records import (
     record_id,
     topic_of,
 )
-from totalorder.cdc.rows import MOVES, PARTIAL, Disk, identity
-from totalorder.cdc.snapshot import Scan, Snapshot
+from totalorder.cdc.assembly.rows import MOVES, PARTIAL, Disk, identity
+from totalorder.cdc.assembly.snapshot import Scan, Snapshot
+from totalorder.cdc.changes import Transaction
 from totalorder.errors import Error
 from totalorder.subscriber.event import Event
 

@@ -5,13 +5,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from totalorder.cdc import problems
-from totalorder.cdc.backlog import Backlog
+from totalorder.cdc.assembly import problems
+from totalorder.cdc.assembly.backlog import Backlog
+from totalorder.cdc.assembly.pending import Held, Pending
+from totalorder.cdc.assembly.records import Boundary, Notification, Schema, topic_of
+from totalorder.cdc.assembly.rows import Changes, Row, Rows
+from totalorder.cdc.assembly.snapshot import CLOCK_SKEW_MS, Scan, Snapshot
 from totalorder.cdc.changes import Change, Transaction
-from totalorder.cdc.pending import Held, Pending
-from totalorder.cdc.records import Boundary, Notification, Schema, topic_of
-from totalorder.cdc.rows import Changes, Row, Rows
-from totalorder.cdc.snapshot import CLOCK_SKEW_MS, Scan, Snapshot
 from totalorder.errors import Error
 from totalorder.subscriber.event import Event
 

@@ -10,8 +10,8 @@ from heapq import merge
 from operator import itemgetter
 from typing import Any
 
-from totalorder.cdc.pending import Held
-from totalorder.cdc.rows import (
+from totalorder.cdc.assembly.pending import Held
+from totalorder.cdc.assembly.rows import (
     AFTER,
     BEFORE,
     FLAGS,

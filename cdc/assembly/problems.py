@@ -2,10 +2,10 @@
 
 from collections.abc import Iterable, Mapping
 
+from totalorder.cdc.assembly.pending import Pending
+from totalorder.cdc.assembly.records import CONNECTOR, Boundary, other_connector, record_id, skip_hint
+from totalorder.cdc.assembly.snapshot import Snapshot
 from totalorder.cdc.errors import IncompleteTransaction, UnsupportedRecord
-from totalorder.cdc.pending import Pending
-from totalorder.cdc.records import CONNECTOR, Boundary, other_connector, record_id, skip_hint
-from totalorder.cdc.snapshot import Snapshot
 from totalorder.subscriber.event import Event
 from totalorder.text import few
 
