@@ -150,7 +150,7 @@ def check_tables(settings: Mapping[str, str], tables: Sequence[str]) -> Iterator
 
 
 def check_topics(
-    transport: Transport, prefix: str, tables: Sequence[str], read: Collection[str] | None, *, is_json: bool
+    transport: Transport, prefix: str, tables: Sequence[str], read: Collection[str] | None
 ) -> Iterator[Finding]:
     """Check the topics and their newest records. `read` has the topics that the domain reads, if they are known."""
     yield from map(Finding, topic_problems(transport, {prefix: tables}))
@@ -160,7 +160,7 @@ def check_topics(
             yield Finding(f"Topic {topic} does not exist yet, so it was not checked", is_problem=False)
         elif read is not None and topic not in read:
             yield Finding(f"Topic {topic} is not read by the domain. Add it to the sequencer's topics or pattern")
-        if count and is_json:
+        if count:
             yield from _check_records(prefix, tables, _newest(transport, [Partition(topic, n) for n in range(count)]))
 
 
@@ -173,6 +173,9 @@ def _newest(transport: Transport, partitions: list[Partition]) -> list[Record]:
 def _check_records(prefix: str, tables: Sequence[str], records: list[Record]) -> Iterator[Finding]:
     """Decode each record on its own, as the assembler would."""
     for one in records:
+        if one.value and one.value[0] == 0:
+            yield Finding(f"Topic {one.topic} needs a schema registry, so its records were not checked", False)
+            return
         assembler = Assembler({prefix: tables}, {}, disk=Spill(), partitions=lambda _: 1)
         where = (one.topic, one.topic, "", one.partition, one.offset)
         assembler.feed([Event(*where, one.key, one.value, one.headers, one.timestamp_ms, 1, 1, {}, None, 1)])

@@ -315,9 +315,10 @@ class Transactions:
                 remedy="Pass positions= and call ack(item, within=connection) in the transaction that holds the item's "
                 "effects, or use neither",
             )
-        if isinstance(item, list) and not item:
+        items = item if isinstance(item, Sequence) and not isinstance(item, Event) else [item]
+        if not items:
             return
-        number, point = self._find(item[-1] if isinstance(item, list) else item) or (0, self._point)
+        number, point = self._find(items[-1]) or (0, self._point)
         if self._store is not None:
             try:
                 self._store.write(within, number, self._cursor(point))

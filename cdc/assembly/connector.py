@@ -122,11 +122,10 @@ class Connector:
         if self._scans or self.snapshot is not None:
             self._place_snapshot(sent_ms)
         chosen = self.latest
-        entry.expected = {
-            count.data_collection: count.event_count
-            for count in value.data_collections or ()
-            if count.data_collection in chosen and count.event_count
-        }
+        expected = entry.expected = {}
+        for count in value.data_collections or ():
+            if count.data_collection in chosen and count.event_count:
+                expected[count.data_collection] = count.event_count
         entry.commit, entry.commit_ms, entry.ended_ms = commit, value.ts_ms, sent_ms
         self._ended, self._ended_ms = commit, sent_ms
         self._recent.append(entry.xid)
@@ -260,10 +259,12 @@ class Connector:
         assert expected is not None, "only END gives a transaction a place"
         if self._skip and entry.id in self._skip:
             return True
+        if self._counted[0] is not entry and entry.check_simple():
+            return True
         copies = len(entry)
         if copies < sum(expected.values()) or not self._may_count(entry, copies, read):
             return False
-        return entry.check_simple() or self._matches(entry.id, entry.count(), expected)
+        return self._matches(entry.id, entry.count(), expected)
 
     def _may_count(self, entry: Held, copies: int, read: int | None) -> bool:
         counted, before, read_then = self._counted
@@ -283,9 +284,10 @@ class Connector:
         """Release the first transaction, which is whole. Returns None if it has nothing for the application."""
         self._pass(entry)
         backlog, schemas = self._backlog, self._schemas
-        backlog.release(entry)
+        del backlog.held[entry]
+        backlog.size -= entry.size
         backlog.marks = {**backlog.marks, self._commit_key: entry.commit}
-        if self._is_skipped(entry) or not (entry.recent or entry.runs):
+        if (self._skip and self._is_skipped(entry)) or not (entry.recent or entry.runs):
             return None
         changes: Any
         if entry.is_simple and self._merges_by_key:

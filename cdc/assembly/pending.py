@@ -74,8 +74,9 @@ class Pending(Held):
     def check_simple(self) -> bool:
         """Set and return `is_simple`, which holds for nearly all transactions."""
         assert self.expected is not None, "only END has the counts"
-        rows, found = self.recent, dict[str, int]()
-        if self.begins == 1 and not self.runs:
+        rows = self.recent
+        found: dict[str, int] = {}
+        if self.begins == 1 and not self.runs and len(rows) == sum(self.expected.values()):
             rows.sort(key=order_of)
             last = None
             for row in rows:

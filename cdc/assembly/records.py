@@ -23,10 +23,10 @@ CONNECTOR = "postgresql"
 PLACEHOLDER = "__debezium_unavailable_value"
 """What Debezium sends for a large value that an update did not change."""
 _BYTES = PLACEHOLDER.encode()
-_SCALARS = (PLACEHOLDER, _BYTES, base64.b64encode(_BYTES).decode(), f'{{"{PLACEHOLDER}":"{PLACEHOLDER}"}}')
+_SCALARS = frozenset((PLACEHOLDER, _BYTES, base64.b64encode(_BYTES).decode(), f'{{"{PLACEHOLDER}":"{PLACEHOLDER}"}}'))
 _PLACEHOLDERS: dict[type, Any] = {
-    str: frozenset(_SCALARS),
-    bytes: frozenset(_SCALARS),
+    str: _SCALARS,
+    bytes: _SCALARS,
     # The second is the UUID that Java derives from those bytes.
     list: [list(_BYTES), ["b68a35a7-17ad-35b3-af2a-ae46edb4545a"], *([each] for each in _SCALARS)],
     dict: [{PLACEHOLDER: PLACEHOLDER}],
@@ -102,14 +102,15 @@ def record_id(event: Event) -> str:
 
 def drop_placeholders(row: dict[str, Any]) -> bool:
     """Remove the columns whose values Debezium did not have, and return whether there were any."""
-    names = [name for name, value in row.items() if type(value) is not int and _is_placeholder(value)]
+    try:
+        if _SCALARS.isdisjoint(row.values()):
+            return False
+    except TypeError:
+        pass  # an array or a map has no hash
+    names = [name for name, value in row.items() if value in _PLACEHOLDERS.get(type(value), ())]
     for name in names:
         del row[name]
     return bool(names)
-
-
-def _is_placeholder(value: object) -> bool:
-    return value in _PLACEHOLDERS.get(type(value), ())
 
 
 def other_connector(name: str, event: Event) -> UnsupportedRecord:

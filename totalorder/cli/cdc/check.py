@@ -95,8 +95,7 @@ def run(
             )
         elif read.topic_by not in (None, "topic"):
             report(Finding(f"Domain {domain!r} has topic_by={read.topic_by}. Use a domain with topic_by=topic"))
-        is_json = "Avro" not in settings.get("value.converter", "")
-        report(*check_topics(transport, prefix, chosen, read and read.names, is_json=is_json))
+        report(*check_topics(transport, prefix, chosen, None if read is None else read.names))
     print(f"Tables checked: {len(chosen)}. Problems: {problems}.")
     if problems:
         raise typer.Exit(1)
