@@ -14,7 +14,6 @@ from totalorder.cdc.assembly.backlog import Backlog, Events, Point
 from totalorder.cdc.assembly.connector import Connector
 from totalorder.cdc.assembly.pending import Held, Pending
 from totalorder.cdc.assembly.records import (
-    CONNECTOR,
     Boundary,
     CustomDecoder,
     Deserializer,
@@ -23,7 +22,6 @@ from totalorder.cdc.assembly.records import (
     Notification,
     Schema,
     drop_placeholders,
-    other_connector,
     record_id,
     topic_of,
 )
@@ -172,14 +170,12 @@ class Assembler:
             nonlocal headers, run, moves
             value: Envelope = decode(event)
             source, block, after, sent_ms = value.source, value.transaction, value.after, event.timestamp_ms
-            if source.connector != CONNECTOR:
-                raise other_connector(source.connector, event)
             if event.headers != headers:
                 headers, named = event.headers, dict(event.headers)
                 run, moves = named.get("__debezium.context.runId"), MOVES * any(name in named for name in _KEY_CHANGE)
-            op, flags, lsn = _OPS.get(value.op), moves, source.lsn
-            if op is None or (after is None and op in ("insert", "update")):
-                raise problems.malformed(table, event, f"the operation {value.op!r:.20} without a new row")
+            op, flags, lsn = _OPS[value.op], moves, source.lsn
+            if after is None and op in ("insert", "update"):
+                raise problems.malformed(table, event, f"the operation {value.op!r} without a new row")
             key = None if event.key is None else decode_key(event)
             size = _ROW_BYTES + decoder.size + _COLUMN_BYTES * len(after or value.before or ())
             records = None
@@ -247,8 +243,8 @@ class Assembler:
             head, item = queue[0], None
             if head.is_gone:
                 pass
-            elif isinstance(head, Pending) and connectors[head.prefix].is_whole(head, read):
-                item = connectors[head.prefix].deliver(head)
+            elif isinstance(head, Pending) and (connector := connectors[head.prefix]).is_whole(head, read):
+                item = connector.deliver(head)
             elif isinstance(head, Events):
                 backlog.release(head)
                 for event in head.all():

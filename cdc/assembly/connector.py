@@ -257,9 +257,7 @@ class Connector:
         """Return whether a transaction can be delivered. `read` counts all events, and is None if no more are ready."""
         expected = entry.expected
         assert expected is not None, "only END gives a transaction a place"
-        if self._skip and entry.id in self._skip:
-            return True
-        if self._counted[0] is not entry and entry.check_simple():
+        if (self._counted[0] is not entry and entry.check_simple()) or entry.id in self._skip:
             return True
         copies = len(entry)
         if copies < sum(expected.values()) or not self._may_count(entry, copies, read):

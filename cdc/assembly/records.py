@@ -3,7 +3,7 @@
 import base64
 import re
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Literal
 
 from totalorder.cdc.errors import UnsupportedRecord
 from totalorder.errors import EnvironmentProblem, PayloadError
@@ -37,7 +37,7 @@ _WRAPPED = b'{"schema":'
 class Origin(msgspec.Struct, gc=False):
     """The fields of a row's `source` that the assembler needs."""
 
-    connector: str
+    connector: Literal["postgresql"]
     lsn: int | None = None
     sequence: str | None = None
     snapshot: str | bool | None = None
@@ -53,7 +53,7 @@ class Block(msgspec.Struct, gc=False):
 class Envelope(msgspec.Struct, gc=False):
     """A record of a table's topic."""
 
-    op: str
+    op: Literal["c", "u", "d", "t", "r"]
     source: Origin
     transaction: Block | None = None
     before: dict[str, Any] | None = None
