@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from random import Random
 
 from harness.thread_sequencer import ThreadSequencer
+from waiting import wait_until
 
 from debezium import model
 from totalorder.cdc import Transactions
@@ -44,10 +45,21 @@ class Published:
         return model.Record(self.clicks, 0, None, value, (), self.connector.now_ms)
 
     def send(self, records):
-        """Publish records, and wait until Kafka has them."""
+        """Publish records. They precede those of later calls in the order, and so does STARTED what follows it."""
+        sent = []
         for each in (each for each in records if each.key or each.value):  # kafka-python refuses the others
-            self.producer.send(each.topic, each.value, each.key, list(each.headers), each.partition, each.sent_ms)
+            fields = (each.value, each.key, list(each.headers), each.partition, each.sent_ms)
+            sent.append(self.producer.send(each.topic, *fields))
+            if b'"STARTED"' in (each.value or b""):
+                self._await_sample(sent)
+        self._await_sample(sent)
+
+    def _await_sample(self, sent):
         self.producer.flush()
+        written = [future.get(WAIT_S) for future in sent]
+        ends = {each.topic_partition: each.offset + 1 for each in written if each.topic in self.topics}
+        sampled = self.sequencer._next
+        wait_until(lambda: all(sampled.get(at, 0) >= end for at, end in ends.items()), "a sample", bound_s=WAIT_S)
 
     def stream(self, **options):
         options = {"id": "replica", "domain": self.name, "bootstrap_servers": self.servers, **options}
