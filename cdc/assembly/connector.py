@@ -404,9 +404,9 @@ class Connector:
         for entry in earlier:
             self._pass(entry)
             self._backlog.discard(entry)
-        for entry in [e for e in self._backlog.held if isinstance(e, Snapshot) and e.prefix == self.prefix]:
-            if entry.is_abandoned:
-                self._remove(entry, newer.since_ms)
+        for attempt in [e for e in self._backlog.held if isinstance(e, Snapshot) and e.prefix == self.prefix]:
+            if attempt.is_abandoned:
+                self._remove(attempt, newer.since_ms)
         self._backlog.mark(self._commit_key, self.done)
         return True
 

@@ -56,7 +56,7 @@ class Spill:
     def write(self, items: Sequence[Any], size: int) -> Run:
         """Write items that take about `size` bytes of memory."""
         with _reporting(self._directory):
-            file = self._current and self._current()
+            file = None if self._current is None else self._current()
             if file is None or file.size > _FILE_BYTES:
                 file = _File(self._directory)
                 self._current = weakref.ref(file)
