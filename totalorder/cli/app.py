@@ -43,6 +43,7 @@ COMMANDS = (
     "parked",
     "read",
     "export",
+    "cdc",
     "relay",
     "edge",
     "admin.status",

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from operations.domain import values
 from prometheus_client import CollectorRegistry, generate_latest
 
+from totalorder.cdc.replica.applier import Applier
 from totalorder.export.loop import Export
 from totalorder.export.monitoring import ExportMetrics
 from totalorder.export.settings import ExportSettings
@@ -111,6 +112,9 @@ def all_metrics():
     collector.add(subscriber)
     registry.register(collector)
     found = values(generate_latest(registry).decode()) | asyncio.run(_relay())
+    applier = Applier("", "shop", id="replica", domain="shop")
+    applier._source_s = 1
+    found |= _scraped(applier)
     lost = StatusMetrics("shop")
     lost.status = assess(observation(subscriptions=(subscription("late", replace(backlog(5, 5, 0), lost=1)),)))
     export = ExportMetrics(Export(ExportSettings(id="billing", to="out")), SubscriberCollector(), "shop")

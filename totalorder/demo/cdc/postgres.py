@@ -19,7 +19,14 @@ from totalorder.errors import EnvironmentProblem, Error
 USER = "postgres"
 TIMEOUT_S = 600.0
 _DEBIAN = Path("/usr/lib/postgresql")
-_SETTINGS = ("wal_level=logical", "fsync=off", "max_replication_slots=32", "unix_socket_directories=", "timezone=UTC")
+_SETTINGS: tuple[str, ...] = (
+    "wal_level=logical",
+    "fsync=off",
+    "max_replication_slots=32",
+    "unix_socket_directories=",
+    "timezone=UTC",
+)
+_SETTINGS += ("track_commit_timestamp=on",)
 
 
 def find_programs() -> Path:

@@ -1,0 +1,155 @@
+"""The loop of `totalorder cdc apply`, with its metrics and health."""
+
+import logging
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from prometheus_client.core import Metric
+from sqlalchemy import inspect, text
+
+from totalorder.cdc.changes import Transaction
+from totalorder.cdc.replica.database import choose_tables, connected
+from totalorder.cdc.replica.tables import Table
+from totalorder.cdc.replica.target import Target
+from totalorder.cdc.replica.writer import Writer
+from totalorder.cdc.transactions import Transactions
+from totalorder.errors import SettingsError
+from totalorder.monitoring.families import Families
+from totalorder.monitoring.server import Health
+from totalorder.monitoring.subscribers import SubscriberCollector
+from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions
+from totalorder.text import few
+from totalorder.wait_notice import when_long
+
+_LOG = logging.getLogger("totalorder.cdc")
+_MAX_TRANSACTIONS = 2_000
+"""The most source transactions in one commit."""
+_POLL_S = 0.5
+_MOST_NAMED = 10
+_CURSORS = "totalorder_cursors"
+
+
+class Applier:
+    """Keeps one replica. It is also the monitored component, whose methods other threads call.
+
+    Args:
+        url: The target's database URL.
+        prefix: The connector's topic prefix.
+        tables: The tables to replicate, or none for all that the target has.
+        adopt: Whether a new id may start on tables that have rows.
+        foreign_keys: Whether the target enforces its foreign keys.
+        options: The arguments of Transactions, with `id` and `domain`.
+    """
+
+    name = "cdc-apply"
+
+    def __init__(
+        self,
+        url: str,
+        prefix: str,
+        *,
+        tables: Sequence[str] = (),
+        adopt: bool = False,
+        foreign_keys: bool = True,
+        **options: Any,
+    ) -> None:
+        self._url, self._prefix, self._names, self._options = url, prefix, tables, options
+        self._adopt, self._foreign_keys = adopt, foreign_keys
+        self.families = Families(domain=options["domain"])
+        self._subscribers = SubscriberCollector()
+        self._stream: Transactions | None = None
+        self._state = "starting"
+        self._transactions = self._changes = self._commits = 0
+        self._source_s: float | None = None
+        self._writing_since: float | None = None
+
+    def run(self) -> None:
+        """Applies transactions until `stop` is called."""
+        with connected(self._url, foreign_keys=self._foreign_keys) as target:
+            tables = self._check(target)
+            target.prepare()
+            target.connection.invalidate()  # A standby may wait for longer than a connection or the schema lasts.
+            store = SqlAlchemyPositions(target.connection.engine)
+            self._state = "standby" if self._options.get("standby") else "starting"
+            awaited = (
+                "the active process to stop, or for the sequencer" if self._state == "standby" else "the sequencer"
+            )
+            with when_long(lambda: _LOG.info("Waiting for %s", awaited)):
+                stream = Transactions({self._prefix: list(tables)}, positions=store, **self._options)
+            with stream:
+                target.prepare()
+                writer = Writer(target, {each.name: each for each in target.read_tables() if each.name in tables})
+                target.connection.rollback()
+                self._stream, self._state = stream, "ok"
+                self._subscribers.add(stream)
+                _LOG.info("Replicating %s", few(list(tables), _MOST_NAMED))
+                while not stream.stopped:
+                    if batch := stream.poll_batch(_MAX_TRANSACTIONS, _POLL_S):
+                        self._commit(stream, writer, batch)
+                        self._state = "ok"
+                    else:
+                        self._state = "stalled" if stream.metrics().stalled else "ok"
+
+    def stop(self) -> bool:
+        """Makes `run` return after its current commit. Returns False if it has not started to deliver."""
+        if self._stream is not None:
+            self._stream.stop()
+        return self._stream is not None
+
+    def _check(self, target: Target) -> Mapping[str, Table]:
+        tables, problems = choose_tables(target, self._names)
+        if problems:
+            raise SettingsError("The target is not ready:\n" + "\n".join(f"- {problem}" for problem in problems))
+        filled = [] if self._adopt else [name for name, table in tables.items() if not target.is_empty(table)]
+        # An active process writes its cursor before any row, so the cursor is looked up second.
+        if filled and not self._has_cursor(target):
+            raise SettingsError(
+                f"The id {self._options['id']!r} is new to this target, but these tables have rows: "
+                f"{few(filled, _MOST_NAMED)}",
+                remedy="Check --to and --id. Empty the tables, or give --adopt to let a snapshot replace their rows",
+            )
+        target.connection.rollback()
+        return tables
+
+    def _has_cursor(self, target: Target) -> bool:
+        if not inspect(target.connection).has_table(_CURSORS):
+            return False
+        query = text(f"SELECT 1 FROM {_CURSORS} WHERE domain = :domain AND subscriber = :id")  # noqa: S608
+        values = {name: self._options[name] for name in ("domain", "id")}
+        return target.connection.execute(query, values).first() is not None
+
+    def _commit(self, stream: Transactions, writer: Writer, batch: list[Any]) -> None:
+        transactions: list[Transaction] = batch  # There are no other events without `also`.
+        if has_snapshot := any(transaction.is_snapshot for transaction in transactions):
+            _LOG.info("Loading a snapshot")
+        self._writing_since = time.monotonic()
+        writer.commit(transactions, lambda connection: stream.ack(batch, within=connection))
+        if has_snapshot:
+            _LOG.info("Committed the snapshot after %.1f s", time.monotonic() - self._writing_since)
+        self._writing_since = None
+        self._transactions += len(transactions)
+        self._changes, self._commits = writer.changes, self._commits + 1
+        self._source_s = transactions[-1].timestamp_ms / 1000
+
+    def health(self) -> Health:
+        """Returns the current health. A restart cannot end a stall or a long commit, so the process stays live."""
+        return Health(state=self._state)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yields the replica's metrics and those of its subscriber."""
+        families, since = Families(**self.families.labels, id=self._options["id"]), self._writing_since
+        yield families.counter("replica_transactions", "Source transactions that were committed.", self._transactions)
+        yield families.counter("replica_changes", "The changes in those transactions.", self._changes)
+        yield families.counter("replica_commits", "Commits in the target.", self._commits)
+        yield families.gauge(
+            "replica_source_timestamp_seconds",
+            "When the source committed the last applied transaction.",
+            self._source_s,
+        )
+        yield families.gauge(
+            "replica_writing_seconds",
+            "The age of the open transaction in the target, or 0.",
+            0 if since is None else time.monotonic() - since,
+        )
+        yield from self._subscribers.collect()

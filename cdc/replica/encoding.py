@@ -1,0 +1,54 @@
+"""Turns rows into the positional values of a statement. It has no I/O."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from totalorder.cdc.replica.tables import Table
+from totalorder.cdc.replica.values import FAILURES, UnknownEncoding, converter
+from totalorder.errors import Error
+
+Schema = Mapping[str, Mapping[str, Any]] | None
+
+
+class Mismatch(Error):
+    """A change does not fit the target. The writer adds the table and the transaction to the message."""
+
+
+class MissingColumn(Mismatch):
+    """A change has a column that the target's table lacks."""
+
+
+class Encoder:
+    """Converts the named values of rows that have one table and one schema.
+
+    Attributes:
+        columns: The target's column for each name.
+    """
+
+    def __init__(self, table: Table, names: Sequence[str], schema: Schema, *, as_text: bool) -> None:
+        if missing := [name for name in names if name not in table.columns]:
+            raise MissingColumn(
+                f"the target lacks the column {', '.join(map(repr, missing))}",
+                remedy="Add it to the target's table, and start again",
+            )
+        self._names, self._schema = names, schema  # The reference keeps the schema's id, a cache key, in use.
+        self.columns = [table.columns[name] for name in names]
+        converters = [converter(column, (schema or {}).get(column.name), as_text=as_text) for column in self.columns]
+        self._converters = [(at, convert) for at, convert in enumerate(converters) if convert is not None]
+
+    def encode(self, rows: Iterable[Mapping[str, Any]]) -> list[list[Any]]:
+        """Returns the values of each row. Raises Mismatch if one cannot be converted exactly."""
+        names = self._names
+        encoded = [[row[name] for name in names] for row in rows]
+        for at, convert in self._converters:
+            try:
+                for values in encoded:
+                    if (value := values[at]) is not None:
+                        values[at] = convert(value)
+            except (UnknownEncoding, *FAILURES) as error:
+                remedy = "Give the column the source's type, and check the connector with `totalorder cdc check`"
+                raise Mismatch(
+                    f"unknown encoding in the column {names[at]!r}, whose value is {value!r:.80}",
+                    remedy=str(error) if isinstance(error, UnknownEncoding) else remedy,
+                ) from None
+        return encoded

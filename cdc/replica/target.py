@@ -1,0 +1,123 @@
+"""The statements that change a target. Names are quoted, and values are bound."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any, ClassVar
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError, IntegrityError
+
+from totalorder.cdc.replica.tables import Column, Table
+
+Columns = Sequence[Column]
+Rows = Sequence[Sequence[Any]]
+
+
+def message_of(error: DBAPIError) -> str:
+    """Returns the database's message on one line, without the statement and its values."""
+    lines = [line.strip() for line in str(error.orig).splitlines()]
+    return " ".join(line for line in lines if line and not line.startswith(("CONTEXT:", "LINE ", "^")))[:600].rstrip(
+        "."
+    )
+
+
+class Target(ABC):
+    """A connection to the replica's database. Each method that takes rows needs one statement for all of them.
+
+    Args:
+        connection: A connection without an open transaction.
+        foreign_keys: Whether the database enforces its foreign keys for this connection.
+    """
+
+    takes_text: ClassVar[bool]
+    """Whether values are passed as PostgreSQL's text, and not as Python's types."""
+    _OVERRIDING: ClassVar[str] = ""
+    _TEMPORARY: ClassVar[str]
+
+    def __init__(self, connection: Connection, *, foreign_keys: bool) -> None:
+        self.connection, self.foreign_keys = connection, foreign_keys
+        self._quote = connection.dialect.identifier_preparer.quote_identifier
+
+    @abstractmethod
+    def prepare(self) -> None:
+        """Sets up the connection for writing."""
+
+    @abstractmethod
+    def read_tables(self) -> list[Table]:
+        """Returns the database's tables."""
+
+    @abstractmethod
+    def begin(self) -> None:
+        """Starts a transaction, and defers every constraint that can be deferred."""
+
+    @abstractmethod
+    def insert(self, table: Table, columns: Columns, rows: Rows) -> None:
+        """Inserts rows."""
+
+    @abstractmethod
+    def update(self, table: Table, assigned: Columns, matched: Columns, rows: Rows, *, keyless: bool = False) -> int:
+        """Updates rows, and returns how many it found. Each row has the values of `assigned`, then those of `matched`.
+
+        With `keyless`, there is one row, its nulls match too, and only one of several equal rows is changed.
+        """
+
+    @abstractmethod
+    def delete(self, table: Table, matched: Columns, rows: Rows, *, keyless: bool = False) -> int:
+        """Deletes rows, and returns how many it found. `keyless` is as for `update`."""
+
+    @abstractmethod
+    def truncate(self, tables: Sequence[Table]) -> None:
+        """Empties tables, which are listed parents first."""
+
+    def commit(self) -> str | None:
+        """Commits. Returns a description of the deferred constraint that prevents it, or None."""
+        try:
+            self.connection.commit()
+        except IntegrityError as error:
+            return message_of(error)
+        return None
+
+    def _run_together(self, statements: Sequence[str]) -> None:
+        """Runs statements, and checks foreign keys only after the last."""
+        for statement in statements:
+            self.run(statement)
+
+    def run(self, statement: str) -> Any:
+        """Runs a statement that has no values."""
+        return self.connection.exec_driver_sql(statement, ())
+
+    def is_empty(self, table: Table) -> bool:
+        """Returns whether a table has no rows."""
+        return self.run(f"SELECT 1 FROM {self._own_rows(table)} LIMIT 1").first() is None
+
+    def stage(self, table: Table, columns: Columns, number: int) -> Table:
+        """Creates a temporary table with these columns and no constraints."""
+        stage = Table(
+            name=table.name,
+            path=(self._TEMPORARY, f"totalorder_stage_{number}"),
+            columns={column.name: column for column in columns},
+        )
+        select = f"SELECT {self._names(columns)} FROM {self._name(table)} WHERE 1 = 0"
+        self.run(f"CREATE TEMPORARY TABLE {self._quote(stage.path[1])} AS {select}")
+        return stage
+
+    def unstage(self, stages: Sequence[tuple[Table, Table]]) -> None:
+        """Moves the rows of each temporary table to its table, as one statement would, and drops it."""
+        statements = []
+        for stage, table in stages:
+            names = self._names(list(stage.columns.values()))
+            select = f"SELECT {names} FROM {self._name(stage)}"
+            statements.append(f"INSERT INTO {self._name(table)} ({names}) {self._OVERRIDING} {select}")
+        self._run_together(statements)
+        for stage, _ in stages:
+            self.run(f"DROP TABLE {self._name(stage)}")
+
+    def _name(self, table: Table) -> str:
+        return ".".join(map(self._quote, table.path))
+
+    def _own_rows(self, table: Table) -> str:
+        """Returns the table's name for a statement that must not reach the tables that inherit from it."""
+        return self._name(table)
+
+    def _names(self, columns: Columns) -> str:
+        return ", ".join(self._quote(column.name) for column in columns)

@@ -1,0 +1,231 @@
+"""Converts Debezium's encodings of column values into values for the target. It has no I/O.
+
+A record's schema names each encoding. Without a schema, as with plain JSON and Avro, the type of the target's column
+implies it, and the connector must use its default modes.
+"""
+
+import json
+import re
+from base64 import b64decode
+from collections.abc import Callable, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import partial
+from typing import Any
+
+from totalorder.cdc.replica.tables import Column
+
+Convert = Callable[[Any], Any]
+"""Converts a value that is not None. Raises UnknownEncoding, or one of FAILURES if it is malformed."""
+FAILURES = (ValueError, TypeError, KeyError, AttributeError, ArithmeticError)
+
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
+_DAY_US = 86_400_000_000
+_CYCLE_DAYS = 146_097
+"""The calendar repeats every 400 years."""
+_INFINITE_DAYS = {2146033979: "infinity", -2147472692: "infinity", -622191234: "infinity"}
+_INFINITE_DAYS |= {-2147472691: "-infinity", -625821272: "-infinity"}
+"""Debezium's numbers for infinite dates. They differ between releases, and between the snapshot and the stream."""
+_INFINITE_US = 9_223_372_036_000_000_000
+_SIGNED_YEAR = re.compile(r"([+-]\d{4,})(-.*)")
+_PLAIN_KINDS = frozenset(
+    "int2 int4 int8 oid bool text varchar bpchar char name citext uuid json jsonb xml enum range inet cidr macaddr "  # noqa: SIM905
+    "macaddr8 ltree timetz".split()
+)
+_DEFAULT_MODES = "Without schemas, the connector needs its default {}, and the column needs the source's type"
+
+
+class UnknownEncoding(Exception):
+    """A value cannot be converted exactly. The argument is the remedy."""
+
+
+def converter(column: Column, field: Mapping[str, Any] | None, *, as_text: bool) -> Convert | None:
+    """Returns the conversion for a column, or None if its values need none.
+
+    Args:
+        column: The target's column.
+        field: The column's Kafka Connect schema, if the record has one.
+        as_text: Whether to produce PostgreSQL's text for binary values, floats and arrays, and not SQLite's values.
+    """
+    is_array = column.is_array if field is None else field["type"] == "array"
+    if is_array:
+        items = None if field is None else field["items"]
+        element = _scalar(column, items, as_text=as_text, in_array=True)
+        return partial(_array_text if as_text and column.is_array else _array_json, element)
+    convert = _scalar(column, field, as_text=as_text, in_array=False)
+    return _for_sqlite if convert is None and field is None and not as_text else convert
+
+
+def _scalar(column: Column, field: Mapping[str, Any] | None, *, as_text: bool, in_array: bool) -> Convert | None:
+    binary, real = _hex if as_text or in_array else _bytes, str if as_text else _float
+    if field is None:
+        return _by_column(column, binary, real)
+    name = field.get("name")
+    if name == "org.apache.kafka.connect.data.Decimal":
+        return partial(_decimal, int(field["parameters"]["scale"]))
+    if name is not None:
+        return _NAMED.get(name, partial(_refuse, f"The encoding {name} is not supported. {_LEAVE_OUT}"))
+    if field["type"] == "bytes" and (column.kind == "bytea" or not as_text):
+        return binary
+    if column.kind == "bytea" and as_text:
+        return partial(_refuse, "Set binary.handling.mode=bytes, and give the column the source's type")
+    if field["type"] in ("bytes", "struct", "map"):
+        return partial(_refuse, f"Give the column the source's type. If it has that type: {_LEAVE_OUT}")
+    if column.kind == "numeric" and field["type"] == "string":
+        return _decimal_string
+    return real if field["type"] in ("float", "double") else None
+
+
+def _by_column(column: Column, binary: Convert, real: Convert) -> Convert | None:
+    if column.kind in _PLAIN_KINDS:
+        return None
+    unit_us = 1000 if column.digits is not None and column.digits <= 3 else 1
+    known: dict[str, Convert] = {
+        "numeric": partial(_decimal, column.digits),
+        "money": partial(_decimal, 2),
+        "float4": real,
+        "float8": real,
+        "bytea": binary,
+        "date": _date,
+        "time": partial(_time, unit_us),
+        "timestamp": partial(_timestamp, unit_us),
+        "timestamptz": _iso,
+        "interval": _interval,
+    }
+    return known.get(column.kind, partial(_refuse, f"The type {column.kind} is not supported. {_LEAVE_OUT}"))
+
+
+def _refuse(remedy: str, _value: Any) -> None:
+    raise UnknownEncoding(remedy)
+
+
+def _for_sqlite(value: Any) -> Any:
+    if type(value) in (int, str, bool, bytes):
+        return value
+    if isinstance(value, dict):
+        raise UnknownEncoding("Declare the column with the source's type, or enable the converter's schemas")
+    return (
+        _array_json(None, value) if isinstance(value, list) else _float(value) if type(value) is float else str(value)
+    )
+
+
+def _array_text(element: Convert | None, values: list[Any]) -> str:
+    def quoted(value: Any) -> str:
+        text = str(value if element is None else element(value))
+        return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+    return "{" + ",".join("NULL" if value is None else quoted(value) for value in _list(values)) + "}"
+
+
+def _array_json(element: Convert | None, values: list[Any]) -> str:
+    converted = [value if value is None or element is None else element(value) for value in _list(values)]
+    return json.dumps(converted, ensure_ascii=False, separators=(",", ":"), default=str)
+
+
+def _list(values: Any) -> list[Any]:
+    if not isinstance(values, list):
+        raise UnknownEncoding("The value is not an array. Give the column the source's type")
+    return values
+
+
+def _bytes(value: Any) -> bytes:
+    return value if isinstance(value, bytes) else b64decode(value, validate=True)
+
+
+def _hex(value: Any) -> str:
+    return "\\x" + _bytes(value).hex()
+
+
+def _float(value: Any) -> float | str:
+    number = float(value)
+    return number if number == number else "NaN"  # SQLite would store NaN as null.
+
+
+def _decimal(scale: int | None, value: Any) -> str:
+    if type(value) is int or isinstance(value, Decimal):
+        return f"{Decimal(value):f}"
+    if isinstance(value, dict):
+        scale, value = value["scale"], value["value"]
+    try:
+        return f"{Decimal(f'{int.from_bytes(_bytes(value), signed=True)}e{-scale}'):f}"  # type: ignore[operator]
+    except FAILURES:
+        raise UnknownEncoding(_DEFAULT_MODES.format("decimal.handling.mode") + ", including its scale") from None
+
+
+def _decimal_string(value: str) -> str:
+    return {"NAN": "NaN", "POSITIVE_INFINITY": "Infinity", "NEGATIVE_INFINITY": "-Infinity"}.get(value, value)
+
+
+def _date(days: Any) -> str:
+    if type(days) is not int:
+        return _iso(days)
+    return _INFINITE_DAYS.get(days) or _calendar(days, "")
+
+
+def _timestamp(unit_us: int, count: Any) -> str:
+    if type(count) is not int:
+        return _iso(count)
+    us = count * unit_us
+    try:
+        return (_EPOCH + timedelta(microseconds=us)).isoformat(" ")
+    except OverflowError:
+        if abs(us) >= _INFINITE_US:
+            return "infinity" if us > 0 else "-infinity"
+        return _calendar(us // _DAY_US, " " + _time(1, us % _DAY_US))
+
+
+def _calendar(days: int, clock: str) -> str:
+    """Formats a day of any year, and a time. Python's dates cover only the years 1 to 9999."""
+    cycles, rest = divmod(days, _CYCLE_DAYS)
+    day = _EPOCH + timedelta(days=rest)
+    return _with_year(day.year + 400 * cycles, f"-{day.month:02}-{day.day:02}{clock}")
+
+
+def _with_year(year: int, rest: str) -> str:
+    return f"{year:04}{rest}" if year > 0 else f"{1 - year:04}{rest} BC"
+
+
+def _time(unit_us: int, count: Any) -> str:
+    if type(count) is not int:
+        return _iso(count)
+    if not 0 <= count * unit_us <= _DAY_US:
+        raise UnknownEncoding(_DEFAULT_MODES.format("time.precision.mode"))
+    seconds, us = divmod(count * unit_us, 1_000_000)
+    return f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}" + (f".{us:06}" if us else "")
+
+
+def _iso(value: Any) -> str:
+    if isinstance(value, date | time):  # Avro's logical types
+        return str(value)
+    if not isinstance(value, str):
+        raise UnknownEncoding("Give the column the source's type, with or without a time zone")
+    if value.startswith(("+", "-", "0000-")) and (
+        found := _SIGNED_YEAR.fullmatch(value if value[0] != "0" else f"+{value}")
+    ):
+        return _with_year(int(found[1]), found[2])
+    return value
+
+
+def _interval(value: Any) -> str:
+    if not isinstance(value, str):
+        raise UnknownEncoding("Set interval.handling.mode=string, because the default mode only approximates months")
+    return value
+
+
+_LEAVE_OUT = "Leave the column out with the connector's column.exclude.list, or the table with --table"
+_NAMED: dict[str, Convert | None] = {
+    **{f"io.debezium.data.{name}": None for name in ("Uuid", "Json", "Xml", "Enum", "Ltree")},
+    "io.debezium.data.VariableScaleDecimal": partial(_decimal, None),
+    **{
+        f"io.debezium.time.{name}": _iso
+        for name in ("ZonedTimestamp", "ZonedTime", "IsoDate", "IsoTime", "IsoTimestamp")
+    },
+    **{f"io.debezium.time.{name}": _interval for name in ("Interval", "MicroDuration")},
+    "io.debezium.time.MicroTime": partial(_time, 1),
+    "io.debezium.time.MicroTimestamp": partial(_timestamp, 1),
+    **{
+        f"{package}.{name}": convert
+        for package in ("io.debezium.time", "org.apache.kafka.connect.data")
+        for name, convert in (("Date", _date), ("Time", partial(_time, 1000)), ("Timestamp", partial(_timestamp, 1000)))
+    },
+}

@@ -1,0 +1,13 @@
+"""`totalorder cdc`: the commands for change data capture with Debezium."""
+
+import typer
+
+from totalorder.cli.cdc import apply, check
+
+
+def register(app: typer.Typer) -> None:
+    """Add the group."""
+    group = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
+    group.command("apply", help=apply.HELP)(apply.run)
+    group.command("check", help=check.HELP)(check.run)
+    app.add_typer(group, name="cdc", help="Replicate a database from Debezium's topics.")

@@ -1,0 +1,170 @@
+"""`totalorder cdc apply`: keeps a replica of a connector's tables in PostgreSQL or SQLite."""
+
+import logging
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Annotated, Any
+
+import typer
+
+from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
+from totalorder.cli.extras import require
+from totalorder.cli.options import (
+    DEFAULT_BOOTSTRAP_SERVERS,
+    DEFAULT_DOMAIN,
+    BootstrapServers,
+    ControlKeyFile,
+    Domain,
+    Kafka,
+    escape_controls,
+    kafka_settings,
+)
+from totalorder.errors import SettingsError
+
+HELP = """Keep a replica of a connector's tables in PostgreSQL or SQLite.
+
+Each commit holds whole source transactions, in commit order, and the position. Create the tables first. The command
+runs until Ctrl-C or SIGTERM, and the next process of its id continues where it stopped.
+"""
+_REGISTRY_TIMEOUT_S = 30
+
+
+def run(
+    prefix: Annotated[str, typer.Option("--prefix", help="The connector's topic.prefix.")],
+    id: Annotated[str, typer.Option("--id", help="The subscriber id of this replica.")],  # noqa: A002
+    to: Annotated[
+        str, typer.Option("--to", metavar="URL", help="The target: postgresql://USER@HOST/DATABASE or sqlite:///FILE.")
+    ],
+    tables: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--table", metavar="SCHEMA.TABLE", help="A table to replicate. Repeatable.  [default: all of the target]"
+        ),
+    ] = None,
+    adopt: Annotated[
+        bool, typer.Option("--adopt", help="Let a new id start on tables that have rows. A snapshot replaces them.")
+    ] = False,
+    foreign_keys: Annotated[
+        bool,
+        typer.Option(
+            "--foreign-keys/--no-foreign-keys",
+            help="Enforce the target's foreign keys. Turn it off for cycles that cannot be deferred.",
+        ),
+    ] = True,
+    skip: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--skip",
+            metavar="TRANSACTION",
+            help="Discard a transaction that an error has named. The replica then lacks its changes. Repeatable.",
+        ),
+    ] = None,
+    schema_registry: Annotated[
+        str | None, typer.Option("--schema-registry", metavar="URL", help="Read Avro records, with this registry.")
+    ] = None,
+    live: Annotated[
+        bool, typer.Option("--live", help="Apply transactions without waiting for their stamps, for lower latency.")
+    ] = False,
+    standby: Annotated[
+        bool, typer.Option("--standby", help="Wait while another --standby process holds the id, and then take over.")
+    ] = False,
+    lease_s: Annotated[
+        int,
+        typer.Option(
+            "--lease",
+            min=0,
+            metavar="SECONDS",
+            help="The subscription expires if it is not renewed for this long. 0 means never.",
+        ),
+    ] = 0,
+    start_timeout_s: Annotated[
+        float, typer.Option("--start-timeout", min=0.1, metavar="SECONDS", help="Wait this long for the sequencer.")
+    ] = 60.0,
+    receipts: Annotated[
+        bool, typer.Option("--receipts/--no-receipts", help="Write delivery receipts, which audits use.")
+    ] = True,
+    client: Annotated[
+        str, typer.Option("--client", metavar="confluent|kafka-python", help="The Kafka client.")
+    ] = "confluent",
+    domain: Domain = DEFAULT_DOMAIN,
+    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
+    kafka: Kafka = None,
+    control_key_file: ControlKeyFile = None,
+    metrics_port: MetricsPort = None,
+    metrics_host: MetricsHost = LOOPBACK,
+) -> None:
+    """Runs until a signal or an error. Stopping at any moment loses nothing and applies nothing twice."""
+    require("cdc")
+    from totalorder.cdc.replica.applier import Applier
+    from totalorder.control_keys import read_keys
+    from totalorder.monitoring.server import serving
+
+    applier = Applier(
+        to,
+        prefix,
+        tables=tables or (),
+        adopt=adopt,
+        foreign_keys=foreign_keys,
+        id=id,
+        domain=domain,
+        bootstrap_servers=bootstrap_servers,
+        kafka=kafka_settings(kafka),
+        control_key=read_keys(control_key_file)[0] if control_key_file else None,
+        skip=skip or (),
+        live=live,
+        standby=standby,
+        lease_s=lease_s,
+        start_timeout_s=start_timeout_s,
+        receipts=receipts,
+        client=client,
+        **({} if schema_registry is None else _avro(schema_registry)),
+    )
+
+    def stop(number: int, _: object) -> None:
+        signal.signal(number, signal.SIG_DFL)  # A second signal ends the process at once, which is safe too.
+        if not applier.stop():
+            raise KeyboardInterrupt
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, stop)
+    with _logging(), ExitStack() as stack:
+        if metrics_port is not None:
+            stack.enter_context(serving(applier, metrics_port, metrics_host))
+        applier.run()
+
+
+def _avro(url: str) -> dict[str, Any]:
+    require("registry")
+    from confluent_kafka.schema_registry import SchemaRegistryClient
+    from confluent_kafka.schema_registry.avro import AvroDeserializer
+
+    from totalorder.subscriber import payloads
+
+    try:
+        avro = AvroDeserializer(SchemaRegistryClient({"url": url, "timeout": _REGISTRY_TIMEOUT_S}))
+    except ValueError:
+        raise SettingsError("--schema-registry is not a URL", remedy="Write it like https://HOST:8081") from None
+    return {"deserializer": payloads.confluent(avro), "key_deserializer": payloads.confluent(avro, key=True)}
+
+
+class _Formatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return escape_controls(f"{self.formatTime(record)} {record.levelname.lower()} {record.getMessage()}")
+
+
+@contextmanager
+def _logging() -> Iterator[None]:
+    """Prints the library's log during the block. Errors are omitted, because they are printed on exit."""
+    log, handler = logging.getLogger("totalorder"), logging.StreamHandler(sys.stderr)
+    handler.setFormatter(_Formatter())
+    handler.addFilter(lambda record: record.levelno < logging.ERROR)
+    level = log.level
+    log.addHandler(handler)
+    log.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        log.removeHandler(handler)
+        log.setLevel(level)
