@@ -161,7 +161,7 @@ class Evidence:
                 f"The window's start has been deleted: retention has removed the positions up to {floor.g:,}",
                 remedy=f"Start at position {floor.g + 1} or later, or audit a backup of the tables",
             )
-        if until is not None and until.batch <= (after or floor).batch:
+        if _is_reversed(first, last) or (until is not None and until.batch <= (after or floor).batch):
             raise SettingsError("The window has no batch: --until is before --from, or before the first batch")
         if after is None or after == floor:
             return replace(retained, until=until)
@@ -193,6 +193,12 @@ def before(point: Point) -> str:
     if isinstance(point, int):
         return f"g < {point}"
     return f"unix_millis(batch_time) < {round(point.timestamp() * 1000)}"
+
+
+def _is_reversed(first: Point | None, last: Point | None) -> bool:
+    if isinstance(first, int) and isinstance(last, int):
+        return last < first
+    return isinstance(first, datetime) and isinstance(last, datetime) and last < first
 
 
 def _end(auditor: Auditor, last: Point) -> Boundary | None:

@@ -79,7 +79,7 @@ def test_a_window_has_the_whole_batches_at_its_ends(tables: DeltaTables, world: 
 def test_a_window_without_rows_does_not_hold(tables: DeltaTables, world: World, audit: Any) -> None:
     tables.grow(world)
     assert sorted(audit("--from", 25)[1]) == ["empty", "information"]
-    for flags in (("--from", 20, "--until", 5), ("--until", "2001-01-01")):
+    for flags in (("--from", 20, "--until", 5), ("--from", 7, "--until", 6), ("--until", "2001-01-01")):
         code, _, error = audit(*flags)
         assert (code, "The window has no batch" in error) == (2, True)
 
