@@ -20,6 +20,8 @@ from totalorder.subscriber.event import Event
 
 _APPEND_SKEW_MS = 5_000
 """With LogAppendTime, a row may get a timestamp this much before that of a BEGIN which was sent before it."""
+_RESTART_MS = 200
+"""A restart of the connector takes longer, so a row this close to a BEGIN is not from an earlier run."""
 
 
 class Held(Rows):
@@ -110,7 +112,7 @@ class Pending(Held):
         rows = (row for group in self._distinct() for row in group)
         if self.begins > 1:
             since_ms = self.begun_ms
-            runs = {row[RUN] for row in self if row[SENT_MS] >= since_ms} - {None}
+            runs = {row[RUN] for row in self if row[SENT_MS] >= since_ms - _RESTART_MS} - {None}
             rows = (row for row in rows if row[SENT_MS] >= since_ms - (_APPEND_SKEW_MS if row[RUN] in runs else 0))
         return Counter(row[TABLE] for row in rows)
 

@@ -77,12 +77,14 @@ def test_rows_from_before_a_second_begin_are_delivered_but_not_counted(shop):
     assert [keys(each) for each in drain(assembler)] == [list(range(6))]
 
 
-def test_with_append_times_the_run_id_identifies_a_row_that_overtook_the_second_begin(shop):
+@pytest.mark.parametrize("leads_ms", [(900, 0), (30, 30)])
+def test_with_append_times_the_run_id_identifies_rows_that_overtook_the_second_begin(shop, leads_ms):
     commits = commits_of([insert(1001 + n, CHILD, n) for n in range(4)])
     first = stream(shop, commits, 1)[:3]
     shop.run, shop.now_ms = 1, shop.now_ms + 9_000
-    begin, early, late, end = shop.transaction(commits, 1, 1000, after=2, restarts=True)
-    records = [*first, early._replace(sent_ms=begin.sent_ms - 30), begin, late, end]
+    begin, *rows, end = shop.transaction(commits, 1, 1000, after=2, restarts=True)
+    early = [each._replace(sent_ms=begin.sent_ms - ms) for each, ms in zip(rows, leads_ms, strict=True)]
+    records = [*first, *early, begin, end]
     assert [keys(each) for each in assembled(events_of(records), TABLES)] == [[0, 1, 2, 3]]
 
 

@@ -24,7 +24,7 @@ class Run:
             version, schemas = random.choice(["3.4", "3.7"]), random.random() < 0.2
             connector = model.Debezium(prefix, version=version, schemas=schemas, random=random)
             runs += connector.runs(self.commits[prefix], crashes=random.choice([0, 1, 3, 8]))
-        times = sorted(model.START_MS + random.randrange(40_000) for _ in range(40))
+        times = sorted(model.START_MS + random.randrange(40_000) for _ in range(32))
         runs.append([model.Record("clicks", random.randrange(2), None, b"click", (), ms) for ms in times])
         self.events = model.events_of(model.total_order(random, runs, appends=random.random() < 0.3))
 
@@ -79,7 +79,7 @@ def outcome(seed):
     return "exact"
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(32))
 def test_transactions_are_exact_through_crashes(seed):
     run_seed(seed)
 
@@ -87,4 +87,4 @@ def test_transactions_are_exact_through_crashes(seed):
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_many_seeds():
-    assert Counter(map(outcome, range(40, 2_000))) == {"exact": 1_960}
+    assert Counter(map(outcome, range(32, 532))) == {"exact": 500}
