@@ -415,6 +415,12 @@ class Session:
         while self._ownership.slept and not self._reservations.still_holds():
             self._await(Wait(kind="log", topic=self._names.positions))
 
+    def check_successor(self) -> None:
+        """Read the grants to their end. Raises Fenced if another process has taken over the id."""
+        self._waiting.restart()
+        while not self._reservations.still_holds():
+            self._await(Wait(kind="log", topic=self._names.grants))
+
     def acknowledge(self, sequence: int) -> None:
         """Acknowledge everything up to delivery number `sequence`."""
         self._machine.acknowledge(sequence)

@@ -23,7 +23,7 @@ from totalorder.subscriber.standby.turn import cancelled_when
 BATCH_EVENTS = 2_000
 _POLL_S = 0.25
 _SUCCESSOR_S = 2.0
-"""How long a process whose transaction was ended reads the grants, to find out whether it has a successor."""
+"""How long an export from a federation waits for a sign of a successor. Its Subscriber checks several times in it."""
 _SAVED = "saved"
 
 
@@ -180,13 +180,21 @@ class Export:
                 try:
                     self._copy(subscriber)
                 except TransactionLost as error:
-                    # This raises Fenced if there is a successor. Otherwise the transaction has only expired.
-                    subscriber._rest(_SUCCESSOR_S)
+                    self._check_successor(subscriber)  # Without one, the transaction has only expired.
                     LOG.warning("starting again from the last commit: %s", error.what)
                 finally:
                     self.state = "stopping"
                     if store.current is not None:
                         store.current.close()
+
+    def _check_successor(self, subscriber: Subscriber[Any]) -> None:
+        """Raises Fenced if another process has taken over the id. It got its grant before it fenced the producer."""
+        subscriber._check()
+        if self.settings.federation is not None:
+            subscriber._rest(_SUCCESSOR_S)
+            return
+        with subscriber._guard:
+            subscriber._session.check_successor()
 
     def _copy(self, subscriber: Subscriber[Any]) -> None:
         store, interval_s, due = self._store, self.settings.commit_interval_ms / 1000, 0.0
