@@ -40,11 +40,16 @@ def run(
     sites: Annotated[
         bool, typer.Option("--sites", help="Run the three airports as three Kafka clusters with delayed links.")
     ] = False,
+    cdc: Annotated[
+        bool, typer.Option("--cdc", help="Replicate PostgreSQL through Debezium. --events then counts inserted rows.")
+    ] = False,
     json_output: Json = False,
 ) -> None:
     """Run the demo. The exit code is 1 if orders differ, an event is missing or repeated, or a process fails."""
     if relay and sites:
         raise SettingsError("--relay and --sites cannot be combined", remedy="Give only one")
+    if cdc and (relay or sites):
+        raise SettingsError("--cdc cannot be combined with --relay or --sites", remedy="Give only one")
     require("demo")
     from rich.console import Console
 
@@ -61,6 +66,12 @@ def run(
 
         verdict = run_relay_demo(events=count, publish_s=publish_s, console=progress)
         ok, data, table = verdict.ok, verdict.as_json(), render(verdict)
+    elif cdc:
+        require("cdc")
+        from totalorder.demo.cdc import run as cdc_demo
+
+        replicas = cdc_demo.run_demo(events=count, publish_s=publish_s, console=progress)
+        ok, data, table = replicas.ok, replicas.as_json(), cdc_demo.render(replicas)
     elif sites:
         from totalorder.demo.sites import run as sites_demo
 
