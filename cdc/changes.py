@@ -51,4 +51,4 @@ class Transaction:
     timestamp_ms: int
     changes: Iterable[Change] = field(repr=False)
     is_snapshot: bool = False
-    _point: Any = field(default=None, repr=False)
+    _point: Any = field(default=None, init=False, repr=False)

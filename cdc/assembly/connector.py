@@ -294,7 +294,9 @@ class Connector:
         else:
             changes = Changes(entry.ordered, schemas)
         entry.after = None
-        return Transaction(entry.id, self.prefix, entry.commit, entry.commit_ms, changes, False, backlog.point())
+        transaction = Transaction(entry.id, self.prefix, entry.commit, entry.commit_ms, changes)
+        transaction._point = backlog.point()
+        return transaction
 
     def _pass(self, entry: Pending) -> None:
         first = self._queue.popleft()
@@ -371,7 +373,9 @@ class Connector:
             return None
         changes = Changes(partial(snapshot.rows, self.tables), self._schemas)
         ended_ms = snapshot.until_ms - CLOCK_SKEW_MS
-        return Transaction(snapshot.id, self.prefix, self.done, ended_ms, changes, True, self._backlog.point())
+        transaction = Transaction(snapshot.id, self.prefix, self.done, ended_ms, changes, is_snapshot=True)
+        transaction._point = self._backlog.point()
+        return transaction
 
     def _is_cut_off(self, entry: Pending) -> bool:
         assert self.snapshot is not None
