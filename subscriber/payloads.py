@@ -97,10 +97,10 @@ def confluent(
     """
     from confluent_kafka.serialization import MessageField, SerializationContext
 
+    field = MessageField.KEY if key else MessageField.VALUE
+
     def read(event: Event) -> P:
-        context = SerializationContext(
-            event.kafka_topic, MessageField.KEY if key else MessageField.VALUE, list(event.headers)
-        )
+        context = SerializationContext(event.kafka_topic, field, list(event.headers))
         try:
             return deserializer(event.key if key else event.value, context)
         except Exception as error:
