@@ -49,6 +49,7 @@ from models.formats_reader import (
 )
 from models.reference import Event, Item, change
 
+from totalorder.cdc import cursor
 from totalorder.sequencer.snapshot import SnapshotAssembler, decode_mark, encode_mark, encode_parts
 from totalorder.sequencer.state import decode_cold, decode_hot, encode_cold, encode_hot
 from totalorder.sequencer.wire.arrays import to_planes, width_of
@@ -129,6 +130,7 @@ def test_the_page_has_the_versions() -> None:
         "saved positions": VERSIONS["positions"],
         "receipts": VERSIONS["receipts"],
         "live positions": live_position.VERSION,
+        "CDC cursors": cursor.VERSION,
         "parked events": dead_letter.VERSION,
         "state, hot and cold": VERSIONS["state"],
         "snapshots": VERSIONS["snapshots"],
