@@ -112,6 +112,10 @@ class EmbeddedAuditor(Auditor):
 def _errors(where: str) -> Iterator[None]:
     try:
         yield
+    except RuntimeError as error:
+        if str(error) == "Query interrupted":  # DuckDB reports Ctrl-C this way.
+            raise KeyboardInterrupt from None
+        raise
     except duckdb.OutOfMemoryException as error:
         raise LimitExceeded(f"Out of memory: {where} is too large for DuckDB", remedy=_USE_SPARK) from error
     except (duckdb.Error, sqlglot.errors.SqlglotError) as error:

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pyarrow as pa
 import pytest
@@ -87,3 +88,10 @@ def test_without_deliveries_there_is_no_latency() -> None:
     world = lossy_world()
     world["deliveries"].clear()
     assert ask(world, "latency").rows == ()
+
+
+def test_ctrl_c_during_a_query_stays_an_interrupt() -> None:
+    with DuckAuditor({}) as auditor:
+        auditor._duck = Mock(wraps=auditor._duck, **{"execute.side_effect": RuntimeError("Query interrupted")})
+        with pytest.raises(KeyboardInterrupt):
+            auditor.query("SELECT 1")
