@@ -43,6 +43,12 @@ SELECT conrelid, coalesce(part.relid::oid, confrelid), confupdtype IN ('c', 'n',
     array(SELECT attname::text FROM pg_attribute WHERE attrelid = confrelid AND attnum = ANY (confkey))
 FROM pg_constraint LEFT JOIN LATERAL pg_partition_tree(confrelid) AS part ON true WHERE contype = 'f'
 """
+# The partitioned tables that have a foreign key, and whose partitions are all among the named tables.
+_WHOLE = """
+SELECT oid::regclass::text FROM pg_class c
+WHERE relkind = 'p' AND EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype = 'f')
+    AND (SELECT bool_and(relid = ANY (%s::text[]::regclass[])) FROM pg_partition_tree(c.oid) WHERE isleaf)
+"""
 _ROWS = "jsonb_array_elements(%s::jsonb) AS r(v)"
 
 
@@ -128,7 +134,10 @@ class PostgresTarget(Target):
 
     def truncate(self, tables: Sequence[Table]) -> None:
         self.run("SET CONSTRAINTS ALL IMMEDIATE")  # A table with pending checks cannot be truncated.
-        self.run(f"TRUNCATE {', '.join(map(self._own_rows, tables))}")
+        # PostgreSQL empties a referenced table only together with its children, and partitions do not count as those.
+        names = [self._name(table).replace("%%", "%") for table in tables]
+        whole = [name.replace("%", "%%") for (name,) in self.connection.exec_driver_sql(_WHOLE, (names,))]
+        self.run(f"TRUNCATE {', '.join([*map(self._own_rows, tables), *whole])}")
         self.begin()
 
     def _run_together(self, statements: Sequence[str]) -> None:

@@ -281,6 +281,22 @@ def test_identity_generated_and_partitioned_tables(new_target):
 
 
 @only_postgresql
+def test_a_parent_is_truncated_with_the_partitions_of_its_child(new_target):
+    schema = """
+    CREATE TABLE users (id int PRIMARY KEY);
+    CREATE TABLE "visits%" (id int PRIMARY KEY REFERENCES users) PARTITION BY RANGE (id);
+    CREATE TABLE low PARTITION OF "visits%" FOR VALUES FROM (0) TO (10);
+    CREATE TABLE high PARTITION OF "visits%" DEFAULT;
+    """
+    with replica_at(new_target(schema)) as replica:
+        replica.commit([insert("users", id=1), insert("users", id=20), insert("low", id=1), insert("high", id=20)])
+        replica.commit([truncate("low")])
+        assert replica.rows("high") == [(20,)]
+        replica.commit([truncate("low"), truncate("high"), truncate("users")])
+        assert replica.rows("high") == replica.rows("users") == []
+
+
+@only_postgresql
 def test_a_value_that_is_too_long_is_not_truncated(new_target):
     schema = "CREATE DOMAIN code AS varchar(2); CREATE TABLE t (id int PRIMARY KEY, a varchar(2), b code, c char(2)[])"
     with replica_at(new_target(schema)) as replica:
