@@ -205,7 +205,8 @@ class Connector:
         if f"{self.prefix}:snapshot" in self._skip:
             self.skipped.append(f"snapshot {self.prefix}:snapshot")
             return
-        if (former := self.snapshot) is not None and former.since_ms is not None:
+        # An attempt without STARTED is this one, unless its END was sent earlier and a crash lost its notifications.
+        if (former := self.snapshot) is not None and (former.since_ms is not None or former.placed_ms < since_ms):
             if former.since_ms == since_ms:  # the producer has retried
                 return
             self.snapshot, self.is_repeated, former.is_abandoned, former.scan = None, True, True, None
@@ -231,7 +232,7 @@ class Connector:
         if snapshot.since_ms is None and any(s.first_ms + _STARTED_WITHIN_MS < sent_ms for s in self._scans.values()):
             raise self._not_started()
         if not snapshot.is_placed and sent_ms >= (snapshot.since_ms or 0):
-            snapshot.is_placed, snapshot.preceding_ms = True, self._ended_ms
+            snapshot.is_placed, snapshot.placed_ms, snapshot.preceding_ms = True, sent_ms, self._ended_ms
             self._backlog.queue.append(snapshot)
 
     def _not_started(self) -> Exception:

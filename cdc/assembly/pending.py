@@ -13,6 +13,7 @@ from totalorder.cdc.assembly.rows import (
     Rows,
     distinct,
     groups,
+    in_order,
     order_of,
     with_key_change,
 )
@@ -89,9 +90,8 @@ class Pending(Held):
             self.is_simple = found == self.expected
         return self.is_simple
 
-    def _distinct(self) -> Iterator[list[Row]]:
-        until_ms = self.ended_ms if self.begins == 1 else -1
-        return (group if len(group) == 1 else distinct(group, until_ms) for group in groups(self))
+    def _distinct(self, group: list[Row]) -> list[Row]:
+        return group if len(group) == 1 else distinct(group, self.ended_ms if self.begins == 1 else -1)
 
     def copies(self) -> Mapping[str, int]:
         """Return the number of copies per table, without reading the disk."""
@@ -109,7 +109,7 @@ class Pending(Held):
         After a second BEGIN, END counts only the rows sent since then. The connector sends no row again that Kafka had
         acknowledged, and those precede the second BEGIN in the total order. So no uncounted row can still be to come.
         """
-        rows = (row for group in self._distinct() for row in group)
+        rows = (row for group in groups(self) for row in self._distinct(group))
         if self.begins > 1:
             since_ms = self.begun_ms
             runs = {row[RUN] for row in self if row[SENT_MS] >= since_ms - _RESTART_MS} - {None}
@@ -118,8 +118,8 @@ class Pending(Held):
 
     def ordered(self) -> Iterator[Row]:
         """Yield the rows to deliver."""
-        for group in self._distinct():
+        for group in groups(self):
             if len(group) == 1:
                 yield group[0]
             else:
-                yield from with_key_change(group)
+                yield from with_key_change(in_order(group, self._distinct(group)))

@@ -92,7 +92,7 @@ def groups(rows: Iterable[Row]) -> Iterator[list[Row]]:
 
 
 def distinct(copies: list[Row], numbered_until_ms: int) -> list[Row]:
-    """Return the distinct rows among the copies with one LSN, in the order in which they were written.
+    """Return the distinct rows among the copies with one LSN. Of each, it is the copy that was sent last.
 
     A key change, a truncate and a COPY give several rows one LSN. Identical keyless rows differ only by their numbers.
     Those are comparable within one run of the connector, and among all copies sent up to `numbered_until_ms`. The
@@ -112,9 +112,23 @@ def distinct(copies: list[Row], numbered_until_ms: int) -> list[Row]:
                     sets.setdefault(row[RUN], {}).setdefault(row[NUMBER], row)
                 if row[SENT_MS] <= numbered_until_ms:
                     sets.setdefault(None, {}).setdefault(row[NUMBER], row)
-        largest = max(sets.values(), key=len, default={})
-        found += largest.values() if len(largest) > 1 else rows[:1]
-    return sorted(found, key=lambda row: (row[OP] != "delete", row[NUMBER]))
+        # A crash can lose the BEGIN of a run that restarted the numbers, so only one run can prove identical rows.
+        has_twins = any(len(numbers) > 1 for run, numbers in sets.items() if run is not None)
+        found += max(sets.values(), key=len).values() if has_twins else rows[:1]
+    return found
+
+
+def in_order(copies: list[Row], found: list[Row]) -> list[Row]:
+    """Sort the distinct rows of one LSN as they were written. A restart renumbers them, so one run should have all."""
+    runs: dict[object, dict[int, Row]] = {}
+    for row in copies:
+        runs.setdefault(row[RUN], {})[row[NUMBER]] = row
+    whole = (list(rows.values()) for rows in runs.values() if len(rows) == len(found) == len(_once(rows)))
+    return sorted(next(whole, found) if len(runs) > 1 else found, key=lambda row: (row[OP] != "delete", row[NUMBER]))
+
+
+def _once(rows: dict[int, Row]) -> list[Row]:
+    return distinct(list(rows.values()), -1)
 
 
 def with_key_change(rows: list[Row]) -> list[Row]:

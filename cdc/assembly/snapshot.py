@@ -88,6 +88,7 @@ class Snapshot(Held):
         is_placed: Whether it is in the queue.
         is_closed: Whether no more transactions will be merged.
         is_abandoned: Whether the connector has started another attempt.
+        placed_ms: The timestamp of the record that gave it its place.
         preceding_ms: The timestamp of the last END before its place.
         kept: The merged transactions that hold the cursor back further than the snapshot does.
     """
@@ -100,7 +101,7 @@ class Snapshot(Held):
         self.expected: dict[str, int] = {}
         self.scan: Scan | None = None
         self.is_placed = self.is_closed = self.is_abandoned = False
-        self.until_ms = self.preceding_ms = self._changes = 0
+        self.until_ms = self.placed_ms = self.preceding_ms = self._changes = 0
         self.kept: list[Held] = []
         self._overlaps: dict[str, _Overlap] = {}
         self._others = Rows()
@@ -137,6 +138,7 @@ class Snapshot(Held):
         if op == "delete" or (op == "update" and (key is None or old != new)):
             overlap.recent.append((table, "delete", key, None, None, 0, old, *rest))
         if op != "delete":
+            op = op if old == new else "insert"
             overlap.recent.append((table, op, new_key, None, after, row[SCHEMA], new, *rest))
 
     def rows(self, tables: Sequence[str]) -> Iterator[Row]:
@@ -161,7 +163,37 @@ def _merged(base: Iterable[Row], overlap: _Overlap) -> Iterator[Row]:
             yield group[0]
         else:
             yield from _replayed(group)
-    yield from _replayed(linked)
+    yield from _replayed(_unseen(linked))
+
+
+def _unseen(rows: list[Row]) -> list[Row]:
+    """Remove the changes that the scanned rows already include. Replaying those could give a row another's large value.
+
+    A table is scanned at one time. It is taken to be the last at which the changes agree with the scanned rows.
+    """
+    scanned = {row[ORDER]: row for row in rows if not row[NUMBER]}
+    changes = sorted((row for row in rows if row[NUMBER]), key=itemgetter(NUMBER))
+    known: dict[str, dict[str, Any] | None] = {}
+    """The known columns of each key, or None while it has no row."""
+    for row in reversed(changes):
+        known[row[ORDER]] = None if row[OP] in ("insert", "move") else {}
+        if row[OP] == "move":
+            known[row[BEFORE]] = {}
+
+    def differs(key: str) -> bool:
+        if (columns := known[key]) is None or key not in scanned:
+            return (columns is None) == (key in scanned)
+        return any(scanned[key][AFTER].get(name) != value for name, value in columns.items())
+
+    different, seen = set(filter(differs, known)), 0
+    for count, row in enumerate(changes, 1):
+        old, new = row[BEFORE] if row[OP] == "move" else row[ORDER], row[ORDER]
+        columns, known[old] = known[old] or {}, None
+        known[new] = None if row[OP] == "delete" else columns | row[AFTER]
+        different -= {old, new}
+        different.update(filter(differs, (old, new)))
+        seen = seen if different else count
+    return [*scanned.values(), *changes[seen:]]
 
 
 def _replayed(rows: list[Row]) -> Iterator[Row]:
@@ -171,10 +203,9 @@ def _replayed(rows: list[Row]) -> Iterator[Row]:
         if row[OP] == "delete":
             del present[-1:]
             continue
-        # If the new key is there already, the scan saw the row after the move, and the old key may be another row.
         old = state.pop(row[BEFORE], []) if row[OP] == "move" else []
         after: dict[str, Any] = row[AFTER]
-        if row[FLAGS] & PARTIAL and row[KEY] is not None and (source := present or old):
+        if row[FLAGS] & PARTIAL and row[KEY] is not None and (source := old or present):
             after = source[0][AFTER] | after
         if row[KEY] is not None:
             present.clear()
