@@ -4,7 +4,7 @@ import json
 from collections import defaultdict
 from collections.abc import Sequence
 
-from sqlalchemy.exc import ProgrammingError
+from sqlalchemy.exc import IntegrityError, ProgrammingError
 
 from totalorder.cdc.replica.encoding import Mismatch
 from totalorder.cdc.replica.tables import Column, ForeignKey, Table
@@ -133,7 +133,12 @@ class PostgresTarget(Target):
         return self._run_with(f"DELETE FROM {self._own_rows(table)} AS t USING {_ROWS} WHERE {where}", rows)
 
     def truncate(self, tables: Sequence[Table]) -> None:
-        self.run("SET CONSTRAINTS ALL IMMEDIATE")  # A table with pending checks cannot be truncated.
+        try:
+            with self.connection.begin_nested():
+                self.run("SET CONSTRAINTS ALL IMMEDIATE")  # A table with pending checks cannot be truncated.
+        except IntegrityError:  # The source's transaction has yet to satisfy a deferred constraint.
+            self._run_together([f"DELETE FROM {self._own_rows(table)}" for table in tables])
+            return
         # PostgreSQL empties a referenced table only together with its children, and partitions do not count as those.
         names = [self._name(table).replace("%%", "%") for table in tables]
         whole = [name.replace("%", "%%") for (name,) in self.connection.exec_driver_sql(_WHOLE, (names,))]

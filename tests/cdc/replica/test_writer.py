@@ -296,6 +296,15 @@ def test_a_parent_is_truncated_with_the_partitions_of_its_child(new_target):
         assert replica.rows("high") == replica.rows("users") == []
 
 
+def test_a_truncate_leaves_a_deferred_constraint_deferred(new_target):
+    schema = f"{SHOP} CREATE TABLE tree (id int PRIMARY KEY, parent int REFERENCES tree DEFERRABLE)"
+    with replica_at(new_target(schema)) as replica:
+        replica.commit([insert("customers", id=1), insert("orders", id=1, customer=1)])
+        emptied = [truncate("customers"), truncate("orders")]
+        replica.commit([insert("tree", id=1, parent=2), *emptied, insert("tree", id=2, parent=None)])
+        assert [len(replica.rows(name)) for name in ("customers", "orders", "tree")] == [0, 0, 2]
+
+
 @only_postgresql
 def test_a_value_that_is_too_long_is_not_truncated(new_target):
     schema = "CREATE DOMAIN code AS varchar(2); CREATE TABLE t (id int PRIMARY KEY, a varchar(2), b code, c char(2)[])"
