@@ -2,9 +2,8 @@
 
 import gc
 import logging
-import signal
-from collections.abc import Iterable
-from contextlib import ExitStack
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -23,6 +22,7 @@ from totalorder.cli.jobs.options import (
     given_flags,
 )
 from totalorder.cli.options import kafka_settings, pairs
+from totalorder.cli.signals import stopping_on_signals
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -165,13 +165,13 @@ def run(
     from totalorder.export.settings import load_export_settings
 
     settings = load_export_settings(config, given)
-    _configure_logging(settings.log_format)
     if verify and settings.cdc is not None:
         raise SettingsError("Not available with --cdc: --verify", remedy="It compares with the order of raw events")
-    if verify:
-        _verify(settings)
-    else:
-        _export(settings, resets=reset)
+    with _logging(settings.log_format):
+        if verify:
+            _verify(settings)
+        else:
+            _export(settings, resets=reset)
 
 
 class _Forward(logging.Handler):
@@ -184,14 +184,19 @@ class _Forward(logging.Handler):
             structlog.get_logger().log(record.levelno, record.getMessage())
 
 
-def _configure_logging(log_format: str) -> None:
+@contextmanager
+def _logging(log_format: str) -> Iterator[None]:
     from totalorder.streaming.spark.process_io import configure_logging
 
     configure_logging(log_format)
-    for name in ("totalorder.cdc", "totalorder.export", "totalorder.subscriber"):
-        log = logging.getLogger(name)
-        log.setLevel(logging.INFO)
-        log.handlers = [_Forward()]
+    with ExitStack() as stack:
+        for name in ("totalorder.cdc", "totalorder.export", "totalorder.subscriber"):
+            log, handler = logging.getLogger(name), _Forward()
+            stack.callback(log.setLevel, log.level)
+            stack.callback(log.removeHandler, handler)
+            log.setLevel(logging.INFO)
+            log.addHandler(handler)
+        yield
 
 
 def _verify(settings: "ExportSettings") -> None:
@@ -224,15 +229,11 @@ def _export(settings: "ExportSettings", *, resets: bool) -> None:
         kind = CdcExport
     export = kind(settings, start, resets=resets, on_start=subscribers.add)
 
-    def stop(number: int, _: object) -> None:
-        signal.signal(number, signal.SIG_DFL)  # A second signal ends the process at once, which is safe too.
+    def stop() -> bool:
         export.stop()
-        if export.state == "starting":
-            raise KeyboardInterrupt
+        return export.state != "starting"
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, stop)
-    with ExitStack() as stack:
+    with stopping_on_signals(stop), ExitStack() as stack:
         # Events form no cycles, and frequent collections would scan the buffered ones again and again.
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(50_000, 20, 100)

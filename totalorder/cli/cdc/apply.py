@@ -1,7 +1,6 @@
 """`totalorder cdc apply`: keeps a replica of a connector's tables in PostgreSQL or SQLite."""
 
 import logging
-import signal
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -21,6 +20,7 @@ from totalorder.cli.options import (
     escape_controls,
     kafka_settings,
 )
+from totalorder.cli.signals import stopping_on_signals
 from totalorder.errors import SettingsError
 
 HELP = """Keep a replica of a connector's tables in PostgreSQL or SQLite.
@@ -121,15 +121,7 @@ def run(
         client=client,
         **({} if schema_registry is None else _avro(schema_registry)),
     )
-
-    def stop(number: int, _: object) -> None:
-        signal.signal(number, signal.SIG_DFL)  # A second signal ends the process at once, which is safe too.
-        if not applier.stop():
-            raise KeyboardInterrupt
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, stop)
-    with _logging(), ExitStack() as stack:
+    with stopping_on_signals(applier.stop), _logging(), ExitStack() as stack:
         if metrics_port is not None:
             stack.enter_context(serving(applier, metrics_port, metrics_host))
         applier.run()
