@@ -60,12 +60,12 @@ def names(items):
 def run_seed(seed):
     run = Run(seed)
     tables, other_tables = run.tables(), run.tables()
-    items = assembled(run.events, tables, also=["clicks"], random=run.random)
+    items = assembled(run.events, tables, also=["clicks"], random=run.random, must_finish=True)
     run.check(tables, items)
     resumed = run.with_restarts(tables, max_memory_bytes=run.random.choice([3_000, 30_000, 1 << 26]))
     run.check(tables, resumed)
     assert names(resumed) == names(items)
-    others = assembled(run.events, other_tables, also=["clicks"], random=run.random)
+    others = assembled(run.events, other_tables, also=["clicks"], random=run.random, must_finish=True)
     run.check(other_tables, others)
     common = set(names(items)) & set(names(others))
     assert [name for name in names(items) if name in common] == [name for name in names(others) if name in common]

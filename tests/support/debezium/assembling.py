@@ -3,7 +3,7 @@
 from random import Random
 
 from debezium.model import PARTITIONS
-from totalorder.cdc import Transaction
+from totalorder.cdc import IncompleteTransaction, Transaction
 from totalorder.cdc.assembly.assembler import Assembler, topics_of
 from totalorder.cdc.assembly.spill import Spill
 
@@ -19,7 +19,7 @@ def drain(assembler: Assembler) -> list:
     return found
 
 
-def deliveries(events, tables, *, also=(), point=(None, {}), random=None, **options):
+def deliveries(events, tables, *, also=(), point=(None, {}), random=None, must_finish=False, **options):
     """Yield each item with the point after it. At the end the connectors are silent, so snapshots are closed."""
     random, topics = random or Random(0), {*topics_of(tables), *also}
     events = [event for event in events if event.topic in topics and (point[0] is None or event.g > point[0].g)]
@@ -39,6 +39,8 @@ def deliveries(events, tables, *, also=(), point=(None, {}), random=None, **opti
             if connector.activity() is not None:
                 connector.settle()
         yield from ready()
+    if must_finish and (waiting := assembler.waiting()) is not None:
+        raise IncompleteTransaction(": ".join(waiting), id=waiting[0])
 
 
 def assembled(events, tables, **options) -> list:
