@@ -33,6 +33,7 @@ from totalorder.java import SHORT_RUN
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.kafka.kafka_python.clients import admin
 from totalorder.streaming.standby import READY as SAMPLER_READY
+from totalorder.subscriber import Subscriber
 
 TOPICS = ("a", "b", "c", "d")
 DOMAIN = "bench"
@@ -141,7 +142,9 @@ class _Run:
             return stack.pop_all()
 
     def _reading(self, count: int) -> ExitStack:
-        """Starts a plain consumer and a number of live Readers."""
+        """Starts a plain consumer and a number of live Readers, which begin after the last stamp."""
+        barrier: dict[str, Any] = {"domain": DOMAIN, "bootstrap_servers": self._servers, "start_timeout_s": _START_S}
+        Subscriber(TOPICS, id=f"barrier-{count}", **barrier).close()  # Its grant comes after all earlier events.
         with self._receiving(None) as stack:
             for number in range(1, count + 1):
                 reader = Receiver(receive_live, self._servers, TOPICS, DOMAIN)
