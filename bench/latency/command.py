@@ -143,8 +143,9 @@ class _Run:
 
     def _reading(self, count: int) -> ExitStack:
         """Starts a plain consumer and a number of live Readers, which begin after the last stamp."""
-        barrier: dict[str, Any] = {"domain": DOMAIN, "bootstrap_servers": self._servers, "start_timeout_s": _START_S}
-        Subscriber(TOPICS, id=f"barrier-{count}", **barrier).close()  # Its grant comes after all earlier events.
+        Subscriber(  # Its grant comes after all earlier events.
+            TOPICS, id=f"barrier-{count}", domain=DOMAIN, bootstrap_servers=self._servers, start_timeout_s=_START_S
+        ).close()
         with self._receiving(None) as stack:
             for number in range(1, count + 1):
                 reader = Receiver(receive_live, self._servers, TOPICS, DOMAIN)
