@@ -41,6 +41,9 @@ _PROPERTIES = {
 _CONFLICT = "DELTA_CONCURRENT"
 _MADE_MEANWHILE = "DELTA_PROTOCOL_CHANGED"
 """The error that Delta gives the loser when two jobs write a table's first commit."""
+_NOT_EMPTY = "DELTA_CREATE_TABLE_WITH_NON_EMPTY_LOCATION"
+"""The error for a directory with other files. The loser also gets it, if it has seen the location without a table."""
+_LOG = "_delta_log"
 _MERGE_ATTEMPTS = 3
 
 
@@ -149,7 +152,11 @@ class LineageTables:
             with self.turn():
                 delta_api.create(self._spark, path, table, properties)
         except DELTA_ERRORS as error:
-            if _MADE_MEANWHILE not in str(error) and _CONFLICT not in str(error):
+            if _NOT_EMPTY in str(error) and _LOG not in self._files.names(name):
+                raise SettingsError(
+                    f"Cannot create a table: {path} has other files", remedy="Set --tables to a new or empty directory"
+                ) from None
+            if not any(sign in str(error) for sign in (_MADE_MEANWHILE, _NOT_EMPTY, _CONFLICT)):
                 raise
             raise self._fenced(name) from None
         self._require_own(name, table, self._snapshot(name).metadata())  # another job may have created it first
@@ -299,7 +306,7 @@ class LineageTables:
     def _commits(self, name: str, after: int, through: int) -> Iterator[str]:
         """Yields the log entries after version `after` up to `through`, newest first, named as in Delta's protocol."""
         for version in range(through, after, -1):
-            yield self._files.read(f"{name}/_delta_log/{version:020d}.json") or ""
+            yield self._files.read(f"{name}/{_LOG}/{version:020d}.json") or ""
 
     def merge_groups(self, intervals: Mapping[Interval, int | None]) -> None:
         """Inserts new intervals into `sequencing_groups`, and sets the end of existing ones."""

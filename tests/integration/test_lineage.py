@@ -498,6 +498,17 @@ def test_of_two_drivers_without_a_lock_one_stops(spark: SparkSession, tmp_path: 
         LineageTables(spark, str(tmp_path / "tables"), "another").open()  # created just after its check
 
 
+@pytest.mark.parametrize(
+    ("found", "error", "message"),
+    [("notes", SettingsError, "has other files"), ("_delta_log", StateError, "another lineage job writes to")],
+)
+def test_a_location_with_files_but_no_table_is_refused(spark, tmp_path, found, error, message):
+    """Another job's first commit starts with an empty log."""
+    (tmp_path / "events" / found).mkdir(parents=True)
+    with pytest.raises(error, match=message):
+        LineageTables(spark, str(tmp_path), "d").open()
+
+
 def test_of_two_drivers_that_make_a_table_at_once_one_stops(spark: SparkSession, tmp_path: Path) -> None:
     """Repeat until the two really race for the first table. A late driver finds the table and has no conflict."""
     together = threading.Barrier(2, timeout=60)
