@@ -75,6 +75,11 @@ class ReadyQueue:
         item = self._items[0]
         return item.g if isinstance(item, DeliverLost) else int(item.rows.g[self._at])
 
+    def block(self, most: int) -> Deliveries | None:
+        """Return up to `most` events of the first block, which stay in the queue, or None if no event comes next."""
+        item = self._items[0] if self._items else None
+        return item.part(self._at, min(len(item), self._at + most)) if isinstance(item, Deliveries) else None
+
     def max_g(self, most: int) -> int:
         """Return the greatest g among the first `most` deliverable items, or 0 if there are none."""
         found, start = 0, self._at

@@ -1,8 +1,10 @@
 """Buffers the records that the live machine has fetched, and decides which partitions to read from where."""
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import takewhile
+from itertools import islice
+from operator import attrgetter
 
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.stamps import Source
@@ -10,6 +12,7 @@ from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, Resu
 from totalorder.subscriber.delivery.events import GONE
 
 Read = ReadEvents | StopEvents | PauseEvents | ResumeEvents
+_OFFSET = attrgetter("offset")
 
 
 class PartitionBuffer:
@@ -24,7 +27,8 @@ class PartitionBuffer:
 
     def between(self, begin: int, end: int) -> list[Record]:
         """Return the records from offset `begin` up to but excluding `end`."""
-        return [record for record in takewhile(lambda at: at.offset < end, self.records) if record.offset >= begin]
+        first = bisect_left(self.records, begin, key=_OFFSET)
+        return list(islice(self.records, first, bisect_left(self.records, end, first, key=_OFFSET)))
 
 
 class Buffers:

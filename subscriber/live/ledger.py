@@ -1,11 +1,13 @@
 """Matches live deliveries with their stamps, and acknowledgements with the stamped session's delivery numbers."""
 
 from collections import deque
-from typing import NamedTuple
+from itertools import repeat
+from typing import Any, NamedTuple
 from zlib import crc32
 
 from totalorder.errors import LimitExceeded
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.ack_tracker import MAX_UNACKNOWLEDGED
 from totalorder.subscriber.event import Event, Lost
 
@@ -62,6 +64,11 @@ class Ledger:
         """The number of deliveries that await their stamps."""
         return len(self.unconfirmed) + len(self.late)
 
+    @property
+    def room(self) -> int:
+        """The number of deliveries that may follow without an acknowledgement."""
+        return MAX_UNACKNOWLEDGED - (self.handed - self.acknowledged if self._has_acks else 0)
+
     def deliver_late(self, source: Source, offset: int) -> int:
         """Record a live delivery after its turn, and return its number."""
         self.late[source, offset] = self._next()
@@ -76,6 +83,16 @@ class Ledger:
         """Record that an item of the stamped session goes to the application, and return its number."""
         self._keep(self._next(), item)
         return self.handed
+
+    def deliver_block(self, block: EventBatch[Any]) -> range:
+        """Do the same for a batch without losses, which has at most `room` events. Return their numbers."""
+        numbers = range(self.handed + 1, self.handed + 1 + len(block))
+        self.handed += len(block)
+        if self._has_acks:
+            stamped = range(block.sequence - len(block) + 1, block.sequence + 1)
+            rows = zip(numbers, stamped, block.g.tolist(), block.n.tolist(), strict=True)
+            self._confirmed.extend(map(tuple.__new__, repeat(Confirmed), rows))
+        return numbers
 
     def is_next(self, item: Event | Lost) -> bool:
         """Return whether a stamped item is the oldest unconfirmed delivery."""
@@ -109,7 +126,7 @@ class Ledger:
         return next((stamp for stamp in reversed(self._confirmed) if stamp.sequence == sequence), None)
 
     def _next(self) -> int:
-        if self._has_acks and self.handed - self.acknowledged >= MAX_UNACKNOWLEDGED:
+        if self.room <= 0:
             raise LimitExceeded(
                 f"Too many unacknowledged events: {self.handed - self.acknowledged} were delivered and not "
                 "acknowledged",

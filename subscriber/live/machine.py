@@ -117,8 +117,8 @@ class LiveMachine:
         self._passed_ms: int | None = None
         self._unstamped: _QueuedSlice | None = None
         """The last slice with events that has left the queue, until a checkpoint covers it."""
-        self._keyed_at = 0
-        """The log offset of the slice in which `key_of` last found an event."""
+        self._keyed: _QueuedSlice | None = None
+        """The slice in which `key_of` last found an event."""
         self._taus: dict[Source, tuple[int, int]] = {}
         """For each partition, the offset after that slice's last event with a known τ, and that τ."""
         self.awaited: list[Source] = []
@@ -197,21 +197,30 @@ class LiveMachine:
         """
         if not self._passed.get(source, 0) <= offset < self._ends.get(source, 0):
             return None
-        slices = self._slices
-        at = bisect_left(slices, self._keyed_at, key=lambda queued: queued.piece.offset)
-        while at < len(slices) and offset >= slices[at].ranges.get(source, (0, 0))[1]:
-            at += 1
-        if at == len(slices) or offset < (begin := slices[at].ranges[source][0]):
+        queued = self._keyed
+        if queued is None or offset >= queued.ranges.get(source, (0, 0))[1]:
+            queued = self._find_slice(source, offset)
+        if queued is None or offset < (begin := queued.ranges[source][0]):
             return None
-        piece = slices[at].piece
-        if piece.offset != self._keyed_at:
-            self._keyed_at, self._taus = piece.offset, {}
+        piece = queued.piece
+        if queued is not self._keyed:
+            self._keyed, self._taus = queued, {}
+        if piece.is_backlog:
+            return (piece.time_ms,)
         begin, tau = self._taus.get(source, (begin, timestamp_ms))
-        if piece.is_backlog or (times := self._timestamps(source, begin, offset)) is None:
+        if (times := self._timestamps(source, begin, offset)) is None:
             return (piece.time_ms,)
         tau = max(tau, timestamp_ms, *times)
         self._taus[source] = offset + 1, tau
         return piece.time_ms, tau, piece.layout.ranks[source.topic_id], source.partition, offset
+
+    def _find_slice(self, source: Source, offset: int) -> _QueuedSlice | None:
+        """Return the first slice from `_keyed` on that ends after this offset."""
+        slices, keyed_at = self._slices, 0 if self._keyed is None else self._keyed.piece.offset
+        at = bisect_left(slices, keyed_at, key=lambda queued: queued.piece.offset)
+        while at < len(slices) and offset >= slices[at].ranges.get(source, (0, 0))[1]:
+            at += 1
+        return slices[at] if at < len(slices) else None
 
     def _timestamps(self, source: Source, begin: int, end: int) -> list[int] | None:
         """Return the timestamps of all records in a range, or None unless it is certain that they are all buffered."""

@@ -53,6 +53,7 @@ class StampedSession(Protocol):
     def share_events(self, fetched: FetchedEvents) -> None: ...
     def pump(self, timeout_s: float) -> int: ...
     def deliver_next(self) -> Event | Lost | None: ...
+    def deliver_batch(self, most: int) -> EventBatch[Any]: ...
     def confirm_next(self) -> Event | Lost: ...
 
 
@@ -451,6 +452,9 @@ class LiveSession(Observer, ABC, Generic[S]):
         events: list[Event] = []
         ready = self._stamped.ready
         while len(lost) + len(events) < most and self.available:
+            if block := self._deliver_block(min(most - len(lost) - len(events), self.ledger.room)):
+                events += block
+                continue
             if ready and isinstance(ready.front, Lost) and (events or (lost and not ready.skips_lost)):
                 break
             # Anything that polls could raise, or bring a callback or a loss, and the items taken so far would be lost.
@@ -469,6 +473,31 @@ class LiveSession(Observer, ABC, Generic[S]):
                     break
                 events.append(self._deliver_live(item.tag))  # The checks for one event hold for its whole slice.
         return LiveBatch(tuple(lost), events, ready.origin)
+
+    def _deliver_block(self, most: int) -> list[LiveEvent]:
+        """Do `_deliver_stamped` for the next events at once, up to the first that it would refuse or keep waiting."""
+        machine, reached, waits = self.machine, self._reached, self._clock() >= self._seek_slices_at
+        is_plain = self._has_places and not self.ledger.pending and self.on_stamp is None
+        if not is_plain or (block := self._stamped.ready.block(most)) is None or not self._is_next_free():
+            return []
+        sources: list[Source] = []
+        for number, offset in zip(block.rows.source.tolist(), block.rows.offset.tolist(), strict=True):
+            source = block.sources[number]
+            if offset < reached.get(source, 0) or (waits and not machine.has_read(source, offset)):
+                break
+            sources.append(source)
+        if not sources or not (batch := self._stamped.deliver_batch(len(sources))):
+            return []
+        events = [
+            LiveEvent.without_stamp(event, sequence, self._place_of(event, source))
+            for event, sequence, source in zip(batch, self.ledger.deliver_block(batch), sources, strict=False)
+        ]
+        for source, offset in dict(zip(sources, batch.offset.tolist(), strict=False)).items():
+            machine.delivered(source, offset, int(batch.g[-1]))
+        self._stamps_lead_until = self._clock() + _STAMPS_LEAD_S
+        if not self._stamped.ready:
+            self._confirm()
+        return events
 
     def _is_next_free(self) -> bool:
         """Return whether the next item can be delivered without a request or a callback."""

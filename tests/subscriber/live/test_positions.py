@@ -114,6 +114,36 @@ def test_comparison_with_stamped_positions_is_exact_or_undecided(world):
     assert results == {-1, None, 1}
 
 
+@pytest.mark.parametrize("backlog_above", [4, 1_000])
+def test_stamped_events_have_the_same_positions_in_batches_as_one_by_one(world, backlog_above):
+    world.sequencer.backlog_above = backlog_above
+    world.running = False
+    publish(world)
+    order = world.stamped_values()
+    single, reader = drain(world.reader("ab")), world.reader("ab")
+    events = [event for batch in iter(lambda: list(reader.poll_batch(7, 1)), []) for event in batch]
+    assert values(events) == order
+    assert [(each.sequence, str(each.position)) for each in events] == [(e.sequence, str(e.position)) for e in single]
+
+
+def test_live_delivery_and_acknowledgements_continue_after_a_batch_of_stamped_events(world):
+    subscriber = world.live()
+    publish(world)
+    order = world.stamped_values()
+    subscriber.pause()
+    assert subscriber.poll(1) is None
+    subscriber.resume()
+    events = list(subscriber.poll_batch(100, 1))
+    assert values(events) == order
+    world.running = False
+    publish(world, 1)
+    later = values(drain(subscriber))
+    assert order + later == world.stamped_values()
+    subscriber.ack(events[6])
+    subscriber.close()
+    assert values(drain(world.subscriber("ab", "s"))) == order[7:] + later
+
+
 def test_batch_and_pickled_event_have_the_position(world):
     (reader,) = ahead(world, "ab")
     publish(world, 1)
