@@ -5,6 +5,7 @@ Two positions can be at the same place in the order and differ in their cursors,
 """
 
 from bisect import bisect_left
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from operator import itemgetter
@@ -100,9 +101,14 @@ def _fitting(position: FederationPosition) -> FederationPosition:
     return position
 
 
+def has_room(federation: str, sites: Iterable[str], *, is_live: bool) -> bool:
+    """Return whether every position of these sites fits the column. The widths allow g up to 2^48."""
+    return len(federation) + 44 + 72 * is_live + sum(len(site) + 48 for site in sites) <= MOST_CHARS
+
+
 def check_room(federation: str, sites: list[str], *, is_live: bool) -> None:
-    """Raise SettingsError if a position of these sites could outgrow the column. The widths allow g up to 2^48."""
-    if len(federation) + 44 + 72 * is_live + sum(len(site) + 48 for site in sites) > MOST_CHARS:
+    """Raise SettingsError if a position of these sites could outgrow the column."""
+    if not has_room(federation, sites, is_live=is_live):
         raise SettingsError(
             f"Too many sites for a position store: a position of {len(sites)} sites may not fit its column",
             remedy="Store str(event.position) in a column of your own, and resume with a Reader",

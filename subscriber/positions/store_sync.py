@@ -16,6 +16,8 @@ from totalorder.subscriber.live_position import AnyPosition, LivePosition, compa
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.store import Holder, PositionRow, PositionStore, already_done, check_held
 
+MISSING = "Stored position is missing"
+
 
 def place_to_go_on(
     row: PositionRow | None,
@@ -39,8 +41,7 @@ def place_to_go_on(
     if row is None:
         if handed_g and not adopt:
             raise StateError(
-                f"Stored position is missing: {store} has no position for {who}, which may have received events up "
-                f"to g {handed_g}",
+                f"{MISSING}: {store} has no position for {who}, which may have received events up to g {handed_g}",
                 remedy=f"Check whether the database was replaced or restored from a backup. {_START_NOW}. If the id "
                 f"had no store before, adopt=True resumes after its acknowledged position, {kafka}",
             )

@@ -51,6 +51,8 @@ def test_a_changed_target_is_refused_until_it_is_reset(shop):
     shop.export(10, partitions=2)
     with pytest.raises(SettingsError, match="belongs to the export with id 'export'"):
         shop.run(id="other")
+    with pytest.raises(SettingsError, match="Id is in use: 'export' has received events"):
+        shop.run(None, to=f"{out}2")
     with pytest.raises(StateError, match="Partitioning has changed"):
         shop.run(partition_by="header:tenant")
     shop.admin.create_partitions({out: 3})

@@ -198,11 +198,15 @@ def test_an_export_writes_the_order_of_a_federation(shop, broker, unique_name):
     given = {"federation": shop.path, "bootstrap_servers": broker.bootstrap_servers, "start_timeout_s": WAIT_S}
     settings = ExportSettings(id="export", to=unique_name("global"), topics=shop.names, **given)
     for _ in range(2):
-        shop.publish("eu", "us", "us", "eu")
+        shop.publish("eu", "us", "us")
         running = Running(Export(settings, "earliest"))
         try:
-            running.wait_for(4)
+            running.wait_for(3)
+            shop.jobs["us"].stamping.clear()
+            shop.publish("us")
+            running.wait_for(4)  # without its stamp
         finally:
+            shop.jobs["us"].stamping.set()
             running.export.stop()
             running.join()
     assert verify(settings) == Verdict(equal=8)

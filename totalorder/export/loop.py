@@ -7,9 +7,9 @@ from itertools import islice
 from typing import Any
 
 from totalorder.control_keys import read_keys
-from totalorder.errors import Error, EventsLost, Fenced, SettingsError, StoreUnavailable, SubscriptionEnded
+from totalorder.errors import Error, EventsLost, Fenced, SettingsError, StateError, StoreUnavailable, SubscriptionEnded
 from totalorder.export.settings import ExportSettings
-from totalorder.export.sources import check_sources, parse_any_position
+from totalorder.export.sources import check_sources, is_live, parse_any_position
 from totalorder.export.topic import LOG, OrderedTopic, Unwritable
 from totalorder.kafka.librdkafka.transactions import TransactionLost
 from totalorder.subscriber import EventBatch, Position, Subscriber, parse_position
@@ -18,6 +18,7 @@ from totalorder.subscriber.live_position import confirmed_of
 from totalorder.subscriber.monitoring.monitor import Changed
 from totalorder.subscriber.positions.kafka import KafkaPositions, KafkaTransaction
 from totalorder.subscriber.positions.store import Holder, Storable
+from totalorder.subscriber.positions.store_sync import MISSING
 from totalorder.subscriber.standby.turn import cancelled_when
 
 BATCH_EVENTS = 2_000
@@ -136,6 +137,13 @@ class Export:
                         raise
                     LOG.warning("%s again: %s", "starting" if is_race else "standing by", error.what)
                     store.start = _SAVED if self.topic.read() else store.start
+                except StateError as error:
+                    if self.topic.saved is not None or not error.what.startswith(MISSING):
+                        raise
+                    raise SettingsError(
+                        f"Id is in use: {self.settings.id!r} has received events, but not for {self.topic.name}",
+                        remedy="Each ordered topic needs its own --id. To move this id to the new topic, give --start",
+                    ) from None
                 except SubscriptionEnded:
                     if not self._is_stopped:
                         raise
@@ -143,10 +151,11 @@ class Export:
     def subscriber(self, **arguments: Any) -> Subscriber[Any]:
         """Starts a Subscriber with the export's settings and these further arguments."""
         settings = self.settings
+        arguments = {"live": is_live(settings), **arguments}
         if settings.federation is None:
             key = read_keys(settings.control_key_file)[0] if settings.control_key_file else None
             # With a lease, the events after its expiry would be missing from the topic.
-            arguments = {"live": settings.live, "lease_s": 0, "control_key": key, **arguments}
+            arguments = {"lease_s": 0, "control_key": key, **arguments}
         self.state = "standby" if arguments.get("standby") else "starting"
         with cancelled_when(lambda: self._is_stopped):
             return Subscriber(

@@ -46,7 +46,7 @@ class ExportSettings(BaseSettings):
     commit_interval_ms: int = Field(default=100, ge=0, le=10_000)
     """How long a transaction collects records. It adds to the latency of `read_committed` consumers."""
     live: bool = True
-    """Whether events are exported before their stamps. An export from a federation always waits for them."""
+    """Whether events are exported before their stamps. An export of more than three sites always waits for them."""
     standby: bool = False
     """Whether to wait while another process with this id and setting is active. Not available with `federation`."""
     start_timeout_s: float = Field(default=60.0, gt=0, le=86_400)
