@@ -11,6 +11,8 @@ from totalorder.subscriber.monitoring.monitor import Hold, Stalled, Wait
 LOG = logging.getLogger("totalorder.cdc")
 SILENCE_S, REPEATED_SILENCE_S = 5.0, 30.0
 """A snapshot is delivered after this much silence. A repeated one is certainly inconsistent if there were writes."""
+LONG_WAIT_S = 60.0
+"""Delivery stops after this long without progress, if restarts of the connector have made the counts ambiguous."""
 _STEP_S = 2.0
 """At most this much time counts between two checks, because an application that is not polling is not waiting."""
 _MOST_AGAIN_S = 600.0
@@ -71,6 +73,8 @@ class Watch:
                 LOG.warning("No longer stalled by %s, after %.0f s", ended.wait, ended.for_s)
                 self._notify(Stalled(wait=ended.wait, for_s=ended.for_s, stamps_s=None, over=True))
         elif waiting is not None:
+            if self._waited_s < LONG_WAIT_S <= self._waited_s + step_s:
+                self._assembler.check_long_wait()
             self._waited_s += step_s
             hold = subscriber.hold = Hold(wait=Wait(kind="transaction", topic=waiting[0]), for_s=self._waited_s)
             if self._waited_s >= self._report_at_s:

@@ -224,8 +224,8 @@ class Assembler:
         ready = self._ready
         try:
             self._advance(most, None if self._is_idle else self._read)
-            if not ready and self._failure is None:
-                self._check()
+            while not ready and self._failure is None and self._check():
+                self._advance(most, None)
         except Error as error:
             self._failure = error
         if len(ready) > most:
@@ -259,15 +259,26 @@ class Assembler:
             if item is not None:
                 ready.append(item)
 
-    def _check(self) -> None:
-        """Raise an error if delivery is waiting for something that cannot come."""
+    def _check(self) -> bool:
+        """Raise an error if delivery is waiting for something that cannot come. Returns whether to try again."""
         backlog = self._backlog
-        if backlog.queue and isinstance(head := backlog.queue[0], Pending | Snapshot):
-            self.connectors[head.prefix].check_missing(head)
+        head = backlog.queue[0] if backlog.queue else None
+        if isinstance(head, Pending | Snapshot) and self.connectors[head.prefix].check_missing(head):
+            return True
         if isinstance(oldest := next(iter(backlog.held), None), Pending):
             self.connectors[oldest.prefix].check_oldest(oldest)
         if backlog.is_full:
             raise backlog.full(": ".join(self.waiting() or ("a snapshot",)))
+        return False
+
+    def check_long_wait(self) -> None:
+        """Make `take` raise an error if delivery is waiting for rows that may not exist."""
+        head = self._backlog.queue[0] if self._backlog.queue else None
+        if isinstance(head, Pending | Snapshot) and not head.is_gone and self._failure is None:
+            try:
+                self.connectors[head.prefix].check_interrupted(head)
+            except Error as error:
+                self._failure = error
 
     def waiting(self) -> tuple[str, str] | None:
         """Return the id of the transaction that delivery or the cursor is waiting for, and what has arrived of it."""

@@ -126,6 +126,9 @@ class Connector:
         for count in value.data_collections or ():
             if count.data_collection in chosen and count.event_count:
                 expected[count.data_collection] = count.event_count
+        if entry.begins > 1 and f"{entry.id}:begin" in self._skip:
+            entry.arrived = tuple(expected)
+            self.skipped.append(f"the repeated BEGIN of transaction {entry.id}")
         entry.commit, entry.commit_ms, entry.ended_ms = commit, value.ts_ms, sent_ms
         self._ended, self._ended_ms = commit, sent_ms
         self._recent.append(entry.xid)
@@ -426,10 +429,13 @@ class Connector:
             return {table: len(rows) for table, rows in self._scan_of(entry).tables.items()}
         return entry.copies()
 
-    def check_missing(self, head: Pending | Snapshot) -> None:
-        """Raise IncompleteTransaction if one run of the connector has passed the head in all partitions of a table."""
+    def check_missing(self, head: Pending | Snapshot) -> bool:
+        """Check the tables in all of whose partitions one run of the connector has passed the head.
+
+        Returns whether the head must be counted again. Raises IncompleteTransaction if it lacks rows.
+        """
         if self.snapshot is not None and self.snapshot is not head:
-            return
+            return False
         entry = self._blocker(head)
         for table, count in (entry.expected or {}).items():
             latest = self.latest[table].values()
@@ -442,8 +448,26 @@ class Connector:
                     continue
                 self._verified = [each for each in self._verified if each[0] is entry] + [(entry, table)]
                 found = entry.count() if isinstance(entry, Pending) else self._scan_of(entry).count()
-                if found.get(table, 0) < count:
-                    raise problems.missing_rows(entry.id, table, found.get(table, 0), count)
+                if found.get(table, 0) >= count:
+                    continue
+                if isinstance(entry, Pending):
+                    least, most = entry.bounds()
+                    if least[table] == most[table] == count:  # the counts continued from before the last BEGIN
+                        entry.arrived += (table,)
+                        self._counted = (None, 0, 0)
+                        return True
+                    if most[table] >= count:
+                        raise problems.interrupted(entry, found, adds_up=least == entry.expected)
+                raise problems.missing_rows(entry.id, table, found.get(table, 0), count)
+        return False
+
+    def check_interrupted(self, head: Pending | Snapshot) -> None:
+        """Raise IncompleteTransaction if the head may be whole already, so that waiting for it may never end."""
+        entry = self._blocker(head)
+        if isinstance(entry, Pending) and entry.expected is not None:
+            found, (least, most) = entry.count(), entry.bounds()
+            if found != entry.expected and all(most[table] >= count for table, count in entry.expected.items()):
+                raise problems.interrupted(entry, found, adds_up=least == entry.expected)
 
     def describe(self, head: Pending | Snapshot | Scan) -> tuple[str, str] | None:
         """Return the id of what delivery is waiting for, and what has arrived of it."""

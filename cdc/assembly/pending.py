@@ -14,6 +14,7 @@ from totalorder.cdc.assembly.rows import (
     distinct,
     groups,
     in_order,
+    most_distinct,
     order_of,
     with_key_change,
 )
@@ -52,12 +53,13 @@ class Pending(Held):
         commit: The LSN of the commit.
         commit_ms: The time of the commit.
         ended_ms: The timestamp of the first END.
+        arrived: The tables of which no row can still be to come, and whose counts cover the rows before a second BEGIN.
         is_simple: Whether it is whole, in memory and sorted, with one copy of each row and one row per LSN.
     """
 
     __slots__ = (
         *("begins", "begun_ms", "commit", "commit_ms", "ended_ms", "expected"),
-        *("_on_disk", "is_simple", "prefix", "previous", "xid"),
+        *("_on_disk", "arrived", "is_simple", "prefix", "previous", "xid"),
     )
 
     def __init__(self, prefix: str, xid: str, after: Event | None, first_ms: int) -> None:
@@ -67,6 +69,7 @@ class Pending(Held):
         self.size = self._spilled = self.begins = self.begun_ms = self.commit = self.commit_ms = self.ended_ms = 0
         self.previous: int | None = None
         self.expected: dict[str, int] | None = None
+        self.arrived: tuple[str, ...] = ()
         self._on_disk: Mapping[str, int] | None = None
 
     @property
@@ -108,13 +111,26 @@ class Pending(Held):
 
         After a second BEGIN, END counts only the rows sent since then. The connector sends no row again that Kafka had
         acknowledged, and those precede the second BEGIN in the total order. So no uncounted row can still be to come.
+        After another crash, 3.7 may continue the counts from before that BEGIN. See `arrived`.
         """
         rows = (row for group in groups(self) for row in self._distinct(group))
         if self.begins > 1:
             since_ms = self.begun_ms
             runs = {row[RUN] for row in self if row[SENT_MS] >= since_ms - _RESTART_MS} - {None}
-            rows = (row for row in rows if row[SENT_MS] >= since_ms - (_APPEND_SKEW_MS if row[RUN] in runs else 0))
+            rows = (
+                row
+                for row in rows
+                if row[SENT_MS] >= since_ms - (_APPEND_SKEW_MS if row[RUN] in runs else 0) or row[TABLE] in self.arrived
+            )
         return Counter(row[TABLE] for row in rows)
+
+    def bounds(self) -> tuple[Counter[str], Counter[str]]:
+        """Return the least and the most distinct rows per table that all copies may stand for. It reads all rows."""
+        least, most = Counter[str](), Counter[str]()
+        for group in groups(self):
+            least.update(row[TABLE] for row in self._distinct(group))
+            most.update(most_distinct(group))
+        return least, most
 
     def ordered(self) -> Iterator[Row]:
         """Yield the rows to deliver."""

@@ -37,6 +37,24 @@ def missing_rows(id: str, table: str, found: int, expected: int) -> IncompleteTr
     )
 
 
+def interrupted(entry: Pending, found: Mapping[str, int], *, adds_up: bool) -> IncompleteTransaction:
+    """Restarts of the connector have left counts that may or may not be met. With `adds_up`, all rows meet them."""
+    remedy = "If the connector is down, start it, and then start again. If it has caught up, "
+    if adds_up:
+        remedy += (
+            "the transaction is whole: to deliver it, count the rows before its repeated BEGIN too, with "
+            f"skip=['{entry.id}:begin'] (--skip {entry.id}:begin)"
+        )
+    else:
+        remedy += f"let it take a new snapshot. {skip_hint(entry.id, 'this transaction')}"
+    return IncompleteTransaction(
+        f"Cannot determine whether transaction {entry.id} is whole: the connector restarted inside it, so "
+        f"its counts are ambiguous ({shortfall(found, entry.expected or {})})",
+        remedy=remedy,
+        id=entry.id,
+    )
+
+
 def surplus(id: str, found: Mapping[str, int], expected: Mapping[str, int]) -> IncompleteTransaction:  # noqa: A002
     """More distinct rows have arrived than were announced."""
     return _incomplete(

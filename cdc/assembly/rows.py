@@ -100,8 +100,7 @@ def distinct(copies: list[Row], numbered_until_ms: int) -> list[Row]:
     """
     same: dict[tuple[str, str, str], list[Row]] = {}
     for row in copies:
-        content = identity(row[KEY]) if row[KEY] is not None else identity(row[BEFORE]) + identity(row[AFTER])
-        same.setdefault((row[TABLE], row[OP], content), []).append(row)
+        same.setdefault((row[TABLE], row[OP], _content(row)), []).append(row)
     found: list[Row] = []
     for rows in same.values():
         rows.sort(key=itemgetter(SENT_MS), reverse=True)
@@ -116,6 +115,16 @@ def distinct(copies: list[Row], numbered_until_ms: int) -> list[Row]:
         has_twins = any(len(numbers) > 1 for run, numbers in sets.items() if run is not None)
         found += max(sets.values(), key=len).values() if has_twins else rows[:1]
     return found
+
+
+def most_distinct(copies: list[Row]) -> Iterable[str]:
+    """Return a table name for each row that the copies with one LSN may stand for. It is an upper bound."""
+    rows = {(row[TABLE], row[OP], _content(row), row[NUMBER] if row[KEY] is None else 0) for row in copies}
+    return (row[0] for row in rows)
+
+
+def _content(row: Row) -> str:
+    return identity(row[KEY]) if row[KEY] is not None else identity(row[BEFORE]) + identity(row[AFTER])
 
 
 def in_order(copies: list[Row], found: list[Row]) -> list[Row]:

@@ -2,6 +2,7 @@
 
 import json
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from debezium import model
@@ -12,6 +13,7 @@ import totalorder as to
 from totalorder.cdc import Cursor, IncompleteTransaction, UnsupportedRecord
 from totalorder.cdc.assembly import backlog
 from totalorder.cdc.assembly.spill import Spill
+from totalorder.cdc.watch import LONG_WAIT_S, Watch
 
 TABLES = {"shop": list(model.TABLES)}
 
@@ -75,6 +77,62 @@ def test_rows_from_before_a_second_begin_are_delivered_but_not_counted(shop):
     assert drain(assembler) == []
     assembler.feed(events[-1:])
     assert [keys(each) for each in drain(assembler)] == [list(range(6))]
+
+
+def three_runs(shop, *, restarts):
+    """Two runs send a BEGIN. The third sends none, and continues the counts of the second or else of the first."""
+    commits = commits_of([insert(1001 + n, CHILD, n) for n in range(4)], spread(2001))
+    records = stream(shop, commits, 1)[:3]
+    shop.run, shop.now_ms = 1, shop.now_ms + 9_000
+    records += shop.transaction(commits, 1, 1000, after=2, restarts=True)[:1]
+    shop.run, shop.now_ms = 2, shop.now_ms + 9_000
+    records += shop.transaction(commits, 1, 1000, after=2, restarts=restarts)[restarts:]
+    return records, stream(shop, commits, 2)
+
+
+def test_counts_from_before_a_second_begin_are_accepted_once_all_partitions_have_later_rows(shop):
+    records, later = three_runs(shop, restarts=False)
+    assert assembled(events_of(records), TABLES) == []
+    assert keys(assembled(events_of(records + later), TABLES)[0]) == [0, 1, 2, 3]
+    with pytest.raises(IncompleteTransaction, match="Rows are missing"):
+        assembled(events_of(records[:-2] + records[-1:] + later), TABLES)
+
+
+def test_a_long_wait_stops_if_the_transaction_may_be_whole_and_the_remedy_delivers_it(shop):
+    events = events_of(three_runs(shop, restarts=False)[0])
+    assembler = assembler_for(TABLES)
+    watch = Watch(assembler, SimpleNamespace(hold=None, is_stalled=False), 1e9, None)
+    assembler.feed(events)
+    for now in range(int(LONG_WAIT_S)):
+        assert drain(assembler) == []
+        watch.check(now)
+    assert drain(assembler) == []
+    watch.check(LONG_WAIT_S)
+    with pytest.raises(IncompleteTransaction, match=r"shop:1 is whole.*child has 2 of 4.*--skip shop:1:begin"):
+        drain(assembler)
+    assert [keys(each) for each in assembled(events, TABLES, skip=["shop:1:begin"])] == [[0, 1, 2, 3]]
+
+
+def test_rows_that_add_up_by_chance_are_not_delivered(shop):
+    (*records, third, fourth, end), _ = three_runs(shop, restarts=True)
+    assert assembled(events_of([*records, end]), TABLES) == []
+    assert [keys(each) for each in assembled(events_of([*records, end, third, fourth]), TABLES)] == [[0, 1, 2, 3]]
+
+
+def test_a_long_wait_goes_on_if_a_row_is_certainly_missing(shop):
+    assembler = assembler_for(TABLES)
+    assembler.feed(events_of(missing_row(shop)[:2]))
+    assembler.check_long_wait()
+    assert drain(assembler) == []
+
+
+def test_a_long_wait_stops_after_a_restart_between_identical_keyless_rows(shop):
+    commits = commits_of([Write(1001, KEYLESS, "insert", None, None, {"n": 1})] * 2)
+    records = stream(shop, commits, 1)[:2]
+    shop.run, shop.now_ms = 1, shop.now_ms + 9_000
+    records += shop.transaction(commits, 1, 1000, after=1)
+    with pytest.raises(IncompleteTransaction, match=r"keyless has 1 of 2.*new snapshot.*--skip shop:1\)"):
+        assembled(events_of(records), TABLES, must_finish=True)
 
 
 @pytest.mark.parametrize("leads_ms", [(900, 0), (30, 30)])

@@ -57,15 +57,15 @@ def names(items):
     return [item.g if isinstance(item, Event) else (item.id, item.timestamp_ms) for item in items]
 
 
-def run_seed(seed):
+def run_seed(seed, skip=()):
     run = Run(seed)
     tables, other_tables = run.tables(), run.tables()
-    items = assembled(run.events, tables, also=["clicks"], random=run.random, must_finish=True)
+    items = assembled(run.events, tables, also=["clicks"], random=run.random, must_finish=True, skip=skip)
     run.check(tables, items)
-    resumed = run.with_restarts(tables, max_memory_bytes=run.random.choice([3_000, 30_000, 1 << 26]))
+    resumed = run.with_restarts(tables, max_memory_bytes=run.random.choice([3_000, 30_000, 1 << 26]), skip=skip)
     run.check(tables, resumed)
     assert names(resumed) == names(items)
-    others = assembled(run.events, other_tables, also=["clicks"], random=run.random, must_finish=True)
+    others = assembled(run.events, other_tables, also=["clicks"], random=run.random, must_finish=True, skip=skip)
     run.check(other_tables, others)
     common = set(names(items)) & set(names(others))
     assert [name for name in names(items) if name in common] == [name for name in names(others) if name in common]
@@ -96,5 +96,7 @@ def test_many_seeds():
             run_seed(seed)
         except IncompleteTransaction as error:
             stops[seed] = may_stop(seed, error)
+            assert f"--skip {error.id}:begin" in str(error), seed
+            run_seed(seed, skip=[f"{error.id}:begin"])
     assert [seed for seed, is_allowed in stops.items() if not is_allowed] == []
     assert len(stops) <= 10

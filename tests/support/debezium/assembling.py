@@ -3,7 +3,7 @@
 from random import Random
 
 from debezium.model import PARTITIONS
-from totalorder.cdc import IncompleteTransaction, Transaction
+from totalorder.cdc import Transaction
 from totalorder.cdc.assembly.assembler import Assembler, topics_of
 from totalorder.cdc.assembly.spill import Spill
 
@@ -39,8 +39,10 @@ def deliveries(events, tables, *, also=(), point=(None, {}), random=None, must_f
             if connector.activity() is not None:
                 connector.settle()
         yield from ready()
-    if must_finish and (waiting := assembler.waiting()) is not None:
-        raise IncompleteTransaction(": ".join(waiting), id=waiting[0])
+    if must_finish:
+        assembler.check_long_wait()
+        yield from ready()
+        assert assembler.waiting() is None, "delivery would wait for ever"
 
 
 def assembled(events, tables, **options) -> list:
