@@ -1,11 +1,6 @@
-"""The assembler's speed and memory, on records with the layout of Debezium's. It needs no broker.
-
-python -m totalorder.bench.cdc.assembler [ROWS_OF_THE_LARGE_TRANSACTION]
-"""
+"""The assembler's speed, on records with the layout of Debezium's. It needs no broker."""
 
 import json
-import resource
-import sys
 import time
 from collections.abc import Iterator
 from itertools import islice
@@ -88,20 +83,3 @@ def rows_per_cpu_second(transactions: int = 25_000, rows: int = 4, *, schemas: b
     changes, cpu_s = _assemble(_events(transactions, rows, schemas=schemas))
     assert changes == transactions * rows, "every row must be delivered"
     return changes / cpu_s
-
-
-def main(rows: int = 5_000_000) -> None:
-    """Print the figures as JSON. The memory is the peak of the whole process."""
-    figures = {
-        "pgbench_rows_per_cpu_s": rows_per_cpu_second(),
-        "pgbench_with_schemas_rows_per_cpu_s": rows_per_cpu_second(schemas=True),
-        "medium_rows_per_cpu_s": rows_per_cpu_second(1_000, 100),
-        "large_rows": rows,
-        "large_rows_per_cpu_s": rows_per_cpu_second(1, rows),
-        "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1e6 if sys.platform == "darwin" else 1e3),
-    }
-    sys.stdout.write(json.dumps({name: round(value) for name, value in figures.items()}) + "\n")
-
-
-if __name__ == "__main__":
-    main(*map(int, sys.argv[1:2]))

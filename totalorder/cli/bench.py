@@ -42,6 +42,7 @@ _BENCHMARKS = {
     "federation": "Latency and traffic across sites, on real brokers and jobs with delayed links.",
     "lineage": "The lineage job and the audits, compared with ordering the same backlog and with copying it.",
     "export": "An ordered topic, compared with a bare transactional copy, MirrorMaker 2 and a live Reader.",
+    "cdc": "A database replica, compared with pgbench, with row-by-row appliers and with a plain consumer.",
     "epto": "The figures of the EpTO paper, simulated with the edge group's ordering code.",
 }
 _WRITING = ("bytes", "growth", "figures", "partitions", "order", "scribe", "replication", "epto", "sites")

@@ -1,0 +1,216 @@
+"""`totalorder bench cdc`: a replica compared with pgbench, with row-by-row appliers and with a plain consumer.
+
+Times are PostgreSQL's commit timestamps. Each applier's rate is measured from its first commit to its last, so it
+leaves out the start of the process.
+"""
+
+import json
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import psutil
+
+from totalorder.bench.cdc import assembler
+from totalorder.bench.cdc.row_by_row import apply_row_by_row, batches
+from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
+from totalorder.broker import LocalBroker
+from totalorder.demo.cdc.deployment import APPLIER_READY, SOURCE, Deployment, deployed
+from totalorder.demo.cdc.postgres import find_programs
+from totalorder.demo.cdc.worker import records
+from totalorder.errors import Error
+
+RATE = 100
+_CLIENTS = 4
+_WARM_UP_S = 3
+_LARGE_TIMEOUT_S = 3_600.0
+_REPLICA = "replica"
+_BASELINES = {"row by row": False, "row by row, shared commits": True}
+_CONNECTOR = {"snapshot.mode": "no_data", "poll.interval.ms": 5}
+_COUNT = "SELECT count(*) FROM pgbench_history"
+_COMMITS = (
+    "SELECT extract(epoch FROM pg_xact_commit_timestamp(xmin))::float8, xmin::text FROM pgbench_history "
+    "ORDER BY mtime, aid, tid, delta"
+)
+_STATE = " UNION ALL ".join(f"SELECT sum(hashtext(t::text)) FROM {name} AS t" for name in assembler.TABLES)  # noqa: S608
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The transactions in the backlog, the seconds for which latency is measured, and the large transaction's rows."""
+
+    transactions: int
+    seconds: int
+    large_rows: int
+
+    @classmethod
+    def of(cls, size: Size) -> "Plan":
+        return size.pick(
+            smoke=cls(transactions=2_400, seconds=1, large_rows=5_000),
+            quick=cls(transactions=12_000, seconds=10, large_rows=400_000),
+            full=cls(transactions=24_000, seconds=20, large_rows=5_000_000),
+        )
+
+
+def run(request: Request) -> Outcome:
+    """Measures the assembler alone, and then the backlog, latency and memory with a real connector."""
+    find_programs()
+    plan, data = Plan.of(request.size), dict[str, Any]()
+    data["assembler_rows_per_cpu_s"] = _assembler_rates(plan.transactions, request.say)
+    request.say("Starting Kafka, PostgreSQL, and Kafka Connect with Debezium")
+    with LocalBroker() as broker, deployed(broker.bootstrap_servers, "shop", settings=_CONNECTOR) as shop:
+        _write_backlog(shop, plan.transactions, request.say)
+        data["transactions_per_s"] = _backlog(shop, plan.transactions, request.say)
+        data["latency"] = _latency(shop, plan.seconds, request.say)
+        request.say(f"Committing {plan.large_rows:,} rows in one transaction")
+        data["peak_mb"] = _peak_mb(shop, plan.large_rows)
+    data |= {"transactions": plan.transactions, "rate": RATE, "large_rows": plan.large_rows}
+    return Outcome(data=data, tables=tables(data))
+
+
+def _assembler_rates(transactions: int, say: Say) -> dict[str, float]:
+    cases = {
+        "4 rows": (transactions, 4, False),
+        "4 rows, with schemas": (transactions, 4, True),
+        "100 rows": (transactions // 25, 100, False),
+    }
+    trials = [[assembler.rows_per_cpu_second(n, rows, schemas=s) for n, rows, s in cases.values()] for _ in range(3)]
+    rates: dict[str, float] = dict(zip(cases, np.median(trials, axis=0).tolist(), strict=True))
+    say("Assembler, rows per CPU second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
+    return rates
+
+
+def _database(number: int) -> str:
+    return f"baseline_{number}"
+
+
+def _write_backlog(shop: Deployment, transactions: int, say: Say) -> None:
+    """Runs pgbench while the connector is suspended and before the job starts, so that it has the whole machine."""
+    postgres = shop.postgres
+    postgres.create(SOURCE, "CREATE TABLE large (id int PRIMARY KEY, n int, note text)")
+    postgres.finish(postgres.start_pgbench(SOURCE, "-i", "-q", "--foreign-keys"))
+    for name in (_REPLICA, *map(_database, range(len(_BASELINES)))):
+        postgres.sql("postgres", f"CREATE DATABASE {name} TEMPLATE {SOURCE}")
+    topics = shop.connect.create_topics([*assembler.TABLES, "public.large"])
+    shop.connect.start()
+    # On an idle database, the state stays "catchup" until the first write.
+    streaming = "SELECT FROM pg_stat_replication WHERE state IN ('catchup', 'streaming')"
+    shop.until(lambda: postgres.sql(SOURCE, streaming), "Starting the connector")
+    assert shop.connect.process is not None
+    worker = psutil.Process(shop.connect.process.pid)
+    say(f"Writing {transactions:,} transactions with pgbench")
+    worker.suspend()
+    try:
+        postgres.finish(postgres.start_pgbench(SOURCE, "-n", "-c", _CLIENTS, "-t", transactions // _CLIENTS))
+    finally:
+        worker.resume()
+    say("Starting the sequencer job, and waiting until it has stamped them")
+    shop.start_job(topics)
+    for _ in batches(shop, "stamped", transactions):
+        pass
+
+
+@contextmanager
+def _applying(shop: Deployment, *flags: str) -> Iterator[psutil.Process]:
+    applier = shop.start_applier(_REPLICA, "--adopt", *flags)
+    shop.until(lambda: APPLIER_READY in applier.log_text(), "Starting the applier")
+    yield psutil.Process(applier.pid)
+    applier.terminate()
+    shop.processes.dismiss([applier], timeout_s=60)
+
+
+def _rate(shop: Deployment, database: str) -> float:
+    if shop.postgres.sql(database, _STATE) != shop.postgres.sql(SOURCE, _STATE):
+        raise Error(f"The database {database!r} differs from the source", remedy="Please report this as a bug")
+    times = np.array([row[0] for row in shop.postgres.sql(database, _COMMITS)])
+    return float((times > times.min()).sum() / np.ptp(times))
+
+
+def _backlog(shop: Deployment, transactions: int, say: Say) -> dict[str, float]:
+    say("Applying the backlog")
+    with _applying(shop):
+        shop.until_equal(_COUNT, _REPLICA)
+    rates = {"pgbench": _rate(shop, SOURCE), "cdc apply": _rate(shop, _REPLICA)}
+    for number, (name, shares_commits) in enumerate(_BASELINES.items()):
+        apply_row_by_row(shop, _database(number), transactions, shares_commits=shares_commits)
+        rates[name] = _rate(shop, _database(number))
+    say("Transactions per second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
+    return rates
+
+
+def _latency(shop: Deployment, seconds: int, say: Say) -> dict[str, dict[str, float]]:
+    postgres, polls = shop.postgres, records(shop.servers, [f"{shop.name}.transaction"])
+    received: dict[str, float] = {}
+
+    def receive(count: int) -> None:
+        deadline = time.monotonic() + seconds + 120
+        while len(received) < count:
+            batch, now = next(polls), time.time()
+            for value in (json.loads(record.value()) for record in batch):
+                if value["status"] == "END" and value["event_count"]:
+                    received[value["id"].partition(":")[0]] = now
+            if time.monotonic() > deadline:
+                raise Error(f"The plain consumer received only {len(received)} of {count} transactions")
+
+    ((backlog,),) = postgres.sql(SOURCE, _COUNT)
+    receive(backlog)
+    count = RATE * (_WARM_UP_S + seconds)
+    with _applying(shop, "--live"):
+        load = postgres.start_pgbench(SOURCE, "-n", "-t", count, "-R", RATE)
+        receive(backlog + count)
+        postgres.finish(load)
+        shop.until_equal(_COUNT, _REPLICA)
+    source, replica = (postgres.sql(name, _COMMITS)[-RATE * seconds :] for name in (SOURCE, _REPLICA))
+    ends = {"plain consumer": [received[xid] for _, xid in source], "cdc apply --live": [row[0] for row in replica]}
+    latency = {}
+    for name, times in ends.items():
+        p50, p99 = np.percentile((np.array(times) - [row[0] for row in source]) * 1000, (50, 99)).tolist()
+        latency[name] = {"p50_ms": p50, "p99_ms": p99}
+        say(f"Latency of {name}: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
+    return latency
+
+
+def _peak_mb(shop: Deployment, rows: int) -> float:
+    """Samples the applier's resident memory five times a second."""
+    samples = []
+    with _applying(shop) as applier, shop.postgres.connect(_REPLICA) as replica:
+        shop.postgres.sql(SOURCE, f"INSERT INTO large SELECT n, n, md5(n::text) FROM generate_series(1, {rows}) AS n")  # noqa: S608
+
+        def is_committed() -> bool:
+            samples.append(applier.memory_info().rss / 1e6)
+            return bool(replica.execute("SELECT FROM large WHERE id = 1").rowcount)
+
+        shop.processes.until(is_committed, what="Applying the large transaction", timeout_s=_LARGE_TIMEOUT_S)
+    if (found := shop.postgres.sql(_REPLICA, "SELECT count(*) FROM large")[0][0]) != rows:
+        raise Error(f"The replica has {found} of {rows} rows", remedy="Please report this as a bug")
+    return float(max(samples))
+
+
+def tables(data: Mapping[str, Any]) -> list[Table]:
+    """Formats the results."""
+    rates, latency = data["transactions_per_s"], data["latency"]
+    return [
+        Table(
+            title=f"A backlog of {data['transactions']:,} pgbench transactions",
+            columns=("Writer", "Transactions/s", "cdc apply is this many times as fast"),
+            rows=[(name, f"{rate:,.0f}", f"{rates['cdc apply'] / rate:.2f}") for name, rate in rates.items()],
+        ),
+        Table(
+            title=f"Latency from the source's commit, at {data['rate']} transactions/s",
+            columns=("Receiver", "p50 ms", "p99 ms"),
+            rows=[(name, f"{one['p50_ms']:.0f}", f"{one['p99_ms']:.0f}") for name, one in latency.items()],
+        ),
+        Table(
+            title="The assembler alone",
+            columns=("Transactions of", "Rows per CPU second"),
+            rows=[(name, f"{rate:,.0f}") for name, rate in data["assembler_rows_per_cpu_s"].items()],
+        ),
+        Table(
+            title=f"cdc apply during one transaction of {data['large_rows']:,} rows",
+            columns=("Peak MB",),
+            rows=[(f"{data['peak_mb']:.0f}",)],
+        ),
+    ]
