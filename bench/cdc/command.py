@@ -96,7 +96,6 @@ def _write_backlog(shop: Deployment, transactions: int, say: Say) -> None:
         postgres.sql("postgres", f"CREATE DATABASE {name} TEMPLATE {SOURCE}")
     topics = shop.connect.create_topics([*assembler.TABLES, "public.large"])
     shop.connect.start()
-    # On an idle database, the state stays "catchup" until the first write.
     streaming = "SELECT FROM pg_stat_replication WHERE state IN ('catchup', 'streaming')"
     shop.until(lambda: postgres.sql(SOURCE, streaming), "Starting the connector")
     assert shop.connect.process is not None

@@ -106,7 +106,7 @@ class Postgres:
         """Runs statements in one transaction, and returns the rows of the first."""
         with self.connect(database) as connection:
             result = connection.execute(text.encode())
-            return result.fetchall() if result.description else []
+            return [] if result.description is None else result.fetchall()  # A result may have no columns.
 
     def create(self, database: str, schema: str = "") -> None:
         """Creates a database, and runs the statements of `schema` in it."""
