@@ -63,6 +63,17 @@ def _events(transactions: int, rows: int, *, schemas: bool = False) -> Iterator[
         yield event("shop.transaction", None, _BOUNDARY % (b"END", xid, lsn, listed))
 
 
+def large_transaction(table: str, rows: int) -> Iterator[tuple[str, bytes | None, bytes, list[tuple[str, bytes]]]]:
+    """Yield the topic, key, value and headers of each record of a transaction that inserts `rows` rows."""
+    xid, first, topic, headers = 1 << 31, 1 << 40, f"shop.{table}", list(_HEADERS)  # later than any real transaction
+    yield "shop.transaction", None, _BOUNDARY % (b"BEGIN", xid, first, b"null"), headers
+    for n in range(1, rows + 1):
+        lsn, after = first + n, b'{"id":%d,"n":%d,"note":"%032x"}' % (n, n, n)
+        yield topic, b'{"id":%d}' % n, _ROW % (after, first, lsn, xid, lsn, xid, lsn, n, b"c"), headers
+    listed = json.dumps([{"data_collection": table, "event_count": rows}]).encode()
+    yield "shop.transaction", None, _BOUNDARY % (b"END", xid, first + rows + 1, listed), headers
+
+
 def _assemble(events: Iterator[Event]) -> tuple[int, float]:
     """Return the number of changes, and the CPU seconds for decoding, assembling and iterating them."""
     assembler, changes, cpu_s = Assembler({"shop": TABLES}, {}, disk=Spill(), partitions=lambda _: 3), 0, 0.0

@@ -1,7 +1,7 @@
 """`totalorder bench cdc`: a replica compared with pgbench, with row-by-row appliers and with a plain consumer.
 
-Times are PostgreSQL's commit timestamps. Each applier's rate is measured from its first commit to its last, so it
-leaves out the start of the process.
+Times are PostgreSQL's commit timestamps. Each applier's rate is measured from its subscription to its last commit, so
+it leaves out the start of the process.
 """
 
 import json
@@ -9,23 +9,28 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
 
 import numpy as np
 import psutil
+from confluent_kafka import Producer
 
 from totalorder.bench.cdc import assembler
 from totalorder.bench.cdc.row_by_row import apply_row_by_row, batches
 from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
 from totalorder.broker import LocalBroker
 from totalorder.demo.cdc.deployment import APPLIER_READY, SOURCE, Deployment, deployed
-from totalorder.demo.cdc.postgres import find_programs
+from totalorder.demo.cdc.postgres import TIMEOUT_S, find_programs
 from totalorder.demo.cdc.worker import records
 from totalorder.errors import Error
 
 RATE = 100
 _CLIENTS = 4
 _WARM_UP_S = 3
+_TRIGGER_MS = 5_000
+"""With shorter triggers, the job takes most of a core."""
+_IN_FLIGHT = 20_000
 _LARGE_TIMEOUT_S = 3_600.0
 _REPLICA = "replica"
 _BASELINES = {"row by row": False, "row by row, shared commits": True}
@@ -50,7 +55,7 @@ class Plan:
     def of(cls, size: Size) -> "Plan":
         return size.pick(
             smoke=cls(transactions=2_400, seconds=1, large_rows=5_000),
-            quick=cls(transactions=12_000, seconds=10, large_rows=400_000),
+            quick=cls(transactions=12_000, seconds=10, large_rows=300_000),
             full=cls(transactions=24_000, seconds=20, large_rows=5_000_000),
         )
 
@@ -65,8 +70,8 @@ def run(request: Request) -> Outcome:
         _write_backlog(shop, plan.transactions, request.say)
         data["transactions_per_s"] = _backlog(shop, plan.transactions, request.say)
         data["latency"] = _latency(shop, plan.seconds, request.say)
-        request.say(f"Committing {plan.large_rows:,} rows in one transaction")
-        data["peak_mb"] = _peak_mb(shop, plan.large_rows)
+        shop.connect.kill()
+        data["peak_mb"] = _peak_mb(shop, plan.large_rows, request.say)
     data |= {"transactions": plan.transactions, "rate": RATE, "large_rows": plan.large_rows}
     return Outcome(data=data, tables=tables(data))
 
@@ -107,35 +112,37 @@ def _write_backlog(shop: Deployment, transactions: int, say: Say) -> None:
     finally:
         worker.resume()
     say("Starting the sequencer job, and waiting until it has stamped them")
-    shop.start_job(topics)
+    shop.start_job(topics, trigger_ms=_TRIGGER_MS)
     for _ in batches(shop, "stamped", transactions):
         pass
 
 
 @contextmanager
-def _applying(shop: Deployment, *flags: str) -> Iterator[psutil.Process]:
+def _applying(shop: Deployment, *flags: str) -> Iterator[tuple[psutil.Process, float]]:
+    """Runs `cdc apply`. Yields its process, and the time at which it had subscribed."""
     applier = shop.start_applier(_REPLICA, "--adopt", *flags)
     shop.until(lambda: APPLIER_READY in applier.log_text(), "Starting the applier")
-    yield psutil.Process(applier.pid)
+    line = next(line for line in applier.log_text().splitlines() if APPLIER_READY in line)
+    yield psutil.Process(applier.pid), datetime.fromisoformat(line.partition(" info ")[0]).timestamp()
     applier.terminate()
     shop.processes.dismiss([applier], timeout_s=60)
 
 
-def _rate(shop: Deployment, database: str) -> float:
+def _rate(shop: Deployment, database: str, started: float | None = None) -> float:
     if shop.postgres.sql(database, _STATE) != shop.postgres.sql(SOURCE, _STATE):
         raise Error(f"The database {database!r} differs from the source", remedy="Please report this as a bug")
     times = np.array([row[0] for row in shop.postgres.sql(database, _COMMITS)])
-    return float((times > times.min()).sum() / np.ptp(times))
+    return float(len(times) / (times.max() - (started or times.min())))
 
 
 def _backlog(shop: Deployment, transactions: int, say: Say) -> dict[str, float]:
     say("Applying the backlog")
-    with _applying(shop):
+    with _applying(shop) as (_, started):
         shop.until_equal(_COUNT, _REPLICA)
-    rates = {"pgbench": _rate(shop, SOURCE), "cdc apply": _rate(shop, _REPLICA)}
+    rates = {"pgbench": _rate(shop, SOURCE), "cdc apply": _rate(shop, _REPLICA, started)}
     for number, (name, shares_commits) in enumerate(_BASELINES.items()):
-        apply_row_by_row(shop, _database(number), transactions, shares_commits=shares_commits)
-        rates[name] = _rate(shop, _database(number))
+        started = apply_row_by_row(shop, _database(number), transactions, shares_commits=shares_commits)
+        rates[name] = _rate(shop, _database(number), started)
     say("Transactions per second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
     return rates
 
@@ -172,11 +179,24 @@ def _latency(shop: Deployment, seconds: int, say: Say) -> dict[str, dict[str, fl
     return latency
 
 
-def _peak_mb(shop: Deployment, rows: int) -> float:
+def _publish_large(shop: Deployment, rows: int) -> None:
+    """Writes the records directly, because the connector needs about four minutes for a million rows on two cores."""
+    producer = Producer({"bootstrap.servers": shop.servers, "linger.ms": 20, "enable.idempotence": True})
+    for number, (topic, key, value, headers) in enumerate(assembler.large_transaction("public.large", rows)):
+        producer.produce(topic, value, key, headers=headers)
+        if number % _IN_FLIGHT == 0:
+            producer.flush(TIMEOUT_S)
+    if producer.flush(TIMEOUT_S):
+        raise Error(f"Timed out after {TIMEOUT_S:g} s: the broker has not accepted the large transaction")
+
+
+def _peak_mb(shop: Deployment, rows: int, say: Say) -> float:
     """Samples the applier's resident memory five times a second."""
+    say(f"Publishing one transaction of {rows:,} rows")
+    _publish_large(shop, rows)
+    say("Applying it")
     samples = []
-    with _applying(shop) as applier, shop.postgres.connect(_REPLICA) as replica:
-        shop.postgres.sql(SOURCE, f"INSERT INTO large SELECT n, n, md5(n::text) FROM generate_series(1, {rows}) AS n")  # noqa: S608
+    with _applying(shop) as (applier, _), shop.postgres.connect(_REPLICA) as replica:
 
         def is_committed() -> bool:
             samples.append(applier.memory_info().rss / 1e6)

@@ -16,10 +16,11 @@ _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
 
 
 def batches(shop: Deployment, id: str, transactions: int) -> Iterator[list[Any]]:  # noqa: A002
-    """Yields the first `transactions` of pgbench's transactions."""
+    """Yields the first `transactions` of pgbench's transactions, after an empty batch once it has subscribed."""
     where: dict[str, Any] = {"domain": shop.name, "bootstrap_servers": shop.servers, "start_timeout_s": TIMEOUT_S}
     deadline = time.monotonic() + TIMEOUT_S
     with Transactions({shop.name: TABLES}, id=id, client="confluent", **where) as stream:
+        yield []
         while transactions > 0:
             shop.processes.check()
             if time.monotonic() > deadline:
@@ -30,14 +31,21 @@ def batches(shop: Deployment, id: str, transactions: int) -> Iterator[list[Any]]
             stream.ack(batch)
 
 
-def apply_row_by_row(shop: Deployment, database: str, transactions: int, *, shares_commits: bool) -> None:
-    """Commits each source transaction, or with `shares_commits` each batch of them. It saves no cursor there."""
+def apply_row_by_row(shop: Deployment, database: str, transactions: int, *, shares_commits: bool) -> float:
+    """Commits each source transaction, or with `shares_commits` each batch of them. It saves no cursor there.
+
+    Returns the time at which it had subscribed.
+    """
+    stream = batches(shop, database, transactions)
     with shop.postgres.connect(database) as connection, connection.cursor() as cursor:
-        for batch in batches(shop, database, transactions):
+        next(stream)
+        started = time.time()
+        for batch in stream:
             for group in [batch] if shares_commits else [[transaction] for transaction in batch]:
                 with connection.transaction():
                     for change in (change for transaction in group for change in transaction.changes):
                         cursor.execute(*_statement(change), prepare=True)
+    return started
 
 
 def _statement(change: Change) -> tuple[bytes, list[Any]]:

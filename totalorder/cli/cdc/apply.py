@@ -1,5 +1,6 @@
 """`totalorder cdc apply`: keeps a replica of a connector's tables in PostgreSQL or SQLite."""
 
+import gc
 import logging
 import sys
 from collections.abc import Iterator
@@ -122,6 +123,9 @@ def run(
         **({} if schema_registry is None else _avro(schema_registry)),
     )
     with stopping_on_signals(applier.stop), _logging(), ExitStack() as stack:
+        # Rows form no cycles, and frequent collections would scan the buffered ones again and again.
+        stack.callback(gc.set_threshold, *gc.get_threshold())
+        gc.set_threshold(50_000, 20, 100)
         if metrics_port is not None:
             stack.enter_context(serving(applier, metrics_port, metrics_host))
         applier.run()

@@ -25,12 +25,12 @@ class Deployment:
         self.connect = Connect(processes, postgres, servers, database=SOURCE, prefix=name, **connector)
         self._numbers = count()
 
-    def start_job(self, topics: Iterable[str]) -> Process:
+    def start_job(self, topics: Iterable[str], *, trigger_ms: int = 1000) -> Process:
         """Starts the sequencer job, and waits until it is ready."""
         job = self._start(
             "sequencer",
             *("sequence", "--topics", ",".join(topics), "--checkpoint-dir", self.processes.folder / "checkpoint"),
-            *("--stamps-partitions", 1, "--trigger-ms", 1000, "--master", "local[1]"),
+            *("--stamps-partitions", 1, "--trigger-ms", trigger_ms, "--master", "local[1]"),
             *("--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}"),
         )
         self.until(lambda: SEQUENCER_READY in job.log_text(), "Starting the sequencer")
