@@ -96,7 +96,7 @@ def test_many_seeds():
             run_seed(seed)
         except IncompleteTransaction as error:
             stops[seed] = may_stop(seed, error)
-            assert f"--skip {error.id}:begin" in str(error), seed
+            assert f"--skip {error.id}:begin" in str(error), seed  # noqa: PT017
             run_seed(seed, skip=[f"{error.id}:begin"])
     assert [seed for seed, is_allowed in stops.items() if not is_allowed] == []
     assert len(stops) <= 10
