@@ -72,7 +72,7 @@ def run(request: Request) -> Outcome:
         data["latency"] = _latency(shop, plan.seconds, request.say)
         shop.connect.kill()
         data["peak_mb"] = _peak_mb(shop, plan.large_rows, request.say)
-    data |= {"transactions": plan.transactions, "rate": RATE, "large_rows": plan.large_rows}
+    data |= {"transactions": plan.transactions, "rate": RATE, "seconds": plan.seconds, "large_rows": plan.large_rows}
     return Outcome(data=data, tables=tables(data))
 
 
@@ -183,7 +183,7 @@ def _publish_large(shop: Deployment, rows: int) -> None:
     """Writes the records directly, because the connector needs about four minutes for a million rows on two cores."""
     producer = Producer({"bootstrap.servers": shop.servers, "linger.ms": 20, "enable.idempotence": True})
     for number, (topic, key, value, headers) in enumerate(assembler.large_transaction("public.large", rows)):
-        producer.produce(topic, value, key, headers=headers)
+        producer.produce(topic, value, key, headers=[*headers])
         if number % _IN_FLIGHT == 0:
             producer.flush(TIMEOUT_S)
     if producer.flush(TIMEOUT_S):
