@@ -1,11 +1,6 @@
-"""The assembler's speed and memory, on records with the layout of Debezium's. It needs no broker.
-
-python -m totalorder.bench.cdc.assembler [ROWS_OF_THE_LARGE_TRANSACTION]
-"""
+"""The assembler's speed, on records with the layout of Debezium's. It needs no broker."""
 
 import json
-import resource
-import sys
 import time
 from collections.abc import Iterator
 from itertools import islice
@@ -68,6 +63,17 @@ def _events(transactions: int, rows: int, *, schemas: bool = False) -> Iterator[
         yield event("shop.transaction", None, _BOUNDARY % (b"END", xid, lsn, listed))
 
 
+def large_transaction(table: str, rows: int) -> Iterator[tuple[str, bytes | None, bytes, list[tuple[str, bytes]]]]:
+    """Yield the topic, key, value and headers of each record of a transaction that inserts `rows` rows."""
+    xid, first, topic, headers = 1 << 31, 1 << 40, f"shop.{table}", list(_HEADERS)  # later than any real transaction
+    yield "shop.transaction", None, _BOUNDARY % (b"BEGIN", xid, first, b"null"), headers
+    for n in range(1, rows + 1):
+        lsn, after = first + n, b'{"id":%d,"n":%d,"note":"%032x"}' % (n, n, n)
+        yield topic, b'{"id":%d}' % n, _ROW % (after, first, lsn, xid, lsn, xid, lsn, n, b"c"), headers
+    listed = json.dumps([{"data_collection": table, "event_count": rows}]).encode()
+    yield "shop.transaction", None, _BOUNDARY % (b"END", xid, first + rows + 1, listed), headers
+
+
 def _assemble(events: Iterator[Event]) -> tuple[int, float]:
     """Return the number of changes, and the CPU seconds for decoding, assembling and iterating them."""
     assembler, changes, cpu_s = Assembler({"shop": TABLES}, {}, disk=Spill(), partitions=lambda _: 3), 0, 0.0
@@ -88,20 +94,3 @@ def rows_per_cpu_second(transactions: int = 25_000, rows: int = 4, *, schemas: b
     changes, cpu_s = _assemble(_events(transactions, rows, schemas=schemas))
     assert changes == transactions * rows, "every row must be delivered"
     return changes / cpu_s
-
-
-def main(rows: int = 5_000_000) -> None:
-    """Print the figures as JSON. The memory is the peak of the whole process."""
-    figures = {
-        "pgbench_rows_per_cpu_s": rows_per_cpu_second(),
-        "pgbench_with_schemas_rows_per_cpu_s": rows_per_cpu_second(schemas=True),
-        "medium_rows_per_cpu_s": rows_per_cpu_second(1_000, 100),
-        "large_rows": rows,
-        "large_rows_per_cpu_s": rows_per_cpu_second(1, rows),
-        "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1e6 if sys.platform == "darwin" else 1e3),
-    }
-    sys.stdout.write(json.dumps({name: round(value) for name, value in figures.items()}) + "\n")
-
-
-if __name__ == "__main__":
-    main(*map(int, sys.argv[1:2]))
