@@ -41,8 +41,8 @@ _PROPERTIES = {
 _CONFLICT = "DELTA_CONCURRENT"
 _MADE_MEANWHILE = "DELTA_PROTOCOL_CHANGED"
 """The error that Delta gives the loser when two jobs write a table's first commit."""
-_NOT_EMPTY = "DELTA_CREATE_TABLE_WITH_NON_EMPTY_LOCATION"
-"""The error for a directory with other files. The loser also gets it, if it has seen the location without a table."""
+_NO_TABLE = ("DELTA_CREATE_TABLE_WITH_NON_EMPTY_LOCATION", "DELTA_MISSING_DELTA_TABLE", "DELTA_TABLE_NOT_FOUND")
+"""The errors for a location with files but no table. It also looks like that just before its first commit."""
 _LOG = "_delta_log"
 _MERGE_ATTEMPTS = 3
 
@@ -152,14 +152,24 @@ class LineageTables:
             with self.turn():
                 delta_api.create(self._spark, path, table, properties)
         except DELTA_ERRORS as error:
-            if _NOT_EMPTY in str(error) and _LOG not in self._files.names(name):
-                raise SettingsError(
-                    f"Cannot create a table: {path} has other files", remedy="Set --tables to a new or empty directory"
-                ) from None
-            if not any(sign in str(error) for sign in (_MADE_MEANWHILE, _NOT_EMPTY, _CONFLICT)):
+            if any(code in str(error) for code in _NO_TABLE):
+                raise self._occupied(name) from None
+            if _MADE_MEANWHILE not in str(error) and _CONFLICT not in str(error):
                 raise
             raise self._fenced(name) from None
         self._require_own(name, table, self._snapshot(name).metadata())  # another job may have created it first
+
+    def _occupied(self, name: str) -> SettingsError | StateError:
+        path = self.path(name)
+        if _LOG not in self._files.names(name):
+            return SettingsError(
+                f"Cannot create a table: {path} has other files", remedy="Set --tables to a new or empty directory"
+            )
+        return StateError(
+            f"Tables are in use: another lineage job writes to {path}, or was killed while creating that table",
+            remedy=f"Run only one lineage job per domain. If no other one runs and {path}/{_LOG} has no commit, delete "
+            "that directory",
+        )
 
     def path(self, name: str) -> str:
         """Returns the location of a table."""
