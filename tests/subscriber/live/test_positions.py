@@ -127,21 +127,19 @@ def test_stamped_events_have_the_same_positions_in_batches_as_one_by_one(world, 
 
 
 def test_live_delivery_and_acknowledgements_continue_after_a_batch_of_stamped_events(world):
+    world.sequencer.backlog_above = 4
     subscriber = world.live()
     publish(world)
     order = world.stamped_values()
-    subscriber.pause()
-    assert subscriber.poll(1) is None
-    subscriber.resume()
-    events = list(subscriber.poll_batch(100, 1))
+    events = [event for batch in iter(lambda: list(subscriber.poll_batch(100, 1)), []) for event in batch]
     assert values(events) == order
     world.running = False
-    publish(world, 1)
-    later = values(drain(subscriber))
-    assert order + later == world.stamped_values()
-    subscriber.ack(events[6])
+    world.write("a", "live")
+    assert values(drain(subscriber)) == ["live"]
+    world.running = True
+    subscriber.ack(events[3])
     subscriber.close()
-    assert values(drain(world.subscriber("ab", "s"))) == order[7:] + later
+    assert values(drain(world.subscriber("ab", "s"))) == [*order[4:], "live"]
 
 
 def test_batch_and_pickled_event_have_the_position(world):
