@@ -123,4 +123,4 @@ def test_a_broker_that_only_hangs_up_expects_another_protocol(secure: SecureBrok
     """The broker gives no reason and may just be shutting down, so the client retries until the timeout."""
     settings = {"security.protocol": protocol} | (tls(secure) if protocol == "SSL" else {})
     with pytest.raises(BrokerUnavailable, match=rf"closed the connection\. Does it expect a .*other than {protocol}\?"):
-        kafka_clients.admin(secure.login, settings, connect_timeout_s=1.0)
+        kafka_clients.admin(secure.login, settings, connect_timeout_s=3.0)

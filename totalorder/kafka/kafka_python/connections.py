@@ -187,7 +187,9 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
         self.failure, self._connected_once = None, True
 
     def _failed(self, error: Exception) -> None:
-        if self.failure is None or not cannot_pass(self.failure):
+        # The deadline of the bootstrap cuts its last attempt short, so an earlier attempt has the better reason.
+        is_cut_short = not self._connected_once and _is_timeout(error)
+        if self.failure is None or not (cannot_pass(self.failure) or is_cut_short):
             self.failure = cause_of(error, self._logins)
 
     async def _build_transport(self, node: Any, timeout_at: float) -> Any:
@@ -226,9 +228,14 @@ def _recording(log_in: Callable[..., Awaitable[None]], logins: LoginHistory) -> 
 
 def cause_of(error: Exception, logins: LoginHistory) -> Exception:
     """Returns the recent refusal in place of a timeout, because the last attempt before a deadline is cut short."""
-    if isinstance(error, KafkaTimeoutError | RequestTimedOutError) and (reason := logins.recent_refusal):
+    if _is_timeout(error) and (reason := logins.recent_refusal):
         return LoginRefusedForNow(f"the broker refused the login: {reason}")
     return error
+
+
+def _is_timeout(error: Exception) -> bool:
+    """kafka-python reports a timeout while connecting, or in the TLS handshake, as a KafkaConnectionError."""
+    return isinstance(error, KafkaTimeoutError | RequestTimedOutError) or str(error).endswith("timed out")
 
 
 def _reason(error: BaseException) -> str:

@@ -161,10 +161,24 @@ def test_addresses() -> None:
 
 @pytest.mark.parametrize("make", [kafka_clients.consumer, kafka_clients.producer, kafka_clients.admin])
 def test_absent_broker_is_an_error_in_time_that_leaves_no_thread(make: Any) -> None:
-    before = threading.active_count()
-    with pytest.raises(BrokerUnavailable, match=r"127\.0\.0\.1:1 could be used within 0\.3 s .*ECONNREFUSED"):
-        make("127.0.0.1:1", connect_timeout_s=0.3)
-    assert threading.active_count() == before
+    before = set(threading.enumerate())
+    with pytest.raises(BrokerUnavailable, match=r"127\.0\.0\.1:1 could be used within 2 s .*ECONNREFUSED"):
+        make("127.0.0.1:1", connect_timeout_s=2)
+    assert set(threading.enumerate()) <= before
+
+
+@pytest.mark.parametrize("protocol", ["PLAINTEXT", "SSL"])
+def test_a_timeout_of_the_last_attempt_does_not_hide_the_cause(protocol):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+
+        def close_first_connection():
+            with server.accept()[0] as connection:
+                connection.recv(65_536)
+
+        threading.Thread(target=close_first_connection, daemon=True).start()
+        servers = f"127.0.0.1:{server.getsockname()[1]}"
+        with pytest.raises(BrokerUnavailable, match="The broker closed the connection"):
+            kafka_clients.admin(servers, {"security.protocol": protocol}, connect_timeout_s=3)
 
 
 @pytest.mark.timeout(60)
