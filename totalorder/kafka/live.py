@@ -111,9 +111,14 @@ class Pacer:
         if is_few and sum(_RECORD_BYTES + len(record.value or b"") for record in records) < _MUCH_BYTES:
             self._until = self._clock() + self.pause_s
 
+    @property
+    def left_s(self) -> float:
+        """The rest of the current pause, or 0."""
+        return max(0.0, self._until - self._clock())
+
     def wait(self, timeout_s: float) -> float | None:
         """Wait for the end of the pause. Return what is left of `timeout_s`, or None if the pause lasts longer."""
-        if (left_s := self._until - self._clock()) <= 0:
+        if not (left_s := self.left_s):
             return timeout_s
         if timeout_s > 0:
             self._sleep(min(left_s, timeout_s))

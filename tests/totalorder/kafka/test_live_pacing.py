@@ -1,14 +1,17 @@
 """How the live transports space their fetches and topic id checks."""
 
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
+from fakes.brokers import FETCH
+from fakes.round_trips import BOUND_S, ID, SOURCE, TOPIC, cluster
+from waiting import wait_until
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.config import check_settings
 from totalorder.kafka.factory import CLIENTS, live_transport_of
 from totalorder.kafka.live import BACKOFF, IdChecks, Pacer
-from totalorder.kafka.transport import Record
+from totalorder.kafka.transport import Partition, Record
 
 SMALL = Record("a", 0, 0, None, b"x", (), 0)
 
@@ -75,6 +78,44 @@ def test_the_users_setting_reaches_the_client(broker, client):
         assert transport._pacer.pause_s == 0.03
         if client == "confluent":
             assert {settings[BACKOFF] for settings in transport._fetching} == {"30"}
+
+
+@contextmanager
+def paced(brokers, partitions):
+    """Yields a kafka-python transport whose pauses end only when the clock is advanced, and that clock."""
+    clock = Clock()
+    with closing(live_transport_of("kafka-python")(brokers.bootstrap_servers, {})) as transport:
+        transport._pacer = Pacer({BACKOFF: "60000"}, is_client_pausing=False, clock=lambda: clock.now)
+        for number in range(partitions):
+            transport.read(Partition(TOPIC, number, str(ID)), 0)
+        yield transport, clock
+
+
+def test_no_fetch_is_sent_before_a_pause_because_its_response_would_be_stale():
+    with cluster(1) as brokers, paced(brokers, 1) as (transport, clock):
+        brokers.add(SOURCE, b"first")
+        assert transport.poll(BOUND_S)
+        clock.sleep(60)
+        fetcher = transport._others.consumer._fetcher
+        brokers.add(SOURCE, b"second")
+        assert not fetcher.fetched_records()[0]
+        fetcher.send_fetches()
+        wait_until(lambda: fetcher._completed_fetches, "a response is buffered")
+        assert [record.value for record in transport.poll(BOUND_S)] == [b"second"]
+        wait_until(lambda: not fetcher.in_flight_fetches(), "no fetch is in flight")
+        assert [key for _, key in brokers.asked].count(FETCH) == 2
+
+
+def test_another_brokers_response_does_not_wait_for_the_pause():
+    with cluster(2) as brokers:
+        brokers.leaders[TOPIC, 1] = 1
+        brokers.add(SOURCE, b"first")
+        brokers.add((TOPIC, 1), b"second")
+        with paced(brokers, 2) as (transport, _):
+            found = transport.poll(BOUND_S)
+            assert len(found) == 1, "the first poll takes one record, because it does not know their size"
+            found += transport.poll(BOUND_S)
+    assert {record.value for record in found} == {b"first", b"second"}
 
 
 def test_a_client_that_pauses_itself_is_held_back_only_while_the_broker_is_slow():

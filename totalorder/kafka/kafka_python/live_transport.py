@@ -25,9 +25,12 @@ class KafkaPythonLiveTransport(KafkaPythonTransport):
     def _fetched(self, timeout_s: float) -> list[list[Record]]:
         if self._tuned is not self._others.consumer:
             self._tuned = self._others.consumer
-            _hurry_partial_fetches(self._tuned._fetcher)
+            _pace_fetches(self._tuned._fetcher, self._pacer)
         if kept := self._others.take():
             return kept
+        fetcher = self._tuned._fetcher
+        if (pause_s := self._pacer.left_s) and (fetcher.in_flight_fetches() or fetcher._completed_fetches):
+            return self._take(self._others, min(pause_s, timeout_s))  # Other brokers' responses need not wait.
         left_s = self._pacer.wait(timeout_s)
         return [] if left_s is None else self._take(self._others, min(left_s, ASK_AGAIN_S))
 
@@ -35,7 +38,6 @@ class KafkaPythonLiveTransport(KafkaPythonTransport):
         self, reader: KafkaPythonConsumer, found: Mapping[NamedPartition, list[Record]]
     ) -> Mapping[NamedPartition, list[Record]]:
         now = time.monotonic()
-        self._pacer.fetched(list(chain.from_iterable(found.values())))
         for at in found:
             self._checks.came(at.topic, now)
         if now < self._identify_at and all(self._checks.age_s(at.topic, now) < TRUST_S for at in found):
@@ -53,17 +55,25 @@ class KafkaPythonLiveTransport(KafkaPythonTransport):
         return is_answered
 
 
-def _hurry_partial_fetches(fetcher: Any) -> None:
-    """Makes the broker respond at once to a fetch that omits partitions.
+def _pace_fetches(fetcher: Any, pacer: Pacer) -> None:
+    """Sends no fetch during a pause, and makes the broker respond at once to a fetch that omits partitions.
 
-    kafka-python 3.0.12 omits those whose records have just arrived, and does not request them before that fetch ends.
+    kafka-python 3.0.12 sends the next fetch while it returns records, so that response would be stale after the pause.
+    It omits the partitions whose records have just arrived, and does not request them before that fetch ends.
     """
-    fetchable, wait_ms = fetcher._fetchable_partitions, fetcher.config["fetch_max_wait_ms"]
+    drain, fetchable = fetcher.fetched_records, fetcher._fetchable_partitions
+    wait_ms = fetcher.config["fetch_max_wait_ms"]
 
-    def hurried() -> Any:
-        found = fetchable()
+    def drained(*arguments: Any, **options: Any) -> Any:
+        found, has_more = drain(*arguments, **options)
+        if not pacer.left_s:
+            pacer.fetched(list(chain.from_iterable(found.values())))
+        return found, has_more
+
+    def due() -> Any:
+        found = [] if pacer.left_s else fetchable()
         is_partial = len(found) < len(fetcher._subscriptions.fetchable_partitions())
         fetcher.config["fetch_max_wait_ms"] = 0 if is_partial else wait_ms
         return found
 
-    fetcher._fetchable_partitions = hurried
+    fetcher.fetched_records, fetcher._fetchable_partitions = drained, due
