@@ -126,8 +126,8 @@ def _errors(where: str) -> Iterator[None]:
 @lru_cache(maxsize=256)
 def _translated(sql: str) -> str:
     tree = sqlglot.parse_one(sql, read="spark")
-    for mend in (_entries_exploded, _fields_named, _counted_from_one, _percentiles_exact):
-        tree = tree.transform(mend, copy=False)
+    for rewrite in (_entries_exploded, _fields_named, _counted_from_one, _percentiles_exact):
+        tree = tree.transform(rewrite, copy=False)
     # Quote all names, because `at` and `offset` are keywords in DuckDB.
     return tree.sql("duckdb", identify=True, copy=False, unsupported_level=sqlglot.ErrorLevel.RAISE)
 

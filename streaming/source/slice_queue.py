@@ -123,7 +123,10 @@ class SliceQueue:
         return [self._place_of.get(source, -1) for source in layout.sources]
 
     def _keep(self, ends: Iterable[tuple[int, int]], layout: Layout, *, is_backlog: bool) -> bool:
-        """Queues the offsets that are neither taken nor queued. `ends` has the log's places. Returns whether any."""
+        """Queues the offsets that are neither taken nor queued, and returns whether there were any.
+
+        `ends` has each partition's place in the log, with its end offset.
+        """
         reached, own = self._reached, [(self._own_place[place], end) for place, end in ends]
         new = sorted((place, reached[place], end) for place, end in own if place >= 0 and end > reached[place])
         if not new:

@@ -1,6 +1,5 @@
 """`totalorder export`: writes the total order to an ordinary Kafka topic."""
 
-import gc
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -21,8 +20,8 @@ from totalorder.cli.jobs.options import (
     command_of,
     given_flags,
 )
+from totalorder.cli.long_running import collecting_rarely, stopping_on_signals
 from totalorder.cli.options import kafka_settings, pairs
-from totalorder.cli.signals import stopping_on_signals
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -233,10 +232,7 @@ def _export(settings: "ExportSettings", *, resets: bool) -> None:
         export.stop()
         return export.state != "starting"
 
-    with stopping_on_signals(stop), ExitStack() as stack:
-        # Events form no cycles, and frequent collections would scan the buffered ones again and again.
-        stack.callback(gc.set_threshold, *gc.get_threshold())
-        gc.set_threshold(50_000, 20, 100)
+    with stopping_on_signals(stop), collecting_rarely(), ExitStack() as stack:
         if settings.metrics_port is not None and not resets:
             source = settings.domain if settings.federation is None else Sites.load(settings.federation).name
             metrics = ExportMetrics(export, subscribers, source)

@@ -1,6 +1,5 @@
 """`totalorder cdc apply`: keeps a replica of a connector's tables in PostgreSQL or SQLite."""
 
-import gc
 import logging
 import sys
 from collections.abc import Iterator
@@ -11,6 +10,7 @@ import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
 from totalorder.cli.extras import require
+from totalorder.cli.long_running import collecting_rarely, stopping_on_signals
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     DEFAULT_DOMAIN,
@@ -21,7 +21,6 @@ from totalorder.cli.options import (
     escape_controls,
     kafka_settings,
 )
-from totalorder.cli.signals import stopping_on_signals
 from totalorder.errors import SettingsError
 
 HELP = """Keep a replica of a connector's tables in PostgreSQL or SQLite.
@@ -122,10 +121,7 @@ def run(
         client=client,
         **({} if schema_registry is None else _avro(schema_registry)),
     )
-    with stopping_on_signals(applier.stop), _logging(), ExitStack() as stack:
-        # Rows form no cycles, and frequent collections would scan the buffered ones again and again.
-        stack.callback(gc.set_threshold, *gc.get_threshold())
-        gc.set_threshold(50_000, 20, 100)
+    with stopping_on_signals(applier.stop), _logging(), collecting_rarely(), ExitStack() as stack:
         if metrics_port is not None:
             stack.enter_context(serving(applier, metrics_port, metrics_host))
         applier.run()

@@ -1,5 +1,6 @@
-"""Stops a long-running command gracefully at SIGTERM or SIGINT."""
+"""Process-wide settings for a long-running command: its signal handlers and the garbage collector."""
 
+import gc
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,3 +21,14 @@ def stopping_on_signals(stop: Callable[[], bool]) -> Iterator[None]:
     finally:
         for number, handler in former.items():
             signal.signal(number, handler)
+
+
+@contextmanager
+def collecting_rarely() -> Iterator[None]:
+    """Events form no cycles, and frequent collections would scan the buffered ones again and again."""
+    former = gc.get_threshold()
+    gc.set_threshold(50_000, 20, 100)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*former)
