@@ -1,8 +1,10 @@
 """Reads local tables without Spark, which needs several seconds of CPU time to open one."""
 
 import os
+from collections.abc import Sequence
 from typing import Any
 
+import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 from deltalake import DeltaTable
@@ -16,6 +18,9 @@ from totalorder.sinks.schema import TABLES
 
 SMALL_BYTES = 4_000_000
 """The maximum file size of a small table: a few hundred thousand rows, which Spark can accept in one piece."""
+_QUERY_BYTES = 1_000_000_000
+"""The maximum file size of a table that `query` scans: about 50 million rows."""
+_DUCKDB: dict[str, Any] = {"memory_limit": "256MB", "temp_directory": "", "autoinstall_known_extensions": "false"}
 _BATCH_ROWS = 256
 _UNREADABLE = (DeltaError, pa.ArrowException, OSError, ValueError)
 # Files from older releases have INT96 timestamps, which Arrow reads as nanoseconds by default.
@@ -46,14 +51,59 @@ def _table(root: str, name: str) -> DeltaTable | None:
         return None
 
 
+def _file_bytes(table: DeltaTable) -> int:
+    return pc.sum(pa.table(table.get_add_actions(flatten=True)).column("size_bytes")).as_py() or 0
+
+
+def last_transaction(root: str, name: str, app_id: str) -> tuple[int, bool] | None:
+    """Returns a writer's last transaction number or 0, and whether the table has files. None leaves it to Spark."""
+    table = _table(root, name)
+    try:
+        return None if table is None else (table.transaction_version(app_id) or 0, bool(table.file_uris()))
+    except _UNREADABLE:
+        return None
+
+
+def query(root: str, sql: str, names: Sequence[str]) -> pa.Table | None:
+    """Runs SQL that has these tables' names in braces. Returns None if one is large, remote or unreadable here."""
+    try:
+        with duckdb.connect(config=_DUCKDB) as duck:
+            duck.execute("SET enable_progress_bar = false")
+            for name in names:
+                if (table := _table(root, name)) is None or _file_bytes(table) > _QUERY_BYTES:
+                    return None
+                duck.register(name, _dataset(table, root, name))
+            return duck.sql(sql.format_map({name: name for name in names})).to_arrow_table()
+    except (*_UNREADABLE, duckdb.Error):
+        return None
+
+
+def read_near(root: str, name: str, keys: pa.Table, schema: pa.Schema) -> pa.Table | None:
+    """Returns the rows within the ranges of the integer columns of `keys`, with the columns of `schema`.
+
+    Returns None if there are more than twice as many rows as keys, or if only Spark can read the table.
+    """
+    within = pc.scalar(True)
+    for field in keys.schema:
+        if pa.types.is_integer(field.type):
+            ends = pc.min_max(keys.column(field.name))
+            within &= (pc.field(field.name) >= ends["min"]) & (pc.field(field.name) <= ends["max"])
+    dataset = open_local(root, name)
+    try:
+        if dataset is None or dataset.count_rows(filter=within) > 2 * len(keys):
+            return None
+        return dataset.to_table(columns=schema.names, filter=within).cast(schema)
+    except _UNREADABLE:
+        return None
+
+
 def read_small(root: str, name: str) -> pa.Table | None:
     """Returns all rows of a table, or None if it is large, remote or unreadable here. Spark then handles it."""
     table = _table(root, name)
     if table is None:
         return None
     try:
-        sizes = pa.table(table.get_add_actions(flatten=True)).column("size_bytes")
-        if (pc.sum(sizes).as_py() or 0) > SMALL_BYTES:
+        if _file_bytes(table) > SMALL_BYTES:
             return None
         rows = _rows(_dataset(table, root, name))
         if rows is None:

@@ -6,6 +6,7 @@ marker and stops. That needs atomic commits, so every commit is made under a `Co
 """
 
 import contextlib
+import re
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from itertools import pairwise
@@ -22,8 +23,8 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import RUN_UPGRADE, SettingsError, StateError
-from totalorder.sinks import chunking, delta_api
-from totalorder.sinks.decode import SCHEMAS, ChainEnd
+from totalorder.sinks import chunking, delta_api, local_reader, resume
+from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.delta_api import DELTA_ERRORS, in_sql
 from totalorder.sinks.groups import Interval
 from totalorder.sinks.schema import DOMAIN_PROPERTY, RETENTION, TABLES, VERSION, VERSION_PROPERTY, Table, check_version
@@ -112,10 +113,10 @@ class LineageTables:
         snapshot = self._snapshot(name)
         self._require_own(name, table, snapshot.metadata())
         self._add_columns(name, table, list(snapshot.metadata().schema().fieldNames()))
-        if not snapshot.numOfFiles():
+        number, has_files = local_reader.last_transaction(self._root, name, APP_ID) or _last_transaction(snapshot)
+        if not has_files:
             self._empty.add(name)
-        numbers = snapshot.transactions()
-        return int(numbers.apply(APP_ID)) if numbers.contains(APP_ID) else 0
+        return number
 
     def _add_columns(self, name: str, table: Table, found: list[str]) -> None:
         """Adds the columns that an earlier release lacked. The version rises first, so it is never too low."""
@@ -181,60 +182,31 @@ class LineageTables:
 
     def marks(self) -> Marks:
         """Returns the point that the tables have reached in each topic."""
-        chain = "max(struct(batch, digest, g, incarnation, next_stamps_offset as next_offset)) as last"
-        chains = self._by("batches", ("stamps_partition",), chain, "min(partitions) as fewest")
-        deliveries = self._by("deliveries", ("subscriber", "nonce"), "max(delivery_index) as last")
-        receipts = self._by("deliveries", ("receipts_partition",), "max(receipts_offset) + 1 as next")
-        answers = self._by("subscriptions", (), "max(g) as g", "max(grants_offset) + 1 as next")
-        answered = answers[0].asDict() if answers else {}
-        cuts = self._by("cuts", (), "max(cut) as newest", "max(cuts_offset) + 1 as end")
-        cut = cuts[0].asDict() if cuts else {}
-        return Marks(
-            chains={row["stamps_partition"]: ChainEnd(**row["last"].asDict()) for row in chains},
-            first_partitions=min((row["fewest"] for row in chains), default=0),
-            deliveries={(row["subscriber"], row["nonce"]): row["last"] for row in deliveries},
-            answered_g=answered.get("g") or 0,
-            grants_offset=answered.get("next") or 0,
-            receipts_offsets={row["receipts_partition"]: row["next"] for row in receipts},
-            newest_cut=cut.get("newest") or 0,
-            cuts_offset=self._last_key_cut(cut["newest"]) if cut.get("newest") else 0,
-            cuts_end=cut.get("end") or 0,
-        )
-
-    def _last_key_cut(self, newest: int) -> int:
-        """Returns the offset of the last key cut that later cuts in the table continue, or 0.
-
-        The newest cut is excluded, because it is not yet known which of its versions is valid.
-        """
-        counting = self.frame("cuts").where(F.col("cut") < newest).groupBy("cut")
-        last = counting.agg(F.expr("max(struct(cuts_offset, is_key)) as last")).where("last.is_key")
-        return _only(last.selectExpr("max(last.cuts_offset) as last"))["last"] or 0
-
-    def _by(self, name: str, keys: tuple[str, ...], *aggregates: str) -> list[Row]:
-        self._go_on()
-        if name in self._empty:
-            return []
-        return self.frame(name).groupBy(*keys).agg(*map(F.expr, aggregates)).collect()
+        return resume.marks(self._query)
 
     def orphans(self) -> pa.ChunkedArray:
-        """Returns the g of events whose batch is not in `batches`. A crash between the two appends leaves these."""
+        """Returns the g of events whose batch is not in `batches`."""
+        return resume.orphans(self._query)
+
+    def _query(self, sql: str) -> pa.Table | None:
+        """See `resume.Query`."""
         self._go_on()
-        if "events" in self._empty:
-            return pa.chunked_array([], pa.int64())
-        batches = self.frame("batches")
-        last = batches.groupBy("stamps_partition").agg(F.max("batch").alias("last"), F.max("partitions").alias("all"))
-        known = _only(last.selectExpr("count(*) = max(all) as every", "min(last) as least"))
-        # A partition without a batch row may have events from any batch.
-        through = known["least"] if known["every"] else 0
-        events = self.frame("events").where(F.col("batch") > through)
-        return events.join(batches, ["stamps_partition", "batch"], "left_anti").select("g").toArrow().column("g")
+        names = re.findall(r"\{(\w+)\}", sql)
+        if names[0] in self._empty:
+            return None
+        if (found := local_reader.query(self._root, sql, names)) is not None:
+            return found
+        frames: dict[str, Any] = {name: self.frame(name) for name in names}
+        return self._spark.sql(sql, **frames).toArrow()
 
     def known(self, name: str, rows: pa.Table) -> pa.Table:
-        """Returns the compared columns of the stored rows that share a key with one of `rows`."""
+        """Returns at least the compared columns of the stored rows that share a key with one of `rows`."""
         key, columns = list(TABLES[name].key), TABLES[name].compared
         schema = pa.schema([SCHEMAS[name].field(column) for column in columns])
         if name in self._empty:
             return schema.empty_table()
+        if (near := local_reader.read_near(self._root, name, rows.select(key), schema)) is not None:
+            return near
         found = self.frame(name)
         for column in key:  # these filters let Delta skip whole files
             ends = pc.min_max(rows.column(column)).as_py()
@@ -244,15 +216,26 @@ class LineageTables:
 
     def changes(self) -> Iterator[pa.Table]:
         """Yields the grant and end rows of `subscriptions`, in chunks of ascending g."""
-        changes = self.frame("subscriptions").where("kind in ('granted', 'ended')").select(*CHANGE)
+        kinds = ["granted", "ended"]
+        if (small := self._small("subscriptions")) is not None:
+            return iter([small.filter(pc.field("kind").isin(kinds)).select(CHANGE)])
+        changes = self.frame("subscriptions").where(F.col("kind").isin(kinds)).select(*CHANGE)
         return self._in_parts("subscriptions", changes, "g", "100 + coalesce(octet_length(array_join(topics, '')), 0)")
 
     def groups(self) -> Iterator[pa.Table]:
         """Yields the rows of `sequencing_groups` in chunks."""
-        groups = self.frame("sequencing_groups").select("topic", "member", "valid_from_g", "valid_to_g")
+        columns = ["topic", "member", "valid_from_g", "valid_to_g"]
+        if (small := self._small("sequencing_groups")) is not None:
+            return iter([small.select(columns)])
+        groups = self.frame("sequencing_groups").select(columns)
         return self._in_parts(
             "sequencing_groups", groups, "valid_from_g", "100 + octet_length(topic) + octet_length(member)"
         )
+
+    def _small(self, name: str) -> pa.Table | None:
+        """Returns a local table that fits in one part, with 100 more bytes for each row's Python objects."""
+        rows = local_reader.read_small(self._root, name)
+        return None if rows is None or rows.nbytes + 100 * len(rows) > chunking.AT_ONCE_BYTES else rows
 
     def _in_parts(self, name: str, frame: DataFrame, by: str, row_bytes: str) -> Iterator[pa.Table]:
         """Yields rows in ranges of column `by` that roughly fit in memory. An empty table yields nothing."""
@@ -360,6 +343,12 @@ class LineageTables:
             f"Cannot delete old rows: other commits to {path} keep conflicting with the deletion",
             remedy="Run the command again while the lineage job is stopped. The tables are consistent",
         )
+
+
+def _last_transaction(snapshot: Any) -> tuple[int, bool]:
+    """Like `local_reader.last_transaction`, at the cost of a Spark job."""
+    numbers = snapshot.transactions()
+    return int(numbers.apply(APP_ID)) if numbers.contains(APP_ID) else 0, bool(snapshot.numOfFiles())
 
 
 def compact(spark: SparkSession, root: str, retention_days: float) -> Iterator[tuple[str, int, int]]:

@@ -19,6 +19,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 import pytest
 from builders.lineage_log import PARTITIONS, Anew, CrashedHere, DomainWorld, MemoryTables, busy_world, run_once
@@ -48,6 +49,7 @@ from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.sinks.bulk import plan
 from totalorder.sinks.bulk.executors import Executors
 from totalorder.sinks.decode import SCHEMAS
+from totalorder.sinks.dedup import unseen
 from totalorder.sinks.events import EventLog
 from totalorder.sinks.runner import Lineage, maintain
 from totalorder.sinks.schema import TABLES
@@ -622,6 +624,31 @@ def test_cuts_go_on_at_a_key_cut_that_counts(spark: SparkSession, tmp_path: Path
     assert marks.first_partitions == 0
     tables.append("batches", memory.rows("batches"))
     assert tables.marks().first_partitions == memory.marks().first_partitions > 0
+
+
+def test_a_restart_resumes_at_the_same_point_with_and_without_spark(spark, tmp_path):
+    """Only Spark reads a URI. The last batch is left out, as after a crash between two commits."""
+    memory, first = MemoryTables(), LineageTables(spark, str(tmp_path), "d")
+    run_once(busy_world(), memory)
+    last = max(memory.rows("events").column("batch").to_pylist())
+    memory.tables["batches"] = memory.rows("batches").filter(pc.field("batch") < last)
+    first.open()
+    for name in ("cuts", "events", "batches", "subscriptions", "deliveries"):
+        first.append(name, memory.rows(name))
+    cuts, orphans = memory.rows("cuts"), sorted(memory.orphans().to_pylist())
+    assert orphans
+    changes = [row["g"] for row in memory.rows("subscriptions").to_pylist() if row["kind"] in ("granted", "ended")]
+    local, remote = (LineageTables(spark, root, "d") for root in (str(tmp_path), tmp_path.as_uri()))
+    local.frame = lambda name: pytest.fail(f"Spark read the local table {name}")
+    for tables in (local, remote):
+        tables.open()
+        assert tables.marks() == memory.marks()
+        assert sorted(tables.orphans().to_pylist()) == orphans
+        assert sorted(pa.concat_tables(tables.changes()).column("g").to_pylist()) == changes
+        assert unseen("cuts", tables.known("cuts", cuts.slice(1)), cuts) == cuts.slice(0, 1)
+    local.append("cuts", cuts)
+    with pytest.raises(StateError, match="another lineage job"):
+        remote.append("cuts", cuts)
 
 
 def test_a_stop_is_obeyed_between_two_tables(spark: SparkSession, tmp_path: Path) -> None:
