@@ -20,7 +20,7 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup browser demo test test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
+.PHONY: help setup classes browser demo test test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
 
 help:
 	@echo "make setup | demo | test | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
@@ -28,9 +28,13 @@ help:
 setup:
 	@$(PYTHON) scripts/setup.py
 
+# Class archives, from which the broker and Spark start in half the time. The tests start many of them.
+classes: setup
+	@$(VENV)/python scripts/class_archives.py
+
 # The set-up, and Chromium, Node.js, nginx and SSE libraries for the tests of relays with browsers and proxies,
 # and PostgreSQL and Debezium for those of change data capture.
-browser:
+browser: classes
 	@$(PYTHON) scripts/setup.py --browser --cdc
 
 demo:
@@ -39,7 +43,7 @@ demo:
 
 # Three workers, because broker tests wait so much that two would leave a third of two cores idle. Each starts its own
 # broker and Spark when a test first needs them. tests/support/tiers.py defines the tiers.
-test: setup
+test: classes
 	@$(VENV)/python -m pytest -n 3 --maxschedchunk 1 -m "not slow and not long" $(ARGS)
 
 # The other tests that CI runs.
@@ -56,7 +60,7 @@ test-long: browser
 FAULTS ?= 20
 NODES ?= 3
 SECURE ?=
-torture: setup
+torture: classes
 	@$(VENV)/python tests/support/torture.py --faults $(FAULTS) --nodes $(NODES) $(if $(SECURE),--secure) $(if $(SEED),--seed $(SEED)) $(ARGS)
 
 # Runs the whole system under load and reports what grows: make soak MINUTES=10 ARGS="--rate 500"

@@ -1,5 +1,6 @@
 """Test tiers, and one real broker per worker, started when the first test needs it."""
 
+import gc
 import signal
 from collections.abc import Callable, Generator, Iterator
 
@@ -38,6 +39,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if is_slow(item):
             item.add_marker(pytest.mark.slow)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the modules and the collected tests out of garbage collections, which would pause a test for 0.4 s."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)

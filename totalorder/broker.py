@@ -20,6 +20,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from totalorder.class_archives import archive_options
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
 from totalorder.jars import jar_paths
 from totalorder.java import SHORT_RUN, find_java
@@ -245,6 +246,7 @@ class LocalBroker:
                     f"-Xmx{self._heap_mb}m",
                     "-Xms128m",
                     *SHORT_RUN.split(),
+                    *archive_options("broker"),
                     "-XX:+ExitOnOutOfMemoryError",
                 ),
                 *(f"-Dlog4j2.configurationFile={_LOGGING.as_uri()}", f"-Dtotalorder.log={self.log_path}"),

@@ -19,6 +19,7 @@ from pyspark.errors import PySparkException, PySparkRuntimeError
 from pyspark.java_gateway import launch_gateway
 from pyspark.sql import SparkSession
 
+from totalorder.class_archives import archive_options
 from totalorder.config import Settings
 from totalorder.errors import EnvironmentProblem, Error
 from totalorder.interrupts import interrupts_kept, own_interrupt
@@ -139,6 +140,7 @@ def _launched(settings: Settings, inherited_fd: int | None, stopping: threading.
     prepare(settings.master, settings.spark)
     os.environ["JAVA_HOME"] = str(find_java().path)
     conf, said = _conf(settings), deque[str](maxlen=_LAST_LINES)
+    conf.set(_JAVA_OPTIONS, " ".join((*map(_quoted, archive_options("spark")), conf.get(_JAVA_OPTIONS, ""))))
     # Without an address, Spark looks up this machine's name, which a container often cannot resolve.
     address = {"SPARK_LOCAL_IP": LOOPBACK} if is_local(_master(settings)) else {}
     # An exception while pyspark launches the JVM would leave the JVM running.

@@ -19,7 +19,10 @@ LAYERS = {
         "export",
         "cdc sinks relay edge sites",
         "streaming subscriber monitoring",
-        "broker config config_file control_keys defects interrupts jars java local_cluster wait_notice _reaper",
+        (
+            "broker class_archives config config_file control_keys defects interrupts jars java local_cluster "
+            "wait_notice _reaper"
+        ),
         "kafka",
         "sequencer",
         "errors text user_input",
