@@ -1,5 +1,6 @@
 """Reads local tables without Spark, which needs several seconds of CPU time to open one."""
 
+import glob
 import os
 from collections.abc import Sequence
 from typing import Any
@@ -72,7 +73,11 @@ def query(root: str, sql: str, names: Sequence[str]) -> pa.Table | None:
             for name in names:
                 if (table := _table(root, name)) is None or _file_bytes(table) > _QUERY_BYTES:
                     return None
-                duck.register(name, _dataset(table, root, name))
+                dataset = _dataset(table, root, name)
+                # Arrow's scanner would read ahead by hundreds of megabytes.
+                files = [glob.escape(os.path.abspath(f"{root}/{name}/{file}")) for file in dataset.files]
+                rows = duck.read_parquet(files, hive_partitioning=False) if files else duck.from_arrow(dataset)
+                rows.create_view(name)
             return duck.sql(sql.format_map({name: name for name in names})).to_arrow_table()
     except (*_UNREADABLE, duckdb.Error):
         return None

@@ -628,6 +628,7 @@ def test_cuts_go_on_at_a_key_cut_that_counts(spark: SparkSession, tmp_path: Path
 
 def test_a_restart_resumes_at_the_same_point_with_and_without_spark(spark, tmp_path):
     """Only Spark reads a URI. The last batch is left out, as after a crash between two commits."""
+    tmp_path /= "batch=7"  # not a partition directory
     memory, first = MemoryTables(), LineageTables(spark, str(tmp_path), "d")
     run_once(busy_world(), memory)
     last = max(memory.rows("events").column("batch").to_pylist())
@@ -638,7 +639,7 @@ def test_a_restart_resumes_at_the_same_point_with_and_without_spark(spark, tmp_p
     cuts, orphans = memory.rows("cuts"), sorted(memory.orphans().to_pylist())
     assert orphans
     changes = [row["g"] for row in memory.rows("subscriptions").to_pylist() if row["kind"] in ("granted", "ended")]
-    local, remote = (LineageTables(spark, root, "d") for root in (str(tmp_path), tmp_path.as_uri()))
+    local, remote = (LineageTables(spark, root, "d") for root in (str(tmp_path), f"file://{tmp_path}"))
     local.frame = lambda name: pytest.fail(f"Spark read the local table {name}")
     for tables in (local, remote):
         tables.open()
