@@ -23,6 +23,8 @@ _QUERY_BYTES = 1_000_000_000
 """The maximum file size of a table that `query` scans: about 50 million rows."""
 _DUCKDB: dict[str, Any] = {"memory_limit": "256MB", "temp_directory": "", "autoinstall_known_extensions": "false"}
 _BATCH_ROWS = 256
+_UNSAFE = frozenset("%[]^|")
+"""deltalake would read "a%20b" from "a b", and it panics when it writes to a path with one of the others."""
 _UNREADABLE = (DeltaError, pa.ArrowException, OSError, ValueError)
 # Files from older releases have INT96 timestamps, which Arrow reads as nanoseconds by default.
 _PARQUET = ParquetReadOptions(coerce_int96_timestamp_unit="us")
@@ -44,7 +46,7 @@ def _dataset(table: DeltaTable, root: str, name: str) -> Any:
 
 
 def _table(root: str, name: str) -> DeltaTable | None:
-    if "://" in root or "%" in root:  # deltalake would read "a%20b" from "a b"
+    if "://" in root or not _UNSAFE.isdisjoint(root + os.path.realpath(root)):
         return None
     try:
         return DeltaTable(f"{root.rstrip('/')}/{name}")

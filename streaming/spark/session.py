@@ -45,6 +45,7 @@ _LAST_LINES = 3
 _NOISE = re.compile(
     r"^(WARNING: Using incubator modules|Setting default log level|To adjust logging level|Using Spark's default)"
     r"|Streaming TransformWithStateInPandas Python worker"
+    r"|^Deleted \d+ files and directories in a total of"  # Delta's VACUUM
     # Stopping a query interrupts the threads that serve its state to Python.
     r'|^Exception in thread "state[^"]*" java\.(nio\.channels\.\w*Closed?\w*|lang\.Interrupted)Exception'
     r"|^\s+at \S+\(|^\s*\.\.\. \d+ more$"
