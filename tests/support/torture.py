@@ -105,8 +105,8 @@ class Storm:
             self._left = stack.pop_all()
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._left.close()
+    def __exit__(self, *failure: object) -> None:
+        self._left.__exit__(*failure)
 
     def _mount(self, folder: Path, stack: ExitStack) -> None:
         with ExitStack() as mounted:

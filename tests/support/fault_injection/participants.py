@@ -55,8 +55,12 @@ class Publisher:
         self._thread.start()
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.stop()
+    def __exit__(self, failure: object, *_: object) -> None:
+        if failure is None:
+            self.stop()
+        else:  # The brokers may be down, and a flush would hold back the failure for HEALED_S.
+            self._stop.set()
+            self._thread.join()
 
     def _run(self) -> None:
         while not self._stop.wait(1 / _RATE):
