@@ -222,9 +222,9 @@ class StartLocator:
 
     def _as_walked(self, marks: Mapping[int, StampsMark]) -> dict[int, StampsMark]:
         """Return the marks, corrected where the last scan found them misleading."""
-        anew, begins = self.log.anew, self.log.begins
+        restarts, begins = self.log.restarts, self.log.begins
         return {
-            number: replace(mark, offset=begins[number], batch=anew[number]) if number in anew else mark
+            number: replace(mark, offset=begins[number], batch=restarts[number]) if number in restarts else mark
             for number, mark in marks.items()
         }
 

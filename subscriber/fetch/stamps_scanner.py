@@ -74,8 +74,8 @@ class StampsScanner:
         self.ends = {at.number: ends[at] for at in self._partitions}
         self.searched = list(range(partitions))
         """The partitions to search."""
-        self.anew: Mapping[int, int] = {}
-        """`Batches.anew` of the last scan."""
+        self.restarts: Mapping[int, int] = {}
+        """`Batches.restarts` of the last scan."""
         self._walked: set[int] = set()
         """The partitions that scans have read, including any created by a split since construction."""
 
@@ -242,7 +242,7 @@ class StampsScanner:
             contradicts=lambda what: Contradiction(f"the stamps of domain {self._domain!r}: {what}"),
             max_waiting=_MOST_WAITING,
         )
-        self.anew = batches.anew
+        self.restarts = batches.restarts
         reading: dict[int, StampsAssembler] = {}
         self._carry_out(effects, reading)
         while reading:

@@ -44,7 +44,7 @@ class PositionCommitter:
         """The session replaces it after a stamp gap."""
         self._positions, self._receipt_log = positions, receipt_log
         self._stored, self._former = stored, former
-        self.begins_anew = anew
+        self.must_reset_store = anew
         """Whether the store still has to be reset to this process's start position."""
         self._generation = 0
         self._origin: Position | None = None
@@ -52,7 +52,7 @@ class PositionCommitter:
     def granted(self, granted: Granted, origin: Position | None) -> None:
         """Save later positions under this grant's generation, relative to `origin`."""
         self._generation, self._origin = granted.generation, origin
-        if self.begins_anew:
+        if self.must_reset_store:
             # The store is reset only after an ownership check. A process that takes over from now on sees that it must
             # reset the store, and the store of one that took over earlier is left alone (docs/adr/0023).
             self._write_position(self.machine.position(), 0, None, anew=True)
@@ -97,7 +97,7 @@ class PositionCommitter:
         """
         if self._stored is None:
             return self.machine.position()
-        if self.begins_anew:
+        if self.must_reset_store:
             return None
         self.machine.acknowledge(self._stored.committed())
         position = self.machine.position()
@@ -113,9 +113,9 @@ class PositionCommitter:
 
     # --- the store ----------------------------------------------------------------------------------------------------
 
-    def begin_anew(self, grant: Grant) -> None:
+    def reset_store(self, grant: Grant) -> None:
         """Reset the store to this process's start position. Call it only after a successful ownership check."""
-        self.begins_anew = False
+        self.must_reset_store = False
         self._begin_stored(grant, anew=True)
 
     def _begin_stored(self, granted: Granted | Grant, *, anew: bool) -> None:

@@ -84,7 +84,7 @@ class Batches:
         """The end of the last batch returned."""
         self._last_batch = max((mark.batch for mark in marks.values()), default=0)
         self._marks: dict[int, StampsMark] = {}
-        self.anew: dict[int, int] = {}
+        self.restarts: dict[int, int] = {}
         """For each partition whose mark was misleading or UNKNOWN, the batch after which it continues.
 
         Such a partition is read from its start. The batch is the mark's, or a later one if that was deleted.
@@ -115,7 +115,7 @@ class Batches:
                 f"expected {self._domain, self.partitions}"
             )
         if part.chain is None:
-            self.anew[part.number] = batch.batch - 1
+            self.restarts[part.number] = batch.batch - 1
             part.chain = Chain(self._domain, part.number, batch=batch.batch - 1, digest="")
             self._last_batch = max(self._last_batch, batch.batch - 1)
         try:
@@ -123,7 +123,7 @@ class Batches:
                 return
         except BatchesMissing:
             # A stale duplicate from a replaced job may have misled the search for the start.
-            if part.number not in self.anew:
+            if part.number not in self.restarts:
                 self._rewind(part)
             elif batch.g <= self._after:  # nothing wanted lies in or before this batch
                 self._pass(part, batch)
@@ -134,7 +134,7 @@ class Batches:
         part.rows += len(batch.rows)
 
     def _rewind(self, part: _Partition) -> None:
-        self.anew[part.number] = self._marks[part.number].batch
+        self.restarts[part.number] = self._marks[part.number].batch
         self._effects.append(RereadStamps(partition=part.number))
         part.paused = False
 
@@ -142,7 +142,7 @@ class Batches:
         """Continue after this batch in all partitions."""
         assert part.chain is not None
         part.chain.go_on_behind(batch.batch, batch.digest)
-        self.anew[part.number] = batch.batch
+        self.restarts[part.number] = batch.batch
         self._last_batch = max(self._last_batch, batch.batch)
         self._next_n.clear()  # topic sequence numbers advanced in the skipped batches
 

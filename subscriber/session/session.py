@@ -142,9 +142,9 @@ class Session:
             self.observer.started()
             while not self._reservations.still_holds() or self._feed.has_gap:
                 self._await(Wait(kind="log", topic=self._names.grants))
-            if self._committer.begins_anew:
+            if self._committer.must_reset_store:
                 assert self.subscription.grant is not None
-                self._committer.begin_anew(self.subscription.grant)
+                self._committer.reset_store(self.subscription.grant)
                 self.save(always=True)
         except (Exception, KeyboardInterrupt, SystemExit):
             self.subscription.withdraw()
@@ -604,7 +604,7 @@ class Session:
         self.ready.origin = self._origin if self._machine.follows_order else None
         # Save before delivering under this grant, so that a crash leaves a position that includes the grant.
         self._committer.granted(granted, self.ready.origin)
-        if not self._committer.begins_anew:
+        if not self._committer.must_reset_store:
             self.save(always=True)
 
     def save(self, *, always: bool = False, timeout_s: float | None = None, carries: bool = False) -> None:

@@ -46,7 +46,7 @@ class SessionSettings:
         )
 
     @property
-    def begin_anew(self) -> bool:
+    def ignores_saved(self) -> bool:
         """Whether the saved position is ignored."""
         return self.start != "saved"
 

@@ -104,14 +104,14 @@ class Takeover:
     def take_over(self, choice: TopicFilter, origin: Position, positions: KafkaPositionLog) -> StartupState:
         """Subscribe to the chosen topics and find where previous processes stopped."""
         history = self._history
-        topics = self._subscription.selector.chosen(choice, () if self._settings.begin_anew else history.held())
+        topics = self._subscription.selector.chosen(choice, () if self._settings.ignores_saved else history.held())
         saved, promised = self._saved_before(self._subscription.subscribe(topics, self._ends), positions)
         grant = self._subscription.grant
         assert grant is not None
         begun = self._begin_at(self._settings.place, grant) if self._settings.place is not None else None
         answers = history.answers if begun is None else history.without_former(grant)
-        position, anew = begun, self._stored is not None and self._settings.begin_anew
-        if not self._settings.begin_anew:
+        position, anew = begun, self._stored is not None and self._settings.ignores_saved
+        if not self._settings.ignores_saved:
             granted = history.never_saved()
             if saved is not None:
                 position = saved.position
@@ -166,7 +166,7 @@ class Takeover:
             saved, promised = positions.newest(records)
             if saved is not None and saved.generation > generation:
                 raise self._subscription.fenced(saved.generation)
-        if self._stored is None and saved is not None and saved.stored and not self._settings.begin_anew:
+        if self._stored is None and saved is not None and saved.stored and not self._settings.ignores_saved:
             raise without_store(self._settings.id)
         return saved, promised
 

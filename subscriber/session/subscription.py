@@ -180,7 +180,7 @@ class SubscriptionManager:
         """Record that the machine has processed a grant of this process."""
         assert self.grant is not None, "a grant must be noted before the machine processes it"
         self._reporter.granted(granted.g, self.grant.topics, granted.generation, first=not self.generation)
-        if self.generation or not self._settings.begin_anew:
+        if self.generation or not self._settings.ignores_saved:
             self.selector.log_joined(self.grant)
         self.generation = granted.generation
         if granted.lease_s:

@@ -142,7 +142,7 @@ def test_clients_that_leave_during_a_lookup_cannot_multiply_the_readers(start_re
     assert relay.feed.starts.count("earliest") == 2
 
 
-def test_clients_beyond_the_limit_are_told_to_retry(order, start_relay):
+def test_clients_beyond_the_limit_get_a_retry_response(order, start_relay):
     relay = start_relay(max_clients=1)
     with RelayReader(["orders"], relays=relay.url) as reader:
         (frame,), close_code = relay.exchange(ORDERS)

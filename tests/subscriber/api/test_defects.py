@@ -58,7 +58,7 @@ def call_of_ours(error: AssertionError) -> NoReturn:
     raise NotImplementedError
 
 
-def is_told(error: BaseException, *said: str) -> None:
+def assert_reported(error: BaseException, *said: str) -> None:
     assert isinstance(error, Defect)
     assert all(words in str(error) for words in said), str(error)
     assert isinstance(error.__cause__, AssertionError)
@@ -76,7 +76,7 @@ def test_subscriber_repeats_the_defect_and_neither_delivers_nor_writes(name: str
     broken(world, subscriber)
     with pytest.raises(Defect) as failed:
         TAKES[name](subscriber)
-    is_told(failed.value, *SAID)
+    assert_reported(failed.value, *SAID)
     calls: list[Take] = [*TAKES.values(), Subscriber.save, lambda subscriber: subscriber.subscribe(["a"])]
     for call in calls:
         with pytest.raises(Defect) as again:
@@ -101,7 +101,7 @@ def test_async_subscriber_raises_the_same_defect() -> None:
 
     with pytest.raises(Defect) as failed:
         asyncio.run(asyncio.wait_for(take_all(), BOUND_S))
-    is_told(failed.value, *SAID)
+    assert_reported(failed.value, *SAID)
 
 
 @pytest.mark.parametrize("name", ["run", "async run"])
@@ -115,7 +115,7 @@ def test_run_ends_with_the_defect_and_the_next_process_continues(name: str) -> N
 
     with pytest.raises(Defect) as failed:
         face.run(world, handle, retry=Retry(times=None))
-    is_told(failed.value, *SAID)
+    assert_reported(failed.value, *SAID)
     assert face.left is failed.value
     assert [*seen, *(event.value for event in rest(world))] == [b"a1", b"a2", b"b3"]
 
@@ -133,7 +133,7 @@ def test_defect_during_start_up_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
     transport = world.transport()
     with pytest.raises(Defect) as failed:
         world.subscriber("a", transport=transport)
-    is_told(
+    assert_reported(
         failed.value, "does not hold: assert self._takeover is not None (totalorder.subscriber.session.session, line"
     )
     assert transport.closed
@@ -195,14 +195,14 @@ def test_reader_reports_a_defect(take_from: Callable[[Reader[Any]], object], mon
         for _ in range(2):
             with pytest.raises(Defect) as failed:
                 take_from(reader)
-            is_told(failed.value, *READ)
+            assert_reported(failed.value, *READ)
 
 
 def test_reader_reports_a_defect_during_start_up(monkeypatch: pytest.MonkeyPatch) -> None:
     lose_count(monkeypatch)
     with pytest.raises(Defect) as failed:
         reader_of(world_to_read())
-    is_told(failed.value, *READ)
+    assert_reported(failed.value, *READ)
 
 
 def test_command_prints_a_defect_with_its_traceback(

@@ -237,12 +237,12 @@ def test_recreated_domain_refuses_its_former_positions() -> None:
     for topic in list(world.kafka.topics):
         if topic.startswith("d."):
             world.kafka.delete(topic)
-    anew = World()
-    anew.kafka.made += 20
-    anew.kafka.delete("d.stamps")
-    anew.kafka.create("d.stamps", 2)
+    recreated = World()
+    recreated.kafka.made += 20
+    recreated.kafka.delete("d.stamps")
+    recreated.kafka.create("d.stamps", 2)
     with pytest.raises(SettingsError, match=r"another incarnation of domain 'd': .* now has id id"):
-        reader_of(anew, start=Position.parse(stored))
+        reader_of(recreated, start=Position.parse(stored))
 
 
 def test_missing_domain_is_reported_at_once() -> None:
