@@ -1,6 +1,8 @@
 """Tests how totalorder's Python daemon runs Spark's workers."""
 
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -31,3 +33,8 @@ def test_what_else_a_worker_does_passes_through(monkeypatch: pytest.MonkeyPatch,
     monkeypatch.setattr(daemon, "_worker", failing)
     with pytest.raises(RuntimeError, match="lost"):
         daemon.worker(sock, True)
+
+
+def test_pandas_is_imported_before_the_collector_is_frozen():
+    code = "import sys, totalorder.streaming.daemon; sys.exit('pandas' not in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code]).returncode == 0
