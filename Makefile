@@ -23,12 +23,12 @@ ENGINE ?= seed
 .PHONY: help setup classes browser demo test test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
 
 help:
-	@echo "make setup | demo | test | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | classes | demo | test | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
 
-# Class archives, from which the broker and Spark start in half the time. The tests start many of them.
+# Class archives, from which the broker and Spark start sooner. The tests start many of them.
 classes: setup
 	@$(VENV)/python scripts/class_archives.py
 

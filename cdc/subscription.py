@@ -7,14 +7,13 @@ from typing import Any
 from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.call_guard import CallGuard
 from totalorder.subscriber.api.domain_subscription import LiveSubscriptionSource, StampedSubscriptionSource
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Hold
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.subscriber.session.settings import SessionSettings
 from totalorder.subscriber.start import Start
 
 FindStart = Callable[[Transport], Start]
@@ -25,14 +24,14 @@ class _Stamped(StampedSubscriptionSource):
         self._find_start = find_start
         super().__init__(options, guard)
 
-    def _start(self, settings: SessionSettings, choice: TopicFilter, nonce: str) -> None:
-        transport = self.options.transport or self._connect()
+    def _start(self, options: Options, choice: TopicFilter) -> None:
+        transport = self._connect()
         try:
             start = self._find_start(transport)
         finally:
             if self.options.transport is None:
                 transport.close()
-        super()._start(replace(settings, start=start), choice, nonce)
+        super()._start(replace(options, start=start), choice)
 
 
 class _Live(_Stamped, LiveSubscriptionSource):

@@ -72,6 +72,7 @@ _INTERNAL_METHODS = {
     "TypedEvent": {"of"},
 }
 """Methods that only the library itself calls."""
+_INTERNAL_BASES = {"EventStream", "AsyncStream"}
 _TEST_ARGUMENTS = {"transport", "clock", "wall_clock", "nonce"}
 _HIDDEN = {"self", "cls", *_TEST_ARGUMENTS}
 _WIDTH = 100
@@ -108,6 +109,7 @@ def described(name: str, thing: Any) -> Iterator[str]:
     hidden = _INTERNAL_METHODS.get(name, set())
     functions = [each for each in node.body if isinstance(each, Function) and each.name not in hidden]
     made = constructor_arguments(node, functions) if isinstance(node, ast.ClassDef) else None
+    functions += inherited(thing)
     public = [each for each in functions if not each.name.startswith("_") and "overload" not in decorators(each)]
     if inspect.isclass(thing) and issubclass(thing, totalorder.Error) and thing is not totalorder.Error:
         yield f"- `{name}`: {one_line(doc(node))}"
@@ -123,6 +125,14 @@ def described(name: str, thing: Any) -> Iterator[str]:
     for each in public:
         if each not in brief:
             yield from (f"\n#### {name}.{each.name}\n", signature(each), docstring(doc(each)))
+
+
+def inherited(thing: Any) -> Iterator[Function]:
+    """Yield the methods that a class takes from a base class without a section of its own."""
+    for base in getattr(thing, "__bases__", ()):
+        if base.__name__ in _INTERNAL_BASES:
+            members = ast.iter_child_nodes(ast.parse(inspect.getsource(base)).body[0])
+            yield from (each for each in members if isinstance(each, Function) and each.name not in vars(thing))
 
 
 def signature(node: Function) -> str:

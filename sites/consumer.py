@@ -1,6 +1,5 @@
 """What the sources of a federation's Reader and Subscriber share: the merged stream, delivery and metrics."""
 
-import math
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -8,25 +7,24 @@ from datetime import datetime
 from typing import Any
 
 from totalorder.errors import Error, SettingsError
-from totalorder.sites.core.merge import Delivery, Gap, Lane, Tolerance
+from totalorder.sites.core.merge import Delivery, Gap, Lane
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Topics, topic_names
 from totalorder.sites.events import SiteBatch, SiteItem, item_of, loss_error
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.directory import SiteDirectory
 from totalorder.sites.session.links import Links
-from totalorder.sites.session.stream import MergedStream, SiteWait, StreamSettings
+from totalorder.sites.session.stream import MergedStream, SiteWait
 from totalorder.sites.session.threads import KafkaLinks
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.source import Source
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Hold, Wait
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.start import check_start
-from totalorder.subscriber.validation import check_choice, check_count
+from totalorder.subscriber.validation import check_choice
 
-_LOOK_S = 1.0
 _MOST_DROPPED = 1_000
 """After a filter has dropped this many events in a row, the timeout is checked."""
 _REMEDIES = {
@@ -70,22 +68,14 @@ class FederationSource(Source):
         check_choice("wait_for", options.wait_for, "own", "all")
         check_choice("live", options.live, False, True)  # type: ignore[arg-type]
         super().__init__(options)
-        settings = StreamSettings(
-            waits_for_all=options.wait_for == "all",
-            tolerance=_tolerance(options.max_wait_ms, options.max_buffered_events, options.max_buffered),
-            max_buffered=options.max_buffered,
-            start_timeout_s=options.start_timeout_s,
-            outage_timeout_s=options.outage_timeout_s,
-            stalled_after_s=options.stalled_after_s,
-        )
         self._federation = Federation.load(options.federation)
         self._domains = {site.name: site.domain for site in self._federation.sites}
         self.links: Links = options.links or KafkaLinks(
             self._federation, client=options.client, live=options.live, max_buffered=options.max_buffered
         )
-        self.stream = MergedStream(SiteDirectory(self._federation, self.links), settings)
-        self.name, self.clock, self.news, self.on_look = self._federation.name, self.links.now, self.stream.news, []
-        self._skips_lost, self._nonce, self._look_at = options.on_lost == "skip", "", 0.0
+        self.stream = MergedStream(SiteDirectory(self._federation, self.links), options)
+        self.name, self.clock, self.news = self._federation.name, self.links.now, self.stream.news
+        self._skips_lost, self._nonce = options.on_lost == "skip", ""
         self._delivered = self._late = self._losses = self._redelivered = 0
         self._deferred: Error | None = None
         """An error in the middle of a batch. The next poll raises it, so that the batch can be acknowledged."""
@@ -138,12 +128,6 @@ class FederationSource(Source):
         """See Source. The sites' threads do the reading, so it only waits."""
         if timeout_s > 0:
             self.stream.wait(timeout_s)
-
-    def _notify_listeners(self) -> None:
-        if self.on_look and self.clock() >= self._look_at:
-            self._look_at = self.clock() + _LOOK_S
-            for listener in self.on_look:
-                listener()
 
     def _ready(self, most: int) -> list[SiteItem]:
         self._notify_listeners()
@@ -223,13 +207,3 @@ class FederationSource(Source):
     def describe(self) -> str:
         """See Source."""
         return f"of federation {self.name!r}: sites {', '.join(self.stream.merge.lanes) or 'none'}"
-
-
-def _tolerance(max_wait_ms: int | None, max_events: int | None, max_buffered: int) -> Tolerance | None:
-    if max_wait_ms is None and max_events is None:
-        return None
-    for name, value in (("max_wait_ms", max_wait_ms), ("max_buffered_events", max_events)):
-        if value is not None:
-            check_count(name, value)
-    max_wait_s = math.inf if max_wait_ms is None else max_wait_ms / 1000
-    return Tolerance(max_wait_s=max_wait_s, max_events=max_events or 10 * max_buffered)

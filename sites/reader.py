@@ -10,9 +10,9 @@ from totalorder.sites.core.merge import Delivery, Lane
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.sites.session.stream import FederationStart
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.reader import Reader
 from totalorder.subscriber.api.source import ReadingSource
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.start import ms_of
 
 Until = FederationPosition | datetime | Literal["now"] | None
@@ -42,14 +42,14 @@ class FederationReadingSource(FederationSource, ReadingSource):
         if until is not None:
             self._check_place("until", until, "now")
         self._last = until.key if isinstance(until, FederationPosition) else None
-        if self._last is not None and (options.live or self.stream.settings.tolerance):
+        if self._last is not None and (options.live or options.late_limits):
             raise SettingsError(
                 "Not available with live= or the unreliable service: a position as until", remedy="End at a time"
             )
         self._is_over = False
         try:
             stream = self.stream
-            stream.directory.connect({*chosen, *stream.watched}, stream.settings.start_timeout_s)
+            stream.directory.connect({*chosen, *stream.watched}, options.start_timeout_s)
             if isinstance(until, FederationPosition):
                 self._last = stream.stamped_key(until)
             stream.begin(stream.locate(chosen, start), self._schedule(chosen, until))

@@ -1,6 +1,5 @@
 """The source of `Subscriber(federation=...)`."""
 
-import secrets
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -16,23 +15,20 @@ from totalorder.sites.events import SiteBatch, SiteEvent, SiteLost
 from totalorder.sites.session.directory import WAIT_S
 from totalorder.sites.session.links import SiteClient
 from totalorder.sites.session.receipts import SiteReceipts
-from totalorder.sites.session.store import StoredPosition
 from totalorder.sites.session.stream import FederationStart
-from totalorder.sites.session.subscription import Subscription, SubscriptionSettings
+from totalorder.sites.session.subscription import Subscription
 from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
 from totalorder.subscriber.api.dead_letter import DeadLetterWriter
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.source import Delivered, SubscriptionSource
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.monitor import Changed, Granted
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.validation import check_name
 
 _STAMP_WAIT_S = 10.0
 """How long a live event waits for its stamp before it is parked without one."""
-_LIVE_SAVE_S = 0.2
-"""With `live`, an acknowledgement returns at once, and is saved in the background within this time."""
 _MOST_ID_CHARS = 80
 """This leaves room for the name that receipts give the id."""
 
@@ -66,22 +62,12 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         if len(options.id) > _MOST_ID_CHARS:
             raise SettingsError(f"Subscriber id too long: the limit is {_MOST_ID_CHARS} characters with federation=")
         self._check_place("start", options.start, "saved", "now", "earliest")
-        if store is not None and self.stream.settings.tolerance:
+        if store is not None and options.late_limits:
             raise SettingsError(
                 "Not available with positions=: max_wait_ms and max_buffered_events",
                 remedy="A store needs the events in their order. Leave out one of them",
             )
-        self._nonce = options.nonce or secrets.token_hex(12)
-        own = SubscriptionSettings(
-            id=options.id,
-            nonce=self._nonce,
-            start=options.start,
-            home=None if options.home is None else self._federation.site(options.home).name,
-            save_interval_s=options.save_interval_s or (_LIVE_SAVE_S if options.live else 0.0),
-            is_live=options.live,
-        )
-        stored = None if store is None else StoredPosition(store, self.name, options.id)
-        self.subscription = Subscription(self.stream, own, stored)
+        self._nonce, self.subscription = options.nonce, Subscription(self.stream, options)
         self._drain_ms: int | None = None
         try:
             self.subscription.start(chosen)

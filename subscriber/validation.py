@@ -121,24 +121,3 @@ def checked_choice(who: str, topics: Iterable[str] | None, pattern: str | None) 
 def _check_whole(name: str, value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool):
         raise SettingsError(f"{name} = {value!r} is not an integer")
-
-
-def check_live(live: object, max_unconfirmed: int, transport: object, live_transport: object) -> None:
-    """Raise SettingsError unless the arguments of live delivery are valid."""
-    if not isinstance(live, bool):
-        raise SettingsError(f"Invalid argument: live is {live!r}", remedy="Pass True or False")
-    check_count("max_unconfirmed", max_unconfirmed)
-    if live and transport is not None and live_transport is None:
-        raise SettingsError("live=True with transport= needs live_transport= too", remedy="Pass a second transport")
-
-
-def check_late_limits(live: bool, **limits: int | None) -> None:
-    """Raise SettingsError unless the limits of the unreliable service are valid for one domain."""
-    for name, value in limits.items():
-        if value is not None:
-            check_count(name, value)
-            if not live:
-                raise SettingsError(
-                    f"{name} needs live=True or federation=: the stamps cannot pass an unavailable partition",
-                    remedy="Add live=True (--live), or leave it out",
-                )

@@ -12,8 +12,8 @@ from totalorder.relay.client.source import RelaySource, Token
 from totalorder.subscriber import AsyncReader, Event, EventBatch, Metrics, Reader
 from totalorder.subscriber.api.async_stream import AsyncStream, with_arguments_of
 from totalorder.subscriber.api.call_guard import CallGuard
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.event import Handed
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.start import Start, Until
 
 
@@ -80,25 +80,13 @@ class RelayReader(Reader[Handed]):
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self._request = partial(RelaySource, relays=relays, where=where, token=token, tls=tls)
-        options = Options(
-            topics=topics,
-            start=start,
-            until=until,
-            live=live,
-            on_lost=on_lost,
-            outage_timeout_s=outage_timeout_s,
-            deserializer=deserializer,
-        )
-        self._open(options)
+        self._open(Options.of(locals(), without=("relays", "where", "token", "tls")))
         self._guard = _LenientGuard(self._kind, goes_on=self._goes_on)
 
     def _new_source(self, options: Options) -> RelaySource:
         source = self._request(options)
         source.start_thread()
         return source
-
-    def _closed_error(self) -> Error:
-        return Error("The reader is closed", remedy="Create a new one that starts at the last position")
 
     @property
     def relay(self) -> str | None:
@@ -134,9 +122,6 @@ class AsyncRelayReader(AsyncReader[Handed]):
         self._reader._source.on_arrival = self._arrived.set
         self._task: asyncio.Task[None] | None = None
 
-    def _closed_error(self) -> Error:
-        return self._reader._closed_error()
-
     async def start(self) -> Self:
         """Connect and find the start position. `async with` calls this."""
         if self._task is not None or self._closed:
@@ -166,7 +151,7 @@ class AsyncRelayReader(AsyncReader[Handed]):
     def _open_owner(self) -> Any:
         """Check that the reader is open. It has no thread to return, and submits nothing."""
         if self._closed:
-            raise self._closed_error()
+            raise self._reader._after_close(self._kind)
 
     async def _next_slice(self, most: int, timeout_s: float, *, progress: bool) -> EventBatch[Handed]:
         """Poll without blocking, before and after a wait on the loop. A cancelled wait has taken nothing."""

@@ -4,7 +4,6 @@ import asyncio
 import inspect
 import ssl
 import threading
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from datetime import datetime
@@ -15,9 +14,9 @@ from totalorder.relay.client.inbox import Inbox
 from totalorder.relay.client.stream import Connector, endpoint, follow
 from totalorder.relay.core.spans import EventEntry
 from totalorder.subscriber import Event, EventBatch, LivePosition, Lost, Metrics, Position
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.source import ReadingSource
 from totalorder.subscriber.live_position import AnyPosition, compare, confirmed_of
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.start import Start, check_start, check_until
 from totalorder.subscriber.validation import checked_topics
 
@@ -52,7 +51,6 @@ class RelaySource(ReadingSource):
         if not isinstance(options.live, bool):
             raise SettingsError(f"Invalid live: {options.live!r}", remedy="Use True or False")
         super().__init__(options)
-        self.name, self.news, self.on_look = "", deque(), []
         self.relay: str | None = None
         self.on_arrival: Callable[[], None] = lambda: None
         """Called on the event loop after each update, and when receiving has failed."""
@@ -66,7 +64,6 @@ class RelaySource(ReadingSource):
         self._arrived, self._is_closed = threading.Event(), False
         self._cancel: Callable[[], object] = lambda: None
         self._thread: threading.Thread | None = None
-        self._checked_at = self.clock()
 
     # --- on the event loop --------------------------------------------------------------------------------------------
 
@@ -163,6 +160,7 @@ class RelaySource(ReadingSource):
 
     def _is_ready(self) -> bool:
         """Return whether an entry has arrived. Events come before a later error."""
+        self._notify_listeners()
         failure = self._failure
         if self._inbox.front is not None:
             return True
@@ -176,19 +174,11 @@ class RelaySource(ReadingSource):
 
     def take(self) -> Event | Lost | None:
         """See Source."""
-        self._run_periodic()
         return self._inbox.take() if self._is_ready() else None
 
     def take_batch(self, most: int) -> EventBatch[Any] | None:
         """See Source."""
-        self._run_periodic()
         return self._inbox.take_batch(most) if self._is_ready() else None
-
-    def _run_periodic(self) -> None:
-        if self.on_look and (self._is_closed or self.clock() >= self._checked_at + 1):
-            self._checked_at = self.clock()
-            for call in list(self.on_look):
-                call()
 
     def empty_batch(self) -> EventBatch[Any]:
         """See Source."""
@@ -245,7 +235,7 @@ class RelaySource(ReadingSource):
         """See Source."""
         self._is_closed = True
         self._cancel()
-        self._run_periodic()
+        self._notify_listeners(always=True)
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(_CLOSE_S)
 

@@ -11,7 +11,8 @@ import numpy as np
 from totalorder.errors import Contradiction, EventsLost, SequencerUnavailable, SettingsError
 from totalorder.kafka.compacted import read_compacted_to_end
 from totalorder.kafka.factory import Client, transport_of
-from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.kafka.scan import read_range
+from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import ADVANCE, SampleRecord, encode_record
@@ -55,7 +56,7 @@ class KafkaSiteClient:
         if self._partitions(self.site.membership_topic):
             at = Partition(self.site.membership_topic, 0)
             end = self.transport.end_offsets([at])[at]
-            self._members += [record.value for record in self._range(at, self._members_end, end)]
+            self._members += [record.value for record in read_range(self.transport, at, self._members_end, end)]
             self._members_end = end
         return log, list(self._members)
 
@@ -130,7 +131,7 @@ class KafkaSiteClient:
         self.transport.send(self._slices_at, None, encode_record(record), timeout_s=OUTAGE_S)
 
     def _slice_values(self, start: int, end: int) -> list[tuple[int, bytes | None]]:
-        return [(record.offset, record.value) for record in self._range(self._slices_at, start, end)]
+        return [(record.offset, record.value) for record in read_range(self.transport, self._slices_at, start, end)]
 
     def read(self, subscriber: str, prefix: bytes) -> dict[bytes, bytes]:
         """See SiteClient."""
@@ -183,17 +184,6 @@ class KafkaSiteClient:
         if not (count := self._partitions(topic)):
             raise SettingsError(f"Topic not found: site {self.site.name!r} has no {topic}", remedy="Start its job")
         return Partition(topic, stamps_partition(subscriber, count))
-
-    def _range(self, at: Partition, start: int, end: int) -> list[Record]:
-        found: list[Record] = []
-        if start < end:
-            self.transport.read(at, start)
-            try:
-                while self.transport.position(at) < end:
-                    found += (record for record in self.transport.poll(_POLL_S) if record.offset < end)
-            finally:
-                self.transport.stop(at)
-        return found
 
     def close(self) -> None:
         """Disconnect."""

@@ -1,6 +1,7 @@
 """Feeds the merge with the streams of the sites, restarts those that fail, and reports the sites that it waits for."""
 
 import logging
+import math
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory
 from totalorder.sites.session.links import Follower
 from totalorder.subscriber.monitoring.monitor import News, Stalled, Wait
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.start import ms_of
 
 _LOG = logging.getLogger("totalorder.subscriber")
@@ -22,18 +24,6 @@ _TICK_S = 0.05
 """While events are ready, periodic work is checked this often."""
 
 FederationStart = FederationPosition | datetime | Literal["earliest", "now"]
-
-
-@dataclass(frozen=True, kw_only=True)
-class StreamSettings:
-    """The validated settings that a Reader and a Subscriber of a federation share."""
-
-    waits_for_all: bool = False
-    tolerance: Tolerance | None = None
-    max_buffered: int = 1_000
-    start_timeout_s: float = 60.0
-    outage_timeout_s: float = 60.0
-    stalled_after_s: float = 10.0
 
 
 class SiteWait(NamedTuple):
@@ -68,11 +58,13 @@ class MergedStream:
 
     merge: Merge
 
-    def __init__(self, directory: SiteDirectory, settings: StreamSettings) -> None:
-        self.directory, self.settings, self._links = directory, settings, directory.links
-        self.watched = tuple(directory.federation.ranks) if settings.waits_for_all else ()
-        tolerance = settings.tolerance
-        self._capacity = settings.max_buffered if tolerance is None else tolerance.max_events + 1
+    def __init__(self, directory: SiteDirectory, options: Options) -> None:
+        self.directory, self.options, self._links = directory, options, directory.links
+        self.watched = tuple(directory.federation.ranks) if options.wait_for == "all" else ()
+        max_events = options.max_buffered_events or 10 * options.max_buffered
+        max_wait_s = (options.max_wait_ms or math.inf) / 1000
+        self._tolerance = Tolerance(max_wait_s=max_wait_s, max_events=max_events) if options.late_limits else None
+        self._capacity = max_events + 1 if options.late_limits else options.max_buffered
         self._feeds: dict[str, _Feed] = {}
         self.news: deque[News] = deque()
         """Notifications for the callbacks."""
@@ -107,7 +99,7 @@ class MergedStream:
         skips = len(topics) != 1  # a reader of one site ignores its seal, so that site must reach the time too
         newest = self.newest(sites) | ({} if skips else self.newest(topics, skips=False))
         after_ms = max([earliest_ms, *newest.values()])
-        deadline = self._links.now() + self.settings.start_timeout_s
+        deadline = self._links.now() + self.options.start_timeout_s
         while late := [site for site, time_ms in newest.items() if time_ms < after_ms and site in topics]:
             if self._links.now() >= deadline:
                 raise SequencerUnavailable(
@@ -121,16 +113,16 @@ class MergedStream:
 
     def newest(self, sites: Collection[str], *, skips: bool = True) -> dict[str, int]:
         """Return the time of the newest slice of each site. With `skips`, sealed sites are left out."""
-        timeout_s = self.settings.start_timeout_s
+        timeout_s = self.options.start_timeout_s
         return self.directory.gather(sites, lambda _, client: client.newest_ms(), timeout_s, skips=skips)
 
     def _starts(self, topics: Topics, start: datetime | Literal["earliest", "now"]) -> dict[str, int]:
-        timeout_s = self.settings.start_timeout_s
+        timeout_s = self.options.start_timeout_s
         return self.directory.gather(topics, lambda site, client: client.locate(topics[site], start), timeout_s)
 
     def stamped_key(self, position: FederationPosition) -> tuple[int, int, int]:
         """Return a position's key with its exact g, waiting for its event's stamp if it had none."""
-        ranks, timeout_s = self.directory.federation.ranks, self.settings.start_timeout_s
+        ranks, timeout_s = self.directory.federation.ranks, self.options.start_timeout_s
         cursor = next((one for one in position.cursors if ranks.get(one.site) == position.rank), None)
         if cursor is None or (within := cursor.within) is None:
             return position.key
@@ -155,7 +147,7 @@ class MergedStream:
         for phase in schedule:
             for site in phase.topics:
                 federation.site(site)
-        merge = Merge(federation.ranks, start, schedule, watched=self.watched, tolerance=self.settings.tolerance)
+        merge = Merge(federation.ranks, start, schedule, watched=self.watched, tolerance=self._tolerance)
         for site, lane in merge.lanes.items():
             if lane.cursor.log != log_digest(self._log(site)):
                 raise SettingsError(
@@ -226,18 +218,18 @@ class MergedStream:
         for site, feed in self._feeds.items():
             lane, waited_s = self.merge.lanes.get(site), waits[site].waited_s if site in waits else 0.0
             if lane is not None and lane.is_sealed and lane.frontier_ms < lane.absences[-1].sealed_ms:
-                if now - feed.moved_at >= self.settings.outage_timeout_s:
+                if now - feed.moved_at >= self.options.outage_timeout_s:
                     lane.give_up(now)
             elif is_blocked and site in waits and feed.error is not None:
                 raise feed.error
-            if waited_s >= max(self.settings.stalled_after_s, 2 * feed.warned_s):
+            if waited_s >= max(self.options.stalled_after_s, 2 * feed.warned_s):
                 feed.warned_s = waited_s
                 _LOG.warning(
                     "waiting for site %s for %.0f s: it has been read through slice time %d",
                     *(site, waited_s, waits[site].frontier_ms),
                 )
                 self.news.append(Stalled(wait=Wait(kind="site", topic=site), for_s=waited_s, stamps_s=None))
-            elif feed.warned_s and waited_s < self.settings.stalled_after_s:
+            elif feed.warned_s and waited_s < self.options.stalled_after_s:
                 feed.warned_s = 0.0
                 _LOG.info("no longer waiting for site %s", site)
                 self.news.append(

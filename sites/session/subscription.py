@@ -8,8 +8,7 @@ import logging
 import math
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError
 from totalorder.sites.core.membership import NEVER
@@ -20,7 +19,8 @@ from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics, 
 from totalorder.sites.session.directory import RETRY_S
 from totalorder.sites.session.ownership import Ownership
 from totalorder.sites.session.store import StoredPosition, check_room
-from totalorder.sites.session.stream import FederationStart, MergedStream
+from totalorder.sites.session.stream import MergedStream
+from totalorder.subscriber.options import Options
 
 _LOG = logging.getLogger("totalorder.subscriber")
 LEAD_MS = 2_000
@@ -29,19 +29,9 @@ _ACTIVE_S = 60.0
 """Reservations are renewed in advance for this long after a delivery."""
 _REFRESH_S = 5.0
 """How often the position is saved while nothing is acknowledged, and copied to the other sites."""
+_LIVE_SAVE_S = 0.2
+"""With `live`, an acknowledgement returns at once, and is saved in the background within this time."""
 _START_NOW = 'start="now" (--start now) discards all pending events and starts with new ones'
-
-
-@dataclass(frozen=True, kw_only=True)
-class SubscriptionSettings:
-    """The validated settings of one process of an id."""
-
-    id: str
-    nonce: str
-    start: FederationStart | Literal["saved"] = "saved"
-    home: str | None = None
-    save_interval_s: float = 0.0
-    is_live: bool = False
 
 
 class _Request(NamedTuple):
@@ -56,15 +46,19 @@ class _Request(NamedTuple):
 class Subscription:
     """One process of an id. Call `start` first. After an error, only `close` may be called."""
 
-    def __init__(self, stream: MergedStream, settings: SubscriptionSettings, stored: StoredPosition | None) -> None:
-        self.stream, self._settings, self.stored = stream, settings, stored
+    def __init__(self, stream: MergedStream, options: Options) -> None:
+        federation, store = stream.directory.federation, options.positions
+        self.stream, self._options = stream, options
+        self.stored = None if store is None else StoredPosition(store, federation.name, options.id)
+        self._home = None if options.home is None else federation.site(options.home).name
+        self._save_interval_s = options.save_interval_s or (_LIVE_SAVE_S if options.live else 0.0)
         self._directory, self._links = stream.directory, stream.directory.links
-        self.ownership = Ownership(stream.directory, settings.id, settings.nonce)
+        self.ownership = Ownership(stream.directory, options.id, options.nonce)
         self.handed = self.acknowledged = 0
         """The numbers of the last delivery to the application and of the last acknowledged one."""
         self.restart = 0
         """See Progress."""
-        self._history = settings.nonce
+        self._history = options.nonce
         self._schedule: Schedule = ()
         self._flagged: Reservation = {}
         """What previous processes may have delivered."""
@@ -76,7 +70,7 @@ class Subscription:
         """`_allowed` and `_allowed_ms` are the values of `_reserved` and `_passed_ms` that are confirmed."""
         self._request: _Request | None = None
         self._saved: Progress | None = None
-        self._is_tolerant = stream.settings.tolerance is not None
+        self._is_tolerant = bool(options.late_limits)
         self._check_at = self._save_at = self._copy_at = self._retry_at = 0.0
         self._active_until = -math.inf
 
@@ -84,15 +78,13 @@ class Subscription:
 
     def start(self, topics: Topics) -> None:
         """Take over the id, and resume it or start it where the settings say."""
-        start, timeout_s = self._settings.start, self.stream.settings.start_timeout_s
+        start, timeout_s = self._options.start, self._options.start_timeout_s
         if isinstance(start, FederationPosition):
             start.check_federation(self._directory.federation.name)
         self._check_room(topics)
         self._directory.connect({*topics, *self.stream.watched}, timeout_s)
         after, resumes = self.stored.generation() if self.stored else 0, start == "saved"
-        former = self.ownership.take_over(
-            topics, self._settings.home, after=after, resumes=resumes, timeout_s=timeout_s
-        )
+        former = self.ownership.take_over(topics, self._home, after=after, resumes=resumes, timeout_s=timeout_s)
         progress = None if former is None else former.progress
         position = self.stored.claim(self.ownership.process) if self.stored else None
         self._schedule = (Phase(0, topics),)
@@ -132,7 +124,7 @@ class Subscription:
         self._flagged, self._reserved = reserved, dict(reserved)
 
     def _resume_from(self, progress: Progress, stored: FederationPosition | None) -> FederationPosition:
-        who = f"subscriber {self._settings.id!r}"
+        who = f"subscriber {self._options.id!r}"
         if progress.passed_ms is not None and not self._is_tolerant:
             raise SettingsError(
                 f"Limit required: {who} used max_wait_ms or max_buffered_events, and may have late events",
@@ -160,7 +152,7 @@ class Subscription:
     def _check_room(self, topics: Topics) -> None:
         if self.stored is not None:
             sites = sorted({*topics, *all_topics(self._schedule)})
-            check_room(self._directory.federation.name, sites, is_live=self._settings.is_live)
+            check_room(self._directory.federation.name, sites, is_live=self._options.live)
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
@@ -176,7 +168,7 @@ class Subscription:
 
     def change(self, topics: Topics) -> None:
         """Replace the topics at one time for all sites. Without topics, the subscription ends then."""
-        timeout_s = self.stream.settings.start_timeout_s
+        timeout_s = self._options.start_timeout_s
         self._directory.connect(topics, timeout_s)
         self.ownership.extend(topics.keys() - self.ownership.sites, self._history, timeout_s)
         self._append(topics)
@@ -207,7 +199,7 @@ class Subscription:
     def _publish(self) -> None:
         self.ownership.sites |= all_topics(self._schedule).keys()
         self._saved = self._progress()
-        self.ownership.publish(self._saved, self.stream.settings.start_timeout_s)
+        self.ownership.publish(self._saved, self._options.start_timeout_s)
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 
@@ -289,10 +281,10 @@ class Subscription:
             self.stored.write(within, sequence, delivery.position)
         elif sequence > self.acknowledged:
             self.acknowledged, self._position = sequence, delivery.stamped_position
-            if not self._settings.save_interval_s:
+            if not self._save_interval_s:
                 self.save()
                 return
-        self._save_at = min(self._save_at, self._links.now() + (self._settings.save_interval_s or _REFRESH_S))
+        self._save_at = min(self._save_at, self._links.now() + (self._save_interval_s or _REFRESH_S))
 
     @property
     def position(self) -> FederationPosition:
@@ -324,7 +316,7 @@ class Subscription:
     def save(self) -> None:
         """Write the acknowledged position at the home, and wait for it."""
         self._saved = self._progress()
-        self.ownership.save(self._saved, self.stream.settings.outage_timeout_s)
+        self.ownership.save(self._saved, self._options.outage_timeout_s)
 
     def close(self, *, saves: bool) -> None:
         """Save for the last time, with the reservation reduced to what was delivered, and disconnect."""

@@ -2,30 +2,31 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import cast
+from typing import Any
 
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.api.domain_reading import LiveReadingSource
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.reader import Reader
-from totalorder.subscriber.event import Event, Handed, Lost, with_payload
+from totalorder.subscriber.event import Event, Handed, Lost
 from totalorder.subscriber.live.reading import TimedReading
-from totalorder.subscriber.validation import check_count, check_timeout
+from totalorder.subscriber.options import Options
 
 
 class _TimedSource(LiveReadingSource):
-    _live_class = TimedReading
-    _expects_events = False  # a federation passes a position even when the user starts "now"
     live: TimedReading
 
-    def take_timed(self, most: int) -> list[tuple[int, Event | Lost]]:
-        """Return up to `most` items that pass the filter, each after its slice time."""
-        found: list[tuple[int, Event | Lost]] = []
-        ready, selection = self.session.ready, self.selection
+    def _open_feed(self) -> TimedReading:
+        self.session.warns_of_unseen = False  # a federation passes a position even when the user starts "now"
+        self.live = TimedReading(self.session, self._connect_live(), self.options)
+        return self.live
+
+    def take_timed(self, most: int) -> list[tuple[int, Any]]:
+        """Return up to `most` items, each after its slice time."""
+        found, ready = list[tuple[int, Event | Lost]](), self.session.ready
         while len(found) < most and (time_ms := self.live.next_time()) is not None:
             if found and ready and isinstance(ready.front, Lost):
                 break  # it may raise
-            if (item := self.live.deliver_next()) is not None and (selection is None or selection.passes(item)):
+            if (item := self.live.deliver_next()) is not None:
                 found.append((time_ms, item))
         return found
 
@@ -33,7 +34,7 @@ class _TimedSource(LiveReadingSource):
 class TimedReader(Reader[Handed]):
     """A Reader that follows the slice log, with or without `live`. Use `poll_timed` and no other way of polling.
 
-    It has no `until`. Its constructor raises Error if the domain has no slice log.
+    It has no `until`, `where` or `deserializer`. Its constructor raises Error if the domain has no slice log.
     """
 
     _source: _TimedSource
@@ -58,12 +59,7 @@ class TimedReader(Reader[Handed]):
         Returns:
             Pairs of a time in milliseconds and an item.
         """
-        check_count("max_events", max_events)
-        check_timeout(timeout_s)
-        found = self._await(partial(self._source.take_timed, max_events), timeout_s, lambda: self.frontier_ms) or []
-        if self._deserializer is not None:
-            found = [(at, with_payload(item, self._deserializer) or item) for at, item in found]
-        return cast("list[tuple[int, Handed]]", found)
+        return self._await(partial(self._source.take_timed, max_events), timeout_s, lambda: self.frontier_ms) or []
 
     @property
     def frontier_ms(self) -> int:

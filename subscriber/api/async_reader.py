@@ -43,9 +43,6 @@ class AsyncReader(AsyncStream[Reader[Handed], Handed]):
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(Reader, arguments, settings)
 
-    def _closed_error(self) -> Error:
-        return Error("this AsyncReader is closed", remedy="Create a new one that starts at the last position")
-
     async def poll_batch(
         self, max_events: int = 1_000, timeout_s: float = 0.0, *, progress: bool = False
     ) -> EventBatch[Handed]:

@@ -4,7 +4,6 @@ import asyncio
 import inspect
 import math
 import time
-from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -40,7 +39,7 @@ def with_arguments_of(
     return decorate
 
 
-class AsyncStream(ABC, Generic[S, Handed]):
+class AsyncStream(Generic[S, Handed]):
     """The base class of AsyncSubscriber and AsyncReader. `kind` is the synchronous class."""
 
     _kind: str
@@ -58,10 +57,6 @@ class AsyncStream(ABC, Generic[S, Handed]):
         """The poll that the thread is running, or has finished for a cancelled call."""
         self._kept: deque[EventBatch[Handed]] = deque()
         """Events that the thread has taken and the application has not received yet."""
-
-    @abstractmethod
-    def _closed_error(self) -> Error:
-        """Return the error for a call after `close`."""
 
     def __repr__(self) -> str:
         if getattr(self, "_stream", None) is None:
@@ -135,7 +130,7 @@ class AsyncStream(ABC, Generic[S, Handed]):
         """Return the worker thread. Raises unless this object was started in this loop and is still open."""
         owner = self._owner if self._started else None
         if owner is None or self._closed:
-            raise self._closed_error()
+            raise self._started._after_close(self._kind)
         if self._loop is not asyncio.get_running_loop():  # another loop would lose the calls in progress
             raise Error(
                 f"this {self._kind} was started in another event loop",

@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any
 
-from totalorder.errors import Error, SubscriptionEnded
 from totalorder.subscriber.api.async_stream import SLICE_S, AsyncStream, with_arguments_of
 from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
 from totalorder.subscriber.api.handler_loop import HandlerLoop
@@ -50,17 +49,11 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
     @with_arguments_of(Subscriber)
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(Subscriber, arguments, settings)
-        self._id, self._store = settings["id"], settings.get("positions")
         self._saves_each = not settings.get("save_interval_s")
         self._position: Position | None = None
         """Cached after each call in the thread. Reading it from the machine mutates it, so no other thread may."""
         self._acknowledged: Event | None = None
         """The last event that was acknowledged since then, without the thread."""
-
-    def _closed_error(self) -> Error:
-        return SubscriptionEnded(
-            "this AsyncSubscriber is closed", remedy="Create a new one; it resumes after the last ack"
-        )
 
     def _after_call(self) -> None:
         with self._started._guard:
@@ -126,15 +119,6 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
         deadline = self._clock() + timeout_s
         while not self._stopped and (remaining := deadline - self._clock()) > 0:
             await self._do(partial(self._started._rest, min(remaining, SLICE_S)))
-
-    async def _begin_run(self, plan: FailurePolicy) -> None:
-        await self._do(lambda: self._started._begin_run(plan))
-
-    async def _park(self, event: Event | Lost, error: Exception, attempts: int) -> str:
-        return await self._do(lambda: self._started._park(event, error, attempts))
-
-    def _leave(self, event: Event | Lost) -> None:
-        self._started._leave(event)
 
     # --- the subscription ---------------------------------------------------------------------------------------------
 

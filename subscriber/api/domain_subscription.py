@@ -1,107 +1,68 @@
 """The sources of a Subscriber of one domain: by stamps, and live."""
 
-import secrets
 from collections.abc import Iterable
 from typing import Any
 
 from totalorder.errors import BrokerUnavailable, Defect, Error, Fenced, HandlerFailed, SettingsError
-from totalorder.kafka.factory import transport_of
-from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
-from totalorder.kafka.transport import Transport
-from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
 from totalorder.subscriber.api.dead_letter import DeadLetterWriter
-from totalorder.subscriber.api.domain_reading import live_arguments
-from totalorder.subscriber.api.options import Options
-from totalorder.subscriber.api.selection import next_batch, next_event
+from totalorder.subscriber.api.domain_source import DomainSource
 from totalorder.subscriber.api.source import Delivered, SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Lost, is_rebuilt
+from totalorder.subscriber.event import Event, is_rebuilt
 from totalorder.subscriber.live.events import LiveBatch, LiveEvent
-from totalorder.subscriber.live.subscribing import LiveSubscription, check_store
+from totalorder.subscriber.live.subscribing import LiveSubscription
+from totalorder.subscriber.live_position import check_domain
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import named
 from totalorder.subscriber.monitoring.topic_checks import warn_of_unseen
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
-from totalorder.subscriber.positions.store_sync import StoreSync
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.session import Session
-from totalorder.subscriber.session.settings import SessionSettings
 from totalorder.subscriber.standby.election import Candidate
 from totalorder.subscriber.standby.turn import Turn, check_standby
 from totalorder.subscriber.start import check_start
-from totalorder.subscriber.validation import checked_choice
+from totalorder.subscriber.validation import check_lease, check_name, checked_choice
 
 _LIVE = (LiveEvent, LiveBatch)
 
 
-class StampedSubscriptionSource(SubscriptionSource):
+class StampedSubscriptionSource(DomainSource, SubscriptionSource):
     """A subscription at a domain's sequencer, delivered by its stamps."""
 
+    _feed: Session | LiveSubscription
     _turn: Turn | None = None
 
     def __init__(self, options: Options, guard: CallGuard) -> None:
-        self._check(options)
         super().__init__(options)
-        self.name, self._guard = options.domain, guard
-        choice, nonce = self.choose(options.topics, options.pattern), options.nonce or secrets.token_hex(12)
-        settings = SessionSettings(
-            id=options.id,
-            domain=self.name,
-            lease_s=options.lease_s,
-            start_timeout_s=options.start_timeout_s,
-            save_interval_s=options.save_interval_s,
-            max_buffered=options.max_buffered,
-            stalled_after_s=options.stalled_after_s,
-            start=options.start,
-            skips_lost=options.on_lost == "skip",
-            receipts=options.receipts,
-            control_key=options.control_key,
-        )
-        self._topic_list = (
-            None if options.transport else DomainTopicList(self.name, options.bootstrap_servers, options.kafka or {})
-        )
+        self._check(options)
+        choice, self._guard = self.choose(options.topics, options.pattern), guard
         self._checked_topics: set[str] = set()
         self._acknowledged = 0
         """With a filter, the number of the last delivery that the application has acknowledged."""
         if options.standby:
-            me = Candidate.of(nonce, choice.topics, options.pattern)
-            self._turn = Turn(
-                self._connect(), me, id=options.id, domain=self.name, is_working=lambda: not guard.failure
-            )
+            me = Candidate.of(options.nonce, choice.topics, options.pattern)
+            self._turn = Turn(self._connect(), me, options, is_working=lambda: not guard.failure)
             self._turn.wait(options.start_timeout_s)
         try:
-            self._start(settings, choice, nonce)
+            self._start(options, choice)
         except BaseException:
             self._end_turn()
             raise
 
     def _check(self, options: Options) -> None:
-        options.check_one_domain()
         check_start(options.start, "saved", "now", "earliest")
         check_standby(options.standby, options.start, has_transport=options.transport is not None)
+        check_name(options.id, options.domain)
+        check_lease(options.lease_s)
+        options.signer()
 
-    def _connect(self) -> Transport:
-        from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
-
-        options = self.options
-        return transport_of(options.client)(
-            options.bootstrap_servers,
-            options.kafka,
-            prompt=DomainTopics(domain=self.name).own(),
-            connect_timeout_s=min(CONNECT_TIMEOUT_S, options.start_timeout_s),
-            outage_timeout_s=options.outage_timeout_s,
-            max_poll_records=options.max_buffered,
-        )
-
-    def _start(self, settings: SessionSettings, choice: TopicFilter, nonce: str) -> None:
-        store, wall_clock = self.options.positions, self.options.wall_clock
-        transport = self.transport = self.options.transport or self._connect()
-        stored = None if store is None else StoreSync(store, id=settings.id, domain=self.name, nonce=nonce)
-        self.session = Session(transport, settings, nonce=nonce, clock=self.clock, wall_clock=wall_clock, stored=stored)
+    def _start(self, options: Options, choice: TopicFilter) -> None:
+        transport = self.transport = self._connect()
+        self._feed = self.session = Session(transport, options)
         self.news, self.on_look = self.session.reporter.news, self.session.reporter.on_look
-        self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=settings.id, wall_clock=wall_clock)
-        self._feed: Session | LiveSubscription = self.session
+        self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=options.id, wall_clock=options.wall_clock)
         try:
             self._feed = self._open_feed()
             self.has_fast_path = self._feed is self.session and self.selection is None
@@ -124,7 +85,7 @@ class StampedSubscriptionSource(SubscriptionSource):
     # --- events -------------------------------------------------------------------------------------------------------
 
     def _is_ready(self) -> bool:
-        """Do the work that is due, and return whether an item may be taken. Raises if the subscription has ended."""
+        """See DomainSource. Raises if the subscription has ended."""
         self._feed.tick()
         if self.is_draining and self._is_drained():
             self.is_stopped = True
@@ -141,14 +102,6 @@ class StampedSubscriptionSource(SubscriptionSource):
             return self.session.is_drained()
         except BrokerUnavailable:  # retried later; poll enforces the outage timeout
             return False
-
-    def take(self) -> Event | Lost | None:
-        """See Source."""
-        return next_event(self._feed, self.selection, self._after_filter) if self._is_ready() else None
-
-    def take_batch(self, most: int) -> EventBatch[Any] | None:
-        """See Source."""
-        return next_batch(self._feed, self.selection, most, self._after_filter) if self._is_ready() else None
 
     def _after_filter(self) -> None:
         """Advance the position past filtered events, unless a returned event before them is unacknowledged."""
@@ -333,11 +286,16 @@ class LiveSubscriptionSource(StampedSubscriptionSource):
     def _check(self, options: Options) -> None:
         super()._check(options)
         if options.positions is not None:
-            check_store(options.domain, has_late_limit=bool(options.max_wait_ms or options.max_buffered_events))
+            check_domain(options.domain)
+            if options.late_limits:
+                raise SettingsError(
+                    "positions= cannot be used with max_wait_ms or max_buffered_events: an event may overtake earlier "
+                    "ones, and its position would skip them",
+                    remedy="Leave out the limits or the store",
+                )
 
     def _open_feed(self) -> LiveSubscription:
-        options = self.options
-        self.live = LiveSubscription(self.session, *live_arguments(options), self.clock, options.start_timeout_s)
+        self.live = LiveSubscription(self.session, self._connect_live(), self.options)
         return self.live
 
     def drain(self) -> None:

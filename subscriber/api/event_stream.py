@@ -8,11 +8,12 @@ from typing import Any, Generic, Self, TypeVar
 
 from totalorder.errors import Error
 from totalorder.subscriber.api.call_guard import CallGuard
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.source import Source
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Handed, with_payload
+from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Changed, Granted, Stalled
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.validation import check_count, check_timeout
 
 T = TypeVar("T")
@@ -26,6 +27,7 @@ class EventStream(ABC, Generic[Handed]):
     _kind: str
     _goes_on: str
     """See CallGuard."""
+    _closed_error: type[Error] = Error
     _source: Source
     _closed = False
 
@@ -38,18 +40,6 @@ class EventStream(ABC, Generic[Handed]):
     @abstractmethod
     def _new_source(self, options: Options) -> Source:
         """Connect to the source that the options select."""
-
-    @abstractmethod
-    def _closed_error(self) -> Error:
-        """Return the error for a call after `close`."""
-
-    @abstractmethod
-    def poll(self, timeout_s: float = 0.0) -> Handed | None:
-        """Return the next event, or None."""
-
-    @abstractmethod
-    def close(self) -> None:
-        """Disconnect from Kafka."""
 
     _session = property(lambda self: self._source.session, doc="A domain's session, for tests.")
     _transport = property(lambda self: self._source.transport, doc="A domain's Kafka client, for tests.")
@@ -75,7 +65,31 @@ class EventStream(ABC, Generic[Handed]):
         if self._guard.failure is not None:
             raise self._guard.failure
         if self._closed:
-            raise self._closed_error()
+            raise self._after_close(self._kind)
+
+    def _after_close(self, kind: str) -> Error:
+        return self._closed_error(f"this {kind} is closed", remedy=f"Create a new one: {self._goes_on}")
+
+    def poll(self, timeout_s: float = 0.0) -> Handed | None:
+        """Return the next event.
+
+        Args:
+            timeout_s: How many seconds to wait for an event.
+
+        Returns:
+            The event, or None on timeout, when `finished` or while paused. With `on_lost="skip"` it may be a Lost.
+
+        Raises:
+            Fenced: Another process took over a Subscriber's id.
+            SubscriptionEnded: A Subscriber's lease expired, its id was unsubscribed elsewhere, or it is closed.
+            EventsLost: Kafka has deleted events or stamps that are still needed; see `on_lost`.
+            BrokerUnavailable: No broker responded for `outage_timeout_s`.
+            Contradiction: The domain's records contradict each other.
+            WireError: A record in the domain's own topics is malformed.
+            Defect: An internal invariant of totalorder failed.
+        """
+        check_timeout(timeout_s)
+        return self._poll(timeout_s)  # type: ignore[no-any-return]
 
     def _poll(self, timeout_s: float | None) -> Any:
         """Return the next item. With None as the timeout, return it only if that needs no I/O and no callback."""
@@ -131,7 +145,27 @@ class EventStream(ABC, Generic[Handed]):
                 except (StopIteration, StopAsyncIteration) as error:  # these would end the caller's loop silently
                     raise RuntimeError(f"a callback raised {type(error).__name__}") from error
 
-    def _close(self) -> None:
+    def metrics(self) -> Metrics:
+        """Return a snapshot of the metrics. For a Reader, those of acknowledgements and the subscription are 0."""
+        return self._source.metrics()
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """The topics at the point in the order that delivery has reached. It is empty for a Reader with `pattern`."""
+        return self._source.topics
+
+    @property
+    def finished(self) -> bool:
+        """Whether every event up to the end of the subscription, or up to `until`, has been delivered."""
+        return self._source.finished
+
+    @property
+    def stopped(self) -> bool:
+        """Whether `stop` was called and any requested drain is complete."""
+        return self._source.is_stopped
+
+    def close(self) -> None:
+        """Disconnect. It has no effect if this object is already closed, or in a forked process."""
         if self._closed or self._guard.is_forked:
             return
         with self._guard:

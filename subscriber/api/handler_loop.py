@@ -10,6 +10,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from typing import Any
 
 from totalorder.errors import AlreadyDone, Error, SettingsError, StoreUnavailable
@@ -35,14 +36,16 @@ class HandlerLoop:
 
     def __init__(self, subscriber: Any, handler: Callable[..., object], plan: FailurePolicy, *, is_async: bool) -> None:
         self._subscriber, self._handler, self._plan, self._is_async = subscriber, handler, plan, is_async
-        self._store: PositionStore | None = subscriber._store
+        self._owned = subscriber._started if is_async else subscriber
+        """The Subscriber itself, or the one in an AsyncSubscriber's thread."""
+        self._store: PositionStore | None = self._owned._store
         self._uncertain: Event | Lost | None = None
         """The last event whose commit was tried. The database may have committed it although the call failed."""
 
     async def run(self, *, signals: bool) -> None:
         """Handle events until the subscriber stops. Ending with an unacknowledged event makes it unusable."""
         subscriber, current = self._subscriber, list[Event | Lost]()
-        await self._result(subscriber._begin_run(self._plan))
+        await self._do(partial(self._owned._begin_run, self._plan))
         if self._store is not None:
             _require_connection_argument(self._handler)
         waking = _waking() if signals and self._is_async else nullcontext()
@@ -55,7 +58,10 @@ class HandlerLoop:
                     current.clear()
             finally:
                 for event in current:
-                    subscriber._leave(event)
+                    self._owned._leave(event)
+
+    async def _do(self, work: Callable[[], object]) -> object:
+        return await self._subscriber._do(work) if self._is_async else work()
 
     async def _result(self, given: Any) -> Any:
         return await given if self._is_async and inspect.isawaitable(given) else given
@@ -73,7 +79,7 @@ class HandlerLoop:
                     raise
                 failure = error
             if (wait_s := _after(event, failure, attempts, self._plan)) is None:
-                where = await self._result(self._subscriber._park(event, failure, attempts))
+                where = await self._do(partial(self._owned._park, event, failure, attempts))
                 _LOG.warning(
                     "parked %s as %s after attempt %d: %s", place(event), where, attempts, describe_error(failure)
                 )
@@ -120,7 +126,7 @@ class HandlerLoop:
 
     async def _call(self, attempt: int, event: Event | Lost, *connection: object) -> Exception | None:
         try:
-            with handler_span(event, id=self._subscriber._id, attempt=attempt):
+            with handler_span(event, id=self._owned._id, attempt=attempt):
                 given = self._handler(event, *connection)
                 if self._is_async and inspect.isawaitable(given):
                     await given

@@ -5,20 +5,17 @@ from collections.abc import Callable, Iterable, Mapping
 from importlib import import_module
 from typing import Any, Literal
 
-from totalorder.errors import Error
 from totalorder.kafka.factory import Client
 from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.domain_reading import LiveReadingSource, StampedReadingSource
 from totalorder.subscriber.api.event_stream import EventStream
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.source import ReadingSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed
 from totalorder.subscriber.live_position import LivePosition
-from totalorder.subscriber.monitoring.metrics import Metrics
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.start import Start, Until
-from totalorder.subscriber.validation import check_timeout
 
 
 class Reader(EventStream[Handed]):
@@ -137,28 +134,6 @@ class Reader(EventStream[Handed]):
                 self.__class__ = sites.FederationReader
         return kind(options)
 
-    def _closed_error(self) -> Error:
-        return Error("this Reader is closed", remedy="Create a new one that starts at the last position")
-
-    def poll(self, timeout_s: float = 0.0) -> Handed | None:
-        """Return the next event.
-
-        Args:
-            timeout_s: How many seconds to wait for an event.
-
-        Returns:
-            The event, or None on timeout or when reading has reached `until`. With `on_lost="skip"` it may be a Lost.
-
-        Raises:
-            EventsLost: Kafka has deleted the next event (unless `on_lost="skip"`) or stamps that are still needed.
-            BrokerUnavailable: No broker responded for `outage_timeout_s`.
-            Contradiction: The domain's records contradict each other.
-            WireError: A record in the domain's own topics is malformed.
-            Defect: An internal invariant of totalorder failed.
-        """
-        check_timeout(timeout_s)
-        return self._poll(timeout_s)  # type: ignore[no-any-return]
-
     def poll_batch(
         self, max_events: int = 1_000, timeout_s: float = 0.0, *, progress: bool = False
     ) -> EventBatch[Handed]:
@@ -173,20 +148,6 @@ class Reader(EventStream[Handed]):
             The events, or an empty batch when `poll` would return None.
         """
         return self._poll_batch(max_events, timeout_s, progress=progress)
-
-    def metrics(self) -> Metrics:
-        """Return a snapshot of the reader's metrics. Those of acknowledgements and of the subscription are 0."""
-        return self._source.metrics()
-
-    @property
-    def topics(self) -> tuple[str, ...]:
-        """The names of the topics, sorted. It is empty with `pattern`."""
-        return self._source.topics
-
-    @property
-    def finished(self) -> bool:
-        """Whether every event up to `until` has been delivered."""
-        return self._source.finished
 
     @property
     def position(self) -> Position:
@@ -222,15 +183,6 @@ class Reader(EventStream[Handed]):
         """For how many seconds no broker has responded; 0 while Kafka is reachable, and in a federation."""
         return self._source.silent_s
 
-    @property
-    def stopped(self) -> bool:
-        """Whether `stop` was called."""
-        return self._source.is_stopped
-
     def stop(self) -> None:
         """End iteration after the current event. Safe to call from a signal handler or another thread."""
         self._source.is_stopped = True
-
-    def close(self) -> None:
-        """Disconnect from Kafka. It has no effect if the reader is already closed, or in a forked process."""
-        self._close()

@@ -1,21 +1,10 @@
 """Applies `where=` to the events that a session delivers."""
 
-from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.filters import EventFields, Filter
-
-
-class Feed(Protocol):
-    """A stamped session, or a live session above one."""
-
-    @property
-    def available(self) -> int: ...
-    def deliver_next(self) -> Event | Lost | None: ...
-    def deliver_batch(self, most: int) -> EventBatch[Any]: ...
-    def pump(self, timeout_s: float) -> int: ...
 
 
 class Selection:
@@ -48,32 +37,3 @@ class Selection:
         self.dropped += len(batch) - len(selected)
         self.returned = selected.sequence or self.returned
         return selected
-
-
-def next_event(
-    feed: Feed, selection: Selection | None, after: Callable[[], None] = lambda: None
-) -> Event | Lost | None:
-    """Return the first available item that passes, or None. `after` runs when events may have been dropped."""
-    if selection is None:
-        return feed.deliver_next()
-    try:
-        for _ in range(feed.available):
-            if (event := feed.deliver_next()) is None or selection.passes(event):
-                return event
-        return None
-    finally:
-        after()
-
-
-def next_batch(
-    feed: Feed, selection: Selection | None, most: int, after: Callable[[], None] = lambda: None
-) -> EventBatch[Any]:
-    """Like `next_event`, for the first batch of which something passes."""
-    if selection is None:
-        return feed.deliver_batch(most)
-    while True:
-        batch = feed.deliver_batch(most)
-        selected = selection.of_batch(batch)
-        after()
-        if selected or not batch or not feed.available:
-            return selected

@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from totalorder.errors import Error
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import News
+from totalorder.subscriber.options import Options
 
 Delivered = Event | Lost | EventBatch[Any]
 
@@ -24,12 +24,6 @@ Delivered = Event | Lost | EventBatch[Any]
 class Source(ABC):
     """Supplies events in their order. After an error, only `close` may be called."""
 
-    name: str
-    """The name of the domain or federation."""
-    news: deque[News]
-    """Notifications for the callbacks. No event is taken until the front end has removed them."""
-    on_look: list[Callable[[], None]]
-    """Functions that the polling thread calls about once a second."""
     has_fast_path = False
     """Whether `take_at_once` can return an event."""
     is_stopped = is_draining = False
@@ -38,6 +32,20 @@ class Source(ABC):
     def __init__(self, options: Options) -> None:
         self.options, self.clock = options, options.clock
         self.selection = None if options.where is None else Selection(options.where)
+        self.name = options.domain
+        """The name of the domain or federation."""
+        self.news: deque[News] = deque()
+        """Notifications for the callbacks. No event is taken until the front end has removed them."""
+        self.on_look: list[Callable[[], None]] = []
+        """Functions that the polling thread calls about once a second."""
+        self._notify_at = 0.0
+
+    def _notify_listeners(self, *, always: bool = False) -> None:
+        """Call `on_look` if that is due. In a domain, the session's Reporter does this instead."""
+        if self.on_look and (always or self.clock() >= self._notify_at):
+            self._notify_at = self.clock() + 1
+            for listener in list(self.on_look):
+                listener()
 
     def take_at_once(self) -> Event | None:
         """Return the next event if that needs no I/O, callback or filter. None does not mean that there is none."""

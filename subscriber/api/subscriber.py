@@ -21,16 +21,15 @@ from totalorder.subscriber.api.domain_subscription import LiveSubscriptionSource
 from totalorder.subscriber.api.event_stream import ITERATE_S, EventStream
 from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
 from totalorder.subscriber.api.handler_loop import run
-from totalorder.subscriber.api.options import Options
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, place, position_of
-from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Changed, Granted, Stalled
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.start import Start
-from totalorder.subscriber.validation import check_timeout, checked_topics
+from totalorder.subscriber.validation import checked_topics
 
 _ACKNOWLEDGED = (Event, Lost, EventBatch)
 """A tuple, because `Event | Lost | EventBatch` would be rebuilt and searched for every event."""
@@ -150,6 +149,7 @@ class Subscriber(EventStream[Handed]):
     """
 
     _kind, _goes_on = "Subscriber", "it resumes from the saved position"
+    _closed_error = SubscriptionEnded
     _source: SubscriptionSource
 
     def __init__(
@@ -204,31 +204,7 @@ class Subscriber(EventStream[Handed]):
         self._id, self._store = options.id, options.positions
         return kind(options, self._guard)
 
-    def _closed_error(self) -> Error:
-        return SubscriptionEnded("this Subscriber is closed", remedy="Create a new one; it resumes after the last ack")
-
     # --- events -------------------------------------------------------------------------------------------------------
-
-    def poll(self, timeout_s: float = 0.0) -> Handed | None:
-        """Return the next event.
-
-        Args:
-            timeout_s: How many seconds to wait for an event.
-
-        Returns:
-            The event, or None on timeout, after `unsubscribe` or while paused. With `on_lost="skip"` it may be a Lost.
-
-        Raises:
-            Fenced: Another process took over the id.
-            SubscriptionEnded: The lease expired, the id was unsubscribed elsewhere, or the subscriber is closed.
-            EventsLost: Kafka has deleted events or stamps that are still needed; see `on_lost`.
-            BrokerUnavailable: No broker responded for `outage_timeout_s`.
-            Contradiction: The domain's records contradict each other.
-            WireError: A record in the domain's own topics is malformed.
-            Defect: An internal invariant of totalorder failed.
-        """
-        check_timeout(timeout_s)
-        return self._poll(timeout_s)  # type: ignore[no-any-return]
 
     def poll_batch(self, max_events: int = 1_000, timeout_s: float = 0.0) -> EventBatch[Handed]:
         """Return the next events as soon as there is at least one.
@@ -441,11 +417,6 @@ class Subscriber(EventStream[Handed]):
             self._source.save()
 
     @property
-    def topics(self) -> tuple[str, ...]:
-        """The subscribed topics at the point in the order that delivery has reached."""
-        return self._source.topics
-
-    @property
     def position(self) -> Position:
         """The acknowledged position: every acknowledged event is at or before it.
 
@@ -468,21 +439,7 @@ class Subscriber(EventStream[Handed]):
         """
         return self._source.granted_g
 
-    @property
-    def finished(self) -> bool:
-        """Whether the subscription has ended and all its events have been delivered."""
-        return self._source.finished
-
-    def metrics(self) -> Metrics:
-        """Return a snapshot of the subscriber's metrics. In a federation it also describes the sites."""
-        return self._source.metrics()
-
     # --- shutdown -----------------------------------------------------------------------------------------------------
-
-    @property
-    def stopped(self) -> bool:
-        """Whether `stop` was called and any requested drain is complete."""
-        return self._source.is_stopped
 
     def stop(self, *, drain: bool = False) -> None:
         """End iteration after the current event. Safe to call from a signal handler or another thread.
@@ -506,4 +463,4 @@ class Subscriber(EventStream[Handed]):
         subscriber is already closed, or in a forked process. With `live`, it first waits up to ten seconds for the
         stamps of the last delivered events.
         """
-        self._close()
+        super().close()

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from totalorder.errors import Contradiction, EventsLost, SequencerUnavailable, SettingsError
+from totalorder.kafka.scan import read_range
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer, Retired, Skipped
 from totalorder.sequencer.wire.names import DomainTopics
@@ -18,7 +19,6 @@ from totalorder.subscriber.reading.machine import losses_in
 from totalorder.subscriber.reading.stamps import CompleteBatch
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS, TopicFilter
 
-_WAIT_S = 0.2
 _ALL_BATCHES = 2**63 - 1
 
 
@@ -193,17 +193,12 @@ class PositionResolver:
         raise _in_future(position, f"the slice log ends at time {log.time_ms}, before {time_ms}")
 
     def _read(self, at: Partition, begin: int, end: int) -> list[tuple[int, bytes | None]]:
-        found: list[tuple[int, bytes | None]] = []
-        self._transport.read(at, begin)
-        try:
-            while self._transport.position(at) < end:
-                records = self._transport.poll(_WAIT_S)
-                self._others([record for record in records if record.topic != at.topic], bool(records))
-                found += [(one.offset, one.value) for one in records if one.topic == at.topic and one.offset < end]
-        finally:
-            self._transport.stop(at)
+        def polled(records: list[Record]) -> None:
+            self._others([record for record in records if record.topic != at.topic], bool(records))
+
+        found = read_range(self._transport, at, begin, end, polled)
         self._restart()
-        return found
+        return [(record.offset, record.value) for record in found]
 
 
 def _holds(source: Source, begin: int, end: int, record: RecordRef) -> bool:

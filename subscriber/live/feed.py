@@ -1,13 +1,14 @@
 """Reads the slice log, the control topic and the event partitions for a live machine."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from itertools import groupby
 from operator import attrgetter
 
 from totalorder.errors import Error, EventsLost
 from totalorder.kafka.compacted import unread_yet
 from totalorder.kafka.live import truncated_by
+from totalorder.kafka.scan import read_range
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import find_key
@@ -18,21 +19,20 @@ from totalorder.subscriber.delivery.events import GONE
 from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.live.checkpoints import CONTROL
 from totalorder.subscriber.live.machine import LiveMachine
+from totalorder.subscriber.options import Options
 
 _LOG = logging.getLogger("totalorder.subscriber")
-_WAIT_S = 0.2
 _RETRY_S = 1.0
 _PLACE = attrgetter("topic", "topic_id", "partition")
 
 
 class LiveFeed:
-    """Carries out a live machine's reads on a transport of its own. It gives up a search after `timeout_s`."""
+    """Carries out a live machine's reads on a transport of its own. A search has `outage_timeout_s`."""
 
-    def __init__(
-        self, transport: Transport, domain: str, machine: LiveMachine, *, clock: Callable[[], float], timeout_s: float
-    ) -> None:
-        self._transport, self._machine, self._clock, self._timeout_s = transport, machine, clock, timeout_s
-        self._names = DomainTopics(domain=domain)
+    def __init__(self, transport: Transport, options: Options, machine: LiveMachine) -> None:
+        self._transport, self._machine = transport, machine
+        self._clock, self._timeout_s = options.clock, options.outage_timeout_s
+        self._names = DomainTopics(domain=options.domain)
         self._control = Partition(self._names.control, 0)
         self._log: Partition | None = None
         self._is_log_paused = False
@@ -40,7 +40,7 @@ class LiveFeed:
         self._open_at = 0.0
         self._invalid = 0
         self._warned = ""
-        self.fetched = FetchedEvents(clock, machine.buffers.most)
+        self.fetched = FetchedEvents(self._clock, machine.buffers.most)
         """The fetched events, for the stamped session."""
         self.restarts = 0
         """How often the machine was restarted."""
@@ -99,22 +99,20 @@ class LiveFeed:
 
     def read_range(self, partition: Partition, begin: int, stop: int) -> list[Record]:
         """Return a partition's records from offset `begin` up to `stop`. The log must not be open."""
-        deadline, found = self._clock() + self._timeout_s, list[Record]()
-        self._transport.read(partition, begin)
+        deadline = self._clock() + self._timeout_s
+
+        def polled(_: list[Record]) -> None:
+            if self._transport.vanished():
+                raise EventsLost(f"Topic was deleted: {partition.topic}")
+            if self._clock() >= deadline and self._transport.position(partition) < stop:
+                raise unread_yet(partition.topic, self._timeout_s, "outage_timeout_s")
+
         try:
-            while self._transport.position(partition) < stop:
-                if self._clock() >= deadline:
-                    raise unread_yet(partition.topic, self._timeout_s, "outage_timeout_s")
-                found += [record for record in self._transport.poll(_WAIT_S) if record.offset < stop]
-                if self._transport.vanished():
-                    raise EventsLost(f"Topic was deleted: {partition.topic}")
+            return read_range(self._transport, partition, begin, stop, polled)
         except Error as error:
             if _is_denied(error):
                 raise self._denied(error) from error
             raise
-        finally:
-            self._transport.stop(partition)
-        return found
 
     def restart(self) -> None:
         """Stop reading and restart the machine."""

@@ -1,6 +1,5 @@
 """Live delivery for a Reader, and the slice times that a merge of several sites needs."""
 
-from collections.abc import Callable
 from contextlib import suppress
 
 from totalorder.errors import EventsLost
@@ -11,9 +10,9 @@ from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.subscriber.fetch.stamps_scanner import headers_of
 from totalorder.subscriber.live.ledger import place_of
 from totalorder.subscriber.live.places import Place
-from totalorder.subscriber.live.session import LiveSession, LiveSettings
-from totalorder.subscriber.live_position import Key, scope_of
-from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.live.session import LiveSession
+from totalorder.subscriber.live_position import Key, LivePosition, scope_of
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.reader_session import ReaderSession
 
 _LAST_RECORDS = 16
@@ -22,24 +21,17 @@ _LAST_RECORDS = 16
 class LiveReading(LiveSession[ReaderSession]):
     """A Reader's live delivery."""
 
-    def __init__(
-        self,
-        stamped: ReaderSession,
-        transport: Transport,
-        settings: LiveSettings,
-        clock: Callable[[], float],
-        choice: TopicFilter,
-    ) -> None:
-        super().__init__(stamped, transport, settings, clock)
-        self._transport, self._choice = transport, choice
+    def __init__(self, stamped: ReaderSession, transport: Transport, options: Options) -> None:
+        super().__init__(stamped, transport, options)
+        self._transport, self._choice = transport, stamped.choice
 
     def started(self) -> None:
         """Prepare live delivery once the start position is known. Raises Error if the domain has no slice log."""
         self._feed.check()
         self._from_g = self._stamped.handed_g
         self._places.scope = scope_of(self._choice.topics, self._choice.pattern)
-        self._places.start_at(self._from_g, self._stamped.resumed)
-        stamps = Partition(DomainTopics(domain=self._settings.domain).stamps, 0)
+        self._places.start_at(self._from_g, start if isinstance(start := self._options.start, LivePosition) else None)
+        stamps = Partition(DomainTopics(domain=self._options.domain).stamps, 0)
         if not (end := self._transport.end_offsets([stamps])[stamps]):
             if not self._from_g:
                 self._feed.open({}, None)
@@ -49,7 +41,7 @@ class LiveReading(LiveSession[ReaderSession]):
 
     def _last_batch(self, stamps: Partition, end: int) -> StampedBatch | None:
         first = max(end - _LAST_RECORDS, self._transport.beginning_offsets([stamps])[stamps])
-        assembler = StampsAssembler(domain=self._settings.domain, partition=0)
+        assembler = StampsAssembler(domain=self._options.domain, partition=0)
         with suppress(EventsLost):
             records = self._feed.read_range(stamps, first, end)
             batches = [assembler.add(record.value, headers_of(record), offset=record.offset) for record in records]
@@ -57,7 +49,7 @@ class LiveReading(LiveSession[ReaderSession]):
         return None
 
     def _is_suspended(self) -> bool:
-        return self._stamped.has_end  # only the stamps show where reading ends
+        return self._options.until is not None  # only the stamps show where reading ends
 
     def _select(self) -> None:
         if self.machine.landmarks_g >= self._from_g:

@@ -4,8 +4,7 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
 from totalorder.errors import Contradiction
 from totalorder.kafka.transport import Transport
@@ -15,8 +14,6 @@ from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import Tag
 from totalorder.subscriber.delivery.events import GONE, place as place_at
 from totalorder.subscriber.event import Event, Lost, place
-from totalorder.subscriber.fetch.ready_queue import ReadyQueue
-from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.live.checkpoints import CheckpointQueue
 from totalorder.subscriber.live.events import LateLost, LiveBatch, LiveEvent
 from totalorder.subscriber.live.feed import LiveFeed
@@ -24,7 +21,9 @@ from totalorder.subscriber.live.ledger import Ledger, place_of
 from totalorder.subscriber.live.machine import LiveMachine
 from totalorder.subscriber.live.places import Place, Places
 from totalorder.subscriber.live_position import Key
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
+from totalorder.subscriber.session.stamped import StampedSession
 
 LOG = logging.getLogger("totalorder.subscriber")
 CONFIRM_S = 0.25
@@ -42,44 +41,14 @@ _REACH = 8_192
 """How many records back the log is searched for the stamps' place. Otherwise the next batch shows that place."""
 
 
-class StampedSession(Protocol):
-    """What live delivery needs from a Session or a ReaderSession."""
-
-    ready: ReadyQueue
-    observer: Observer
-
-    @property
-    def frontier_g(self) -> int: ...
-    def share_events(self, fetched: FetchedEvents) -> None: ...
-    def pump(self, timeout_s: float) -> int: ...
-    def deliver_next(self) -> Event | Lost | None: ...
-    def deliver_batch(self, most: int) -> EventBatch[Any]: ...
-    def confirm_next(self) -> Event | Lost: ...
-
-
-S = TypeVar("S", bound=StampedSession)
-
-
-@dataclass(frozen=True)
-class LiveSettings:
-    """The validated settings of live delivery. See Subscriber for their meaning; a Reader has no `id`."""
-
-    domain: str
-    id: str | None
-    max_buffered: int
-    max_unconfirmed: int
-    stalled_after_s: float
-    outage_timeout_s: float
-    is_live: bool = True
-    """False to deliver by stamps only, and use the log just for the times of slices."""
-    max_wait_ms: int | None = None
-    max_buffered_events: int | None = None
+S = TypeVar("S", bound=StampedSession[Any])
 
 
 class LiveSession(Observer, ABC, Generic[S]):
     """Delivers the events of a stamped session early. After an error, only `close` may be called.
 
-    Create it before the stamped session is started.
+    Create it before the stamped session is started. Without `options.live`, it delivers by stamps only, and uses the
+    log just for the times of slices.
     """
 
     reach: int | None = _REACH
@@ -87,21 +56,19 @@ class LiveSession(Observer, ABC, Generic[S]):
     on_stamp: Callable[[Source, int, int, int], None] | None = None
     """Called with the partition, offset, n and g of each delivered event once they are known. Both are 0 for none."""
 
-    def __init__(self, stamped: S, transport: Transport, settings: LiveSettings, clock: Callable[[], float]) -> None:
-        self._stamped, self._settings, self._clock = stamped, settings, clock
+    def __init__(self, stamped: S, transport: Transport, options: Options) -> None:
+        self._stamped, self._options, self._clock = stamped, options, options.clock
         stamped.observer = self
         self.machine = LiveMachine(
-            domain=settings.domain,
-            subscriber_id=settings.id,
-            orders=settings.is_live,
-            max_buffered=max(settings.max_buffered, (settings.max_buffered_events or 0) + 1),
+            domain=options.domain,
+            subscriber_id=options.id or None,
+            orders=options.live,
+            max_buffered=max(options.max_buffered, (options.max_buffered_events or 0) + 1),
         )
-        self.ledger = Ledger(has_acks=settings.id is not None)
+        self.ledger = Ledger(has_acks=bool(options.id))
         self._places = Places(self.ledger)
         self._checkpoints = CheckpointQueue()
-        self._feed = LiveFeed(
-            transport, settings.domain, self.machine, clock=clock, timeout_s=settings.outage_timeout_s
-        )
+        self._feed = LiveFeed(transport, options, self.machine)
         stamped.share_events(self._feed.fetched)
         self.held = False
         """Whether delivery is paused."""
@@ -119,8 +86,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._waiting: tuple[int | None, float] = None, math.inf
         """The slice whose records are awaited, and when to warn about it."""
         self._is_bound_reported = False
-        self._is_tolerant = settings.max_wait_ms is not None or settings.max_buffered_events is not None
-        self._has_places = self.gives_positions and settings.is_live and not self._is_tolerant
+        self._is_tolerant = bool(options.late_limits)
+        self._has_places = self.gives_positions and options.live and not self._is_tolerant
         self._is_strict = False
         """Whether the stamps must have exactly the delivered events, even if Kafka has removed records."""
         self._patience: tuple[int | None, float] = None, math.inf
@@ -189,7 +156,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         if not unconfirmed:
             self._restarts, self._is_bound_reported = self._feed.restarts, False
         is_in_step = self._restarts == self._feed.restarts and self.machine.landmarks_g >= self._from_g
-        return is_in_step and unconfirmed < self._settings.max_unconfirmed and not self._is_suspended()
+        return is_in_step and unconfirmed < self._options.max_unconfirmed and not self._is_suspended()
 
     def tick(self) -> None:
         """Read the stamps if that is overdue because the application always finds an event ready."""
@@ -216,11 +183,11 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def _limit_wait(self, now: float) -> float:
         """Stop waiting for the missing partitions if a limit is reached. Return how long a poll may wait."""
-        settings, held_back = self._settings, self.machine.held_back if self._is_live() else 0
+        options, held_back = self._options, self.machine.held_back if self._is_live() else 0
         waiting = self.machine.waiting_slice if held_back else None
         if waiting != self._patience[0]:
-            self._patience = waiting, math.inf if waiting is None else now + (settings.max_wait_ms or math.inf) / 1000
-        if now < self._patience[1] and held_back <= (settings.max_buffered_events or math.inf):
+            self._patience = waiting, math.inf if waiting is None else now + (options.max_wait_ms or math.inf) / 1000
+        if now < self._patience[1] and held_back <= (options.max_buffered_events or math.inf):
             return self._patience[1] - now
         names = ", ".join(f"{source.topic}[{source.partition}]" for source in self.machine.awaited[:5])
         LOG.info("no longer waiting for %s: its late events will be tagged out_of_order", names)
@@ -263,7 +230,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._report_waits(now)
 
     def _report_waits(self, now: float) -> None:
-        if self.ledger.pending >= self._settings.max_unconfirmed and not self._is_bound_reported:
+        if self.ledger.pending >= self._options.max_unconfirmed and not self._is_bound_reported:
             self._is_bound_reported = True
             LOG.warning(
                 "live delivery waits for the job: %d events are delivered but not stamped, which is the limit "
@@ -272,14 +239,14 @@ class LiveSession(Observer, ABC, Generic[S]):
             )
         waiting = None if self.held else self.machine.waiting_slice
         if waiting != self._waiting[0]:
-            self._waiting = waiting, math.inf if waiting is None else now + self._settings.stalled_after_s
+            self._waiting = waiting, math.inf if waiting is None else now + self._options.stalled_after_s
         elif now >= self._waiting[1]:
             self._waiting = waiting, math.inf
             source = self.machine.awaited[0]
             LOG.warning(
                 "live delivery waits for records of %s[%d] that offset %d of the slice log announces. Kafka has not "
                 "returned them: the partition is unavailable, or that record is forged",
-                source.topic or f"{self._settings.domain}.control",
+                source.topic or f"{self._options.domain}.control",
                 source.partition,
                 waiting,
             )
@@ -350,12 +317,12 @@ class LiveSession(Observer, ABC, Generic[S]):
             self.on_stamp(head.source, head.offset, 0, 0)
 
     def _contradiction(self, what: str) -> Contradiction:
-        who = "a reader" if self._settings.id is None else f"subscriber {self._settings.id!r}"
+        who = f"subscriber {self._options.id!r}" if self._options.id else "a reader"
         go_on = "start again from the last position to receive the events in their order"
         if self._is_strict:
             go_on = "if the store has committed this event, the next process stops too, and says how to continue"
         return Contradiction(
-            f"Live delivery differs from the stamps: for {who} of domain {self._settings.domain!r}, {what}",
+            f"Live delivery differs from the stamps: for {who} of domain {self._options.domain!r}, {what}",
             remedy="Check whether the slices topic was deleted, or Kafka removed records, before the job had read "
             f"them. The stamps decide: {go_on}",
         )
@@ -436,7 +403,7 @@ class LiveSession(Observer, ABC, Generic[S]):
                 self._from_g, self._unordered_through = item.g, sequence
         if self.ledger.pending or not self._stamped.ready:
             self._confirm()
-        if isinstance(item, Event) and self._settings.is_live:
+        if isinstance(item, Event) and self._options.live:
             if self.on_stamp is not None and at is not None:
                 self.on_stamp(*at, item.n, item.g)
             return LiveEvent.without_stamp(item, sequence, where)
@@ -468,7 +435,7 @@ class LiveSession(Observer, ABC, Generic[S]):
                 lost.append(item)
                 continue
             events.append(item)
-            for _ in range(min(most - len(lost) - len(events), self._settings.max_unconfirmed - self.ledger.pending)):
+            for _ in range(min(most - len(lost) - len(events), self._options.max_unconfirmed - self.ledger.pending)):
                 if checked is None or self.machine.offered_slice != checked:
                     break
                 events.append(self._deliver_live(item.tag))  # The checks for one event hold for its whole slice.

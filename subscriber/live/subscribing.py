@@ -1,7 +1,6 @@
 """Live delivery for a Subscriber: reservations, acknowledgements and changes of the subscription."""
 
 import math
-from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
 
@@ -11,9 +10,10 @@ from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Tag
 from totalorder.subscriber.event import Event
-from totalorder.subscriber.live.session import LOG, LiveSession, LiveSettings
-from totalorder.subscriber.live_position import check_domain, scope_of
+from totalorder.subscriber.live.session import LOG, LiveSession
+from totalorder.subscriber.live_position import scope_of
 from totalorder.subscriber.monitoring.metrics import Metrics
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.deadline import WAIT_S
 from totalorder.subscriber.session.session import Session
 
@@ -28,17 +28,6 @@ _FOLLOW_S = 5.0
 """How long live delivery waits for a pattern to request new topics."""
 
 
-def check_store(domain: str, *, has_late_limit: bool) -> None:
-    """Raise SettingsError if live events would have no positions to store."""
-    check_domain(domain)
-    if has_late_limit:
-        raise SettingsError(
-            "positions= cannot be used with max_wait_ms or max_buffered_events: an event may overtake earlier ones, "
-            "and its position would skip them",
-            remedy="Leave out the limits or the store",
-        )
-
-
 class LiveSubscription(LiveSession[Session]):
     """A Subscriber's live delivery.
 
@@ -49,22 +38,14 @@ class LiveSubscription(LiveSession[Session]):
     a Contradiction, because the next process could not tell a removed event from a different order.
     """
 
-    def __init__(
-        self,
-        stamped: Session,
-        transport: Transport,
-        settings: LiveSettings,
-        clock: Callable[[], float],
-        start_timeout_s: float,
-    ) -> None:
-        super().__init__(stamped, transport, settings, clock)
-        self._start_timeout_s = start_timeout_s
+    def __init__(self, stamped: Session, transport: Transport, options: Options) -> None:
+        super().__init__(stamped, transport, options)
         self.is_draining = False
         """Whether only what is already stamped is to be delivered."""
         self._topics: tuple[str, ...] | None = None
         self._ahead = _LEAST_AHEAD
-        self._rate_since = clock(), 0
-        self._active_until, self._follow_until = clock() + _ACTIVE_S, -math.inf
+        self._rate_since = self._clock(), 0
+        self._active_until, self._follow_until = self._clock() + _ACTIVE_S, -math.inf
         self._may_repeat = False
         """Whether a previous process may have delivered events after this process's grant."""
         self._compacted: set[tuple[Source, int]] = set()
@@ -215,10 +196,10 @@ class LiveSubscription(LiveSession[Session]):
 
         Raises SequencerUnavailable after `start_timeout_s`.
         """
-        if not self._wait_for_stamps(self._start_timeout_s):
+        if not self._wait_for_stamps(self._options.start_timeout_s):
             raise SequencerUnavailable(
-                f"No response from the sequencer of domain {self._settings.domain!r} within "
-                f"{self._start_timeout_s:g} s: {self.ledger.pending} live events are not stamped yet",
+                f"No response from the sequencer of domain {self._options.domain!r} within "
+                f"{self._options.start_timeout_s:g} s: {self.ledger.pending} live events are not stamped yet",
                 remedy="Check that `totalorder sequence` is running, or increase start_timeout_s (--start-timeout)",
             )
         self.pass_acknowledgements()

@@ -8,7 +8,6 @@ The row may hold a LivePosition. It is replaced by a Position once its stamp is 
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from totalorder.errors import AlreadyDone, NotCommitted, SettingsError, StateError, StoreUnavailable
@@ -17,64 +16,6 @@ from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.store import Holder, PositionRow, PositionStore, already_done, check_held
 
 MISSING = "Stored position is missing"
-
-
-def place_to_go_on(
-    row: PositionRow | None,
-    *,
-    holder: Holder,
-    store: str,
-    kafka: Position,
-    handed_g: int,
-    granted_g: int,
-    adopt: bool,
-    resolved: Mapping[str, Position] | None = None,
-) -> Position | None:
-    """Return the position up to which events are dropped as already processed, or None to start from Kafka's.
-
-    `kafka` is the position saved in Kafka. Previous processes may have delivered events up to `handed_g` (0 for none).
-    `resolved` has the stamped position for the text of a live one.
-    Raises StateError if the store does not match the id's history, because events would be silently missing. Raises
-    Fenced if a later process holds the id, whatever its position.
-    """
-    who = f"subscriber {holder.id!r}"
-    if row is None:
-        if handed_g and not adopt:
-            raise StateError(
-                f"{MISSING}: {store} has no position for {who}, which may have received events up to g {handed_g}",
-                remedy=f"Check whether the database was replaced or restored from a backup. {_START_NOW}. If the id "
-                f"had no store before, adopt=True resumes after its acknowledged position, {kafka}",
-            )
-        return None
-    stored = (resolved or {}).get(row.position) or parse_position(row.position)
-    place = confirmed_of(stored)
-    try:
-        place.check_order(kafka)
-    except SettingsError as error:
-        raise StateError(f"Stored position does not match the domain, in {store}: {error}", remedy=_START_NOW) from None
-    if row.generation > holder.generation:
-        check_held(holder, row)
-    if place.g > granted_g:
-        raise StateError(
-            f"Stored position is ahead of the domain: {store} has {who} at {place}, but the domain's order ends at g "
-            f"{granted_g}",
-            remedy=f"Check whether Kafka or the database was restored from a backup. {_START_NOW}",
-        )
-    if isinstance(stored, LivePosition):
-        raise StoreUnavailable(
-            f"{store} has changed: a previous process of {who} wrote its first position while this one started",
-            remedy="Create a new Subscriber; nothing is lost",
-        )
-    if place < kafka:
-        raise StateError(
-            f"Stored position is out of date: {store} has {who} at {place}, but Kafka has {kafka}. The database may "
-            "have been restored from a backup. Events in between will not be redelivered",
-            remedy=f"Read the missing events with a Reader, from {place} through {kafka}, and call repair() in each "
-            f"transaction to advance the position. Then restart. {_START_NOW}",
-        )
-    return place
-
-
 _START_NOW = 'start="now" (--start now) discards all pending events and starts with new ones'
 
 
@@ -131,37 +72,73 @@ class StoreSync:
             if not self._store.reset(holder, kafka) and not self._store.begin(holder, kafka):
                 self._store.reset(holder, kafka)
         else:
-            place = partial(
-                place_to_go_on,
-                holder=holder,
-                store=str(self._store),
-                kafka=kafka,
-                handed_g=handed_g,
-                granted_g=granted_g,
-                adopt=self._store.adopt,
-                resolved=self.resolved,
-            )
-            self.done = self._claimed(holder, kafka, place)
+            self.done = self._claimed(holder, kafka, handed_g, granted_g)
         self._holder = holder
 
-    def _claimed(
-        self, holder: Holder, kafka: Position, place: Callable[[PositionRow | None], Position | None]
-    ) -> Position:
+    def _claimed(self, holder: Holder, kafka: Position, handed_g: int, granted_g: int) -> Position:
         """Claim the row and return the resume position.
 
         If two processes start together and both find no row, the later generation wins, whichever inserted the row.
         """
         row = self._store.claim(holder, kafka)
-        found = place(row)
+        found = self._position_in(row, holder, kafka, handed_g, granted_g)
         if found is None:
             if self._store.begin(holder, kafka):
                 return kafka
             row = self._store.claim(holder, kafka)
-            found = place(row)
+            found = self._position_in(row, holder, kafka, handed_g, granted_g)
         text = check_held(holder, row).position
         if found is not None and text in self.resolved:
             self._store.move(holder, parse_position(text), found, waits=True, forward=False)
         return kafka if found is None else found
+
+    def _position_in(
+        self, row: PositionRow | None, holder: Holder, kafka: Position, handed_g: int, granted_g: int
+    ) -> Position | None:
+        """Return the position up to which events are dropped as already processed, or None to start from `kafka`.
+
+        Previous processes may have delivered events up to `handed_g` (0 for none). Raises StateError if the store does
+        not match the id's history, because events would be silently missing. Raises Fenced if a later process holds
+        the id, whatever its position.
+        """
+        store, who = self._store, f"subscriber {holder.id!r}"
+        if row is None:
+            if handed_g and not store.adopt:
+                raise StateError(
+                    f"{MISSING}: {store} has no position for {who}, which may have received events up to g {handed_g}",
+                    remedy=f"Check whether the database was replaced or restored from a backup. {_START_NOW}. If the "
+                    f"id had no store before, adopt=True resumes after its acknowledged position, {kafka}",
+                )
+            return None
+        stored = self.resolved.get(row.position) or parse_position(row.position)
+        place = confirmed_of(stored)
+        try:
+            place.check_order(kafka)
+        except SettingsError as error:
+            raise StateError(
+                f"Stored position does not match the domain, in {store}: {error}", remedy=_START_NOW
+            ) from None
+        if row.generation > holder.generation:
+            check_held(holder, row)
+        if place.g > granted_g:
+            raise StateError(
+                f"Stored position is ahead of the domain: {store} has {who} at {place}, but the domain's order ends "
+                f"at g {granted_g}",
+                remedy=f"Check whether Kafka or the database was restored from a backup. {_START_NOW}",
+            )
+        if isinstance(stored, LivePosition):
+            raise StoreUnavailable(
+                f"{store} has changed: a previous process of {who} wrote its first position while this one started",
+                remedy="Create a new Subscriber; nothing is lost",
+            )
+        if place < kafka:
+            raise StateError(
+                f"Stored position is out of date: {store} has {who} at {place}, but Kafka has {kafka}. The database "
+                "may have been restored from a backup. Events in between will not be redelivered",
+                remedy=f"Read the missing events with a Reader, from {place} through {kafka}, and call repair() in "
+                f"each transaction to advance the position. Then restart. {_START_NOW}",
+            )
+        return place
 
     def write(self, connection: Any, sequence: int, position: AnyPosition) -> None:
         """Acknowledge a delivery and all earlier ones inside the application's transaction."""

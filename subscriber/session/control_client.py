@@ -19,7 +19,7 @@ from totalorder.sequencer.wire.control import (
     refuses_as_unsigned,
 )
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.signing import Signer
+from totalorder.subscriber.options import Options
 
 GET_A_KEY = (
     "Get this id's control_key from the operator of `totalorder sequence`, or have the job started with your public "
@@ -30,26 +30,15 @@ _ATTEMPTS = 5
 
 
 class ControlClient:
-    """The requests of one process of a subscriber id. `note` must receive every grants record, in log order."""
+    """The requests of one process of a subscriber id. `note` must receive every grants record, in log order.
 
-    def __init__(
-        self,
-        transport: Transport,
-        *,
-        id: str,  # noqa: A002
-        domain: str,
-        nonce: str,
-        wait: Callable[[], None],
-        signer: Signer | None = None,
-    ) -> None:
-        """Create the client.
+    `wait` polls so that responses reach `note`, and raises on timeout.
+    """
 
-        `wait` polls so that responses reach `note`, and raises on timeout. `signer` signs requests if the domain
-        requires it.
-        """
-        self._signer = signer
-        self._transport, self._id, self._nonce, self._wait = transport, id, nonce, wait
-        self._control = Partition(DomainTopics(domain=domain).control, 0)
+    def __init__(self, transport: Transport, options: Options, wait: Callable[[], None]) -> None:
+        self._signer = options.signer()
+        self._transport, self._id, self._nonce, self._wait = transport, options.id, options.nonce, wait
+        self._control = Partition(DomainTopics(domain=options.domain).control, 0)
         self.latest = 0
         """The newest generation of the id that any process holds or held."""
         self._held = 0

@@ -1,6 +1,6 @@
 """Limits each wait during start-up or a request to `start_timeout_s`, and builds the timeout errors."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from totalorder.errors import (
     BrokerUnavailable,
@@ -14,7 +14,7 @@ from totalorder.subscriber.delivery.waits import Kind, Wait
 from totalorder.subscriber.fetch.fetcher import Fetcher
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.monitoring.reporter import Reporter
-from totalorder.subscriber.session.settings import SessionSettings
+from totalorder.subscriber.options import Options
 
 WAIT_S = 0.2
 TIMED_SEND_S = 2.0
@@ -29,21 +29,14 @@ class RequestDeadline:
     Once it has passed, calls raise SequencerUnavailable, or BrokerUnavailable if the records are already in Kafka.
     """
 
-    def __init__(
-        self,
-        transport: Transport,
-        settings: SessionSettings,
-        feed: Fetcher,
-        reporter: Reporter,
-        clock: Callable[[], float],
-    ) -> None:
-        self._transport, self._settings, self._feed, self._reporter = transport, settings, feed, reporter
-        self._clock, self._names = clock, DomainTopics(domain=settings.domain)
+    def __init__(self, transport: Transport, options: Options, feed: Fetcher, reporter: Reporter) -> None:
+        self._transport, self._options, self._feed, self._reporter = transport, options, feed, reporter
+        self._clock, self._names = options.clock, DomainTopics(domain=options.domain)
         self._deadline = self._idle_s = 0.0
 
     def restart(self) -> None:
         """Restart the deadline for the next wait."""
-        self._deadline = self._clock() + self._settings.start_timeout_s
+        self._deadline = self._clock() + self._options.start_timeout_s
 
     def check(self, why: str, wait: Wait) -> None:
         """Raise if the deadline has passed. `why` describes what the sequencer has not done, for the error."""
@@ -53,7 +46,7 @@ class RequestDeadline:
     def meanwhile(self, others: list[Record], came: bool) -> None:
         """Handle other topics' records during a scan of the stamps, and raise if the scan makes no progress."""
         self._idle_s = 0.0 if came else self._idle_s + WAIT_S
-        if self._idle_s >= self._settings.start_timeout_s:
+        if self._idle_s >= self._options.start_timeout_s:
             raise self._no_sequencer("it has not written the stamps up to its response")
         kind: Kind = "log" if self._idle_s >= _IDLE_S else "history"
         self._reporter.look(lambda: [Wait(kind=kind, topic=self._names.stamps)])
@@ -72,12 +65,12 @@ class RequestDeadline:
             others=self.meanwhile,
             read_grants=read_grants,
             clock=self._clock,
-            timeout_s=self._settings.start_timeout_s,
+            timeout_s=self._options.start_timeout_s,
         )
 
     def partition_of_id(self, topic: str, remedy: str = "") -> Partition:
         """Return the partition of a domain topic that holds this id's records."""
-        return Partition(topic, stamps_partition(self._settings.id, self.partitions(topic, remedy)))
+        return Partition(topic, stamps_partition(self._options.id, self.partitions(topic, remedy)))
 
     def partitions(self, topic: str, remedy: str = "") -> int:
         """Return the partition count of a domain topic, waiting until the sequencer has created the topic."""
@@ -100,12 +93,12 @@ class RequestDeadline:
             self._feed.give(found)
 
     def _unread_yet(self, topic: str) -> BrokerUnavailable:
-        return unread_yet(topic, self._settings.start_timeout_s, "start_timeout_s (--start-timeout)")
+        return unread_yet(topic, self._options.start_timeout_s, "start_timeout_s (--start-timeout)")
 
     def _no_sequencer(self, why: str, remedy: str = "") -> SequencerUnavailable:
         return SequencerUnavailable(
-            f"No response from the sequencer of domain {self._settings.domain!r} within "
-            f"{self._settings.start_timeout_s:g} s: {why}",
+            f"No response from the sequencer of domain {self._options.domain!r} within "
+            f"{self._options.start_timeout_s:g} s: {why}",
             remedy=remedy
             or (
                 "Check that `totalorder sequence` is running for this domain on this broker. Spark's first batch "

@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterator, Mapping
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.compacted import read_compacted_to_end
 from totalorder.kafka.transport import Partition, Transport
+from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.subscriber.options import Options
 
 _WAIT_S = 0.2
 _LOOK_S = 2.0
@@ -23,18 +25,12 @@ class OwnershipCheck:
     """
 
     def __init__(
-        self,
-        transport: Transport,
-        grants: Partition,
-        *,
-        clock: Callable[[], float],
-        wall_clock: Callable[[], float],
-        pump: Callable[[float], object],
-        given: Mapping[Partition, int],
+        self, transport: Transport, options: Options, pump: Callable[[float], object], given: Mapping[Partition, int]
     ) -> None:
-        self._transport, self._grants, self._pump, self._given = transport, grants, pump, given
-        self._clock, self._wall_clock = clock, wall_clock
-        self._awake = clock(), wall_clock()
+        self._transport, self._pump, self._given = transport, pump, given
+        self._grants = Partition(DomainTopics(domain=options.domain).grants, 0)
+        self._clock, self._wall_clock = options.clock, options.wall_clock
+        self._awake = self._clock(), self._wall_clock()
         self.slept = False
         """Whether the process was inactive for so long that it may have missed a takeover."""
         self._looks_back = False

@@ -1,8 +1,7 @@
 """Implements a Reader: finds the start position and feeds the reader machine. It writes nothing to Kafka."""
 
 import logging
-from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
 
@@ -10,79 +9,44 @@ from totalorder.errors import Error, SettingsError
 from totalorder.kafka.compacted import read_compacted_to_end, unread_yet
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
-from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effect, Reads
-from totalorder.subscriber.delivery.events import MissingEvent
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.fetch.fetcher import Fetcher
 from totalorder.subscriber.fetch.losses import READ_ON_WITHOUT
-from totalorder.subscriber.fetch.ready_queue import ReadyQueue
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.fetch.seek import StartLocator
-from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.fetch.stamps_scanner import StampsScanner
 from totalorder.subscriber.fetch.topic_names import block_of
 from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare
-from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.machine import ReaderMachine
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.subscriber.session.observer import Observer
+from totalorder.subscriber.session.stamped import StampedSession
 from totalorder.subscriber.start import Start, Until, check_place, ms_of
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _WAIT_S = 0.2
 _NEVER = 2**63 - 1
 _MOST_NAMED = 10
+_MOST_WAITING = 50_000
 
 
-@dataclass(frozen=True, kw_only=True)
-class ReaderSettings:
-    """The validated settings of a Reader."""
+class ReaderSession(StampedSession[ReaderMachine]):
+    """One read of a domain's chosen topics. It cannot be used after an error."""
 
-    domain: str
-    choice: TopicFilter
-    start: Start
-    until: Until
-    skips_lost: bool
-    max_buffered: int
-    outage_timeout_s: float
-    """Start-up fails if the records that it needs stop arriving for this many seconds."""
-    max_waiting: int = 50_000
-    warns_of_unseen: bool = True
-
-
-class ReaderSession:
-    """One read of a domain. After an error, only `close` may be called. `reporter` logs what it waits for."""
-
-    def __init__(
-        self,
-        transport: Transport,
-        settings: ReaderSettings,
-        *,
-        clock: Callable[[], float],
-        wall_clock: Callable[[], float],
-        reporter: Reporter,
-    ) -> None:
-        self.ready = ReadyQueue(skips_lost=settings.skips_lost, go_on=READ_ON_WITHOUT)
-        self.observer = Observer()
-        self.handed_g = 0
-        """The g of the last delivered event, or of the start position before the first one."""
-        self._transport, self._settings, self._now_ms = transport, settings, round(wall_clock() * 1000)
-        self._reporter, self._clock, self._wall_clock = reporter, clock, wall_clock
+    def __init__(self, transport: Transport, options: Options, choice: TopicFilter) -> None:
+        super().__init__(transport, options, go_on=READ_ON_WITHOUT)
+        self.choice, self._now_ms = choice, round(self._wall_clock() * 1000)
+        self.warns_of_unseen = options.warn_unseen and options.start != "now"
         self._came_at = 0.0
         """During start-up, when a needed record last arrived."""
-        self._names = DomainTopics(domain=settings.domain)
-        self._grants = Partition(self._names.grants, 0)
-        self._reads_grants = False
+        self._reads_grants = self._has_machine = False
         self._answers: list[Answer] = []
         """Responses that arrived before the machine was created."""
-        self._machine: ReaderMachine | None = None
-        self._feed = Fetcher(transport, settings.domain, self)
         self._ends: dict[Partition, int] | None = None
         """The end offsets of stamps and grants at the start. None once they have been reached."""
 
@@ -90,17 +54,17 @@ class ReaderSession:
 
     def start(self) -> None:
         """Find the start position and start reading."""
-        settings, choice = self._settings, self._settings.choice
+        options, choice = self._options, self.choice
         partitions = self._transport.partitions(self._names.stamps)
         if not partitions or not self._transport.partitions(self._names.grants):
             raise Error(
-                f"Domain not found: {settings.domain!r} has no topic {self._names.stamps} on this broker",
+                f"Domain not found: {options.domain!r} has no topic {self._names.stamps} on this broker",
                 remedy="Check domain and bootstrap_servers. `totalorder sequence` creates a domain's topics",
             )
-        self.ready.origin = Position(settings.domain, self._transport.topic_id(self._names.stamps), 0)
+        self.ready.origin = Position(options.domain, self._transport.topic_id(self._names.stamps), 0)
         self._check_bounds()
         self._came_at = self._clock()
-        start, until = settings.start, settings.until
+        start, until = options.start, options.until
         if has_live := isinstance(start, LivePosition) or isinstance(until, LivePosition):
             self._read_grants()
         start = self._resolve(start) if isinstance(start, LivePosition) else start
@@ -108,7 +72,7 @@ class ReaderSession:
         if has_live:
             _check_range(start, until)
             partitions = self._transport.partitions(self._names.stamps)
-        beginning = StartLocator(self._transport, settings.domain, choice, partitions, self._meanwhile)
+        beginning = StartLocator(self._transport, options.domain, choice, partitions, self._meanwhile)
         log = beginning.log
         self._read_grants()
         marks, after = beginning.find(start, self._answers)
@@ -118,16 +82,17 @@ class ReaderSession:
         self._ends |= self._transport.end_offsets([self._grants])
         self.handed_g = after
         self._machine = ReaderMachine(
-            domain=settings.domain,
+            domain=options.domain,
             partitions=beginning.partitions,
             choice=choice,
             marks=marks,
             after=after,
             through=until.g if isinstance(until, Position) else _NEVER,
             until_ms=ms_of(until) if isinstance(until, datetime) else _NEVER,
-            max_buffered=settings.max_buffered,
-            max_waiting=settings.max_waiting,
+            max_buffered=options.max_buffered,
+            max_waiting=_MOST_WAITING,
         )
+        self._has_machine = True
         self._apply(self._machine.start())
         self.take_gap(is_open=self._feed.has_gap)
         answers, self._answers = self._answers, []
@@ -137,10 +102,10 @@ class ReaderSession:
 
     def _check_bounds(self) -> None:
         """Raise SettingsError if `start` or `until` belongs to another order or is impossible."""
-        start, until = self._settings.start, self._settings.until
-        check_place(start, self._origin, now_ms=self._now_ms)
+        start, until = self._options.start, self._options.until
+        check_place(start, self.origin, now_ms=self._now_ms)
         if isinstance(until, AnyPosition):
-            until.check_order(self._origin)
+            until.check_order(self.origin)
         _check_range(start, until)
 
     def _resolve(self, position: LivePosition) -> Position:
@@ -151,19 +116,9 @@ class ReaderSession:
             others=self._meanwhile,
             read_grants=self._read_grants,
             clock=self._clock,
-            timeout_s=self._settings.outage_timeout_s,
+            timeout_s=self._options.outage_timeout_s,
         )
-        return resolver.resolve(position, [self._settings.choice])
-
-    @property
-    def has_end(self) -> bool:
-        """Whether `until` was given."""
-        return self._settings.until is not None
-
-    @property
-    def resumed(self) -> LivePosition | None:
-        """The live position at which reading started, if it did."""
-        return start if isinstance(start := self._settings.start, LivePosition) else None
+        return resolver.resolve(position, [self.choice])
 
     def _check_there(self, start: Position, log: StampsScanner) -> None:
         """Raise SettingsError if `start` is after the last stamp, because events in between would be skipped."""
@@ -195,69 +150,35 @@ class ReaderSession:
         now = self._clock()
         if came:
             self._came_at = now
-        elif now >= self._came_at + self._settings.outage_timeout_s:
-            raise unread_yet(topic, self._settings.outage_timeout_s, "outage_timeout_s")
-        self._reporter.look(lambda: [Wait(kind="history", topic=topic)])
+        elif now >= self._came_at + self._options.outage_timeout_s:
+            raise unread_yet(topic, self._options.outage_timeout_s, "outage_timeout_s")
+        self.reporter.look(lambda: [Wait(kind="history", topic=topic)])
 
     @property
-    def _origin(self) -> Position:
+    def origin(self) -> Position:
+        """The position before the domain's first event."""
         assert self.ready.origin is not None
         return self.ready.origin
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    @property
-    def machine(self) -> ReaderMachine:
-        """The reader machine, for queries only."""
-        assert self._machine is not None
-        return self._machine
-
-    @property
-    def event_partitions(self) -> Collection[Source]:
-        """The event partitions being read."""
-        return self._feed.event_partitions
-
-    @property
-    def gap(self) -> Wait | None:
-        """The wait that blocks delivery while a gap in grants is open, or None."""
-        return Wait(kind="log", topic=self._names.grants) if self._feed.has_gap else None
-
-    @property
-    def position(self) -> Position:
-        """The position after the last delivered event."""
-        return self._origin.at(self.handed_g)
-
-    @property
-    def frontier(self) -> Position:
-        """The position through which everything has been delivered to the application."""
-        return self._origin.at(self.frontier_g)
-
-    @property
-    def frontier_g(self) -> int:
-        """The g of `frontier`."""
-        g = self.machine.frontier
-        return min(g, self.ready.first_g - 1) if self.ready else g
-
-    @property
-    def available(self) -> int:
-        """The number of items that are ready for the application."""
-        return len(self.ready)
-
-    @property
-    def finished(self) -> bool:
-        """Whether everything has been delivered and nothing more will follow."""
-        return self.machine.done and not self.ready
+    def waits(self) -> list[Wait]:
+        """Return what delivery is waiting for, including new events in partitions that are not read yet."""
+        machine = self._machine
+        if self.ready or machine.done:
+            return []
+        if self._feed.has_gap:
+            return [Wait(kind="log", topic=self._names.grants)]
+        topics = frozenset[str]() if self._transport.silent_s else machine.awaited
+        found = self._unread.waits(self._clock(), topics, self._feed.event_partitions, machine.partitions)
+        return [*machine.waits(), *found]
 
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
-        self._feed.hold(holding=len(self.ready) >= self._settings.max_buffered)
+        self._feed.hold(holding=len(self.ready) >= self._options.max_buffered)
         came = self._feed.pump(timeout_s)
         self._look_for_end()
         return came
-
-    def share_events(self, fetched: FetchedEvents) -> None:
-        """See Fetcher."""
-        self._feed.share_events(fetched)
 
     def _look_for_end(self) -> None:
         """Detect when all stamps that existed at the start have been read."""
@@ -266,20 +187,20 @@ class ReaderSession:
         if all(self._transport.position(at) >= self._ends.get(at, 0) for at in (*self._feed.stamps, self._grants)):
             self._ends = None
             self._warn_of_unseen()
-            until = self._settings.until
+            until = self._options.until
             if until == "now" or (isinstance(until, datetime) and ms_of(until) <= self._now_ms):
                 self._apply(self.machine.end_here())
 
     def _warn_of_unseen(self) -> None:
         """Warn about topics without events, because a mistyped name looks like an idle topic."""
-        if self._settings.start == "now" or not self._settings.warns_of_unseen:
+        if not self.warns_of_unseen:
             return
-        for name in sorted(self._settings.choice.topics - self.machine.seen)[:_MOST_NAMED]:
+        for name in sorted(self.choice.topics - self.machine.seen)[:_MOST_NAMED]:
             _LOG.warning(
                 'no event of topic "%s" in domain %s between start and now (names match exactly; use pattern= or '
                 "--pattern for a regular expression)",
                 name,
-                self._settings.domain,
+                self._options.domain,
             )
 
     # --- FetchListener, and the machine's effects ---------------------------------------------------------------------
@@ -287,20 +208,20 @@ class ReaderSession:
     def take_answer(self, answer: Answer, /) -> None:
         """See FetchListener."""
         self.observer.take_answer(answer)
-        if self._machine is None:
+        if not self._has_machine:
             self._answers.append(answer)
         else:
-            warn_of_retired(answer, self._settings.choice.selects, self._settings.domain)
+            warn_of_retired(answer, self.choice.selects, self._options.domain)
             self._apply(self._machine.answer(answer))
 
     def take_gap(self, *, is_open: bool) -> None:
         """See FetchListener."""
-        if self._machine is not None:
+        if self._has_machine:
             self._apply(self._machine.gap(is_open=is_open))
 
     def take_stamps(self, batch: StampedBatch, _: range, /) -> None:
         """See FetchListener."""
-        self._reporter.stamped(batch, self._wall_clock())
+        self.reporter.stamped(batch, self._wall_clock())
         self.observer.take_stamps(batch)
         self._apply(self.machine.stamped(batch))
 
@@ -311,14 +232,6 @@ class ReaderSession:
     def take_gone(self, source: Source, offset: int, /) -> None:
         """See FetchListener."""
         self._apply(self.machine.gone(source, offset))
-
-    def missing_event(self) -> MissingEvent | None:
-        """See FetchListener."""
-        return None if self._machine is None else self._machine.missing
-
-    def take_removed(self, source: Source, end: int, /, *, is_compacted: bool) -> None:
-        """See FetchListener."""
-        self._apply(self.machine.removed(source, end, is_compacted=is_compacted))
 
     def take_others(self, _: list[Record], /) -> None:
         """Do nothing: a Reader reads no other topics."""
@@ -350,19 +263,15 @@ class ReaderSession:
         parts: list[Deliveries] = []
         while most > 0 and (item := self.ready.take(most, _NEVER, events_only=bool(parts))) is not None:
             if isinstance(item, DeliverLost):
-                lost.append(Lost.of(item, self._origin))
+                lost.append(Lost.of(item, self.origin))
                 most -= 1
             else:
                 parts.append(item)
                 most -= len(item)
-        batch: EventBatch[Any] = EventBatch(tuple(lost), parts, self._origin)
+        batch: EventBatch[Any] = EventBatch(tuple(lost), parts, self.origin)
         if batch:
             self.handed_g = batch.position.g
         return batch
-
-    def close(self) -> None:
-        """Close the transport."""
-        self._transport.close()
 
 
 def _check_range(start: Start, until: Until) -> None:

@@ -6,13 +6,12 @@ delivered. Nothing runs in the background: the caller that waits for events call
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from totalorder.errors import BrokerUnavailable, EventsLost
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
-from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import (
@@ -24,31 +23,27 @@ from totalorder.subscriber.delivery.effects import (
     Granted,
     Switched,
 )
-from totalorder.subscriber.delivery.events import GONE, MissingEvent
+from totalorder.subscriber.delivery.events import GONE
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.stamp_gap import Hole
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.fetch.fetcher import Fetcher
 from totalorder.subscriber.fetch.losses import GO_ON_WITHOUT, without_order
-from totalorder.subscriber.fetch.ready_queue import ReadyQueue, lag_s
-from totalorder.subscriber.fetch.shared import FetchedEvents
+from totalorder.subscriber.fetch.ready_queue import lag_s
 from totalorder.subscriber.fetch.topic_names import block_of
 from totalorder.subscriber.live_position import LivePosition
-from totalorder.subscriber.monitoring.monitor import Monitor
-from totalorder.subscriber.monitoring.reporter import Reporter
-from totalorder.subscriber.monitoring.topic_checks import UnstampedPartitions, warn_of_retired
+from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.positions.receipts import ReceiptLog
 from totalorder.subscriber.positions.store_sync import StoreSync
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.deadline import TIMED_SEND_S, WAIT_S, RequestDeadline
 from totalorder.subscriber.session.drain import DrainTracker
-from totalorder.subscriber.session.observer import Observer
 from totalorder.subscriber.session.ownership import OwnershipCheck
 from totalorder.subscriber.session.reservation_sizer import ReservationSizer
 from totalorder.subscriber.session.reservations import Reservations
-from totalorder.subscriber.session.settings import SessionSettings
 from totalorder.subscriber.session.stamp_gap import StampGapRecovery
+from totalorder.subscriber.session.stamped import StampedSession
 from totalorder.subscriber.session.startup import StartupState, Takeover
 from totalorder.subscriber.session.subscription import SubscriptionManager
 
@@ -67,20 +62,13 @@ _NEWS_S = 1.0
 """Grants are read and receipts sent at least this often, however many events are ready."""
 
 
-class Session:
+class Session(StampedSession[DeliveryMachine]):
     """One process's subscription, from start to close. After an error, only `close` may be called."""
 
-    def __init__(
-        self,
-        transport: Transport,
-        settings: SessionSettings,
-        *,
-        nonce: str,
-        clock: Callable[[], float],
-        wall_clock: Callable[[], float],
-        stored: StoreSync | None = None,
-    ) -> None:
-        self.stored = stored
+    def __init__(self, transport: Transport, options: Options) -> None:
+        super().__init__(transport, options, go_on=GO_ON_WITHOUT)
+        process: dict[str, Any] = {"id": options.id, "domain": options.domain, "nonce": options.nonce}
+        self.stored = None if options.positions is None else StoreSync(options.positions, **process)
         """The application's position store, if it has one."""
         self.resumed: LivePosition | None = None
         """The live position that this process started from, if it did."""
@@ -90,41 +78,24 @@ class Session:
         """The number of events skipped because compaction had removed them. They count towards `handed`."""
         self._compacted: deque[DeliverCompacted] = deque()
         """The compacted events that come after a ready event."""
-        self.ready = ReadyQueue(skips_lost=settings.skips_lost, go_on=GO_ON_WITHOUT)
-        self.observer = Observer()
         self.handed = 0
         """The number of the last delivery to the application."""
         self.held = False
         """Whether delivery is paused. Event partitions are not read, and buffered events are kept."""
-        self._transport, self._settings, self._clock, self._wall_clock = transport, settings, clock, wall_clock
-        self._names = DomainTopics(domain=settings.domain)
-        self._grants = Partition(self._names.grants, 0)
-        self._machine = DeliveryMachine(id=settings.id, nonce=nonce, domain=settings.domain)
-        self._receipt_log = ReceiptLog(
-            transport, domain=settings.domain, id=settings.id, nonce=nonce, clock=clock, wall_clock=wall_clock
-        )
-        watch = Monitor(id=settings.id, domain=settings.domain, stalled_after_s=settings.stalled_after_s)
-        self.reporter = Reporter(watch, clock, lambda: transport.silent_s)
-        self._unread = UnstampedPartitions(transport)
+        self._machine = DeliveryMachine(**process)
+        self._receipt_log = ReceiptLog(transport, **process, clock=self._clock, wall_clock=self._wall_clock)
         self._draining: DrainTracker | None = None
         self._gap_recovery: StampGapRecovery | None = None
-        self.subscription = SubscriptionManager(
-            transport, settings, self.reporter, nonce=nonce, clock=clock, wait=self._await
-        )
-        self._feed = Fetcher(transport, settings.domain, self)
-        self._waiting = RequestDeadline(transport, settings, self._feed, self.reporter, clock)
+        self.subscription = SubscriptionManager(transport, options, self.reporter, self._await)
+        self._waiting = RequestDeadline(transport, options, self._feed, self.reporter)
         self._takeover: Takeover | None = Takeover(
-            transport, settings, self.subscription, self._waiting, self._receipt_log, nonce=nonce, stored=stored
+            transport, options, self.subscription, self._waiting, self._receipt_log, self.stored
         )
         """Set only until this process has its own delivery machine."""
         self._save_at = self._pump_at = 0.0
-        self.handed_g = 0
-        """The greatest g delivered to the application."""
         self._at_once_until = -math.inf
         """`at_once` may deliver events until this time."""
-        self._ownership = OwnershipCheck(
-            transport, self._grants, clock=clock, wall_clock=wall_clock, pump=self.pump, given=self._feed.given
-        )
+        self._ownership = OwnershipCheck(transport, options, self.pump, self._feed.given)
         self._pace = ReservationSizer()
 
     # --- start --------------------------------------------------------------------------------------------------------
@@ -136,7 +107,7 @@ class Session:
         if another process takes over in the meantime.
         """
         assert self._takeover is not None
-        self._origin, self._positions = self._takeover.prepare(self._wall_clock)
+        self._origin, self._positions = self._takeover.prepare()
         try:
             self._begin(self._takeover.take_over(choice, self._origin, self._positions))
             self.observer.started()
@@ -303,11 +274,6 @@ class Session:
         next_g = self.ready.first_g if self.ready and self._machine.follows_order else None
         return self._draining.is_over(handed=self.handed, ready=len(self.ready), next_g=next_g)
 
-    @property
-    def available(self) -> int:
-        """The number of items that are ready for the application."""
-        return len(self.ready)
-
     def at_once(self) -> Event | None:
         """Fast path: return the next event if `tick` and `deliver_next` would have nothing else to do.
 
@@ -399,7 +365,7 @@ class Session:
 
     def _gather(self) -> None:
         """Fetch more of a backlog before reserving, because a reservation costs as much as a few hundred events."""
-        much = max(1, self._settings.max_buffered // 2)
+        much = max(1, self._options.max_buffered // 2)
         for _ in range(2 * _MOST_READY):  # bounded, because the records may belong to unsubscribed topics
             if len(self.ready) < much or self._is_full or self.pump(0.0) < much:
                 break
@@ -424,30 +390,20 @@ class Session:
     def acknowledge(self, sequence: int) -> None:
         """Acknowledge everything up to delivery number `sequence`."""
         self._machine.acknowledge(sequence)
-        if self._settings.save_interval_s == 0:
+        if self._options.save_interval_s == 0:
             self.save(carries=len(self.ready) >= _BACKLOG)
 
     def acknowledge_filtered(self) -> None:
         """Acknowledge everything delivered so far. The save can wait, since a filter would drop the events again."""
         self._machine.acknowledge(self.handed)
-        self._save_at = min(self._save_at, self._clock() + (self._settings.save_interval_s or _FOLLOW_S))
+        self._save_at = min(self._save_at, self._clock() + (self._options.save_interval_s or _FOLLOW_S))
 
     # --- for live delivery --------------------------------------------------------------------------------------------
-
-    @property
-    def frontier_g(self) -> int:
-        """The g through which every event has been taken from the ready queue."""
-        g = self._machine.frontier
-        return min(g, self.ready.first_g - 1) if self.ready else g
 
     @property
     def allowed_g(self) -> int:
         """The g up to which a confirmed reservation allows delivery."""
         return self._reservations.allowed_g
-
-    def share_events(self, fetched: FetchedEvents) -> None:
-        """See Fetcher."""
-        self._feed.share_events(fetched)
 
     def reserve(self, through: int) -> None:
         """Try to raise `allowed_g` to `through`. Raises Fenced."""
@@ -456,7 +412,7 @@ class Session:
     def acknowledge_soon(self, sequence: int) -> None:
         """Acknowledge like `acknowledge`, but leave the write to `save_if_due`."""
         self._machine.acknowledge(sequence)
-        if self._settings.save_interval_s == 0:
+        if self._options.save_interval_s == 0:
             self._save_at = -math.inf
 
     def save_if_due(self) -> None:
@@ -481,7 +437,7 @@ class Session:
         begin = self._transport.position(Partition(self._names.stamps, number))
         self._machine.halt(Hole(Source(self._names.stamps, self._origin.log, number), begin, end))
         self._feed.stop()
-        self._gap_recovery = StampGapRecovery(self._transport, self._settings, self.subscription, self._machine, lost)
+        self._gap_recovery = StampGapRecovery(self._transport, self._options, self.subscription, self._machine, lost)
 
     def _skip_gap(self, gap_recovery: StampGapRecovery) -> None:
         """Take the next step to skip a stamp gap. It needs all changes of the subscription to be known."""
@@ -507,7 +463,7 @@ class Session:
         self.subscription.note(answer)
         self.observer.take_answer(answer)
         if self._takeover is None:
-            warn_of_retired(answer, lambda topic: topic in self._machine.topics, self._settings.domain)
+            warn_of_retired(answer, lambda topic: topic in self._machine.topics, self._options.domain)
             self._apply(self._machine.answer(answer))
         else:
             self._takeover.note(answer)
@@ -531,14 +487,6 @@ class Session:
         if offset == GONE:
             self.reporter.vanished(source.topic, source.topic_id)
         self._apply(self._machine.gone(source, offset))
-
-    def missing_event(self) -> MissingEvent | None:
-        """See FetchListener."""
-        return self._machine.missing
-
-    def take_removed(self, source: Source, end: int, /, *, is_compacted: bool) -> None:
-        """See FetchListener."""
-        self._apply(self._machine.removed(source, end, is_compacted=is_compacted))
 
     def take_others(self, records: list[Record], /) -> None:
         """Process records of the cuts topic or the positions topic."""
@@ -595,7 +543,7 @@ class Session:
 
     @property
     def _is_full(self) -> bool:
-        return self.held or len(self.ready) >= _MOST_READY * self._settings.max_buffered
+        return self.held or len(self.ready) >= _MOST_READY * self._options.max_buffered
 
     # --- positions ----------------------------------------------------------------------------------------------------
 
@@ -609,7 +557,7 @@ class Session:
 
     def save(self, *, always: bool = False, timeout_s: float | None = None, carries: bool = False) -> None:
         """Write the acknowledged position to Kafka. See PositionCommitter.save."""
-        interval = self._settings.save_interval_s or (_REFRESH_S if self.stored is None else _FOLLOW_S)
+        interval = self._options.save_interval_s or (_REFRESH_S if self.stored is None else _FOLLOW_S)
         try:
             if self.subscription.generation:
                 self._committer.save(self._reservations.next_g, always=always, timeout_s=timeout_s, carries=carries)
@@ -625,11 +573,6 @@ class Session:
     def may_read(self, topic: str) -> bool:
         """Return whether the topic is subscribed, or would match the pattern if it appeared."""
         return topic in self._machine.topics or self.subscription.selector.may_read(topic)
-
-    @property
-    def machine(self) -> DeliveryMachine:
-        """The delivery machine, for queries only."""
-        return self._machine
 
     def close(self, *, save: bool, delivered_g: int = 0) -> None:
         """Send receipts, save the acknowledged position and close the transport.

@@ -9,8 +9,8 @@ from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.stamp_gap import StampsAfterGap
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import Others
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.subscriber.session.settings import SessionSettings
 from totalorder.subscriber.session.subscription import SubscriptionManager
 
 _MOST_ATTEMPTS = 5
@@ -23,12 +23,12 @@ class StampGapRecovery:
     def __init__(
         self,
         transport: Transport,
-        settings: SessionSettings,
+        options: Options,
         subscription: SubscriptionManager,
         machine: DeliveryMachine,
         lost: EventsLost,
     ) -> None:
-        self._transport, self._settings, self._subscription = transport, settings, subscription
+        self._transport, self._options, self._subscription = transport, options, subscription
         self._machine, self._lost = machine, lost
         self._too_old = subscription.generation
         """The stamps for grants up to this generation may have been deleted."""
@@ -52,7 +52,7 @@ class StampGapRecovery:
             raise self.stop("retention deleted more stamps during every search for a restart point")
         topics = sorted(set(self._machine.topics).union(*(change.topics.values() for change in changes)))
         partitions = len(self._subscription.stamps_ends())
-        beginning = StartLocator(self._transport, self._settings.domain, TopicFilter(tuple(topics)), partitions, others)
+        beginning = StartLocator(self._transport, self._options.domain, TopicFilter(tuple(topics)), partitions, others)
         try:
             return beginning.beyond(self._machine.g, [change.answer for change in changes])
         except SequencerUnavailable:
@@ -66,7 +66,7 @@ class StampGapRecovery:
 
     def drains(self, now: float) -> None:
         """Limit the wait for the job while draining: raise EventsLost after `start_timeout_s`."""
-        self._drains_until = min(self._drains_until, now + self._settings.start_timeout_s)
+        self._drains_until = min(self._drains_until, now + self._options.start_timeout_s)
         if now >= self._drains_until:
             raise self.stop("it is stopping and has not received the grant that it needs")
 

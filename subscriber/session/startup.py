@@ -1,6 +1,5 @@
 """Starts a process: sends its first request and builds a machine that resumes where previous processes stopped."""
 
-from collections.abc import Callable
 from datetime import datetime
 from typing import Literal, NamedTuple
 
@@ -12,6 +11,7 @@ from totalorder.sequencer.wire.position import Progress, SavedPosition, before_s
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.live_position import AnyPosition, LivePosition
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.carried_receipts import carried_in
 from totalorder.subscriber.positions.committer import PositionCommitter, PreviousProgress
@@ -21,10 +21,11 @@ from totalorder.subscriber.positions.store_sync import StoreSync, without_store
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.deadline import RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
-from totalorder.subscriber.session.settings import SessionSettings
 from totalorder.subscriber.session.subscription import SubscriptionManager
 from totalorder.subscriber.start import check_place
 
+_MOST_WAITING = 20_000
+"""A stamps partition is paused when this many of its stamps wait for their events."""
 _RECEIPTS_REMEDY = (
     "Check that `totalorder sequence` is running. An older release has no receipts topic: upgrade the job, or set "
     "receipts=False (--no-receipts)"
@@ -50,17 +51,15 @@ class Takeover:
     def __init__(
         self,
         transport: Transport,
-        settings: SessionSettings,
+        options: Options,
         subscription: SubscriptionManager,
         waiting: RequestDeadline,
         receipt_log: ReceiptLog,
-        *,
-        nonce: str,
         stored: StoreSync | None,
     ) -> None:
-        self._transport, self._settings, self._nonce, self._stored = transport, settings, nonce, stored
+        self._transport, self._options, self._nonce, self._stored = transport, options, options.nonce, stored
         self._subscription, self._waiting, self._receipt_log = subscription, waiting, receipt_log
-        self._history = GrantHistory(id=settings.id, nonce=nonce)
+        self._history = GrantHistory(id=options.id, nonce=options.nonce)
         self._position_records: dict[bytes, Record] = {}
         """The newest record of each of the id's keys."""
         self._ends: dict[int, int] = {}
@@ -72,24 +71,24 @@ class Takeover:
 
     def note_positions(self, records: list[Record]) -> None:
         """Record the next records of the id's partition of the positions topic."""
-        prefix = f"{self._settings.id}/".encode()
+        prefix = f"{self._options.id}/".encode()
         self._position_records |= {
             one.key: one for one in records if one.key is not None and one.key.startswith(prefix)
         }
 
-    def prepare(self, wall_clock: Callable[[], float]) -> tuple[Position, KafkaPositionLog]:
+    def prepare(self) -> tuple[Position, KafkaPositionLog]:
         """Return the origin of the domain's positions and the id's position log. Sends no request to the sequencer."""
-        names = DomainTopics(domain=self._settings.domain)
+        names = DomainTopics(domain=self._options.domain)
         self._waiting.restart()
         count = self._waiting.partitions(names.stamps)
-        origin = Position(self._settings.domain, self._transport.topic_id(names.stamps), 0)
-        check_place(self._settings.start, origin, now_ms=round(wall_clock() * 1000))
+        origin = Position(self._options.domain, self._transport.topic_id(names.stamps), 0)
+        check_place(self._options.start, origin, now_ms=round(self._options.wall_clock() * 1000))
         self._ends = self._subscription.stamps_ends(count)
         grants = Partition(names.grants, 0)
         positions = KafkaPositionLog(
             self._transport,
             self._waiting.partition_of_id(names.positions),
-            id=self._settings.id,
+            id=self._options.id,
             nonce=self._nonce,
             stored=self._stored is not None,
         )
@@ -97,39 +96,39 @@ class Takeover:
         for partition, offset in self._transport.beginning_offsets([grants, positions.partition]).items():
             self._transport.read(partition, offset)
         self._waiting.read_through(grants)
-        if self._settings.receipts:
+        if self._options.receipts:
             self._receipt_log.open(self._waiting.partition_of_id(names.receipts, _RECEIPTS_REMEDY))
         return origin, positions
 
     def take_over(self, choice: TopicFilter, origin: Position, positions: KafkaPositionLog) -> StartupState:
         """Subscribe to the chosen topics and find where previous processes stopped."""
-        history = self._history
-        topics = self._subscription.selector.chosen(choice, () if self._settings.ignores_saved else history.held())
+        history, start = self._history, self._options.start
+        topics = self._subscription.selector.chosen(choice, history.held() if start == "saved" else ())
         saved, promised = self._saved_before(self._subscription.subscribe(topics, self._ends), positions)
         grant = self._subscription.grant
         assert grant is not None
-        begun = self._begin_at(self._settings.place, grant) if self._settings.place is not None else None
+        begun = None if start in ("saved", "now") else self._begin_at(start, grant)
         answers = history.answers if begun is None else history.without_former(grant)
-        position, anew = begun, self._stored is not None and self._settings.ignores_saved
-        if not self._settings.ignores_saved:
+        position, anew = begun, self._stored is not None and start != "saved"
+        if start == "saved":
             granted = history.never_saved()
             if saved is not None:
                 position = saved.position
                 anew = saved.anew
             elif granted is not None:
                 position = Progress.at(granted)
-        resumed = self._settings.start if isinstance(self._settings.start, LivePosition) else None
+        resumed = start if isinstance(start, LivePosition) else None
         if self._stored is not None and not anew and grant.min_subscriptions == 1:
             resumed = self._resolve_stored(self._stored, origin.at(grant.g), grant, position)
         self._receipt_log.after_g = before_subscription(position, grant)
         machine = DeliveryMachine(
-            id=self._settings.id,
+            id=self._options.id,
             nonce=self._nonce,
-            domain=self._settings.domain,
+            domain=self._options.domain,
             position=position,
             delivered_through=promised,
-            max_buffered=self._settings.max_buffered,
-            max_waiting=self._settings.max_waiting,
+            max_buffered=self._options.max_buffered,
+            max_waiting=_MOST_WAITING,
         )
         former = PreviousProgress(g=None if position is None else position.g, promised=promised)
         committer = PositionCommitter(machine, positions, self._receipt_log, self._stored, former, anew=anew)
@@ -159,15 +158,15 @@ class Takeover:
         self._waiting.read_through(positions.partition)
         self._transport.stop(positions.partition)
         records = list(self._position_records.values())
-        for receipts in carried_in(records, self._settings.domain, self._settings.id):
-            topic = DomainTopics(domain=self._settings.domain).receipts
+        for receipts in carried_in(records, self._options.domain, self._options.id):
+            topic = DomainTopics(domain=self._options.domain).receipts
             self._receipt_log.forward(receipts, self._waiting.partition_of_id(topic, _RECEIPTS_REMEDY))
-        if self._settings.start != "now":
+        if self._options.start != "now":
             saved, promised = positions.newest(records)
             if saved is not None and saved.generation > generation:
                 raise self._subscription.fenced(saved.generation)
-        if self._stored is None and saved is not None and saved.stored and not self._settings.ignores_saved:
-            raise without_store(self._settings.id)
+        if self._stored is None and saved is not None and saved.stored and self._options.start == "saved":
+            raise without_store(self._options.id)
         return saved, promised
 
     def _begin_at(self, place: AnyPosition | datetime | Literal["earliest"], grant: Grant) -> Progress | None:
@@ -186,7 +185,7 @@ class Takeover:
             place = self._waiting.resolver(self._history.answers).resolve(place, [TopicFilter(grant.topics)])
         beginning = StartLocator(
             self._transport,
-            self._settings.domain,
+            self._options.domain,
             TopicFilter(grant.topics),
             grant.stamps_partitions,
             self._waiting.meanwhile,

@@ -12,9 +12,9 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.subscriber.delivery.effects import Finished, Granted
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.monitoring.reporter import Reporter
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.control_client import GET_A_KEY, ControlClient
 from totalorder.subscriber.session.deadline import TIMED_SEND_S
-from totalorder.subscriber.session.settings import SessionSettings
 from totalorder.subscriber.session.topic_selector import TopicSelector
 
 _GRANT = Wait(kind="grant")
@@ -29,14 +29,7 @@ class SubscriptionManager:
     """
 
     def __init__(
-        self,
-        transport: Transport,
-        settings: SessionSettings,
-        reporter: Reporter,
-        *,
-        nonce: str,
-        clock: Callable[[], float],
-        wait: Callable[[Wait, str], None],
+        self, transport: Transport, options: Options, reporter: Reporter, wait: Callable[[Wait, str], None]
     ) -> None:
         self.finished: Finished | None = None
         self.generation = 0
@@ -51,20 +44,13 @@ class SubscriptionManager:
         """The control offset of the last renewal. It identifies the response, since anyone could forge id and nonce."""
         self._is_unsigned = False
         """Whether the last renewal with a response was rejected as unsigned."""
-        self._transport, self._settings, self._reporter = transport, settings, reporter
-        self._nonce, self._clock, self._names = nonce, clock, DomainTopics(domain=settings.domain)
-        self._requests = ControlClient(
-            transport,
-            id=settings.id,
-            domain=settings.domain,
-            nonce=nonce,
-            wait=partial(wait, _GRANT, "it did not respond to the request"),
-            signer=settings.signer(),
-        )
+        self._transport, self._options, self._reporter = transport, options, reporter
+        self._nonce, self._clock, self._names = options.nonce, options.clock, DomainTopics(domain=options.domain)
+        self._requests = ControlClient(transport, options, partial(wait, _GRANT, "it did not respond to the request"))
         self.selector = TopicSelector(
             transport,
-            settings.domain,
-            clock=clock,
+            options.domain,
+            clock=options.clock,
             wait=partial(wait, Wait(kind="cuts", topic=self._names.cuts)),
             trigger_batch=self._trigger_batch,
         )
@@ -84,11 +70,11 @@ class SubscriptionManager:
     def _request(self, topics: tuple[str, ...], ends: dict[int, int]) -> Callable[[int], Subscribe]:
         """Return a function that builds the request for a given generation."""
         return lambda generation: Subscribe(
-            id=self._settings.id,
+            id=self._options.id,
             generation=generation,
             nonce=self._nonce,
             topics=topics,
-            lease_s=self._settings.lease_s,
+            lease_s=self._options.lease_s,
             stamps_ends=ends,
         )
 
@@ -139,15 +125,15 @@ class SubscriptionManager:
     def renew(self, now: float) -> None:
         """Renew the lease if it is due. After BrokerUnavailable, it is due again soon."""
         if now >= self.renew_at and self.finished is None:
-            self.renew_at = now + min(self._settings.lease_s / 3, TIMED_SEND_S)
+            self.renew_at = now + min(self._options.lease_s / 3, TIMED_SEND_S)
             self._renewal = self._requests.renew(self.generation, TIMED_SEND_S)
             self._reporter.asked()
-            self.renew_at = now + self._settings.lease_s / 3
+            self.renew_at = now + self._options.lease_s / 3
 
     def unsubscribe(self) -> None:
         """Unsubscribe and wait for the sequencer's response."""
         self._requests.ask(
-            lambda generation: Unsubscribe(id=self._settings.id, generation=generation, nonce=self._nonce)
+            lambda generation: Unsubscribe(id=self._options.id, generation=generation, nonce=self._nonce)
         )
         self.renew_at = math.inf
 
@@ -166,7 +152,7 @@ class SubscriptionManager:
         self._requests.note(answer)
         self.selector.note(answer)
         # A nonce is not secret: another tenant may use it with its own id.
-        is_own = (answer.id, answer.nonce) == (self._settings.id, self._nonce)
+        is_own = (answer.id, answer.nonce) == (self._options.id, self._nonce)
         if isinstance(answer, Renewed) and is_own:
             self._is_unsigned = False
             self._reporter.answered()
@@ -180,7 +166,7 @@ class SubscriptionManager:
         """Record that the machine has processed a grant of this process."""
         assert self.grant is not None, "a grant must be noted before the machine processes it"
         self._reporter.granted(granted.g, self.grant.topics, granted.generation, first=not self.generation)
-        if self.generation or not self._settings.ignores_saved:
+        if self.generation or self._options.start == "saved":
             self.selector.log_joined(self.grant)
         self.generation = granted.generation
         if granted.lease_s:
@@ -207,10 +193,10 @@ class SubscriptionManager:
         elif self.finished is not None and self.finished.reason == "expired" and self._is_unsigned:
             how, remedy = f"expired{at}: {_UNSIGNED}", GET_A_KEY
         elif self.finished is not None and self.finished.reason == "expired":
-            how = f"expired{at}: its lease of {self._settings.lease_s} s was not renewed in time"
+            how = f"expired{at}: its lease of {self._options.lease_s} s was not renewed in time"
             remedy = "Create a new Subscriber to resume. Call poll() more often, or increase lease_s"
         else:
             how, remedy = f"was unsubscribed{at} by another process", "Create a new Subscriber to subscribe again"
         return SubscriptionEnded(
-            f"Subscription ended: id {self._settings.id!r} in domain {self._settings.domain!r} {how}", remedy=remedy
+            f"Subscription ended: id {self._options.id!r} in domain {self._options.domain!r} {how}", remedy=remedy
         )

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from totalorder.errors import BrokerUnavailable, Error, SequencerUnavailable, SettingsError, SubscriptionEnded
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.standby.election import (
     HEARTBEAT_S,
     Candidate,
@@ -59,26 +60,17 @@ class Turn:
     Args:
         transport: A client that only this object uses, and closes.
         me: This process.
-        id: The subscriber id.
-        domain: The domain.
+        options: The Subscriber's options.
         is_working: Returns False once the subscriber has failed, which ends the turn. Another thread calls it.
     """
 
-    def __init__(
-        self,
-        transport: Transport,
-        me: Candidate,
-        *,
-        id: str,  # noqa: A002
-        domain: str,
-        is_working: Callable[[], bool],
-    ) -> None:
+    def __init__(self, transport: Transport, me: Candidate, options: Options, is_working: Callable[[], bool]) -> None:
         self._transport, self._me, self._is_working = transport, me, is_working
-        self._who, self._key = f"subscriber {id!r} of domain {domain!r}", key_of(id)
-        self._id, self._topic = id, DomainTopics(domain=domain).positions
+        self._who, self._key = f"subscriber {options.id!r} of domain {options.domain!r}", key_of(options.id)
+        self._id, self._topic = options.id, DomainTopics(domain=options.domain).positions
         self._election = Election(me)
         self._ending = threading.Event()
-        self._thread = threading.Thread(target=self._keep, name=f"totalorder-standby-{id}", daemon=True)
+        self._thread = threading.Thread(target=self._keep, name=f"totalorder-standby-{options.id}", daemon=True)
 
     def wait(self, start_timeout_s: float) -> None:
         """Returns when this process is the active one. Call `end` later, unless this raises an error.

@@ -31,7 +31,7 @@ LAYERS = {
         "api",
         "live",
         "session standby",
-        "fetch validation",
+        "fetch options validation",
         "positions",
         "monitoring",
         "batch event filters live_position payloads position start",

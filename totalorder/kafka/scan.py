@@ -1,6 +1,6 @@
-"""Reads a partition from an offset to its current end, for commands that display records."""
+"""Reads ranges of a partition's offsets."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from totalorder.errors import Error, SettingsError
@@ -8,8 +8,33 @@ from totalorder.errors import Error, SettingsError
 if TYPE_CHECKING:
     from totalorder.kafka.transport import Partition, Record, Transport
 
-_POLL_S = 0.5
-_SILENT_POLLS = 20
+_POLL_S = 0.2
+_SILENT_POLLS = 50
+
+
+def read_range(
+    transport: "Transport",
+    at: "Partition",
+    start: int,
+    end: int,
+    polled: Callable[[list["Record"]], None] | None = None,
+) -> list["Record"]:
+    """Returns the records from offset `start` up to `end`. No other partition of the topic may be assigned.
+
+    `polled` receives all records of each poll, including those of other topics. It may raise to limit the wait.
+    """
+    found: list[Record] = []
+    if start < end:
+        transport.read(at, start)
+        try:
+            while transport.position(at) < end:
+                records = transport.poll(_POLL_S)
+                found += (record for record in records if record.topic == at.topic and record.offset < end)
+                if polled is not None:
+                    polled(records)
+        finally:
+            transport.stop(at)
+    return found
 
 
 def records_of(transport: "Transport", at: "Partition", from_offset: int | None) -> Iterator["Record"]:

@@ -17,7 +17,7 @@ from totalorder.defects import defect_in
 from totalorder.errors import Defect, Error, HandlerFailed, PayloadError
 from totalorder.sequencer.wire import invariants
 from totalorder.subscriber import Event, Reader, Retry, SqlitePositions, Subscriber
-from totalorder.subscriber.api import domain_reading
+from totalorder.subscriber.api import domain_source
 from totalorder.subscriber.reading.stamps import Batches
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.session import Session
@@ -210,7 +210,7 @@ def test_command_prints_a_defect_with_its_traceback(
 ) -> None:
     lose_count(monkeypatch)
     world = world_to_read()
-    monkeypatch.setattr(domain_reading, "transport_of", lambda _: lambda *_, **__: world.transport())
+    monkeypatch.setattr(domain_source, "transport_of", lambda _: lambda *_, **__: world.transport())
     with pytest.raises(SystemExit) as end:
         main(["read", "a", "--domain", "d"])
     told = capsys.readouterr().err

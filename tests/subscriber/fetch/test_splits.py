@@ -11,7 +11,6 @@ from sim.small_domain import World, take
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Event, Reader, Subscriber
-from totalorder.subscriber.session.settings import SessionSettings
 
 
 def published(world: World, topics: str) -> list[bytes]:
@@ -109,9 +108,7 @@ def test_partition_at_a_split_does_not_hold_back_one_before_it(
         assert rest(first) == expected
     split(world, 2)
     world.tick(2_000)
-    monkeypatch.setattr(
-        "totalorder.subscriber.api.domain_subscription.SessionSettings", partial(SessionSettings, max_waiting=2)
-    )
+    monkeypatch.setattr("totalorder.subscriber.session.startup._MOST_WAITING", 2)
     assert rest(world.subscriber("ab")) == expected
 
 
@@ -129,9 +126,7 @@ def test_any_operations_around_splits_deliver_each_event_once_and_in_order(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Buffers are so small that each partition waits for the others, and leases expire so that frontiers decide."""
-    monkeypatch.setattr(
-        "totalorder.subscriber.api.domain_subscription.SessionSettings", partial(SessionSettings, max_waiting=2)
-    )
+    monkeypatch.setattr("totalorder.subscriber.session.startup._MOST_WAITING", 2)
     rng, world, topics = random.Random(seed), World(stamps_partitions=3 + seed % 3), "abc"
     begin = partial(world.subscriber, max_buffered=1, lease_s=1_000)
     subscriber, expected, got = begin(topics), list[bytes](), list[Event]()

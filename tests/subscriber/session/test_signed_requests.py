@@ -10,7 +10,7 @@ from totalorder.sequencer.wire.control import Renew, Request, Subscribe, Unsubsc
 from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.signing import Signatures, Signer, key_of
 from totalorder.subscriber import Subscriber
-from totalorder.subscriber.session.settings import SessionSettings
+from totalorder.subscriber.options import Options
 
 KEY = "k" * 40
 OWN = key_of(KEY, domain="d", signer="s")
@@ -116,7 +116,7 @@ def test_another_tenant_with_its_nonce_does_not_renew_for_it() -> None:
 
 
 def test_no_key_is_shown() -> None:
-    settings = SessionSettings(id="s", domain="d", control_key=OWN)
+    settings = Options(topics=["a"], start="saved", id="s", domain="d", control_key=OWN)
     assert OWN.rpartition(":")[2] not in repr(settings) + repr(settings.signer())
 
 

@@ -6,7 +6,6 @@ The job is down while the Readers run, and runs again for the late subscribers.
 import random
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
-from functools import partial
 from itertools import takewhile
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -20,9 +19,8 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Grant, decode_answer
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost, Position, Reader, Subscriber
-from totalorder.subscriber.api import domain_reading
 from totalorder.subscriber.fetch import stamps_scanner
-from totalorder.subscriber.session.reader_session import ReaderSettings
+from totalorder.subscriber.session import reader_session
 
 READERS = 3
 """The number of Readers for each checked run."""
@@ -32,8 +30,7 @@ def check_readers(world: World, truth: Truth) -> int:
     """Check that each Reader returns the total order restricted to its topics. Return the number of events read."""
     rng = random.Random(f"{world.seed} readers")
     most = rng.choice([1, 5, 50_000])
-    smaller = partial(ReaderSettings, max_waiting=most)
-    with patch.object(domain_reading, "ReaderSettings", smaller), patch.object(stamps_scanner, "_MOST_WAITING", most):
+    with patch.object(reader_session, "_MOST_WAITING", most), patch.object(stamps_scanner, "_MOST_WAITING", most):
         given = sum(_ReaderCheck(world, truth, rng).check() for _ in range(READERS))
         return given + (_LateCheck(world, truth, rng).check_late() if world.domain.min_subscriptions == 1 else 0)
 

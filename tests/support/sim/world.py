@@ -9,7 +9,7 @@ rest. sim/checker.py checks the result.
 import random
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
-from functools import lru_cache, partial
+from functools import lru_cache
 from unittest.mock import patch
 
 from sim.compaction import Cleaner
@@ -33,10 +33,8 @@ from totalorder.sequencer import kernel, slice_author, working_copy
 from totalorder.sequencer.wire import stamps_codec
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.slices import log as slice_log
-from totalorder.subscriber.api import domain_subscription
 from totalorder.subscriber.positions import receipts
-from totalorder.subscriber.session import session
-from totalorder.subscriber.session.settings import SessionSettings
+from totalorder.subscriber.session import session, startup
 
 FAULTS = {
     "races": 0.8,
@@ -240,8 +238,7 @@ class World:
         if self.has("tiny"):
             for module in (slice_author, slice_log):
                 self._patches.enter_context(patch.object(module, "KEY_EVERY", 4))
-            smaller = partial(SessionSettings, max_waiting=self.rng.choice([1, 2, 5]))
-            self._patches.enter_context(patch.object(domain_subscription, "SessionSettings", smaller))
+            self._patches.enter_context(patch.object(startup, "_MOST_WAITING", self.rng.choice([1, 2, 5])))
             self._patches.enter_context(patch.object(receipts, "_MOST", self.rng.choice([2, 10])))
             self._patches.enter_context(patch.object(session, "_BACKLOG", 0))
             self._patches.enter_context(patch.object(working_copy, "RENEWALS_ALWAYS_HOT", 0))

@@ -1,13 +1,16 @@
-"""The arguments of a Subscriber or Reader, as a source receives them."""
+"""The arguments of a Subscriber or Reader, as its source and sessions receive them."""
 
+import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from totalorder.control_keys import keys_in
 from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.kafka.transport import Transport
+from totalorder.sequencer.wire.signing import Signer
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.validation import (
@@ -15,8 +18,6 @@ from totalorder.subscriber.validation import (
     check_choice,
     check_count,
     check_deserializer,
-    check_late_limits,
-    check_live,
     check_positions,
     check_seconds,
 )
@@ -67,14 +68,15 @@ class Options:
     links: Any = None
     clock: Callable[[], float] = time.monotonic
     wall_clock: Callable[[], float] = time.time
-    nonce: str | None = None
+    nonce: str = ""
 
     @classmethod
-    def of(cls, arguments: Mapping[str, Any]) -> "Options":
+    def of(cls, arguments: Mapping[str, Any], without: Iterable[str] = ()) -> "Options":
         """Create the options from the `locals()` of a constructor, in which `settings` may hold more arguments."""
-        given = {name: value for name, value in arguments.items() if name not in ("self", "settings")}
+        given = {name: value for name, value in arguments.items() if name not in ("self", "settings", *without)}
         if isinstance(given["start"], str) and given["start"] == "new" and "id" in given:
             given["start"] = "now"
+        given["nonce"] = given.get("nonce") or secrets.token_hex(12)
         return cls(**given, **arguments.get("settings", {}))
 
     def __post_init__(self) -> None:
@@ -88,6 +90,20 @@ class Options:
             check_seconds(name, getattr(self, name))
         for name in ("on_granted", "on_change", "on_stalled"):
             check_callback(name, getattr(self, name))
+        for name in self.late_limits:
+            check_count(name, getattr(self, name))
+
+    @property
+    def late_limits(self) -> list[str]:
+        """The names of the given options that allow an event to be delivered out of order."""
+        return self.changed("max_wait_ms", "max_buffered_events")
+
+    def signer(self) -> Signer | None:
+        """Return the signer for requests, if any. Raises SettingsError if the key is not valid for this id."""
+        if not self.control_key:
+            return None
+        key = next(iter(keys_in(self.control_key)), "")  # accept the whole contents of a key file
+        return Signer(key=key, domain=self.domain, signer=self.id)
 
     def changed(self, *names: str) -> list[str]:
         """Return those of the named options that differ from their defaults."""
@@ -99,5 +115,14 @@ class Options:
             raise SettingsError("Missing argument: domain", remedy="Pass domain=, or federation= for several sites")
         for name in self.changed("wait_for", "home"):
             raise SettingsError(f"{name} needs federation=", remedy="Pass a federation file, or leave it out")
-        check_live(self.live, self.max_unconfirmed, self.transport, self.live_transport)
-        check_late_limits(self.live, max_wait_ms=self.max_wait_ms, max_buffered_events=self.max_buffered_events)
+        if not isinstance(self.live, bool):
+            raise SettingsError(f"Invalid argument: live is {self.live!r}", remedy="Pass True or False")
+        check_count("max_unconfirmed", self.max_unconfirmed)
+        if self.live and self.transport is not None and self.live_transport is None:
+            raise SettingsError("live=True with transport= needs live_transport= too", remedy="Pass a second transport")
+        if self.late_limits and not self.live:
+            raise SettingsError(
+                f"{self.late_limits[0]} needs live=True or federation=: the stamps cannot pass an unavailable "
+                "partition",
+                remedy="Add live=True (--live), or leave it out",
+            )

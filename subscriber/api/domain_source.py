@@ -1,0 +1,76 @@
+"""What the sources of one domain share: their Kafka clients, and filtered delivery from a session."""
+
+from abc import abstractmethod
+from typing import Any
+
+from totalorder.kafka.factory import live_transport_of, transport_of
+from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
+from totalorder.kafka.transport import Transport
+from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.subscriber.api.source import Source
+from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.live.session import LiveSession
+from totalorder.subscriber.options import Options
+from totalorder.subscriber.session.stamped import StampedSession
+
+
+class DomainSource(Source):
+    """Delivers from `_feed`, which is a stamped session or a live session above one."""
+
+    _feed: StampedSession[Any] | LiveSession[Any]
+
+    def __init__(self, options: Options) -> None:
+        options.check_one_domain()
+        super().__init__(options)
+        self._limits = {"outage_timeout_s": options.outage_timeout_s, "max_poll_records": options.max_buffered}
+        self._topic_list = (
+            None if options.transport else DomainTopicList(self.name, options.bootstrap_servers, options.kafka or {})
+        )
+
+    def _connect(self) -> Transport:
+        from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
+
+        options, own = self.options, DomainTopics(domain=self.name).own()
+        timeout_s = min(CONNECT_TIMEOUT_S, options.start_timeout_s)
+        return options.transport or transport_of(options.client)(
+            options.bootstrap_servers, options.kafka, prompt=own, connect_timeout_s=timeout_s, **self._limits
+        )
+
+    def _connect_live(self) -> Transport:
+        """Return the second Kafka client that live delivery needs."""
+        options, connect = self.options, live_transport_of(self.options.client)
+        return options.live_transport or connect(options.bootstrap_servers, options.kafka, **self._limits)
+
+    @abstractmethod
+    def _is_ready(self) -> bool:
+        """Do the work that is due, and return whether an item may be taken."""
+
+    def _after_filter(self) -> None:
+        """Handle the events that the filter may have dropped."""
+
+    def take(self) -> Event | Lost | None:
+        """See Source."""
+        if not self._is_ready():
+            return None
+        if self.selection is None:
+            return self._feed.deliver_next()
+        try:
+            for _ in range(self._feed.available):
+                if (event := self._feed.deliver_next()) is None or self.selection.passes(event):
+                    return event
+            return None
+        finally:
+            self._after_filter()
+
+    def take_batch(self, most: int) -> EventBatch[Any] | None:
+        """See Source."""
+        if not self._is_ready():
+            return None
+        if self.selection is None:
+            return self._feed.deliver_batch(most)
+        while True:
+            selected = self.selection.of_batch(batch := self._feed.deliver_batch(most))
+            self._after_filter()
+            if selected or not batch or not self._feed.available:
+                return selected

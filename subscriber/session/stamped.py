@@ -1,0 +1,84 @@
+"""The base class of Session and ReaderSession."""
+
+from abc import abstractmethod
+from collections.abc import Iterable
+from typing import Any, Generic, TypeVar
+
+from totalorder.kafka.transport import Partition, Transport
+from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.delivery.effects import Effect
+from totalorder.subscriber.delivery.events import MissingEvent
+from totalorder.subscriber.delivery.machine import DeliveryMachine
+from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.fetch.fetcher import Fetcher, FetchListener
+from totalorder.subscriber.fetch.ready_queue import ReadyQueue
+from totalorder.subscriber.fetch.shared import FetchedEvents
+from totalorder.subscriber.monitoring.monitor import Monitor
+from totalorder.subscriber.monitoring.reporter import Reporter
+from totalorder.subscriber.monitoring.topic_checks import UnstampedPartitions
+from totalorder.subscriber.options import Options
+from totalorder.subscriber.reading.machine import ReaderMachine
+from totalorder.subscriber.session.observer import Observer
+
+M = TypeVar("M", DeliveryMachine, ReaderMachine)
+
+
+class StampedSession(FetchListener, Generic[M]):
+    """Feeds a machine with stamps and events, and queues what it orders. `go_on` is the remedy for a loss."""
+
+    _machine: M
+
+    def __init__(self, transport: Transport, options: Options, *, go_on: str) -> None:
+        self._transport, self._options = transport, options
+        self._clock, self._wall_clock = options.clock, options.wall_clock
+        self._names = DomainTopics(domain=options.domain)
+        self._grants = Partition(self._names.grants, 0)
+        self._feed = Fetcher(transport, options.domain, self)
+        self._unread = UnstampedPartitions(transport)
+        self.ready = ReadyQueue(skips_lost=options.on_lost == "skip", go_on=go_on)
+        self.observer = Observer()
+        monitor = Monitor(id=options.id or None, domain=options.domain, stalled_after_s=options.stalled_after_s)
+        self.reporter = Reporter(monitor, options.clock, lambda: transport.silent_s)
+        self.handed_g = 0
+        """The greatest g delivered to the application. A Reader's starts at its start position."""
+
+    @abstractmethod
+    def pump(self, timeout_s: float) -> int: ...
+    @abstractmethod
+    def deliver_next(self) -> Event | Lost | None: ...
+    @abstractmethod
+    def deliver_batch(self, most: int) -> EventBatch[Any]: ...
+    @abstractmethod
+    def confirm_next(self) -> Event | Lost: ...
+    @abstractmethod
+    def _apply(self, effects: Iterable[Effect]) -> None: ...
+
+    @property
+    def machine(self) -> M:
+        """The machine, for queries only."""
+        return self._machine
+
+    @property
+    def available(self) -> int:
+        """The number of items that are ready for the application."""
+        return len(self.ready)
+
+    @property
+    def frontier_g(self) -> int:
+        """The g through which every event has been taken from the ready queue."""
+        g = self._machine.frontier
+        return min(g, self.ready.first_g - 1) if self.ready else g
+
+    def share_events(self, fetched: FetchedEvents) -> None:
+        """See Fetcher."""
+        self._feed.share_events(fetched)
+
+    def missing_event(self) -> MissingEvent | None:
+        """See FetchListener."""
+        return self._machine.missing
+
+    def take_removed(self, source: Source, end: int, /, *, is_compacted: bool) -> None:
+        """See FetchListener."""
+        self._apply(self._machine.removed(source, end, is_compacted=is_compacted))
