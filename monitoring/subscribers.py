@@ -84,7 +84,7 @@ class SubscriberCollector:
                     self._snapshots[key] = snapshot
 
         take()
-        inner._source.on_look.append(take)
+        inner._source.on_tick.append(take)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metrics. The registry calls this."""

@@ -1,4 +1,4 @@
-"""Runs many seeded simulations ("worlds") on all cores. Stops at the first failure and prints how to repeat it.
+"""Runs many seeded simulations on all cores. Stops at the first failure and prints how to repeat it.
 
     make simulate SEEDS=10000 [FROM=0] [STEPS=600] [WITHOUT=fault,fault] [JOBS=2]
 
@@ -18,10 +18,10 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests" / "support"))
 
 from sim.run import STEPS, Case, Outcome, run, shrink
-from sim.world import FAULTS
+from sim.simulation import FAULTS
 
 _TELL_S = 10
-_WORLDS_EACH = 200
+_RUNS_EACH = 200
 """A worker is replaced after this many simulations, because anything still blocked at the end of one is never freed."""
 _PROCESSES = multiprocessing.get_context("spawn")
 """A forked process would inherit its parent's signal handlers and held locks, and could hang."""
@@ -58,7 +58,7 @@ def _outcomes(cases: list[Case], jobs: int) -> Iterator[Iterator[Outcome]]:
         finally:
             logging.disable(logging.NOTSET)
         return
-    with _PROCESSES.Pool(jobs, logging.disable, (quiet,), maxtasksperchild=_WORLDS_EACH) as pool:
+    with _PROCESSES.Pool(jobs, logging.disable, (quiet,), maxtasksperchild=_RUNS_EACH) as pool:
         yield pool.imap_unordered(run, cases)
 
 
@@ -85,7 +85,7 @@ def _progress(done: list[Outcome], of: int, seconds: float) -> str:
         sum(getattr(outcome, name) for outcome in done) for name in ("delivered", "lost", "redelivered")
     )
     return (
-        f"{len(done)} of {of} worlds in {seconds:.0f} s: {delivered} deliveries, "
+        f"{len(done)} of {of} runs in {seconds:.0f} s: {delivered} deliveries, "
         f"{redelivered} redelivered, {lost} reported as lost; all guarantees held"
     )
 

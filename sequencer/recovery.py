@@ -105,7 +105,7 @@ class StampsLog:
             return
         if partition in self._unbegun:
             self._unbegun.remove(partition)
-            chain.go_on_behind(max(chain.last, batch.batch - 1), "")
+            chain.resume_after(max(chain.last, batch.batch - 1), "")
         try:
             admitted = chain.admit(batch)
         except EventsLost as lost:

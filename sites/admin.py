@@ -40,7 +40,7 @@ class SiteStatus:
     problem: str | None
 
 
-class _Answer(NamedTuple):
+class _Response(NamedTuple):
     log: str
     entries: set[Entry]
     newest_ms: int
@@ -52,12 +52,14 @@ class FederationAdmin:
     def __init__(self, federation: Federation, links: AdminLinks, timeout_s: float) -> None:
         self._federation, self._links, self._timeout_s = federation, links, timeout_s
         self._membership = Membership(federation.name, federation.ranks)
-        self._answers: dict[str, _Answer] = {}
-        results, self._errors = self._ask(federation.ranks, lambda client: (*client.membership(), client.newest_ms()))
+        self._responses: dict[str, _Response] = {}
+        results, self._errors = self._request(
+            federation.ranks, lambda client: (*client.membership(), client.newest_ms())
+        )
         for site, (log, values, newest_ms) in results.items():
-            self._answers[site] = _Answer(log, self._membership.add(values), newest_ms)
+            self._responses[site] = _Response(log, self._membership.add(values), newest_ms)
 
-    def _ask(self, sites: Iterable[str], request: Callable[[Any], T]) -> tuple[dict[str, T], dict[str, Error]]:
+    def _request(self, sites: Iterable[str], request: Callable[[Any], T]) -> tuple[dict[str, T], dict[str, Error]]:
         running = {site: self._links.call(site, request) for site in sites}
         deadline = self._links.now() + self._timeout_s
         while not all(result.done() for result in running.values()) and self._links.now() < deadline:
@@ -74,7 +76,7 @@ class FederationAdmin:
         return results, errors
 
     def _require(self, sites: Iterable[str], request: Callable[[Any], T]) -> dict[str, T]:
-        results, errors = self._ask(sites, request)
+        results, errors = self._request(sites, request)
         for site, error in errors.items():
             raise _at_site(site, error)
         return results
@@ -84,7 +86,7 @@ class FederationAdmin:
         if site in self._errors:
             return _at_site(site, self._errors[site])
         try:
-            self._membership.check_site(site, self._answers[site].log, self._answers[site].entries)
+            self._membership.check_site(site, self._responses[site].log, self._responses[site].entries)
         except SettingsError as error:
             return error
         return None
@@ -103,7 +105,7 @@ class FederationAdmin:
         """Write to each site the entries that it lacks. Seals go before their rejoins."""
         kinds = {Member: 0, Seal: 1, Rejoin: 2}
         for site in sites:
-            missing = self._membership.entries - self._answers[site].entries
+            missing = self._membership.entries - self._responses[site].entries
             ordered = sorted(
                 missing, key=lambda entry: (0 if isinstance(entry, Member) else entry.number, kinds[type(entry)], entry)
             )
@@ -114,7 +116,7 @@ class FederationAdmin:
         """Return the state of each site."""
         found = []
         for site, rank in self._federation.ranks.items():
-            answer, error = self._answers.get(site), self._error(site)
+            answer, error = self._responses.get(site), self._error(site)
             sealed_ms = self._membership.absences(site)[-1].sealed_ms if self._membership.is_sealed(site) else None
             state = "sealed" if sealed_ms is not None else "member" if error is None else "refused"
             if sealed_ms is None and answer is None:
@@ -138,9 +140,9 @@ class FederationAdmin:
         for site in sites:
             if site in self._errors:
                 raise _at_site(site, self._errors[site])
-            self._membership.add_entry(Member(site, self._federation.ranks[site], self._answers[site].log))
+            self._membership.add_entry(Member(site, self._federation.ranks[site], self._responses[site].log))
         for site in sites:
-            if not self._answers[site].entries:
+            if not self._responses[site].entries:
                 create_topic(self._federation.site(site))
         self._spread(sites)
         return new
@@ -175,7 +177,7 @@ class FederationAdmin:
         deadline = self._links.now() + min(2.0, self._timeout_s)
         while self._links.now() < deadline:
             self._links.wait(WAIT_S)
-        before_ms, now_ms = self._answers[site].newest_ms, self._require([site], lambda c: c.newest_ms())[site]
+        before_ms, now_ms = self._responses[site].newest_ms, self._require([site], lambda c: c.newest_ms())[site]
         if now_ms > before_ms:
             raise StateError(
                 f"Site is still writing: the slice log of {site!r} advanced from {before_ms} to {now_ms}",
@@ -205,16 +207,16 @@ class FederationAdmin:
             raise SettingsError(f"Site is not sealed: {site!r} has no seal to end")
         if delay_ms <= NOTICE_MS:
             raise SettingsError(f"Delay too short: subscribers need more than {NOTICE_MS / 1000:g} s of notice")
-        time_ms, untold = absences[-1].rejoined_ms, others
+        time_ms, unaware = absences[-1].rejoined_ms, others
         if time_ms == NEVER:
             newest_ms = self._require([site, *others], lambda client: client.newest_ms())
             time_ms = max(absences[-1].sealed_ms, *newest_ms.values()) + delay_ms
             self._membership.add_entry(Rejoin(site, len(absences), time_ms))
         else:
-            untold = [s for s in others if Rejoin(site, len(absences), time_ms) not in self._answers[s].entries]
+            unaware = [s for s in others if Rejoin(site, len(absences), time_ms) not in self._responses[s].entries]
         self._spread([*others, site])
         self._verify(others)
-        for other, other_ms in self._require(untold, lambda client: client.newest_ms()).items():
+        for other, other_ms in self._require(unaware, lambda client: client.newest_ms()).items():
             if other_ms + NOTICE_MS >= time_ms:
                 raise StateError(
                     f"Rejoin announced too late: it is at {time_ms}, and site {other!r} was already at {other_ms}",

@@ -106,7 +106,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         return self.subscription.take(lane)
 
     def _note(self, delivery: Delivery, *, is_redelivered: bool) -> None:
-        self.subscription.handed = self._delivered
+        self.subscription.last_delivered = self._delivered
         if self._receipts is not None:
             flags = {"is_late": delivery.is_late, "is_redelivered": is_redelivered}
             self._receipts.note(delivery.site, delivery.item, self._delivered, **flags)

@@ -104,7 +104,7 @@ def confluent(
         try:
             return deserializer(event.key if key else event.value, context)
         except Exception as error:
-            if (registry := _asked_by(error)) is None:
+            if (registry := _registry_of(error)) is None:
                 raise
             raise ConnectionError(
                 f"the schema registry at {registry} did not answer: {describe_error(error)}"
@@ -113,7 +113,7 @@ def confluent(
     return read
 
 
-def _asked_by(error: Exception) -> str | None:
+def _registry_of(error: Exception) -> str | None:
     """Return the host and port of a failed HTTP request, which the error's own message omits."""
     url = getattr(getattr(error, "request", None), "url", None)
     return None if url is None else urlsplit(str(url)).netloc.rpartition("@")[2]

@@ -158,7 +158,7 @@ class _Run:
         self, rate: int, seconds: float, meanwhile: Callable[[], None] = lambda: None
     ) -> tuple[float, dict[str, Floats]]:
         """Publishes events. Returns the start time, and each receiver's rows so far once all have arrived."""
-        began = time.time()
+        started = time.time()
         with Worker(publish_paced, self._servers, TOPICS, rate, seconds) as publisher:
             meanwhile()
             if not publisher.ended(3 * seconds + _ARRIVAL_S):
@@ -169,15 +169,15 @@ class _Run:
             raise Error(f"Events missing or repeated: {short[0]} has {len(rows[short[0]])} of {self._sent}")
         if _LIVE[1] in rows and not np.array_equal(rows[_LIVE[0]][:, 0], rows[_LIVE[1]][:, 0]):
             raise Error("The live subscribers disagree on the order", remedy="Please report this as a bug")
-        return began, rows
+        return started, rows
 
     def _phases(self, case: str, rates: Sequence[int]) -> None:
         for _ in range(self._plan.rounds):
             for rate in rates:
                 before = self._receivers_cpu_s()
-                began, rows = self._publish(rate, self._plan.phase_s)
+                started, rows = self._publish(rate, self._plan.phase_s)
                 after = self._receivers_cpu_s()
-                delays = {name: delays_between(found, began, np.inf) for name, found in rows.items()}
+                delays = {name: delays_between(found, started, np.inf) for name, found in rows.items()}
                 for name, found in delays.items():
                     key = case, rate, name.partition("-")[0]
                     self._delays.setdefault(key, []).append(found)
@@ -199,26 +199,26 @@ class _Run:
             self._processes.crash(job)
             jobs.append(self._start_job())
 
-        began, rows = self._publish(rate, 4 + 3 * self._plan.phase_s, restart)
-        return max(longest_pause_s(rows[name], began) for name in _LIVE), jobs[0]
+        started, rows = self._publish(rate, 4 + 3 * self._plan.phase_s, restart)
+        return max(longest_pause_s(rows[name], started) for name in _LIVE), jobs[0]
 
     def _idle(self, process: Process) -> float:
         """Returns the share of a core that a process and its children use while no events arrive."""
         time.sleep(min(3.0, self._plan.idle_s))
         root = psutil.Process(process.pid)
         family = [root, *root.children(recursive=True)]
-        before, began = _cpu_s(family), time.monotonic()
+        before, started = _cpu_s(family), time.monotonic()
         time.sleep(self._plan.idle_s)
-        return (_cpu_s(family) - before) / (time.monotonic() - began)
+        return (_cpu_s(family) - before) / (time.monotonic() - started)
 
 
 def _cpu_s(family: Iterable[Any]) -> float:
     return float(sum(sum(process.cpu_times()[:2]) for process in family if process.is_running()))
 
 
-def longest_pause_s(rows: Floats, began: float) -> float:
-    """Returns the longest time between two arrivals, among the (sent, received) rows that were sent since `began`."""
-    return float(np.diff(rows[rows[:, 0] >= began, 1]).max(initial=0.0))
+def longest_pause_s(rows: Floats, started: float) -> float:
+    """Returns the longest time between two arrivals, among the (sent, received) rows that were sent since `started`."""
+    return float(np.diff(rows[rows[:, 0] >= started, 1]).max(initial=0.0))
 
 
 # --- results ----------------------------------------------------------------------------------------------------------

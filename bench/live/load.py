@@ -87,10 +87,10 @@ def _work(pipe: Connection, work: Callable[..., None], arguments: Sequence[objec
 def publish_backlog(_: Connection, servers: str, topics: Sequence[str], keys: Sequence[str | None]) -> None:
     """Publishes one event per key, round-robin over the topics, with timestamps that imply a steady rate."""
     producer, padding = fast_producer(servers), _padding()
-    began_ms = round(time.time() * 1_000) - len(keys) * 1_000 // BACKLOG_RATE
+    started_ms = round(time.time() * 1_000) - len(keys) * 1_000 // BACKLOG_RATE
     for number, key in enumerate(keys):
         value = _SENT.pack(0.0) + padding[number % len(padding)]
-        _send(producer, topics[number % len(topics)], value, began_ms + number * 1_000 // BACKLOG_RATE, key)
+        _send(producer, topics[number % len(topics)], value, started_ms + number * 1_000 // BACKLOG_RATE, key)
     _flush(producer)
 
 
@@ -103,7 +103,7 @@ def publish_paced(
     tenth of a core from the system under test. At the end, sends the median seconds to acknowledgement over the pipe.
     """
     producer, padding = fast_producer(servers), _padding()
-    began = time.time()
+    started = time.time()
     acknowledged_s: list[float] = []
 
     def acknowledged(_: object, record: Any) -> None:
@@ -111,7 +111,7 @@ def publish_paced(
 
     for number in range(round(rate * seconds)):
         producer.poll(0)
-        pause_s = began + number / rate - time.time()
+        pause_s = started + number / rate - time.time()
         if pause_s > _GRAIN_S:
             time.sleep(pause_s)
         turn, topic = divmod(number, len(topics))
@@ -263,7 +263,7 @@ def _note(pipe: Connection, values: Callable[[], list[bytes]]) -> None:
     gc.freeze()  # Otherwise a collection scans all imported objects, which takes 0.1 s on busy cores.
     pipe.send("ready")
     rows: list[tuple[float, float]] = []
-    expected, deadline, look_at = None, float("inf"), 0.0
+    expected, deadline, check_at = None, float("inf"), 0.0
     with contextlib.suppress(EOFError, ConnectionError):
         while True:
             found = values()
@@ -272,8 +272,8 @@ def _note(pipe: Connection, values: Callable[[], list[bytes]]) -> None:
             if expected is not None and (len(rows) >= expected or time.monotonic() >= deadline):
                 pipe.send(np.array(rows).reshape(-1, 2))
                 expected = None
-            if expected is None and now >= look_at:
-                look_at = now + _POLL_S
+            if expected is None and now >= check_at:
+                check_at = now + _POLL_S
                 if pipe.poll():
                     expected, timeout_s = pipe.recv()
                     deadline = time.monotonic() + timeout_s

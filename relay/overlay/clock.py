@@ -2,7 +2,7 @@
 
 _RISE, _FALL = 0.3, 0.05
 _NORMAL_S, _MOST_S = 0.05, 1.0
-_PATIENCE_PER_S = 8
+_FACTOR_PER_S = 8
 
 
 class LocalClock:
@@ -12,11 +12,11 @@ class LocalClock:
 
     Attributes:
         running_s: For how long the relay has been running, not counting pauses.
-        patience: The factor for all timeouts that judge a peer. It is 1 while ticks come on time, and below 9.
+        timeout_factor: The factor for all timeouts that judge a peer. It is 1 while ticks come on time, and below 9.
     """
 
     def __init__(self, now: float, tick_s: float) -> None:
-        self.running_s, self.patience = 0.0, 1.0
+        self.running_s, self.timeout_factor = 0.0, 1.0
         self._tick_s, self._called_at, self._ticked_at = tick_s, now, now
         self._late_s = 0.0
 
@@ -30,5 +30,5 @@ class LocalClock:
         """Notes how late a tick is, and returns `running_s`."""
         late_s, self._ticked_at = min(max(0.0, now - self._ticked_at - self._tick_s), _MOST_S), now
         self._late_s += (late_s - self._late_s) * (_RISE if late_s > self._late_s else _FALL)
-        self.patience = 1 + _PATIENCE_PER_S * max(0.0, self._late_s - _NORMAL_S)
+        self.timeout_factor = 1 + _FACTOR_PER_S * max(0.0, self._late_s - _NORMAL_S)
         return self.advance(now)

@@ -141,9 +141,9 @@ class OverlayNode:
     def tick(self, now: float) -> None:
         """Handles timeouts."""
         now = self._clock.tick(now)
-        self.pastry.tick(now, self._clock.patience)
+        self.pastry.tick(now, self._clock.timeout_factor)
         self._follow_routes(now)
-        self.trees.tick(now, self._clock.patience)
+        self.trees.tick(now, self._clock.timeout_factor)
 
     def status(self) -> dict[str, Any]:
         """Returns this relay's peers and its place in each tree, as JSON data."""

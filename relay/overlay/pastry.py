@@ -166,9 +166,9 @@ class Pastry:
             self._remove(contact.peer, "link closed", now)
         self._check_joined(now)
 
-    def tick(self, now: float, patience: float) -> None:
+    def tick(self, now: float, timeout_factor: float) -> None:
         """Pings silent peers, removes dead ones and runs the periodic maintenance."""
-        ping_before, dead_before = now - self._tuning.ping_s, now - self._tuning.peer_timeout_s * patience
+        ping_before, dead_before = now - self._tuning.ping_s, now - self._tuning.peer_timeout_s * timeout_factor
         for contact in [contact for contact in self.contacts.values() if contact.heard_at <= ping_before]:
             if contact.heard_at < dead_before:
                 self._remove(contact.peer, "no response", now)
@@ -177,7 +177,7 @@ class Pastry:
                 self._ping(contact.peer, now)
         if self._probes:
             self._probes = {peer: at for peer, at in self._probes.items() if at >= dead_before}
-        self._join_deadline = self._tuning.join_timeout_s * patience
+        self._join_deadline = self._tuning.join_timeout_s * timeout_factor
         if now >= self._maintain_at:
             self._maintain(now)
         self._check_joined(now)

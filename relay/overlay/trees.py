@@ -207,10 +207,10 @@ class Trees:
             tree.children = {peer: child for peer, child in tree.children.items() if peer.address != address}
             self._prune(tree)
 
-    def tick(self, now: float, patience: float) -> None:
+    def tick(self, now: float, timeout_factor: float) -> None:
         """Expires children, refreshes requests, and replaces sources that are silent or slow."""
         tuning = self._tuning
-        expired_before = now - tuning.child_timeout_s * patience
+        expired_before = now - tuning.child_timeout_s * timeout_factor
         self.meter.observe(self.frontier)
         self.meter.sample(now)
         for tree in list(self.trees.values()):
@@ -223,8 +223,8 @@ class Trees:
                 self._route(tree, now)
             extra_s = tuning.level_s * max(0, tree.depth - 1)
             if tree.parent is not None:
-                self._check_parent(tree, tree.parent, extra_s, patience, now)
-            if now - tree.supplied_at > tuning.fallback_s * patience + extra_s:
+                self._check_parent(tree, tree.parent, extra_s, timeout_factor, now)
+            if now - tree.supplied_at > tuning.fallback_s * timeout_factor + extra_s:
                 self._start_reading(tree, "no heartbeat")
             for uplink in (tree.parent, tree.previous):
                 if uplink is not None and now - uplink.requested_at >= tuning.refresh_s:
@@ -267,16 +267,16 @@ class Trees:
         if hop is None and self._pastry.joined:
             self._start_reading(tree, "root")
 
-    def _check_parent(self, tree: Tree, parent: Uplink, extra_s: float, patience: float, now: float) -> None:
+    def _check_parent(self, tree: Tree, parent: Uplink, extra_s: float, timeout_factor: float, now: float) -> None:
         tuning, high = self._tuning, self._high(tree)
-        lag = 0.0 if high is None else self.meter.lag(high, now) / patience
-        if now - parent.heard_at > tuning.beat_timeout_s * patience + extra_s:
+        lag = 0.0 if high is None else self.meter.lag(high, now) / timeout_factor
+        if now - parent.heard_at > tuning.beat_timeout_s * timeout_factor + extra_s:
             self._avoid(tree, parent.peer, "no heartbeat", now)
         if lag < tuning.slow_s or now < parent.heard_at:
             parent.lagging = None
         elif parent.lagging is None:
             parent.lagging = now, lag
-        elif now - parent.lagging[0] >= tuning.slow_s * patience + extra_s:
+        elif now - parent.lagging[0] >= tuning.slow_s * timeout_factor + extra_s:
             gaining, parent.lagging = lag < parent.lagging[1] - tuning.tick_s, (now, lag)
             if not gaining and not self._avoid(tree, parent.peer, "slow", now) and lag > tuning.stuck_s:
                 self._start_reading(tree, "slow")

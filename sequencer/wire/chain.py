@@ -27,11 +27,11 @@ class Chain:
         """How many batches were ignored."""
         self._digests: OrderedDict[int, str] = OrderedDict()
         self._incarnation = 0
-        self.go_on_behind(batch, digest)
+        self.resume_after(batch, digest)
         if digest:
             self._digests[batch] = digest
 
-    def go_on_behind(self, batch: int, digest: str) -> None:
+    def resume_after(self, batch: int, digest: str) -> None:
         """Resumes after the given batch, because the batches in between are not needed."""
         self._last = (batch, digest, 0)
 

@@ -54,7 +54,7 @@ class Subscription:
         self._save_interval_s = options.save_interval_s or (_LIVE_SAVE_S if options.live else 0.0)
         self._directory, self._links = stream.directory, stream.directory.links
         self.ownership = Ownership(stream.directory, options.id, options.nonce)
-        self.handed = self.acknowledged = 0
+        self.last_delivered = self.acknowledged = 0
         """The numbers of the last delivery to the application and of the last acknowledged one."""
         self.restart = 0
         """See Progress."""
@@ -189,7 +189,7 @@ class Subscription:
         """End the subscription now, and discard its pending events."""
         time_ms = self.stream.merge.earliest_change_ms
         self._position = FederationPosition(self._position.federation, time_ms, AFTER_ALL, 0, time_ms, ())
-        self._schedule, self.acknowledged = (Phase(time_ms, {}),), self.handed
+        self._schedule, self.acknowledged = (Phase(time_ms, {}),), self.last_delivered
         self.stream.begin(self._position, self._schedule)
         if self.stored is not None:
             self.stored.refresh()
@@ -266,7 +266,7 @@ class Subscription:
     def take(self, lane: Lane) -> tuple[Delivery, bool]:
         """Take the item that `peek` found. Also returns whether a previous process may have delivered it.
 
-        The caller increments `handed` if the application receives it.
+        The caller increments `last_delivered` if the application receives it.
         """
         delivery = self.stream.merge.take(lane)
         item, self._active_until = delivery.item, self._links.now() + _ACTIVE_S
@@ -292,10 +292,10 @@ class Subscription:
         if self.stored is not None:
             self.stored.refresh()
             self.acknowledged = max(self.acknowledged, self.stored.sequence)
-            if self.acknowledged == self.handed:
+            if self.acknowledged == self.last_delivered:
                 self.stored.advance(self.stream.merge.exact_position())
             self._position = self.stored.done
-        elif self.acknowledged == self.handed:
+        elif self.acknowledged == self.last_delivered:
             self._position = self.stream.merge.position()
         return self._position
 

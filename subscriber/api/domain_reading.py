@@ -31,7 +31,7 @@ class StampedReadingSource(DomainSource, ReadingSource):
         self.transport = self._connect()
         self._feed = self.session = ReaderSession(self.transport, options, self._choice)
         self._reporter = self.session.reporter
-        self.news, self.on_look = self._reporter.news, self._reporter.on_look
+        self.news, self.on_tick = self._reporter.news, self._reporter.on_tick
         self._delivered = self._losses = 0
         try:
             self._feed = self._open_feed()
@@ -77,7 +77,7 @@ class StampedReadingSource(DomainSource, ReadingSource):
     def pump(self, timeout_s: float) -> None:
         """See Source."""
         self._feed.pump(timeout_s)
-        self._reporter.look(self.session.waits)
+        self._reporter.check(self.session.waits)
 
     @property
     def topics(self) -> tuple[str, ...]:
@@ -87,7 +87,7 @@ class StampedReadingSource(DomainSource, ReadingSource):
     @property
     def position(self) -> Position:
         """See Reader."""
-        return self.session.origin.at(self.session.handed_g)
+        return self.session.origin.at(self.session.delivered_g)
 
     @property
     def frontier(self) -> Position:
@@ -122,7 +122,7 @@ class StampedReadingSource(DomainSource, ReadingSource):
             ready=self._feed.available,
             buffered_events=events,
             waiting_stamps=stamps,
-            g=self.session.handed_g,
+            g=self.session.delivered_g,
             hold=hold,
             stalled=self._reporter.stalled,
             lag_events=self._feed.available,
@@ -133,7 +133,7 @@ class StampedReadingSource(DomainSource, ReadingSource):
     def describe(self) -> str:
         """See Source."""
         chosen = named(self.topics) if self._choice.pattern is None else f"pattern {self._choice.pattern!r}"
-        return f"of domain {self.name!r}, {chosen}: at g {self.session.handed_g}"
+        return f"of domain {self.name!r}, {chosen}: at g {self.session.delivered_g}"
 
     def close(self, failure: Error | None) -> None:  # noqa: ARG002
         """See Source."""

@@ -61,7 +61,7 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
     def _start(self, options: Options, choice: TopicFilter) -> None:
         transport = self.transport = self._connect()
         self._feed = self.session = Session(transport, options)
-        self.news, self.on_look = self.session.reporter.news, self.session.reporter.on_look
+        self.news, self.on_tick = self.session.reporter.news, self.session.reporter.on_tick
         self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=options.id, wall_clock=options.wall_clock)
         try:
             self._feed = self._open_feed()
@@ -128,11 +128,13 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         origin = self.session.ready.origin
         if item.origin is not origin and item.origin != origin and not is_rebuilt(item):
             return False
-        if item.sequence > self._feed.handed:
+        if item.sequence > self._feed.last_delivered:
             return False
         if isinstance(item, _LIVE):
             return self.options.live
-        return origin is None or (item.position.g if isinstance(item, EventBatch) else item.g) <= self.session.handed_g
+        return (
+            origin is None or (item.position.g if isinstance(item, EventBatch) else item.g) <= self.session.delivered_g
+        )
 
     def acknowledge(self, item: Delivered) -> None:
         """See SubscriptionSource."""
@@ -234,7 +236,7 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         session, machine, reporter = self.session, self.session.machine, self.session.reporter
         held, (lag_events, lag_s) = machine.buffered(), session.lag()
         return Metrics(
-            delivered=session.handed - session.already_done - self.filtered - session.compacted,
+            delivered=session.last_delivered - session.already_done - self.filtered - session.compacted,
             compacted=session.compacted,
             filtered=self.filtered,
             redelivered=reporter.redelivered,

@@ -45,7 +45,7 @@ class HandlerLoop:
     async def run(self, *, signals: bool) -> None:
         """Handle events until the subscriber stops. Ending with an unacknowledged event makes it unusable."""
         subscriber, current = self._subscriber, list[Event | Lost]()
-        await self._do(partial(self._owned._begin_run, self._plan))
+        await self._do(partial(self._owned._prepare_run, self._plan))
         if self._store is not None:
             _require_connection_argument(self._handler)
         waking = _waking() if signals and self._is_async else nullcontext()

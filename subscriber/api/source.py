@@ -36,15 +36,15 @@ class Source(ABC):
         """The name of the domain or federation."""
         self.news: deque[News] = deque()
         """Notifications for the callbacks. No event is taken until the front end has removed them."""
-        self.on_look: list[Callable[[], None]] = []
+        self.on_tick: list[Callable[[], None]] = []
         """Functions that the polling thread calls about once a second."""
         self._notify_at = 0.0
 
     def _notify_listeners(self, *, always: bool = False) -> None:
-        """Call `on_look` if that is due. In a domain, the session's Reporter does this instead."""
-        if self.on_look and (always or self.clock() >= self._notify_at):
+        """Call `on_tick` if that is due. In a domain, the session's Reporter does this instead."""
+        if self.on_tick and (always or self.clock() >= self._notify_at):
             self._notify_at = self.clock() + 1
-            for listener in list(self.on_look):
+            for listener in list(self.on_tick):
                 listener()
 
     def take_at_once(self) -> Event | None:

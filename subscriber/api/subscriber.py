@@ -321,7 +321,7 @@ class Subscriber(EventStream[Handed]):
             while not source.is_stopped and (remaining := deadline - source.clock()) > 0:
                 source.rest(min(remaining, ITERATE_S))
 
-    def _begin_run(self, plan: FailurePolicy) -> None:
+    def _prepare_run(self, plan: FailurePolicy) -> None:
         self._check()
         if plan.park is not None:
             with self._guard, self._guard.sparing():

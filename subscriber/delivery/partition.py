@@ -54,7 +54,7 @@ class StampsPartition:
         """Resume reading at `mark` after a stop. The batches in between were not needed."""
         self.reading, self.next_offset = True, mark.offset
         self.complete_batch = self._skipped = mark.batch
-        self._chain.go_on_behind(mark.batch, mark.digest)
+        self._chain.resume_after(mark.batch, mark.digest)
         self._marks.append(BatchMark(offset=mark.offset, batch=mark.batch, digest=mark.digest, released=True))
 
     def stop(self) -> None:

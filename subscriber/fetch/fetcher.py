@@ -52,7 +52,7 @@ class FetchListener(Protocol):
         """Process the next records of an event partition."""
         ...
 
-    def take_gone(self, source: Source, offset: int, /) -> None:
+    def take_deleted(self, source: Source, offset: int, /) -> None:
         """Process the deletion of an event partition's records below `offset`, or of its topic if that is `GONE`."""
         ...
 
@@ -126,7 +126,7 @@ class Fetcher:
         # A timeout in kafka-python leaves all calling frames in a reference cycle, which would keep these alive.
         records.clear()
         for partition in gone:
-            self._fed.take_gone(partition.source, GONE)
+            self._fed.take_deleted(partition.source, GONE)
         if self.has_gap:
             self._close_gap()
         self._explain_missing()
@@ -173,7 +173,7 @@ class Fetcher:
                 elif source in self.event_partitions:  # an earlier loss may have completed a change that drops it
                     self._events.read(Partition.of(source), offset)
                     self._let_flow(source)
-                    self._fed.take_gone(source, offset)
+                    self._fed.take_deleted(source, offset)
             return []
 
     def give(self, records: list[Record]) -> None:

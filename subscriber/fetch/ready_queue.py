@@ -100,8 +100,8 @@ class ReadyQueue:
         """Remove the first item. Returns it with its loss or block, and its index in that block."""
         event, item, at = self.made or self.front, self._items[0], self._at
         self._count -= 1
-        self.made = behind = next(self._events, None)
-        if behind is None:
+        self.made = following = next(self._events, None)
+        if following is None:
             self._items.popleft()
             self._at = 0
         else:

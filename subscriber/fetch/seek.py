@@ -46,9 +46,9 @@ class StartLocator:
     ) -> None:
         self._transport, self._choice = transport, choice
         self.log = StampsScanner(transport, domain, partitions, others)
-        self._look_among(partitions)
+        self._search_among(partitions)
 
-    def _look_among(self, partitions: int) -> None:
+    def _search_among(self, partitions: int) -> None:
         self.partitions = partitions
         """The partition count at the point that was found. Reading from there follows any later splits."""
         self.log.searched = self._choice.partitions(partitions)
@@ -66,10 +66,10 @@ class StartLocator:
             return self._earliest(answers)
         if isinstance(start, Position):
             after = start.g
-            searches = self._search(lambda looked: looked.g <= after)
+            searches = self._search(lambda probe: probe.g <= after)
         else:
             from_ms = ms_of(start)
-            searches = self._search(lambda looked: looked.time_ms < from_ms)
+            searches = self._search(lambda probe: probe.time_ms < from_ms)
             after = max((search.last.g for search in searches.values() if search.last), default=0)
         return self.log.marks(searches, f"the data after {start}"), after
 
@@ -82,7 +82,7 @@ class StartLocator:
             is_late = any(_first_whole(search.first) > after_batch + 1 for search in whole)
             if not is_late or (fewer := self.log.before_split(self.partitions)) is None:
                 return searches
-            self._look_among(fewer)
+            self._search_among(fewer)
 
     def _go_back(self, after_batch: int, trimmed: int) -> None:
         """Select the partition count whose stamps reach back furthest, but no further than batch `after_batch`.
@@ -90,16 +90,16 @@ class StartLocator:
         Do not go back before the split that created partition `trimmed`. Retention has deleted that partition's start,
         so no first record may be left to show the split.
         """
-        self._look_among(len(self.log.ends))
+        self._search_among(len(self.log.ends))
         first, is_whole = self._reach()
         while first > after_batch + 1 and is_whole and (fewer := self.log.before_split(self.partitions)) is not None:
             if fewer <= trimmed:
                 return
             more, later = self.partitions, first
-            self._look_among(fewer)
+            self._search_among(fewer)
             first, is_whole = self._reach()
             if first > later:
-                self._look_among(more)
+                self._search_among(more)
                 return
 
     def _reach(self) -> tuple[float, bool]:
@@ -116,16 +116,16 @@ class StartLocator:
         deletes during the scan lies before the result.
         """
         after = max((loss.g for loss in losses_in(answers, self._choice)), default=0)
-        return self._from_first(lambda marks, first: (marks, max(first, self._gone_through(marks, first, after))))
+        return self._from_first(lambda marks, first: (marks, max(first, self._deleted_through(marks, first, after))))
 
-    def _from_first(self, look: Callable[[Mapping[int, StampsMark], int], T]) -> T:
-        """Call `look` with the marks of the first batch after which none is missing, and a g before that batch."""
+    def _from_first(self, scan: Callable[[Mapping[int, StampsMark], int], T]) -> T:
+        """Call `scan` with the marks of the first batch after which none is missing, and a g before that batch."""
         after_batch = walks = trimmed = 0
         while True:
             try:
                 self._go_back(after_batch, trimmed)
                 marks, first = self.log.first_marks(after_batch)
-                found = look(marks, first)
+                found = scan(marks, first)
                 self.log.require_there(marks)
             except BatchesMissing as missing:
                 if missing.batch - 1 <= after_batch:
@@ -139,18 +139,18 @@ class StartLocator:
             else:
                 return found
 
-    def _gone_through(self, marks: Mapping[int, StampsMark], first: int, after: int) -> int:
+    def _deleted_through(self, marks: Mapping[int, StampsMark], first: int, after: int) -> int:
         """Scan from `marks` and return the g of the last deleted event of the chosen topics, or at least `after`."""
         choice, begins = self._choice, dict[Source, int]()
         for whole in self.log.walk(marks, choice, partitions=self.partitions, after=first):
             rows = whole.rows
-            self._learn_begins({whole.sources[at] for at in np.unique(rows.source).tolist()}, begins)
+            self._fetch_starts({whole.sources[at] for at in np.unique(rows.source).tolist()}, begins)
             begin = np.array([begins.get(source, 0) for source in whole.sources], dtype=np.int64)
             gone = rows.g[rows.offset < begin[rows.source]]
             after = max(after, int(gone[-1]) if len(gone) else 0)
         return after
 
-    def _learn_begins(self, sources: Collection[Source], begins: dict[Source, int]) -> None:
+    def _fetch_starts(self, sources: Collection[Source], begins: dict[Source, int]) -> None:
         """Add the start offsets of new event partitions to `begins`, using GONE for deleted topics."""
         new = {source for source in sources if source not in begins}
         ids = {name: self._transport.topic_id(name) for name in sorted({source.topic for source in new})}

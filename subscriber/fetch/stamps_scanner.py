@@ -29,7 +29,7 @@ _MOST_WAITING = 50_000
 LAST_RECORDS = 16
 """How many final records of each partition are searched for the newest batch, which stale duplicates may follow."""
 _MOST_DIGITS = len(str(MAX_PARTS))
-_GONE = (
+_KEEP_LONGER = (
     "Increase the retention of the stamps topic. Events cannot be ordered without their stamps; to read what "
     "remains, use "
 )
@@ -46,7 +46,7 @@ def first_offset(transport: Transport, partition: Partition) -> int:
     return transport.beginning_offsets([partition])[partition]
 
 
-def looked_at(record: Record, domain: str) -> StampsProbe:
+def probe_of(record: Record, domain: str) -> StampsProbe:
     """Decode a stamps record. Raises WireError if it is malformed or belongs to another domain or partition."""
     batch, where = decode_part(record.value), f"{record.topic}[{record.partition}]@{record.offset}"
     if (batch.domain, batch.partition) != (domain, record.partition):
@@ -107,27 +107,27 @@ class StampsScanner:
         return self._carried_out({at: Search(self.begins[at], self.ends[at], before) for at in self.searched})
 
     def _carried_out(self, searches: dict[int, Search]) -> dict[int, Search]:
-        asked: dict[int, int] = {}
+        requested: dict[int, int] = {}
         while any(search.offset is not None for search in searches.values()):
             for number, search in searches.items():
-                if search.offset is not None and number not in asked:
-                    asked[number] = search.offset
+                if search.offset is not None and number not in requested:
+                    requested[number] = search.offset
                     self._transport.read(Partition(self._topic, number), search.offset)
-            for number, looked in self._looked(searches, asked):
+            for number, probe in self._probes(searches, requested):
                 self._transport.stop(Partition(self._topic, number))
-                del asked[number]
-                searches[number].found(looked)
+                del requested[number]
+                searches[number].found(probe)
         return searches
 
-    def _looked(
-        self, searches: Mapping[int, Search], asked: Mapping[int, int]
+    def _probes(
+        self, searches: Mapping[int, Search], requested: Mapping[int, int]
     ) -> Iterator[tuple[int, StampsProbe | None]]:
         """Poll once. Yield each probed partition's first record, or None once it is known to have none."""
         came = self._poll()
-        for number, offset in list(asked.items()):
+        for number, offset in list(requested.items()):
             record = next((one for one in came if one.partition == number and one.offset >= offset), None)
             if record is not None:
-                yield number, looked_at(record, self._domain)
+                yield number, probe_of(record, self._domain)
             elif self._transport.position(Partition(self._topic, number)) >= searches[number].end:
                 yield number, None
 
@@ -136,32 +136,34 @@ class StampsScanner:
 
         Raises EventsLost if some were deleted. `what` describes the wanted data, for that error.
         """
-        behind = max((search.last.batch for search in searches.values() if search.last), default=0)
+        after_batch = max((search.last.batch for search in searches.values() if search.last), default=0)
         more = any(search.first for search in searches.values())
         for number, search in searches.items():
             first = search.first
             if search.last is not None or self._has_had_nothing(number):
                 continue
-            if first is None and behind and not more:
+            if first is None and after_batch and not more:
                 continue  # this partition is empty, and no other has newer stamps
-            if first is None or first.first_whole > behind + 1:
+            if first is None or first.first_whole > after_batch + 1:
                 known = f"to batch {first.batch}, which ends at g {first.g}" if first else f"to offset {search.begin}"
                 raise EventsLost(
                     f"Stamps deleted: {self._topic}[{number}] reaches back {known}, and {what} may start before that",
-                    remedy=_GONE + EARLIEST,
+                    remedy=_KEEP_LONGER + EARLIEST,
                 )
-        return {number: search.mark(behind) for number, search in searches.items()}
+        return {number: search.mark(after_batch) for number, search in searches.items()}
 
-    def first_marks(self, behind: int) -> tuple[dict[int, StampsMark], int]:
-        """Return marks for the first batch after batch `behind` that all partitions have, and a g before it."""
+    def first_marks(self, after_batch: int) -> tuple[dict[int, StampsMark], int]:
+        """Return marks for the first batch after batch `after_batch` that all partitions have, and a g before it."""
         if any(self.begins[at] >= self.ends[at] and not self._has_had_nothing(at) for at in self.searched):
             marks, g = self.last_marks()  # all records of one partition were deleted
-            if behind:  # some records written after the end offsets were fetched are deleted too
-                marks = {number: replace(mark, batch=max(mark.batch, behind)) for number, mark in marks.items()}
+            if after_batch:  # some records written after the end offsets were fetched are deleted too
+                marks = {number: replace(mark, batch=max(mark.batch, after_batch)) for number, mark in marks.items()}
             return marks, g
         searches = self.search(lambda _: False)
-        behind = max([behind, *(search.first.first_whole - 1 for search in searches.values() if search.first)])
-        return {number: search.mark(behind) for number, search in searches.items()}, 0
+        after_batch = max(
+            [after_batch, *(search.first.first_whole - 1 for search in searches.values() if search.first)]
+        )
+        return {number: search.mark(after_batch) for number, search in searches.items()}, 0
 
     def last_marks(self) -> tuple[dict[int, StampsMark], int]:
         """Return marks for the end of each partition, and the last stamped g.
@@ -170,8 +172,8 @@ class StampsScanner:
         as the end. Parts of that batch or earlier ones that other partitions receive later are ignored.
         """
         newest = self._newest()
-        behind = newest.batch if newest else UNKNOWN if any(self.ends.values()) else 0
-        marks = {number: StampsMark(offset=self.ends[number], batch=behind) for number in self.searched}
+        after_batch = newest.batch if newest else UNKNOWN if any(self.ends.values()) else 0
+        marks = {number: StampsMark(offset=self.ends[number], batch=after_batch) for number in self.searched}
         return marks, newest.g if newest else 0
 
     def _newest(self) -> StampsProbe | None:
@@ -186,8 +188,8 @@ class StampsScanner:
         while reading:
             for record in self._poll():
                 if record.partition in reading and record.offset < self.ends[record.partition]:
-                    looked = looked_at(record, self._domain)
-                    newest = looked if newest is None or looked.batch > newest.batch else newest
+                    probe = probe_of(record, self._domain)
+                    newest = probe if newest is None or probe.batch > newest.batch else newest
             for number in [number for number in reading if self._is_through(number)]:
                 self._transport.stop(Partition(self._topic, number))
                 del reading[number]

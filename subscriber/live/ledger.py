@@ -46,7 +46,7 @@ class Ledger:
     """
 
     def __init__(self, *, has_acks: bool) -> None:
-        self.handed = 0
+        self.last_delivered = 0
         """The number of the last delivery to the application."""
         self.acknowledged = 0
         self.acknowledged_g = 0
@@ -67,27 +67,27 @@ class Ledger:
     @property
     def room(self) -> int:
         """The number of deliveries that may follow without an acknowledgement."""
-        return MAX_UNACKNOWLEDGED - (self.handed - self.acknowledged if self._has_acks else 0)
+        return MAX_UNACKNOWLEDGED - (self.last_delivered - self.acknowledged if self._has_acks else 0)
 
     def deliver_late(self, source: Source, offset: int) -> int:
         """Record a live delivery after its turn, and return its number."""
         self.late[source, offset] = self._next()
-        return self.handed
+        return self.last_delivered
 
     def deliver_live(self, source: Source, offset: int, value: bytes | None) -> int:
         """Record a live delivery and return its number."""
         self.unconfirmed.append(Unconfirmed(self._next(), source, offset, crc32(value or b"")))
-        return self.handed
+        return self.last_delivered
 
     def deliver_stamped(self, item: Event | Lost) -> int:
         """Record that an item of the stamped session goes to the application, and return its number."""
         self._keep(self._next(), item)
-        return self.handed
+        return self.last_delivered
 
     def deliver_block(self, block: EventBatch[Any]) -> range:
         """Do the same for a batch without losses, which has at most `room` events. Return their numbers."""
-        numbers = range(self.handed + 1, self.handed + 1 + len(block))
-        self.handed += len(block)
+        numbers = range(self.last_delivered + 1, self.last_delivered + 1 + len(block))
+        self.last_delivered += len(block)
         if self._has_acks:
             stamped = range(block.sequence - len(block) + 1, block.sequence + 1)
             rows = zip(numbers, stamped, block.g.tolist(), block.n.tolist(), strict=True)
@@ -128,12 +128,12 @@ class Ledger:
     def _next(self) -> int:
         if self.room <= 0:
             raise LimitExceeded(
-                f"Too many unacknowledged events: {self.handed - self.acknowledged} were delivered and not "
+                f"Too many unacknowledged events: {self.last_delivered - self.acknowledged} were delivered and not "
                 "acknowledged",
                 remedy="Call ack() as you process events",
             )
-        self.handed += 1
-        return self.handed
+        self.last_delivered += 1
+        return self.last_delivered
 
     def _keep(self, sequence: int, item: Event | Lost) -> None:
         if self._has_acks:

@@ -28,7 +28,7 @@ class LiveReading(LiveSession[ReaderSession]):
     def started(self) -> None:
         """Prepare live delivery once the start position is known. Raises Error if the domain has no slice log."""
         self._feed.check()
-        self._from_g = self._stamped.handed_g
+        self._from_g = self._stamped.delivered_g
         self._places.scope = scope_of(self._choice.topics, self._choice.pattern)
         self._places.start_at(self._from_g, start if isinstance(start := self._options.start, LivePosition) else None)
         stamps = Partition(DomainTopics(domain=self._options.domain).stamps, 0)

@@ -90,7 +90,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._has_places = self.gives_positions and options.live and not self._is_tolerant
         self._is_strict = False
         """Whether the stamps must have exactly the delivered events, even if Kafka has removed records."""
-        self._patience: tuple[int | None, float] = None, math.inf
+        self._late_limit: tuple[int | None, float] = None, math.inf
         """The slice that holds events back, and when to stop waiting for its missing partitions."""
 
     # --- implemented for a Subscriber and for a Reader ----------------------------------------------------------------
@@ -131,9 +131,9 @@ class LiveSession(Observer, ABC, Generic[S]):
     # --- polling ------------------------------------------------------------------------------------------------------
 
     @property
-    def handed(self) -> int:
+    def last_delivered(self) -> int:
         """The number of the last delivery to the application."""
-        return self.ledger.handed
+        return self.ledger.last_delivered
 
     @property
     def available(self) -> int:
@@ -185,10 +185,10 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Stop waiting for the missing partitions if a limit is reached. Return how long a poll may wait."""
         options, held_back = self._options, self.machine.held_back if self._is_live() else 0
         waiting = self.machine.waiting_slice if held_back else None
-        if waiting != self._patience[0]:
-            self._patience = waiting, math.inf if waiting is None else now + (options.max_wait_ms or math.inf) / 1000
-        if now < self._patience[1] and held_back <= (options.max_buffered_events or math.inf):
-            return self._patience[1] - now
+        if waiting != self._late_limit[0]:
+            self._late_limit = waiting, math.inf if waiting is None else now + (options.max_wait_ms or math.inf) / 1000
+        if now < self._late_limit[1] and held_back <= (options.max_buffered_events or math.inf):
+            return self._late_limit[1] - now
         names = ", ".join(f"{source.topic}[{source.partition}]" for source in self.machine.awaited[:5])
         LOG.info("no longer waiting for %s: its late events will be tagged out_of_order", names)
         self.machine.give_up()

@@ -101,7 +101,7 @@ class LiveSubscription(LiveSession[Session]):
         stamped, subscription = self._stamped, self._stamped.subscription
         if subscription.grant is None or self.machine.landmarks_g < subscription.grant.g:
             return True
-        if self.is_draining or subscription.is_over or subscription.is_asking or stamped.machine.is_halted:
+        if self.is_draining or subscription.is_over or subscription.has_open_request or stamped.machine.is_halted:
             return True
         has_callback = bool(stamped.reporter.news) or stamped.reporter.through is not None
         return has_callback or self._clock() < self._follow_until
@@ -170,7 +170,7 @@ class LiveSubscription(LiveSession[Session]):
 
     def acknowledge_filtered(self) -> None:
         """Acknowledge everything delivered so far."""
-        self.ledger.acknowledge(self.handed)
+        self.ledger.acknowledge(self.last_delivered)
 
     def pass_acknowledgements(self) -> None:
         """Pass the acknowledgements of confirmed deliveries to the stamped session, which saves them when due."""
@@ -231,8 +231,8 @@ class LiveSubscription(LiveSession[Session]):
         ledger, unconfirmed = self.ledger, self.ledger.pending
         return replace(
             metrics,
-            delivered=ledger.handed - metrics.filtered,
-            unacknowledged=ledger.handed - ledger.acknowledged,
+            delivered=ledger.last_delivered - metrics.filtered,
+            unacknowledged=ledger.last_delivered - ledger.acknowledged,
             ready=self.available,
             lag_events=max(self.available, metrics.lag_events - unconfirmed),
             lag_s=self.machine.buffers.age_s(now_s) if unconfirmed else metrics.lag_s,
@@ -254,7 +254,7 @@ class LiveSubscription(LiveSession[Session]):
                 self._stamped.close(save=False)
                 raise
             self.pass_acknowledgements()
-            self._stamped.close(save=save, delivered_g=self._stamped.allowed_g if self.ledger.pending else 0)
+            self._stamped.close(save=save, unconfirmed_g=self._stamped.allowed_g if self.ledger.pending else 0)
 
     def _wait_for_last(self) -> None:
         with suppress(BrokerUnavailable):  # closing the stamped session reports the outage

@@ -109,10 +109,10 @@ class Monitor:
         self._id, self._domain, self._stalled_after_s = id, domain, stalled_after_s
         self._seen_s = 0.0
         """The observed time: seconds during which the application was polling."""
-        self._looked_at: float | None = None
+        self._checked_at: float | None = None
         self._since: dict[Wait, float] = {}
         """When each wait started, in observed time."""
-        self._asked_at: float | None = None
+        self._requested_at: float | None = None
         self._logged_at = -_LOG_INTERVAL_S
         self._reported: _ReportedStall | None = None
         self._quiet_until = 0.0
@@ -175,33 +175,33 @@ class Monitor:
         )
         return [LogEntry(level=logging.WARNING, text=text)]
 
-    def asked(self) -> None:
+    def renewal_sent(self) -> None:
         """Record that a lease renewal was sent."""
-        if self._asked_at is None:
-            self._asked_at = self._seen_s
+        if self._requested_at is None:
+            self._requested_at = self._seen_s
 
-    def answered(self) -> None:
+    def renewal_done(self) -> None:
         """Record that the renewal got a response."""
-        self._asked_at = None
+        self._requested_at = None
 
     def refused(self, why: str) -> list[LogEntry]:
         """Report a rejected renewal, which also counts as a response."""
-        self.answered()
+        self.renewal_done()
         return [LogEntry(level=logging.WARNING, text=f"{self._who} will stop when its lease expires: {why}")]
 
     # --- waits and stalls ---------------------------------------------------------------------------------------------
 
-    def look(self, now: float, waits: Iterable[Wait], *, silent_s: float = 0.0) -> list[LogEntry]:
+    def check(self, now: float, waits: Iterable[Wait], *, silent_s: float = 0.0) -> list[LogEntry]:
         """Update the current waits. A non-zero `silent_s` (a broker outage) explains and replaces all of them."""
-        if self._looked_at is not None:
-            self._seen_s += min(now - self._looked_at, _STEP_S)
-        self._looked_at = now
+        if self._checked_at is not None:
+            self._seen_s += min(now - self._checked_at, _STEP_S)
+        self._checked_at = now
         waited = list(waits)
         if silent_s:
             waited = [Wait(kind="broker")]
         since = {wait: max(self._since.get(wait, self._seen_s), self._read_since(wait)) for wait in waited}
-        if self._asked_at is not None and not silent_s:
-            since[Wait(kind="renewal")] = self._asked_at
+        if self._requested_at is not None and not silent_s:
+            since[Wait(kind="renewal")] = self._requested_at
         self._since = since
         return self._due_entries()
 

@@ -11,7 +11,7 @@ from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.monitoring.monitor import Hold, LogEntry, Monitor, News, named
 
 LOG = logging.getLogger("totalorder.subscriber")
-_LOOK_S = 1.0
+_CHECK_S = 1.0
 
 
 class Reporter:
@@ -20,11 +20,11 @@ class Reporter:
     def __init__(self, watch: Monitor, clock: Callable[[], float], silent_s: Callable[[], float]) -> None:
         self.news: deque[News] = deque()
         """Notifications for the callbacks. No event is delivered until they have run."""
-        self.on_look: list[Callable[[], None]] = []
+        self.on_tick: list[Callable[[], None]] = []
         """Functions that the polling thread calls about once a second."""
         self.redelivered = self.losses = 0
         self._watch, self._clock, self._silent_s = watch, clock, silent_s
-        self._look_at = 0.0
+        self._check_at = 0.0
         self._changes: deque[tuple[int, tuple[str, ...]]] = deque()
         """Topic changes that delivery to the application has not passed yet."""
         self._in_force: tuple[str, ...] = ()
@@ -37,7 +37,7 @@ class Reporter:
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    def begins(self, topics: tuple[str, ...]) -> None:
+    def started(self, topics: tuple[str, ...]) -> None:
         """Set the topics with which delivery starts."""
         self._in_force = topics
 
@@ -83,13 +83,13 @@ class Reporter:
         """Report a deleted topic."""
         self._emit(self._watch.vanished(topic, topic_id))
 
-    def asked(self) -> None:
+    def renewal_sent(self) -> None:
         """Record that a lease renewal was sent."""
-        self._watch.asked()
+        self._watch.renewal_sent()
 
-    def answered(self) -> None:
+    def renewal_done(self) -> None:
         """Record that the renewal got a response."""
-        self._watch.answered()
+        self._watch.renewal_done()
 
     def refused(self, why: str) -> None:
         """Report that the renewal was rejected."""
@@ -114,13 +114,13 @@ class Reporter:
 
     # --- waits and stalls ---------------------------------------------------------------------------------------------
 
-    def look(self, waits: Callable[[], Iterable[Wait]]) -> None:
+    def check(self, waits: Callable[[], Iterable[Wait]]) -> None:
         """Pass the current waits to the monitor, at most once a second."""
         now = self._clock()
-        if now >= self._look_at:
-            self._look_at = now + _LOOK_S
-            self._emit(self._watch.look(now, waits(), silent_s=self._silent_s()))
-            for listener in self.on_look:
+        if now >= self._check_at:
+            self._check_at = now + _CHECK_S
+            self._emit(self._watch.check(now, waits(), silent_s=self._silent_s()))
+            for listener in self.on_tick:
                 listener()
 
     @property

@@ -17,7 +17,7 @@ from totalorder.subscriber.delivery.waits import Wait
 _LOG = logging.getLogger("totalorder.subscriber")
 _MOST = 10
 """The maximum number of topics in one round of warnings or metadata requests."""
-_ASK_EACH_S = 30.0
+_REQUEST_EACH_S = 30.0
 _EXACT = "(names match exactly; use pattern= or --pattern for a regular expression)"
 _ABSENT = f'no Kafka topic "%s" on this broker: waiting for it to be created {_EXACT}'
 _UNREAD = (
@@ -118,7 +118,7 @@ class UnstampedPartitions:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._ask_at = -math.inf
+        self._request_at = -math.inf
         self._turn = 0
         self._due = deque[str]()
         """The topics still to check in this round."""
@@ -136,8 +136,8 @@ class UnstampedPartitions:
 
         This runs inside the application's poll, so each call checks one topic and does not retry.
         """
-        if topics and not self._due and now >= self._ask_at:
-            self._ask_at = now + _ASK_EACH_S
+        if topics and not self._due and now >= self._request_at:
+            self._request_at = now + _REQUEST_EACH_S
             self._due.extend(self._next(topics, {source.topic for source in read}))
         if topics and self._due and (name := self._due.popleft()) in topics:
             with suppress(BrokerUnavailable):  # outages are reported elsewhere

@@ -24,7 +24,7 @@ class PreviousProgress(NamedTuple):
     """What previous processes left: the g to resume from, if any, and their furthest delivery reservation."""
 
     g: int | None
-    promised: int
+    reserved_g: int
 
 
 class PositionCommitter:
@@ -38,13 +38,13 @@ class PositionCommitter:
         stored: StoreSync | None,
         former: PreviousProgress,
         *,
-        anew: bool,
+        resets_store: bool,
     ) -> None:
         self.machine = machine
         """The session replaces it after a stamp gap."""
         self._positions, self._receipt_log = positions, receipt_log
         self._stored, self._former = stored, former
-        self.must_reset_store = anew
+        self.must_reset_store = resets_store
         """Whether the store still has to be reset to this process's start position."""
         self._generation = 0
         self._origin: Position | None = None
@@ -55,9 +55,9 @@ class PositionCommitter:
         if self.must_reset_store:
             # The store is reset only after an ownership check. A process that takes over from now on sees that it must
             # reset the store, and the store of one that took over earlier is left alone (docs/adr/0023).
-            self._write_position(self.machine.position(), 0, None, anew=True)
+            self._write_position(self.machine.position(), 0, None, resets_store=True)
         else:
-            self._begin_stored(granted, anew=False)
+            self._open_store(granted, resets_store=False)
 
     def save(self, next_g: Callable[[], int], *, always: bool, timeout_s: float | None, carries: bool = False) -> None:
         """Write the position if it has changed, or with `always`. The same record reserves events up to `next_g()`.
@@ -74,9 +74,9 @@ class PositionCommitter:
             # Saved events are never redelivered, so audits would miss any whose receipts were not sent first.
             if not (carries and self._receipt_log.carry()):
                 self._receipt_log.send(timeout_s)
-            self._write_position(position, max(self._positions.promised, next_g()), timeout_s)
+            self._write_position(position, max(self._positions.reserved_g, next_g()), timeout_s)
 
-    def promise(self, through: int, timeout_s: float) -> None:
+    def reserve(self, through: int, timeout_s: float) -> None:
         """Write a delivery reservation up to g `through`.
 
         It repeats the last saved position, because newer acknowledgements would need their receipts sent first.
@@ -84,11 +84,11 @@ class PositionCommitter:
         assert self._positions.saved is not None, "a position must be saved at each grant"
         self._write_position(self._positions.saved, through, timeout_s)
 
-    def save_last(self, handed_g: int) -> None:
+    def save_last(self, delivered_g: int) -> None:
         """Save for the last time, shrinking the reservation to the events that were actually delivered."""
         position = self._done()
-        if position is not None and (position != self._positions.saved or handed_g < self._positions.promised):
-            self._write_position(position, handed_g, None)
+        if position is not None and (position != self._positions.saved or delivered_g < self._positions.reserved_g):
+            self._write_position(position, delivered_g, None)
 
     def _done(self, *, waits: bool = False) -> Progress | None:
         """Return the acknowledged position, or None while the store lags it. Kafka must never be ahead of the store.
@@ -104,11 +104,18 @@ class PositionCommitter:
         place = position_of(self._origin, position.g)
         return position if self._stored.covers(place, waits=waits) else None
 
-    def _write_position(self, position: Progress, through: int, timeout_s: float | None, *, anew: bool = False) -> None:
+    def _write_position(
+        self, position: Progress, through: int, timeout_s: float | None, *, resets_store: bool = False
+    ) -> None:
         through = max(through, self.machine.delivered_through)
         generation, headers = self._generation, self._receipt_log.headers
         self._positions.save(
-            position, generation=generation, through=through, timeout_s=timeout_s, anew=anew, headers=headers
+            position,
+            generation=generation,
+            through=through,
+            timeout_s=timeout_s,
+            resets_store=resets_store,
+            headers=headers,
         )
 
     # --- the store ----------------------------------------------------------------------------------------------------
@@ -116,16 +123,16 @@ class PositionCommitter:
     def reset_store(self, grant: Grant) -> None:
         """Reset the store to this process's start position. Call it only after a successful ownership check."""
         self.must_reset_store = False
-        self._begin_stored(grant, anew=True)
+        self._open_store(grant, resets_store=True)
 
-    def _begin_stored(self, granted: Granted | Grant, *, anew: bool) -> None:
+    def _open_store(self, granted: Granted | Grant, *, resets_store: bool) -> None:
         if self._stored is not None:
             self._stored.begin(
                 generation=granted.generation,
                 kafka=position_of(self._origin, granted.g if self._former.g is None else self._former.g),
-                handed_g=self._former.promised,
+                delivered_g=self._former.reserved_g,
                 granted_g=granted.g,
-                anew=anew,
+                resets_store=resets_store,
             )
 
     def is_committed(self) -> bool:

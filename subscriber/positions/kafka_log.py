@@ -31,7 +31,7 @@ class KafkaPositionLog:
         self._transport, self._id, self._nonce, self._stored = transport, id, nonce, stored
         self.saved: Progress | None = None
         """The last position that this process saved."""
-        self.promised = 0
+        self.reserved_g = 0
         """The reservation (a g) saved with it."""
         self._keys: set[bytes] = set()
         """The keys of the id's position records. Only the newest is needed, so `save` deletes the others."""
@@ -58,8 +58,8 @@ class KafkaPositionLog:
             except WireError:
                 if generations[key] == last:
                     raise
-        promised = max((saved.delivered_through for saved in saves), default=0)
-        return max(saves, key=lambda saved: saved.age, default=None), promised
+        reserved_g = max((saved.delivered_through for saved in saves), default=0)
+        return max(saves, key=lambda saved: saved.age, default=None), reserved_g
 
     def later(self, records: Iterable[Record], generation: int) -> int | None:
         """Return the id's newest generation in `records` if it is later than `generation`, otherwise None.
@@ -78,12 +78,12 @@ class KafkaPositionLog:
         generation: int,
         through: int,
         timeout_s: float | None,
-        anew: bool = False,
+        resets_store: bool = False,
         headers: Sequence[tuple[str, bytes]] = (),
     ) -> None:
         """Write a position with a reservation: no event after g `through` has been delivered or may be yet.
 
-        `anew` also records that the application's store must be reset to this position.
+        `resets_store` also records that the application's store must be reset to this position.
         """
         saved = SavedPosition(
             id=self._id,
@@ -92,10 +92,10 @@ class KafkaPositionLog:
             delivered_through=through,
             position=position,
             stored=self._stored,
-            anew=anew,
+            anew=resets_store,
         )
         self._transport.send(self.partition, saved.key, encode_saved(saved), headers=headers, timeout_s=timeout_s)
-        self.saved, self.promised = position, through
+        self.saved, self.reserved_g = position, through
         for key in sorted(self._keys - {saved.key}):
             self._transport.send(self.partition, key, None, timeout_s=timeout_s)
         self._keys = {saved.key}

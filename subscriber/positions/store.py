@@ -84,7 +84,7 @@ _KEEP_SHORT = (
     "while polling"
 )
 _LOCKED = f"Roll back, and acknowledge again when the database is available. {_KEEP_SHORT}"
-_NOT_BEGUN = f"Create a new Subscriber when the database is available; nothing is lost. {_KEEP_SHORT}"
+_NOT_STARTED = f"Create a new Subscriber when the database is available; nothing is lost. {_KEEP_SHORT}"
 _OTHER = (
     "Roll back. The store creates its table when a Subscriber starts, so either the connection uses another "
     "database, file or schema than the store, or the table was dropped. Open both with the same URL or absolute path"
@@ -160,9 +160,9 @@ class PositionStore(ABC):
             The row after the attempt, with its position unchanged, or None if there is no row.
         """
         values = {**vars(holder), "order": "%" if order is None else _pattern(order)}
-        with self._wrapping_errors("create its table", _NOT_BEGUN):
+        with self._wrapping_errors("create its table", _NOT_STARTED):
             self._prepare()
-        with self._wrapping_errors("be claimed", _NOT_BEGUN), self._own(waits=True) as execute:
+        with self._wrapping_errors("be claimed", _NOT_STARTED), self._own(waits=True) as execute:
             execute(_CLAIM, values)
             return _row(execute, values)
 
@@ -177,7 +177,7 @@ class PositionStore(ABC):
             False if another process inserted the row first, otherwise True.
         """
         try:
-            with self._wrapping_errors("write a position", _NOT_BEGUN), self._own(waits=True) as execute:
+            with self._wrapping_errors("write a position", _NOT_STARTED), self._own(waits=True) as execute:
                 execute(_INSERT, {**vars(holder), "place": str(position)})
         except StoreUnavailable:
             with suppress(StoreUnavailable):
@@ -200,9 +200,9 @@ class PositionStore(ABC):
             Fenced: Another process owns the row.
         """
         values = {**vars(holder), "place": str(position), "order": _pattern(position)}
-        with self._wrapping_errors("create its table", _NOT_BEGUN):
+        with self._wrapping_errors("create its table", _NOT_STARTED):
             self._prepare()
-        with self._wrapping_errors("write a position", _NOT_BEGUN), self._own(waits=True) as execute:
+        with self._wrapping_errors("write a position", _NOT_STARTED), self._own(waits=True) as execute:
             if execute(_RESET, values)[0] == 1:
                 return True
             row = _row(execute, values)

@@ -61,51 +61,52 @@ class StoreSync:
         is_usable = isinstance(place, LivePosition) and place.log == granted.log and place.confirmed.g <= granted.g
         return place if is_usable and isinstance(place, LivePosition) else None
 
-    def begin(self, *, generation: int, kafka: Position, handed_g: int, granted_g: int, anew: bool) -> None:
+    def begin(self, *, generation: int, kafka: Position, delivered_g: int, granted_g: int, resets_store: bool) -> None:
         """Claim the id for a generation of this process, and determine where it resumes."""
         holder = Holder(id=self._id, domain=self._domain, generation=generation, nonce=self._nonce)
         if self._holder is not None:
             self.end_transaction()
             check_held(holder, self._store.claim(holder, kafka))
-        elif anew:
+        elif resets_store:
             self.done = kafka
             if not self._store.reset(holder, kafka) and not self._store.begin(holder, kafka):
                 self._store.reset(holder, kafka)
         else:
-            self.done = self._claimed(holder, kafka, handed_g, granted_g)
+            self.done = self._claimed(holder, kafka, delivered_g, granted_g)
         self._holder = holder
 
-    def _claimed(self, holder: Holder, kafka: Position, handed_g: int, granted_g: int) -> Position:
+    def _claimed(self, holder: Holder, kafka: Position, delivered_g: int, granted_g: int) -> Position:
         """Claim the row and return the resume position.
 
         If two processes start together and both find no row, the later generation wins, whichever inserted the row.
         """
         row = self._store.claim(holder, kafka)
-        found = self._position_in(row, holder, kafka, handed_g, granted_g)
+        found = self._position_in(row, holder, kafka, delivered_g, granted_g)
         if found is None:
             if self._store.begin(holder, kafka):
                 return kafka
             row = self._store.claim(holder, kafka)
-            found = self._position_in(row, holder, kafka, handed_g, granted_g)
+            found = self._position_in(row, holder, kafka, delivered_g, granted_g)
         text = check_held(holder, row).position
         if found is not None and text in self.resolved:
             self._store.move(holder, parse_position(text), found, waits=True, forward=False)
         return kafka if found is None else found
 
     def _position_in(
-        self, row: PositionRow | None, holder: Holder, kafka: Position, handed_g: int, granted_g: int
+        self, row: PositionRow | None, holder: Holder, kafka: Position, delivered_g: int, granted_g: int
     ) -> Position | None:
         """Return the position up to which events are dropped as already processed, or None to start from `kafka`.
 
-        Previous processes may have delivered events up to `handed_g` (0 for none). Raises StateError if the store does
-        not match the id's history, because events would be silently missing. Raises Fenced if a later process holds
-        the id, whatever its position.
+        Previous processes may have delivered events up to `delivered_g` (0 for none). Raises StateError if the store
+        does not match the id's history, because events would be silently missing. Raises Fenced if a later process
+        holds the id, whatever its position.
         """
         store, who = self._store, f"subscriber {holder.id!r}"
         if row is None:
-            if handed_g and not store.adopt:
+            if delivered_g and not store.adopt:
                 raise StateError(
-                    f"{MISSING}: {store} has no position for {who}, which may have received events up to g {handed_g}",
+                    f"{MISSING}: {store} has no position for {who}, which may have received events up to g "
+                    f"{delivered_g}",
                     remedy=f"Check whether the database was replaced or restored from a backup. {_START_NOW}. If the "
                     f"id had no store before, adopt=True resumes after its acknowledged position, {kafka}",
                 )

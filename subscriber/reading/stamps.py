@@ -141,7 +141,7 @@ class Batches:
     def _pass(self, part: _Partition, batch: StampedBatch) -> None:
         """Continue after this batch in all partitions."""
         assert part.chain is not None
-        part.chain.go_on_behind(batch.batch, batch.digest)
+        part.chain.resume_after(batch.batch, batch.digest)
         self.restarts[part.number] = batch.batch
         self._last_batch = max(self._last_batch, batch.batch)
         self._next_n.clear()  # topic sequence numbers advanced in the skipped batches

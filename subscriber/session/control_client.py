@@ -49,10 +49,10 @@ class ControlClient:
         """The g of the id's newest known change. Duplicates of older changes may still follow it."""
         self._lapsed = 0
         """The g at which the lease expired, or 0."""
-        self._asked: tuple[int, int] | None = None
+        self._pending: tuple[int, int] | None = None
         """The generation and control offset of the open request. The offset is -1 while unknown."""
         self._request: Request | None = None
-        """The request sent by `begin`, for which no caller waits."""
+        """The request sent by `submit`, for which no caller waits."""
         self._outcome: Grant | Ended | Rejection | None = None
         self._passed = False
         """Whether the sequencer has responded to this control record or a later one, so that no outcome can follow."""
@@ -67,11 +67,11 @@ class ControlClient:
             self.latest = max(self.latest, answer.generation)
             if answer.nonce != self._nonce and answer.generation > self._held > 0:
                 raise self.fenced(answer.generation)
-        if self._asked is not None and self._asked[1] >= 0:
-            self._passed |= answer.offset >= self._asked[1]
+        if self._pending is not None and self._pending[1] >= 0:
+            self._passed |= answer.offset >= self._pending[1]
         if isinstance(answer, Grant | Ended | Rejection | Repeated) and answer.id == self._id:
             self.latest = max(self.latest, answer.generation)
-        if self._outcome is None and self._answers_ours(answer):
+        if self._outcome is None and self._is_our_response(answer):
             assert isinstance(answer, Grant | Ended | Rejection)
             self._outcome = answer
         if isinstance(answer, Grant | Ended) and answer.id == self._id and answer.g > self._links_g:
@@ -87,10 +87,10 @@ class ControlClient:
         if not (own and isinstance(answer, Grant)):
             self.vacant = isinstance(answer, Ended) and answer.reason == "unsubscribed"
 
-    def _answers_ours(self, answer: Answer) -> bool:
-        if self._asked is None:
+    def _is_our_response(self, answer: Answer) -> bool:
+        if self._pending is None:
             return False
-        generation, offset = self._asked
+        generation, offset = self._pending
         if isinstance(answer, Rejection):
             return answer.offset == offset
         return (
@@ -99,7 +99,7 @@ class ControlClient:
             and answer.generation == generation
         )
 
-    def ask(self, make: Callable[[int], Request]) -> int:
+    def request(self, make: Callable[[int], Request]) -> int:
         """Send a request with the next generation until it takes effect, and return that generation.
 
         Raises Rejected with the sequencer's reason, Fenced if another process now holds the id, SubscriptionEnded if
@@ -109,7 +109,7 @@ class ControlClient:
         reason = "its lease expired before the grant was read"
         for _ in range(_ATTEMPTS):
             generation = self.latest + 1
-            outcome = self._ask_once(make(generation), generation)
+            outcome = self._request_once(make(generation), generation)
             if isinstance(outcome, Rejection):
                 reason = outcome.reason
                 self._check_rejected(outcome, generation)
@@ -120,7 +120,7 @@ class ControlClient:
             # Otherwise compaction left only the expiry of that grant. No process holds it, so try again.
         raise Rejected(f"Too many takeovers of subscriber id {self._id!r}: {reason}", remedy="Run one process per id")
 
-    def begin(self, make: Callable[[int], Request], timeout_s: float) -> None:
+    def submit(self, make: Callable[[int], Request], timeout_s: float) -> None:
         """Send a request without waiting. `is_open` is true until the response arrives.
 
         Raises BrokerUnavailable. Sending again after that is safe: of two requests with the same generation, the first
@@ -128,13 +128,13 @@ class ControlClient:
         """
         generation = self.latest + 1
         self._request = make(generation)
-        self._outcome, self._passed, self._asked = None, False, (generation, -1)
-        self._asked = generation, self._send(self._request, timeout_s)
+        self._outcome, self._passed, self._pending = None, False, (generation, -1)
+        self._pending = generation, self._send(self._request, timeout_s)
 
     @property
     def is_open(self) -> bool:
         """Whether a written request is waiting for its response."""
-        return self._asked is not None and self._asked[1] >= 0 and self._outcome is None and not self._passed
+        return self._pending is not None and self._pending[1] >= 0 and self._outcome is None and not self._passed
 
     @property
     def lapsed(self) -> bool:
@@ -142,25 +142,25 @@ class ControlClient:
         return self._lapsed > 0
 
     def check(self) -> None:
-        """Raise Rejected if the sequencer rejected the request from `begin` for a permanent reason."""
-        if isinstance(self._outcome, Rejection) and self._asked is not None and not self._lapsed:
-            self._check_rejected(self._outcome, self._asked[0])
+        """Raise Rejected if the sequencer rejected the request from `submit` for a permanent reason."""
+        if isinstance(self._outcome, Rejection) and self._pending is not None and not self._lapsed:
+            self._check_rejected(self._outcome, self._pending[0])
 
     def _finish(self) -> None:
-        """Wait for the request from `begin`. A second request with the same generation would count as a duplicate."""
-        if self._request is None or self._asked is None:
+        """Wait for the request from `submit`. A second request with the same generation would count as a duplicate."""
+        if self._request is None or self._pending is None:
             return
-        if self._outcome is None and self._asked[1] < 0:
-            self._asked = self._asked[0], self._send(self._request)
+        if self._outcome is None and self._pending[1] < 0:
+            self._pending = self._pending[0], self._send(self._request)
         while self.is_open:
             self._wait()
         self._request = None
 
-    def _ask_once(self, request: Request, generation: int) -> Grant | Ended | Rejection | None:
+    def _request_once(self, request: Request, generation: int) -> Grant | Ended | Rejection | None:
         """Send one request and return its response, or None if compaction removed it in favour of a newer one."""
         # A send that fails or is interrupted may still have written the request.
-        self._outcome, self._passed, self._asked = None, False, (generation, -1)
-        self._asked = generation, self._send(request)
+        self._outcome, self._passed, self._pending = None, False, (generation, -1)
+        self._pending = generation, self._send(request)
         while self._outcome is None and not self._passed:
             self._wait()
         return self._outcome
@@ -189,11 +189,11 @@ class ControlClient:
 
         If the id was already subscribed, that subscription and its pending events are unaffected.
         """
-        if self._asked is None or isinstance(self._outcome, Rejection) or not self.vacant:
+        if self._pending is None or isinstance(self._outcome, Rejection) or not self.vacant:
             return
-        if self.latest > self._asked[0]:
+        if self.latest > self._pending[0]:
             return
-        request = Withdraw(id=self._id, generation=self._asked[0] + 1, nonce=self._nonce)
+        request = Withdraw(id=self._id, generation=self._pending[0] + 1, nonce=self._nonce)
         with suppress(BrokerUnavailable):  # best effort: otherwise the lease will expire
             self._send(request, timeout_s)
 

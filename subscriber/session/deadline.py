@@ -49,7 +49,7 @@ class RequestDeadline:
         if self._idle_s >= self._options.start_timeout_s:
             raise self._no_sequencer("it has not written the stamps up to its response")
         kind: Kind = "log" if self._idle_s >= _IDLE_S else "history"
-        self._reporter.look(lambda: [Wait(kind=kind, topic=self._names.stamps)])
+        self._reporter.check(lambda: [Wait(kind=kind, topic=self._names.stamps)])
         self._feed.give(others)
 
     def resolver(self, answers: Sequence[Answer]) -> PositionResolver:
@@ -77,7 +77,7 @@ class RequestDeadline:
         while not (count := self._transport.partitions(topic)):
             if self._clock() >= self._deadline:
                 raise self._no_sequencer(f"there is no topic {topic}", remedy)
-            self._reporter.look(lambda: [Wait(kind="topic", topic=topic)])
+            self._reporter.check(lambda: [Wait(kind="topic", topic=topic)])
             self._feed.give(self._feed.poll(WAIT_S))
         return count
 
@@ -86,7 +86,7 @@ class RequestDeadline:
         for _ in read_compacted_to_end(self._transport, partition, lambda: self._feed.given[partition]):
             if self._clock() >= self._deadline:
                 raise self._unread_yet(partition.topic)
-            self._reporter.look(lambda: [Wait(kind="log", topic=partition.topic)])
+            self._reporter.check(lambda: [Wait(kind="log", topic=partition.topic)])
             found = self._feed.poll(WAIT_S)
             if any(record.topic == partition.topic for record in found):
                 self.restart()  # a long log is not a timeout while it makes progress

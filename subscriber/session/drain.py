@@ -28,17 +28,17 @@ class DrainTracker:
         self._last_g: int | None = None
         """Events after this g were not stamped when draining started."""
 
-    def is_over(self, *, handed: int, ready: int, next_g: int | None) -> bool:
+    def is_over(self, *, last_delivered: int, ready: int, next_g: int | None) -> bool:
         """Return whether draining is complete.
 
-        `handed` is the last delivery number and `ready` the number of ready events. `next_g` is the g of the first of
-        them, or None if there is none or delivery does not follow g.
+        `last_delivered` is the last delivery number and `ready` the number of ready events. `next_g` is the g of
+        the first of them, or None if there is none or delivery does not follow g.
         """
         if self._last is None and self._is_all_read():
-            self._last = handed + ready
+            self._last = last_delivered + ready
         if self._last_g is not None and next_g is not None and next_g > self._last_g:
             return True
-        return self._last is not None and handed >= self._last
+        return self._last is not None and last_delivered >= self._last
 
     def _is_all_read(self) -> bool:
         if self._feed.has_gap:

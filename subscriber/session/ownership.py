@@ -9,7 +9,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.subscriber.options import Options
 
 _WAIT_S = 0.2
-_LOOK_S = 2.0
+_CHECK_S = 2.0
 """The time limit of one check. The next check continues to the same end offset, because a busy topic grows forever.
 
 With a slow connection, a check that fetched a new end offset each time might never finish.
@@ -33,9 +33,9 @@ class OwnershipCheck:
         self._awake = self._clock(), self._wall_clock()
         self.slept = False
         """Whether the process was inactive for so long that it may have missed a takeover."""
-        self._looks_back = False
+        self._reads_positions = False
         """Whether the positions topic is being read to detect such a takeover."""
-        self._begun: dict[Partition, tuple[int, Iterator[None]]] = {}
+        self._unfinished: dict[Partition, tuple[int, Iterator[None]]] = {}
         """Unfinished reads, each with the reservation that was current when it started."""
 
     def note(self) -> None:
@@ -43,47 +43,47 @@ class OwnershipCheck:
         now = self._clock(), self._wall_clock()
         if max(now[0] - self._awake[0], now[1] - self._awake[1]) > _SLEPT_S:
             self.slept = True
-            self._begun.clear()
+            self._unfinished.clear()
         self._awake = now
 
-    def look(self, saved: Partition, promised: int) -> int | None:
+    def check(self, saved: Partition, reserved_g: int) -> int | None:
         """Read grants to an end offset fetched after a reservation was written. Raises Fenced on a takeover.
 
-        Returns the confirmed reservation: `promised`, or the earlier one of an unfinished check. Returns None if Kafka
-        is unreachable or more remains to be read.
+        Returns the confirmed reservation: `reserved_g`, or the earlier one of an unfinished check. Returns None if
+        Kafka is unreachable or more remains to be read.
 
         After a long suspension, compaction may have removed the other process's grant, so this also reads its positions
         from the partition `saved`. That may take several calls.
         """
-        deadline = self._clock() + _LOOK_S
+        deadline = self._clock() + _CHECK_S
         self.note()
         try:
-            behind = self._reached(self._grants, promised, deadline)
-            if behind is None:
+            confirmed = self._reached(self._grants, reserved_g, deadline)
+            if confirmed is None:
                 return None
             self.note()
             if self.slept:
-                if not self._looks_back:
+                if not self._reads_positions:
                     self._transport.read(saved, self._transport.beginning_offsets([saved])[saved])
-                    self._looks_back = True
-                if self._reached(saved, promised, deadline) is None:
+                    self._reads_positions = True
+                if self._reached(saved, reserved_g, deadline) is None:
                     return None
                 self._transport.stop(saved)
-                self.slept = self._looks_back = False
+                self.slept = self._reads_positions = False
         except BrokerUnavailable:
             return None
-        return behind
+        return confirmed
 
-    def _reached(self, partition: Partition, promised: int, deadline: float) -> int | None:
+    def _reached(self, partition: Partition, reserved_g: int, deadline: float) -> int | None:
         """Read a partition to its end. Returns the reservation from when the read started, or None on timeout."""
-        begun = self._begun.pop(partition, None)
-        behind, reading = begun or (
-            promised,
+        unfinished = self._unfinished.pop(partition, None)
+        confirmed, reading = unfinished or (
+            reserved_g,
             read_compacted_to_end(self._transport, partition, lambda: self._given[partition], once=True),
         )
         for _ in reading:
             if self._clock() >= deadline:
-                self._begun[partition] = behind, reading
+                self._unfinished[partition] = confirmed, reading
                 return None
             self._pump(_WAIT_S)
-        return behind
+        return confirmed

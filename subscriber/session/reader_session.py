@@ -72,18 +72,18 @@ class ReaderSession(StampedSession[ReaderMachine]):
         if has_live:
             _check_range(start, until)
             partitions = self._transport.partitions(self._names.stamps)
-        beginning = StartLocator(self._transport, options.domain, choice, partitions, self._meanwhile)
-        log = beginning.log
+        locator = StartLocator(self._transport, options.domain, choice, partitions, self._meanwhile)
+        log = locator.log
         self._read_grants()
-        marks, after = beginning.find(start, self._answers)
+        marks, after = locator.find(start, self._answers)
         if isinstance(start, Position):
             self._check_there(start, log)
         self._ends = {Partition(self._names.stamps, number): end for number, end in log.ends.items()}
         self._ends |= self._transport.end_offsets([self._grants])
-        self.handed_g = after
+        self.delivered_g = after
         self._machine = ReaderMachine(
             domain=options.domain,
-            partitions=beginning.partitions,
+            partitions=locator.partitions,
             choice=choice,
             marks=marks,
             after=after,
@@ -152,7 +152,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
             self._came_at = now
         elif now >= self._came_at + self._options.outage_timeout_s:
             raise unread_yet(topic, self._options.outage_timeout_s, "outage_timeout_s")
-        self.reporter.look(lambda: [Wait(kind="history", topic=topic)])
+        self.reporter.check(lambda: [Wait(kind="history", topic=topic)])
 
     @property
     def origin(self) -> Position:
@@ -177,10 +177,10 @@ class ReaderSession(StampedSession[ReaderMachine]):
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
         self._feed.hold(holding=len(self.ready) >= self._options.max_buffered)
         came = self._feed.pump(timeout_s)
-        self._look_for_end()
+        self._check_end()
         return came
 
-    def _look_for_end(self) -> None:
+    def _check_end(self) -> None:
         """Detect when all stamps that existed at the start have been read."""
         if self._ends is None or self._feed.has_gap or not self._feed.stamps:
             return  # the last case means that no more stamps are needed
@@ -229,7 +229,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         """See FetchListener."""
         self._apply(self.machine.events(source, block_of(records, None)))
 
-    def take_gone(self, source: Source, offset: int, /) -> None:
+    def take_deleted(self, source: Source, offset: int, /) -> None:
         """See FetchListener."""
         self._apply(self.machine.gone(source, offset))
 
@@ -253,7 +253,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
     def confirm_next(self) -> Event | Lost:
         """Take the next ready item without any check. On its own, this is for an event that was delivered live."""
         event, _, _ = self.ready.pop()
-        self.handed_g = event.g
+        self.delivered_g = event.g
         return event
 
     def deliver_batch(self, most: int) -> EventBatch[Any]:
@@ -270,7 +270,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
                 most -= len(item)
         batch: EventBatch[Any] = EventBatch(tuple(lost), parts, self.origin)
         if batch:
-            self.handed_g = batch.position.g
+            self.delivered_g = batch.position.g
         return batch
 
 

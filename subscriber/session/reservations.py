@@ -15,7 +15,7 @@ from totalorder.subscriber.session.reservation_sizer import ReservationSizer
 class Reservations:
     """The delivery reservations of one process.
 
-    `handed` returns the last delivery number, which may change while grants are read.
+    `last_delivered` returns the last delivery number, which may change while grants are read.
     """
 
     def __init__(
@@ -27,10 +27,10 @@ class Reservations:
         pace: ReservationSizer,
         *,
         clock: Callable[[], float],
-        handed: Callable[[], int],
+        last_delivered: Callable[[], int],
     ) -> None:
         self._ready, self._positions, self._committer, self._ownership = ready, positions, committer, ownership
-        self._pace, self._clock, self._handed = pace, clock, handed
+        self._pace, self._clock, self._last_delivered = pace, clock, last_delivered
         self.allowed_g = 0
         """Events up to this g may be delivered."""
         self.is_withheld = False
@@ -40,22 +40,22 @@ class Reservations:
         """Return the greatest g that the next reservation should cover."""
         return self._ready.max_g(self._pace.ahead)
 
-    def promise(self, least: int) -> bool:
+    def reserve_ready(self, least: int) -> bool:
         """Reserve at least `least` events, and return whether the next events may be delivered."""
-        self.is_withheld = not self._promised(least)
-        self._pace.promised(self._clock(), self._handed())
+        self.is_withheld = not self._reserved(least)
+        self._pace.reserved(self._clock(), self._last_delivered())
         return not self.is_withheld
 
-    def _promised(self, least: int) -> bool:
+    def _reserved(self, least: int) -> bool:
         """Reserve at least `least` events and confirm that this process still holds the id.
 
         This process writes the reservation and then reads grants to the end. A process that takes over gets its grant
         and then reads reservations. So either it sees this reservation, or this process sees its grant and stops.
         """
-        self._pace.suit(self._clock(), self._handed(), least)
+        self._pace.suit(self._clock(), self._last_delivered(), least)
         try:
-            if self._ready.first_g > self._positions.promised:
-                self._committer.promise(self.next_g(), TIMED_SEND_S)
+            if self._ready.first_g > self._positions.reserved_g:
+                self._committer.reserve(self.next_g(), TIMED_SEND_S)
         except BrokerUnavailable:
             # poll enforces the outage timeout.
             return False
@@ -64,12 +64,12 @@ class Reservations:
     def reserve(self, through: int) -> None:
         """Reserve every event up to g `through`, stamped or not, in the same way. `allowed_g` shows the result."""
         with suppress(BrokerUnavailable):  # poll enforces the outage timeout
-            if through > self._positions.promised:
-                self._committer.promise(through, TIMED_SEND_S)
+            if through > self._positions.reserved_g:
+                self._committer.reserve(through, TIMED_SEND_S)
             self.still_holds()
 
     def still_holds(self) -> bool:
         """Return whether ownership was confirmed, and advance `allowed_g`. See OwnershipCheck.look."""
-        behind = self._ownership.look(self._positions.partition, self._positions.promised)
-        self.allowed_g = max(self.allowed_g, behind or 0)
-        return behind is not None
+        confirmed = self._ownership.check(self._positions.partition, self._positions.reserved_g)
+        self.allowed_g = max(self.allowed_g, confirmed or 0)
+        return confirmed is not None

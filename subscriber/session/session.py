@@ -75,10 +75,10 @@ class Session(StampedSession[DeliveryMachine]):
         self.already_done = 0
         """The number of deliveries dropped because the store had already committed them."""
         self.compacted = 0
-        """The number of events skipped because compaction had removed them. They count towards `handed`."""
+        """The number of events skipped because compaction had removed them. They count towards `last_delivered`."""
         self._compacted: deque[DeliverCompacted] = deque()
         """The compacted events that come after a ready event."""
-        self.handed = 0
+        self.last_delivered = 0
         """The number of the last delivery to the application."""
         self.held = False
         """Whether delivery is paused. Event partitions are not read, and buffered events are kept."""
@@ -109,7 +109,7 @@ class Session(StampedSession[DeliveryMachine]):
         assert self._takeover is not None
         self._origin, self._positions = self._takeover.prepare()
         try:
-            self._begin(self._takeover.take_over(choice, self._origin, self._positions))
+            self._adopt(self._takeover.take_over(choice, self._origin, self._positions))
             self.observer.started()
             while not self._reservations.still_holds() or self._feed.has_gap:
                 self._await(Wait(kind="log", topic=self._names.grants))
@@ -122,7 +122,7 @@ class Session(StampedSession[DeliveryMachine]):
             raise
         self.subscription.started()
 
-    def _begin(self, taken: StartupState) -> None:
+    def _adopt(self, taken: StartupState) -> None:
         """Switch to this process's own machine, and replay the responses that arrived before it existed."""
         self._takeover, self._machine, self._committer = None, taken.machine, taken.committer
         self.resumed = taken.resumed
@@ -133,9 +133,9 @@ class Session(StampedSession[DeliveryMachine]):
             self._ownership,
             self._pace,
             clock=self._clock,
-            handed=lambda: self.handed,
+            last_delivered=lambda: self.last_delivered,
         )
-        self.reporter.begins(self._machine.topics)
+        self.reporter.started(self._machine.topics)
         self._apply(self._machine.start())
         self.take_gap(is_open=self._feed.has_gap)
         for answer in taken.answers:
@@ -190,8 +190,8 @@ class Session(StampedSession[DeliveryMachine]):
         self._at_once_until = -math.inf
         self._ownership.note()
         self._keep()
-        begun = self._clock()
-        self._pump_at = begun + _NEWS_S
+        started = self._clock()
+        self._pump_at = started + _NEWS_S
         if resumed := self._machine.resume():
             self._apply(resumed)
             timeout_s = 0.0
@@ -201,8 +201,8 @@ class Session(StampedSession[DeliveryMachine]):
         except EventsLost as lost:
             came = 0
             self._halt(lost)
-        self.reporter.look(lambda: [*waits, *self._waits()])
-        self._pace.waited(self._clock() - begun)
+        self.reporter.check(lambda: [*waits, *self._waits()])
+        self._pace.waited(self._clock() - started)
         return came
 
     def _waits(self) -> list[Wait]:
@@ -214,7 +214,7 @@ class Session(StampedSession[DeliveryMachine]):
         if (self.ready and self._reservations.is_withheld) or self._feed.has_gap:
             return [Wait(kind="log", topic=self._names.grants)]
         if self._machine.is_halted:
-            return [Wait(kind="grant")] if self.subscription.is_asking else []
+            return [Wait(kind="grant")] if self.subscription.has_open_request else []
         if self._is_full:
             return []
         by_topic = self.subscription.generation and self._machine.topic_by == "topic" and not self._transport.silent_s
@@ -272,7 +272,7 @@ class Session(StampedSession[DeliveryMachine]):
             self._draining = DrainTracker(self._transport, self._feed, self._grants, lambda: self._machine.known_g)
             self._pump_at = self._clock()  # poll even if events are ready, to learn what is stamped by now
         next_g = self.ready.first_g if self.ready and self._machine.follows_order else None
-        return self._draining.is_over(handed=self.handed, ready=len(self.ready), next_g=next_g)
+        return self._draining.is_over(last_delivered=self.last_delivered, ready=len(self.ready), next_g=next_g)
 
     def at_once(self) -> Event | None:
         """Fast path: return the next event if `tick` and `deliver_next` would have nothing else to do.
@@ -288,9 +288,9 @@ class Session(StampedSession[DeliveryMachine]):
         if self._clock() >= self._at_once_until or self.held or self._receipt_log.full:
             return None
         _, item, at = self.ready.pop()
-        self.handed = event.sequence
-        if event.g > self.handed_g:
-            self.handed_g = event.g
+        self.last_delivered = event.sequence
+        if event.g > self.delivered_g:
+            self.delivered_g = event.g
         self._receipt_log.note_next(item, at, self.subscription.generation)
         if self._compacted:
             self._skip_compacted()
@@ -304,14 +304,14 @@ class Session(StampedSession[DeliveryMachine]):
         if self.reporter.through is not None and self.reporter.holds_back(self.ready.first_g):
             return None
         self.ready.check_next()
-        if self.ready.front.g > self._reservations.allowed_g and not self._promise():
+        if self.ready.front.g > self._reservations.allowed_g and not self._reserve_ready():
             return None
         return self.confirm_next()
 
     def confirm_next(self) -> Event | Lost:
         """Take the next ready item without any check. On its own, this is for an event that was delivered live."""
         event, item, at = self.ready.pop()
-        self.handed, self.handed_g = event.sequence, max(self.handed_g, event.g)
+        self.last_delivered, self.delivered_g = event.sequence, max(self.delivered_g, event.g)
         now = self._clock()
         self._receipt_log.note(item, at, at + 1, self.subscription.generation)
         self._skip_compacted()
@@ -327,7 +327,7 @@ class Session(StampedSession[DeliveryMachine]):
         if self.reporter.through is not None and self.reporter.holds_back(self.ready.first_g):
             return EventBatch((), ())
         self.ready.check_next()
-        if self.ready.first_g > self._reservations.allowed_g and not self._promise(most):
+        if self.ready.first_g > self._reservations.allowed_g and not self._reserve_ready(most):
             return EventBatch((), ())
         lost: list[Lost] = []
         parts: list[Deliveries] = []
@@ -337,12 +337,12 @@ class Session(StampedSession[DeliveryMachine]):
             size = 1 if isinstance(item, DeliverLost) else len(item)
             if isinstance(item, DeliverLost):
                 lost.append(Lost.of(item, self.ready.origin))
-                self.handed_g = max(self.handed_g, item.g)
+                self.delivered_g = max(self.delivered_g, item.g)
             else:
                 parts.append(item)
-                self.handed_g = max(self.handed_g, int(item.rows.g.max()))
+                self.delivered_g = max(self.delivered_g, int(item.rows.g.max()))
             self._receipt_log.note(item, 0, size, self.subscription.generation)
-            self.handed = item.sequence if isinstance(item, DeliverLost) else item.first + size - 1
+            self.last_delivered = item.sequence if isinstance(item, DeliverLost) else item.first + size - 1
             self._skip_compacted()
             most -= size
         batch = EventBatch(tuple(lost), parts, self.ready.origin)
@@ -351,17 +351,17 @@ class Session(StampedSession[DeliveryMachine]):
 
     def _skip_compacted(self) -> None:
         """Skip the compacted events that come next. They need no reservation, because they cannot be redelivered."""
-        while self._compacted and self._compacted[0].first == self.handed + 1:
+        while self._compacted and self._compacted[0].first == self.last_delivered + 1:
             item = self._compacted.popleft()
             self._receipt_log.note(item, 0, len(item), self.subscription.generation)
-            self.handed += len(item)
+            self.last_delivered += len(item)
             self.compacted += len(item)
             self._machine.skipped(item)
 
-    def _promise(self, least: int = 1) -> bool:
+    def _reserve_ready(self, least: int = 1) -> bool:
         """Write a delivery reservation, and return whether the next events may be delivered."""
         self._gather()
-        return self._reservations.promise(least)
+        return self._reservations.reserve_ready(least)
 
     def _gather(self) -> None:
         """Fetch more of a backlog before reserving, because a reservation costs as much as a few hundred events."""
@@ -395,7 +395,7 @@ class Session(StampedSession[DeliveryMachine]):
 
     def acknowledge_filtered(self) -> None:
         """Acknowledge everything delivered so far. The save can wait, since a filter would drop the events again."""
-        self._machine.acknowledge(self.handed)
+        self._machine.acknowledge(self.last_delivered)
         self._save_at = min(self._save_at, self._clock() + (self._options.save_interval_s or _FOLLOW_S))
 
     # --- for live delivery --------------------------------------------------------------------------------------------
@@ -441,12 +441,12 @@ class Session(StampedSession[DeliveryMachine]):
 
     def _skip_gap(self, gap_recovery: StampGapRecovery) -> None:
         """Take the next step to skip a stamp gap. It needs all changes of the subscription to be known."""
-        if self._feed.has_gap or self.subscription.is_asking:
+        if self._feed.has_gap or self.subscription.has_open_request:
             return
         if gap_recovery.needs_grant:
             if not self._committer.is_committed():
                 raise gap_recovery.stop("a new grant would have to wait for the application's open transaction")
-            self.subscription.ask_again(self._is_awake)
+            self.subscription.request_again(self._is_awake)
         elif (beyond := gap_recovery.beyond(self._while_skipping_gap)) is not None and not self._feed.has_gap:
             self._machine, effects = self._machine.successor(beyond)
             self._committer.machine, self._gap_recovery, self._draining = self._machine, None, None
@@ -482,7 +482,7 @@ class Session(StampedSession[DeliveryMachine]):
         """See FetchListener."""
         self._apply(self._machine.events(source, block_of(records, self._machine.topic_by)))
 
-    def take_gone(self, source: Source, offset: int, /) -> None:
+    def take_deleted(self, source: Source, offset: int, /) -> None:
         """See FetchListener."""
         if offset == GONE:
             self.reporter.vanished(source.topic, source.topic_id)
@@ -523,9 +523,9 @@ class Session(StampedSession[DeliveryMachine]):
         if done:
             # A previous process delivered these and may have been killed before it sent their receipts.
             self._receipt_log.note(effect, 0, done, self.subscription.generation)
-            self.handed = (effect.sequence if isinstance(effect, DeliverLost) else effect.first) + done - 1
+            self.last_delivered = (effect.sequence if isinstance(effect, DeliverLost) else effect.first) + done - 1
             self.already_done += done
-            self._machine.acknowledge(self.handed)
+            self._machine.acknowledge(self.last_delivered)
         if done == size:
             return
         if isinstance(effect, DeliverLost):
@@ -574,15 +574,15 @@ class Session(StampedSession[DeliveryMachine]):
         """Return whether the topic is subscribed, or would match the pattern if it appeared."""
         return topic in self._machine.topics or self.subscription.selector.may_read(topic)
 
-    def close(self, *, save: bool, delivered_g: int = 0) -> None:
+    def close(self, *, save: bool, unconfirmed_g: int = 0) -> None:
         """Send receipts, save the acknowledged position and close the transport.
 
-        Events up to `delivered_g` may have been delivered live without being confirmed.
+        Events up to `unconfirmed_g` may have been delivered live without being confirmed.
         """
         try:
             self._receipt_log.send()
             if save and self.subscription.generation:
-                self._committer.save_last(max(self.handed_g, delivered_g))
+                self._committer.save_last(max(self.delivered_g, unconfirmed_g))
         except BrokerUnavailable as error:
             # The last saved position remains valid, and the next process starts there.
             self.reporter.unsaved(error)

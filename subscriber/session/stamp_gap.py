@@ -52,9 +52,9 @@ class StampGapRecovery:
             raise self.stop("retention deleted more stamps during every search for a restart point")
         topics = sorted(set(self._machine.topics).union(*(change.topics.values() for change in changes)))
         partitions = len(self._subscription.stamps_ends())
-        beginning = StartLocator(self._transport, self._options.domain, TopicFilter(tuple(topics)), partitions, others)
+        locator = StartLocator(self._transport, self._options.domain, TopicFilter(tuple(topics)), partitions, others)
         try:
-            return beginning.beyond(self._machine.g, [change.answer for change in changes])
+            return locator.beyond(self._machine.g, [change.answer for change in changes])
         except SequencerUnavailable:
             raise self.stop("the sequencer has not finished the batch with the subscription's last change") from None
         except EventsLost as error:
@@ -62,7 +62,7 @@ class StampGapRecovery:
                 raise
             return None  # other records were deleted, such as cuts, which the next poll skips
         finally:
-            beginning.log.stop()
+            locator.log.stop()
 
     def drains(self, now: float) -> None:
         """Limit the wait for the job while draining: raise EventsLost after `start_timeout_s`."""

@@ -41,7 +41,7 @@ class StampedSession(FetchListener, Generic[M]):
         self.observer = Observer()
         monitor = Monitor(id=options.id or None, domain=options.domain, stalled_after_s=options.stalled_after_s)
         self.reporter = Reporter(monitor, options.clock, lambda: transport.silent_s)
-        self.handed_g = 0
+        self.delivered_g = 0
         """The greatest g delivered to the application. A Reader's starts at its start position."""
 
     @abstractmethod

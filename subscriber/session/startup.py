@@ -104,21 +104,21 @@ class Takeover:
         """Subscribe to the chosen topics and find where previous processes stopped."""
         history, start = self._history, self._options.start
         topics = self._subscription.selector.chosen(choice, history.held() if start == "saved" else ())
-        saved, promised = self._saved_before(self._subscription.subscribe(topics, self._ends), positions)
+        saved, reserved_g = self._saved_before(self._subscription.subscribe(topics, self._ends), positions)
         grant = self._subscription.grant
         assert grant is not None
-        begun = None if start in ("saved", "now") else self._begin_at(start, grant)
-        answers = history.answers if begun is None else history.without_former(grant)
-        position, anew = begun, self._stored is not None and start != "saved"
+        progress = None if start in ("saved", "now") else self._progress_at(start, grant)
+        answers = history.answers if progress is None else history.without_former(grant)
+        position, resets_store = progress, self._stored is not None and start != "saved"
         if start == "saved":
             granted = history.never_saved()
             if saved is not None:
                 position = saved.position
-                anew = saved.anew
+                resets_store = saved.anew
             elif granted is not None:
                 position = Progress.at(granted)
         resumed = start if isinstance(start, LivePosition) else None
-        if self._stored is not None and not anew and grant.min_subscriptions == 1:
+        if self._stored is not None and not resets_store and grant.min_subscriptions == 1:
             resumed = self._resolve_stored(self._stored, origin.at(grant.g), grant, position)
         self._receipt_log.after_g = before_subscription(position, grant)
         machine = DeliveryMachine(
@@ -126,12 +126,14 @@ class Takeover:
             nonce=self._nonce,
             domain=self._options.domain,
             position=position,
-            delivered_through=promised,
+            delivered_through=reserved_g,
             max_buffered=self._options.max_buffered,
             max_waiting=_MOST_WAITING,
         )
-        former = PreviousProgress(g=None if position is None else position.g, promised=promised)
-        committer = PositionCommitter(machine, positions, self._receipt_log, self._stored, former, anew=anew)
+        former = PreviousProgress(g=None if position is None else position.g, reserved_g=reserved_g)
+        committer = PositionCommitter(
+            machine, positions, self._receipt_log, self._stored, former, resets_store=resets_store
+        )
         # Sort them, because they may have arrived out of order during a gap that is now closed.
         return StartupState(machine, committer, sorted(answers, key=lambda answer: answer.g), resumed)
 
@@ -153,7 +155,7 @@ class Takeover:
         This must be read after the grant. Before a previous process delivers beyond that reservation, it reads grants
         and finds this process's grant.
         """
-        saved, promised = None, 0
+        saved, reserved_g = None, 0
         self._waiting.restart()
         self._waiting.read_through(positions.partition)
         self._transport.stop(positions.partition)
@@ -162,14 +164,14 @@ class Takeover:
             topic = DomainTopics(domain=self._options.domain).receipts
             self._receipt_log.forward(receipts, self._waiting.partition_of_id(topic, _RECEIPTS_REMEDY))
         if self._options.start != "now":
-            saved, promised = positions.newest(records)
+            saved, reserved_g = positions.newest(records)
             if saved is not None and saved.generation > generation:
                 raise self._subscription.fenced(saved.generation)
         if self._stored is None and saved is not None and saved.stored and self._options.start == "saved":
             raise without_store(self._options.id)
-        return saved, promised
+        return saved, reserved_g
 
-    def _begin_at(self, place: AnyPosition | datetime | Literal["earliest"], grant: Grant) -> Progress | None:
+    def _progress_at(self, place: AnyPosition | datetime | Literal["earliest"], grant: Grant) -> Progress | None:
         """Return the progress from which events between `place` and the grant are delivered too, using stored stamps.
 
         Returns None if `place` is the current end of the order. Responses that arrive during the search are added to
@@ -183,20 +185,20 @@ class Takeover:
             )
         if isinstance(place, LivePosition):
             place = self._waiting.resolver(self._history.answers).resolve(place, [TopicFilter(grant.topics)])
-        beginning = StartLocator(
+        locator = StartLocator(
             self._transport,
             self._options.domain,
             TopicFilter(grant.topics),
             grant.stamps_partitions,
             self._waiting.meanwhile,
         )
-        marks, after = beginning.find(place, self._history.answers)
+        marks, after = locator.find(place, self._history.answers)
         if isinstance(place, Position) and after > grant.g:
             raise SettingsError(
                 f"start = {place} is after the latest stamp, at g {grant.g}", remedy='Use start="now" to start there'
             )
         if after >= grant.g:  # there is no history; the job's clock may lag the given time
             return None
-        begun = beginning.progress(marks, after, grant)
+        progress = locator.progress(marks, after, grant)
         self._waiting.restart()
-        return begun
+        return progress

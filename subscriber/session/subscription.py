@@ -65,7 +65,7 @@ class SubscriptionManager:
 
     def subscribe(self, topics: tuple[str, ...], ends: dict[int, int]) -> int:
         """Subscribe, wait for the grant and return its generation."""
-        return self._requests.ask(self._request(topics, ends))
+        return self._requests.request(self._request(topics, ends))
 
     def _request(self, topics: tuple[str, ...], ends: dict[int, int]) -> Callable[[int], Subscribe]:
         """Return a function that builds the request for a given generation."""
@@ -87,7 +87,7 @@ class SubscriptionManager:
             raise self.ended()
 
     @property
-    def is_asking(self) -> bool:
+    def has_open_request(self) -> bool:
         """Whether a background request is waiting for its response."""
         return self._requests.is_open
 
@@ -104,7 +104,7 @@ class SubscriptionManager:
         if topics is not None:
             self._begin(topics, is_awake)
 
-    def ask_again(self, is_awake: Callable[[], bool]) -> None:
+    def request_again(self, is_awake: Callable[[], bool]) -> None:
         """Request the last granted set again, without waiting. `is_awake` is as in `follow`."""
         assert self.grant is not None
         self._begin(self.grant.topics, is_awake)
@@ -116,7 +116,7 @@ class SubscriptionManager:
             # is_awake reads responses. If one of them changes the subscription, `topics` may be out of date.
             if is_awake() and self._requests.latest == generation:
                 ends = self.stamps_ends(once=True)
-                self._requests.begin(self._request(topics, ends), TIMED_SEND_S)
+                self._requests.submit(self._request(topics, ends), TIMED_SEND_S)
 
     def _trigger_batch(self) -> None:
         """Trigger a sequencer batch by sending a renewal. Without a grant it is rejected, which is harmless."""
@@ -127,12 +127,12 @@ class SubscriptionManager:
         if now >= self.renew_at and self.finished is None:
             self.renew_at = now + min(self._options.lease_s / 3, TIMED_SEND_S)
             self._renewal = self._requests.renew(self.generation, TIMED_SEND_S)
-            self._reporter.asked()
+            self._reporter.renewal_sent()
             self.renew_at = now + self._options.lease_s / 3
 
     def unsubscribe(self) -> None:
         """Unsubscribe and wait for the sequencer's response."""
-        self._requests.ask(
+        self._requests.request(
             lambda generation: Unsubscribe(id=self._options.id, generation=generation, nonce=self._nonce)
         )
         self.renew_at = math.inf
@@ -155,7 +155,7 @@ class SubscriptionManager:
         is_own = (answer.id, answer.nonce) == (self._options.id, self._nonce)
         if isinstance(answer, Renewed) and is_own:
             self._is_unsigned = False
-            self._reporter.answered()
+            self._reporter.renewal_done()
         elif answer.offset == self._renewal and refuses_as_unsigned(answer):
             self._is_unsigned = True
             self._reporter.refused(f"{_UNSIGNED}. {GET_A_KEY}")

@@ -24,4 +24,4 @@ def test_each_case_is_compared_with_a_plain_consumer_alone():
 
 def test_a_pause_counts_only_within_the_trial():
     rows = np.array([(0.0, 0.1), (9.0, 9.1), (9.1, 9.2), (9.2, 9.9), (9.3, 9.9)])
-    assert longest_pause_s(rows, began=9.0) == pytest.approx(0.7)
+    assert longest_pause_s(rows, started=9.0) == pytest.approx(0.7)

@@ -19,7 +19,7 @@ import pytest
 from confluent_kafka import Producer
 from harness.thread_sequencer import ThreadSequencer
 from kafka import KafkaProducer, TopicPartition
-from sim.small_domain import World
+from sim.small_domain import Simulation
 from waiting import wait_until
 
 from totalorder.broker import LocalBroker
@@ -228,13 +228,13 @@ def taken_over(take: Any, a: str, b: str, settings: Callable[[], dict[str, Any]]
 
 @pytest.mark.parametrize("take", FACES)
 def test_every_face_is_fenced_has_again_what_was_not_acknowledged_and_changes_topics_in_memory(take: Any) -> None:
-    world = World()
+    sim = Simulation()
 
     def send(topic: str, value: bytes) -> None:
-        world.kafka.append(Partition(topic, 0), value=value)
-        world.tick(0)
+        sim.kafka.append(Partition(topic, 0), value=value)
+        sim.tick(0)
 
-    taken_over(take, "a", "b", lambda: world.settings("s", None), send)
+    taken_over(take, "a", "b", lambda: sim.settings("s", None), send)
 
 
 @pytest.mark.broker

@@ -9,7 +9,7 @@ import pytest
 from pyspark.sql import SparkSession
 from sim.audits import DuckAuditor, ask_all
 from sim.lineage import lineage_of
-from sim.world import World
+from sim.simulation import Simulation
 
 from totalorder.sinks.audit.auditor import FEW_ROWS, SQL_CONF, Auditor, Result
 from totalorder.sinks.schema import TABLES
@@ -37,10 +37,10 @@ def spark(spark: SparkSession) -> SparkSession:
 
 
 def tables_of(seed: int) -> dict[str, pa.Table]:
-    with World(seed) as world:
-        world.run(STEPS)
-        world.heal()
-    tables = lineage_of(world)
+    with Simulation(seed) as sim:
+        sim.run(STEPS)
+        sim.heal()
+    tables = lineage_of(sim)
     return {name: tables.rows(name) for name in TABLES}
 
 

@@ -48,7 +48,7 @@ def test_the_command_runs_worlds_and_says_what_they_had(
     command: ModuleType, capsys: pytest.CaptureFixture[str], jobs: int
 ) -> None:
     assert command.main(["--seeds=2", "--steps=30", f"--jobs={jobs}"]) == 0
-    assert "2 of 2 worlds" in capsys.readouterr().out
+    assert "2 of 2 runs" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("wrong", ["--without=rain", "--seeds=0"])

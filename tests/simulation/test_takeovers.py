@@ -7,7 +7,7 @@ import os
 import traceback
 
 import pytest
-from sim.takeovers import TwinWorld
+from sim.takeovers import TakeoverSimulation
 
 SEEDS = range(int(os.environ.get("TOTALORDER_SIM_FROM", "0")), int(os.environ.get("TOTALORDER_SIM_TO", "60")))
 STEPS = 800
@@ -19,10 +19,10 @@ def test_overlapping_processes_of_an_id_never_deliver_twice_without_a_flag(seeds
     delivered, failed = 0, []
     for seed in seeds:
         try:
-            world = TwinWorld(seed)
-            world.run(STEPS)
-            world.heal()
-            delivered += world.check()
+            sim = TakeoverSimulation(seed)
+            sim.run(STEPS)
+            sim.heal()
+            delivered += sim.check()
         except Exception:
             failed.append((seed, traceback.format_exc()))
     if failed:

@@ -14,9 +14,9 @@ from builders.audit_faults import FAULTS, FAULTS_OF_LOSSES, Planted, lossy_world
 from builders.audit_tables import World, history, honest_world
 from builders.growing_tables import MemoryEvidence, through, without
 from models.reference import change, events
-from sim import world as sim_world
 from sim.audits import DuckAuditor, ask_all
 from sim.lineage import lineage_of
+from sim.simulation import Simulation
 
 from totalorder.sinks.audit import proofs
 from totalorder.sinks.audit.auditor import Result
@@ -240,7 +240,7 @@ def test_few_checkpoints_are_kept_and_a_step_back_at_most_doubles_the_window() -
 
 def simulated(seed: int) -> list[World]:
     """Return the tables of a simulation run at several moments, with a few deliveries damaged if the seed is odd."""
-    with sim_world.World(seed) as simulation:
+    with Simulation(seed) as simulation:
         simulation.run(400)
         simulation.heal()
     tables, rng = lineage_of(simulation), random.Random(seed)

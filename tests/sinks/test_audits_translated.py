@@ -9,10 +9,10 @@ import pyarrow as pa
 import pytest
 from builders.audit_faults import FAULTS, FAULTS_OF_LOSSES, Planted, lossy_world
 from builders.audit_tables import World, history, honest_world
-from sim import world as sim_world
 from sim.audits import DuckAuditor, ask_all, check_audits, rows_of
 from sim.lineage import lineage_of
 from sim.run import STEPS
+from sim.simulation import Simulation
 
 from totalorder.sinks.audit.auditor import Result, choose
 from totalorder.sinks.schema import TABLES
@@ -71,9 +71,9 @@ def test_of_gaps_only_those_are_excused_that_a_process_without_receipts_was_hand
         check_audits(world, tables)
 
 
-def with_gaps(seed: int) -> tuple[sim_world.World, dict[str, pa.Table], list[dict[str, Any]]] | None:
+def with_gaps(seed: int) -> tuple[Simulation, dict[str, pa.Table], list[dict[str, Any]]] | None:
     """Returns a simulation run, its tables and any rows from `gaps`. One seed in fifty has some, such as 86."""
-    with sim_world.World(seed, without=("live",)) as world:
+    with Simulation(seed, without=("live",)) as world:
         world.run(STEPS)
         world.heal()
     lineage = lineage_of(world)

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 from confluent_kafka.serialization import Deserializer, MessageField, SerializationContext
-from harness.handler_apis import Face, rest, world_with
-from sim.small_domain import World, await_ready
+from harness.handler_apis import Face, rest, sim_with
+from sim.small_domain import Simulation, await_ready
 
 from totalorder.errors import HandlerFailed, PayloadError, SettingsError
 from totalorder.kafka.transport import Partition
@@ -122,10 +122,8 @@ def test_a_payload_is_made_once_and_asked_for_again_when_it_failed() -> None:
     assert typed == event(b"v")
 
 
-def reader_of(world: World, **settings: Any) -> Reader[Any]:
-    return Reader(
-        list("abc"), domain="d", transport=world.transport(), clock=lambda: world.now, until="now", **settings
-    )
+def reader_of(sim: Simulation, **settings: Any) -> Reader[Any]:
+    return Reader(list("abc"), domain="d", transport=sim.transport(), clock=lambda: sim.now, until="now", **settings)
 
 
 def poll(subscriber: Subscriber[TypedEvent[Any]]) -> list[TypedEvent[Any]]:
@@ -140,11 +138,11 @@ def batches(subscriber: Subscriber[TypedEvent[Any]]) -> list[TypedEvent[Any]]:
     return events
 
 
-def numbers() -> World:
-    world = world_with(0)
+def numbers() -> Simulation:
+    sim = sim_with(0)
     for text in ("0", "1", "2", "3"):
-        world.publish("a", text)
-    return world
+        sim.publish("a", text)
+    return sim
 
 
 @pytest.mark.parametrize("take", [poll, batches])
@@ -164,10 +162,10 @@ def read_batches(reader: Reader[TypedEvent[Any]]) -> list[TypedEvent[Any]]:
     return events
 
 
-def stamped() -> World:
-    world = numbers()
-    world.tick(1)
-    return world
+def stamped() -> Simulation:
+    sim = numbers()
+    sim.tick(1)
+    return sim
 
 
 @pytest.mark.parametrize("take", [list, read_batches])
@@ -177,20 +175,20 @@ def test_a_reader_has_payloads_too(take: Callable[..., list[TypedEvent[Any]]]) -
 
 
 def test_what_a_reader_is_told_of_a_loss_has_no_payload() -> None:
-    world = stamped()
-    with reader_of(world) as reader:
+    sim = stamped()
+    with reader_of(sim) as reader:
         beginning = next(reader).position.at(0)
-    world.kafka.trim(Partition("a", 1), 1)
-    with reader_of(world, deserializer=payloads.json, on_lost="skip", start=beginning) as reader:
+    sim.kafka.trim(Partition("a", 1), 1)
+    with reader_of(sim, deserializer=payloads.json, on_lost="skip", start=beginning) as reader:
         told = [found.payload if isinstance(found, TypedEvent) else type(found) for found in reader]
     assert told == [Lost, 1, 2, 3]
 
 
 def test_an_async_subscriber_has_payloads_too() -> None:
-    world = numbers()
+    sim = numbers()
 
     async def main() -> None:
-        async with world.async_subscriber("abc", deserializer=payloads.json) as subscriber:
+        async with sim.async_subscriber("abc", deserializer=payloads.json) as subscriber:
             first = await subscriber.poll(20)
             assert first is not None
             assert first.payload == 0
@@ -212,25 +210,25 @@ def face(request: pytest.FixtureRequest) -> Face:
     return Face(request.param)
 
 
-def damaged() -> World:
-    world = world_with(0)
+def damaged() -> Simulation:
+    sim = sim_with(0)
     for text in ("0", "damaged", "2"):
-        world.publish("a", text)
-    return world
+        sim.publish("a", text)
+    return sim
 
 
 def test_one_that_cannot_be_read_ends_run_where_it_is(face: Face) -> None:
-    world, seen = damaged(), list[Any]()
+    sim, seen = damaged(), list[Any]()
     with pytest.raises(HandlerFailed, match=r"a#2 .*PayloadError: the payload of a#2 .*JSONDecodeError"):
-        face.run(world, lambda _, found: seen.append(found.payload), settings={"deserializer": payloads.json})
+        face.run(sim, lambda _, found: seen.append(found.payload), settings={"deserializer": payloads.json})
     assert seen == [0]
-    assert [found.value for found in rest(world)] == [b"damaged", b"2"]
+    assert [found.value for found in rest(sim)] == [b"damaged", b"2"]
 
 
 def test_one_that_cannot_be_read_is_parked_with_its_bytes(face: Face) -> None:
-    world, seen = damaged(), list[Any]()
-    world.kafka.create("s.parked", 1)
-    world.kafka.policies["s.parked"] = "compact"
+    sim, seen = damaged(), list[Any]()
+    sim.kafka.create("s.parked", 1)
+    sim.kafka.policies["s.parked"] = "compact"
 
     def handle(subscriber: Any, found: TypedEvent[Any]) -> None:
         seen.append(found.payload)
@@ -238,18 +236,18 @@ def test_one_that_cannot_be_read_is_parked_with_its_bytes(face: Face) -> None:
             subscriber.stop()
 
     settings = {"deserializer": payloads.json}
-    face.run(world, handle, settings=settings, retry=Retry(times=1), park="s.parked")
+    face.run(sim, handle, settings=settings, retry=Retry(times=1), park="s.parked")
     assert seen == [0, 2]
-    (record,) = world.kafka.ever(Partition("s.parked", 0))
+    (record,) = sim.kafka.ever(Partition("s.parked", 0))
     parked = ParkedEvent.read(record)
     assert (parked.value, parked.about.attempts, parked.about.n) == (b"damaged", 2, 2)
 
 
 def test_what_is_no_function_is_refused() -> None:
     with pytest.raises(SettingsError, match=r"deserializer is not callable: 'json'.*takes an Event"):
-        World().subscriber("abc", deserializer="json")
+        Simulation().subscriber("abc", deserializer="json")
     with pytest.raises(SettingsError, match=r"deserializer is not callable: 'json'.*takes an Event"):
-        reader_of(World(), deserializer="json")
+        reader_of(Simulation(), deserializer="json")
 
 
 @pytest.mark.parametrize("types", [Order, {"orders": Order}])

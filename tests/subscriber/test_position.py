@@ -4,7 +4,7 @@ import pickle
 
 import pytest
 from hypothesis import given, strategies as st
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 
 from totalorder.errors import Error, SettingsError
 from totalorder.sequencer.wire.limits import MAX_COUNT
@@ -62,13 +62,13 @@ def test_positions_of_two_orders_do_not_compare(other: Position, why: str) -> No
 
 
 def test_an_event_and_a_batch_say_where_to_go_on() -> None:
-    world = World()
-    subscriber = world.subscriber("ab")
+    sim = Simulation()
+    subscriber = sim.subscriber("ab")
     for _ in range(3):
-        world.publish("a")
-        world.publish("b")
+        sim.publish("a")
+        sim.publish("b")
     first, second = take(subscriber, 2)
-    log = world.kafka.ids["d.stamps"]
+    log = sim.kafka.ids["d.stamps"]
     assert first.position == Position("d", log, first.g) < second.position
     assert subscriber.position == second.position
     batch = subscriber.poll_batch(10, 20)
@@ -78,9 +78,9 @@ def test_an_event_and_a_batch_say_where_to_go_on() -> None:
 
 
 def test_where_subscribers_do_not_follow_one_order_there_is_no_position() -> None:
-    world = World(min_subscriptions=2)
-    subscriber: Subscriber = world.subscriber("ab")
-    world.publish("a")
+    sim = Simulation(min_subscriptions=2)
+    subscriber: Subscriber = sim.subscriber("ab")
+    sim.publish("a")
     (event,) = take(subscriber, 1)
     for wanted in (event, subscriber):
         with pytest.raises(Error, match="Positions are not available with min_subscriptions = 2"):

@@ -8,7 +8,7 @@ import time
 from collections import Counter
 
 from relay_mesh.checker import Violation
-from relay_mesh.world import run_with_faults
+from relay_mesh.simulation import run_with_faults
 
 
 def main(runs=1000, first_seed=0):

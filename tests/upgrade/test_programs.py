@@ -19,7 +19,7 @@ import sqlalchemy
 import typer
 from harness.thread_sequencer import ThreadSequencer
 from releases.stored import FIRST, NAMES, RELEASES, fixture
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 from typer.testing import CliRunner
 from waiting import wait_until
 
@@ -74,12 +74,12 @@ def test_a_requirement_may_be_dropped_but_not_added(name, required, optional):
 
 
 def test_start_new_skips_pending_events():
-    world = World()
-    world.subscriber("a").close()
-    world.publish("a", "skipped")
-    world.tick(1)
-    with world.subscriber("a", start="new") as subscriber:
-        world.publish("a", "wanted")
+    sim = Simulation()
+    sim.subscriber("a").close()
+    sim.publish("a", "skipped")
+    sim.tick(1)
+    with sim.subscriber("a", start="new") as subscriber:
+        sim.publish("a", "wanted")
         assert take(subscriber, 1)[0].value == b"wanted"
 
 
@@ -94,9 +94,9 @@ def test_the_flag_new_means_start_now(monkeypatch):
 
 
 def test_a_position_works_as_the_int_that_it_was():
-    world = World()
-    with world.subscriber("a") as subscriber:
-        world.publish("a")
+    sim = Simulation()
+    with sim.subscriber("a") as subscriber:
+        sim.publish("a")
         (event,) = take(subscriber, 1)
         position, g = subscriber.position, event.g
     for compare in (operator.eq, operator.ne, operator.lt, operator.le, operator.gt, operator.ge):
@@ -110,9 +110,9 @@ def test_a_position_works_as_the_int_that_it_was():
 
 
 def test_an_event_can_be_built_from_its_old_fields_and_acknowledged():
-    world = World()
-    with world.subscriber("a") as subscriber:
-        world.publish("a")
+    sim = Simulation()
+    with sim.subscriber("a") as subscriber:
+        sim.publish("a")
         event = subscriber.poll(60)
         fields = {name: getattr(event, name) for name in OLD_FIELDS}
         rebuilt = to.Event(**fields)
@@ -125,9 +125,9 @@ def test_an_event_can_be_built_from_its_old_fields_and_acknowledged():
 
 
 def test_acknowledging_a_foreign_event_raises_the_error_of_both_releases():
-    world = World()
-    with world.subscriber("a") as subscriber, world.subscriber("a", id="other") as other:
-        world.publish("a")
+    sim = Simulation()
+    with sim.subscriber("a") as subscriber, sim.subscriber("a", id="other") as other:
+        sim.publish("a")
         with pytest.raises(ValueError, match="has not delivered") as raised:
             subscriber.ack(other.poll(60))
     assert isinstance(raised.value, to.Error)
@@ -135,15 +135,15 @@ def test_acknowledging_a_foreign_event_raises_the_error_of_both_releases():
 
 @pytest.mark.parametrize("kind", ["sqlite", "sqlalchemy"])
 def test_the_position_table_records_its_version_and_a_later_one_is_refused(kind, tmp_path):
-    path, world = tmp_path / "positions.db", World()
+    path, sim = tmp_path / "positions.db", Simulation()
     engine = sqlalchemy.create_engine(f"sqlite:///{path}")
     store = to.SqlitePositions(path) if kind == "sqlite" else to.SqlAlchemyPositions(engine)
-    world.subscriber("a", positions=store).close()
+    sim.subscriber("a", positions=store).close()
     with contextlib.closing(sqlite3.connect(path)) as database, database:
         assert database.execute("SELECT * FROM totalorder_schema").fetchall() == [("totalorder_positions", 1)]
         database.execute("UPDATE totalorder_schema SET version = 2")
     with pytest.raises(to.StateError, match="has schema version 2, but this release reads 1"):
-        world.subscriber("a", positions=store)
+        sim.subscriber("a", positions=store)
     engine.dispose()
 
 

@@ -133,7 +133,7 @@ def on_hangup(handler: Callable[[int, FrameType | None], None]) -> None:
         signal.signal(signal.SIGHUP, handler)
 
 
-def said_if_long(text: str) -> AbstractContextManager[None]:
+def notice_if_slow(text: str) -> AbstractContextManager[None]:
     """Prints `text` to stderr once if the block takes long."""
     return when_long(lambda: print(text, file=sys.stderr, flush=True))
 

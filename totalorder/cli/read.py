@@ -23,7 +23,7 @@ from totalorder.cli.options import (
     OnLost,
     Where,
     kafka_settings,
-    said_if_long,
+    notice_if_slow,
 )
 from totalorder.cli.subscribe import Live, event_line, saying
 from totalorder.errors import Error, SettingsError
@@ -132,7 +132,7 @@ def run(
         first = place_of("--start", start, "earliest", "now")
         common: dict[str, Any] = {"where": where, "start": first, "until": end, "on_lost": on_lost}
         source = f"at {', '.join(relays)}" if relays else f"in {describe(federation, domain, bootstrap_servers)}"
-        with said_if_long(f"finding the start {source} … (Ctrl-C stops)"):
+        with notice_if_slow(f"finding the start {source} … (Ctrl-C stops)"):
             if relays:
                 from totalorder.relay import RelayReader
 

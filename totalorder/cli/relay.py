@@ -19,8 +19,8 @@ from totalorder.cli.options import (
     Json,
     Kafka,
     kafka_settings,
+    notice_if_slow,
     printable,
-    said_if_long,
 )
 from totalorder.errors import SettingsError
 
@@ -200,7 +200,7 @@ def run(
         from totalorder.relay.server.publisher import KafkaPublisher
 
         Relay.check(settings)
-        with said_if_long(f"Connecting to {', '.join(upstream or [bootstrap_servers])} ... (Ctrl-C stops)"):
+        with notice_if_slow(f"Connecting to {', '.join(upstream or [bootstrap_servers])} ... (Ctrl-C stops)"):
             await feed.open()
         publisher = None
         if publish:

@@ -24,8 +24,8 @@ from totalorder.cli.options import (
     OnLost,
     Where,
     kafka_settings,
+    notice_if_slow,
     printable,
-    said_if_long,
 )
 from totalorder.errors import Defect, Error, SettingsError
 from totalorder.text import few
@@ -140,7 +140,7 @@ def run(
     control_key = read_keys(control_key_file)[0] if control_key_file else None
     with saying(as_json=as_json) as log:
         awaited = "the active process to stop, or for the sequencer" if standby else "the sequencer"
-        with said_if_long(
+        with notice_if_slow(
             f"waiting for {awaited} of {describe(federation, domain, bootstrap_servers)} … (Ctrl-C to stop)"
         ):
             subscriber = Subscriber(
@@ -181,8 +181,8 @@ class _StderrHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
-        said = json.dumps({"level": record.levelname.lower(), "said": text}) if self._as_json else text
-        print(said, file=sys.stderr, flush=True)
+        output = json.dumps({"level": record.levelname.lower(), "said": text}) if self._as_json else text
+        print(output, file=sys.stderr, flush=True)
 
 
 @contextmanager
@@ -191,9 +191,9 @@ def saying(*, as_json: bool) -> Iterator[logging.Logger]:
 
     With `as_json`, an error that ends the block is printed as a JSON line too.
     """
-    log, said = logging.getLogger("totalorder.subscriber"), _StderrHandler(as_json=as_json)
+    log, output = logging.getLogger("totalorder.subscriber"), _StderrHandler(as_json=as_json)
     level = log.level
-    log.addHandler(said)
+    log.addHandler(output)
     try:
         yield log
     except Error as error:
@@ -202,7 +202,7 @@ def saying(*, as_json: bool) -> Iterator[logging.Logger]:
         print(json.dumps({"level": "error", "said": str(error)}), file=sys.stderr, flush=True)
         raise typer.Exit(2 if isinstance(error, SettingsError) else 1) from None
     finally:
-        log.removeHandler(said)
+        log.removeHandler(output)
         log.setLevel(level)
 
 
@@ -210,10 +210,10 @@ def _print_start(subscriber: "Subscriber", *, as_json: bool) -> None:
     """Prints where the subscription starts, since it gets no earlier events. Uses stderr, as stdout is for events."""
     granted, after = subscriber.granted_g, subscriber.metrics().g
     if as_json:
-        said = json.dumps({"subscribed_at_g": granted, "after_g": after})
+        output = json.dumps({"subscribed_at_g": granted, "after_g": after})
     else:
-        said = f"subscribed at g {granted}" + (f", resuming after g {after}" if after < granted else "")
-    print(said, file=sys.stderr, flush=True)
+        output = f"subscribed at g {granted}" + (f", resuming after g {after}" if after < granted else "")
+    print(output, file=sys.stderr, flush=True)
 
 
 def _print_all(subscriber: "Subscriber", most: int | None, timeout_s: float | None, *, as_json: bool) -> None:
@@ -265,11 +265,11 @@ def _passed_over(lost: "Lost") -> str:
 
 def lost_json_line(lost: "Lost") -> str:
     """Formats a loss notice as JSON."""
-    told = {name: value for name, value in lost._asdict().items() if name not in ("origin", "passed_over")}
+    fields = {name: value for name, value in lost._asdict().items() if name not in ("origin", "passed_over")}
     if (passed := lost.passed_over) is not None:
         offsets = [dict(zip(_OFFSETS, (*source, *ends), strict=True)) for source, ends in passed.offsets.items()]
-        told["passed_over"] = {"after_g": passed.after_g, "topics": passed.topics, "offsets": offsets}
-    return json.dumps({"lost": True, **told, "position": _position(lost)}, ensure_ascii=False)
+        fields["passed_over"] = {"after_g": passed.after_g, "topics": passed.topics, "offsets": offsets}
+    return json.dumps({"lost": True, **fields, "position": _position(lost)}, ensure_ascii=False)
 
 
 def _position(event: "Event | Lost") -> str | None:

@@ -77,7 +77,7 @@ class NamedConsumer(AssignedConsumer, Protocol):
         """Returns the next offset to read, past any trailing gap. Sends no request."""
         ...
 
-    def positions_to_ask(self) -> dict[NamedPartition, int]:
+    def positions_to_check(self) -> dict[NamedPartition, int]:
         """Returns the next fetch offset of each partition that has no buffered records."""
         ...
 
@@ -365,7 +365,7 @@ class KafkaTransport(ABC):
         self._with_retries(self._check_topics)
         if not wanted:
             return None
-        positions = {at: next_ for reader in self._readers for at, next_ in reader.positions_to_ask().items()}
+        positions = {at: next_ for reader in self._readers for at, next_ in reader.positions_to_check().items()}
         named = self._named(positions | dict(wanted))
         removed = losses.removed(named, self.beginning_offsets(named))
         if removed is not None:

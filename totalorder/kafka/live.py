@@ -45,7 +45,7 @@ class IdChecks:
     """Remembers when the id of each topic was last found unchanged. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._asked: dict[str, float] = {}
+        self._checked_at: dict[str, float] = {}
         self._came: dict[str, float] = {}
 
     def came(self, topic: str, now: float) -> None:
@@ -57,13 +57,13 @@ class IdChecks:
         self._came = {topic: came for topic, came in self._came.items() if now - came < _ACTIVE_S}
         return set(self._came)
 
-    def note(self, topics: set[str], asked: float) -> None:
-        """Record a successful check whose request was sent at time `asked`."""
-        self._asked |= dict.fromkeys(topics, asked)
+    def note(self, topics: set[str], sent_at: float) -> None:
+        """Record a successful check whose request was sent at time `sent_at`."""
+        self._checked_at |= dict.fromkeys(topics, sent_at)
 
     def age_s(self, topic: str, now: float) -> float:
         """Return the time since the topic's last check."""
-        return now - self._asked.get(topic, -math.inf)
+        return now - self._checked_at.get(topic, -math.inf)
 
 
 class Pacer:

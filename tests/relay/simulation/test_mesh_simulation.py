@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 from relay_mesh import relays
 from relay_mesh.checker import Violation
-from relay_mesh.world import FAULTS, run_with_faults
+from relay_mesh.simulation import FAULTS, run_with_faults
 
 from totalorder.relay.core.lanes import Lane
 from totalorder.relay.core.rings import Ring, RingStore

@@ -4,23 +4,23 @@ import asyncio
 import threading
 
 import pytest
-from live_delivery.domain import LiveWorld, values
+from live_delivery.domain import LiveSimulation, values
 from waiting import BOUND_S
 
 from totalorder import AsyncReader, Error, Reader, SettingsError
 
 
-def world_with(count):
-    world = LiveWorld()
+def sim_with(count):
+    sim = LiveSimulation()
     for number in range(1, count + 1):
-        world.write("a", str(number))
-    world.tick(0)
-    return world
+        sim.write("a", str(number))
+    sim.tick(0)
+    return sim
 
 
 def test_positions_do_not_pass_the_events_of_a_cancelled_poll():
     async def main():
-        async with world_with(4).reader(kind=AsyncReader, live=False, until="now") as reader:
+        async with sim_with(4).reader(kind=AsyncReader, live=False, until="now") as reader:
             while len(reader._started._session.ready) < 4:
                 reader._started._session.pump(0)
             release = threading.Event()
@@ -41,17 +41,17 @@ def test_positions_do_not_pass_the_events_of_a_cancelled_poll():
 
 def test_progress_ends_a_poll_without_events():
     async def main():
-        async with world.reader("b", kind=AsyncReader, live=False) as reader:
+        async with sim.reader("b", kind=AsyncReader, live=False) as reader:
             assert not await reader.poll_batch(timeout_s=600, progress=True)
-            assert (reader.frontier.g, reader.position.g, world.now < 60) == (2, 0, True)
+            assert (reader.frontier.g, reader.position.g, sim.now < 60) == (2, 0, True)
 
-    world = world_with(2)
+    sim = sim_with(2)
     asyncio.run(main())
 
 
 def test_misuse_is_reported():
     async def main():
-        reader = world_with(0).reader(kind=AsyncReader, live=False)
+        reader = sim_with(0).reader(kind=AsyncReader, live=False)
         with pytest.raises(Error, match="this AsyncReader is not started"):
             await reader.poll()
         async with reader:
@@ -68,6 +68,6 @@ def test_misuse_is_reported():
 
 @pytest.mark.parametrize("warn_unseen", [True, False])
 def test_the_warning_about_a_topic_without_events_can_be_turned_off(caplog, warn_unseen):
-    with world_with(1).reader(kind=Reader, live=False, until="now", warn_unseen=warn_unseen) as reader:
+    with sim_with(1).reader(kind=Reader, live=False, until="now", warn_unseen=warn_unseen) as reader:
         assert values(reader) == ["1"]
     assert ('no event of topic "b"' in caplog.text) == warn_unseen

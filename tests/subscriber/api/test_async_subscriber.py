@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from sim.small_domain import World, await_ready
+from sim.small_domain import Simulation, await_ready
 from waiting import wait_until
 
 from totalorder.errors import Error, Fenced, SequencerUnavailable, SettingsError, SubscriptionEnded
@@ -31,9 +31,9 @@ def run(main: Callable[[], Awaitable[object]]) -> None:
     asyncio.run(bounded())
 
 
-def published(world: World, count: int) -> None:
+def published(sim: Simulation, count: int) -> None:
     for at in range(count):
-        world.publish("abc"[at % 3])
+        sim.publish("abc"[at % 3])
 
 
 def threads() -> list[threading.Thread]:
@@ -49,9 +49,9 @@ def no_thread_is_left() -> Iterator[None]:
 class Gate:
     """Blocks the worker thread at its next Kafka poll."""
 
-    def __init__(self, world: World) -> None:
-        self.transport = world.transport()
-        self._tick = world.tick
+    def __init__(self, sim: Simulation) -> None:
+        self.transport = sim.transport()
+        self._tick = sim.tick
         self._reached, self._open = threading.Event(), threading.Event()
 
     def _hold(self, timeout_s: float) -> None:
@@ -100,11 +100,11 @@ def test_takes_the_arguments_of_a_subscriber() -> None:
 
 
 def test_events_are_delivered_in_order_and_acknowledged() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("abc") as subscriber:
-            published(world, 30)
+        async with sim.async_subscriber("abc") as subscriber:
+            published(sim, 30)
             events: list[Event] = []
             async for event in subscriber:
                 events.append(event)
@@ -116,18 +116,18 @@ def test_events_are_delivered_in_order_and_acknowledged() -> None:
             assert (subscriber.granted_g, subscriber.finished, subscriber.stopped) == (1, False, True)
             assert (await subscriber.metrics()).delivered == 30
             await subscriber.save()
-        async with world.async_subscriber("abc") as subscriber:
+        async with sim.async_subscriber("abc") as subscriber:
             assert await everything(subscriber) == []
 
     run(main)
 
 
 def test_no_request_is_sent_before_start() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        gate = Gate(world)
-        subscriber = world.async_subscriber("abc", transport=gate.transport)
+        gate = Gate(sim)
+        subscriber = sim.async_subscriber("abc", transport=gate.transport)
         assert not threads()
         for call in (subscriber.poll, subscriber.poll_batch, subscriber.save, subscriber.metrics):
             with pytest.raises(Error, match=r"not started.*async with"):
@@ -152,12 +152,12 @@ def test_no_request_is_sent_before_start() -> None:
 
 @pytest.mark.parametrize("wanted", ["poll", "poll_batch", "anext"])
 def test_next_poll_returns_the_events_of_a_cancelled_one(wanted: str) -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        gate = Gate(world)
-        async with world.async_subscriber("abc", transport=gate.transport) as subscriber:
-            published(world, 12)
+        gate = Gate(sim)
+        async with sim.async_subscriber("abc", transport=gate.transport) as subscriber:
+            published(sim, 12)
             with gate.shut():
                 cut_off = asyncio.ensure_future(subscriber.poll_batch(5, 1))
                 await gate.reached()
@@ -187,9 +187,9 @@ def test_cancellation_at_any_point_loses_and_repeats_nothing() -> None:
 
     async def life() -> None:
         nonlocal cut_off
-        world = World()
-        async with world.async_subscriber("abc") as subscriber:
-            published(world, 40)
+        sim = Simulation()
+        async with sim.async_subscriber("abc") as subscriber:
+            published(sim, 40)
             events: list[Event] = []
             while len(events) < 40:
                 most = rng.randint(1, 6)
@@ -223,12 +223,12 @@ def test_cancellation_at_any_point_loses_and_repeats_nothing() -> None:
 
 def test_one_task_takes_events_and_another_one_acknowledges() -> None:
     """The acknowledgement runs while the first task waits for events that never come."""
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        gate = Gate(world)
-        async with world.async_subscriber("abc", transport=gate.transport) as subscriber:
-            published(world, 1)
+        gate = Gate(sim)
+        async with sim.async_subscriber("abc", transport=gate.transport) as subscriber:
+            published(sim, 1)
             batch = await subscriber.poll_batch(3, 20)
             with gate.shut():
                 waiting = asyncio.ensure_future(subscriber.poll(1e9))
@@ -246,11 +246,11 @@ def test_one_task_takes_events_and_another_one_acknowledges() -> None:
 
 
 def test_pause_keeps_the_events_of_a_cancelled_poll() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("abc") as subscriber:
-            published(world, 4)
+        async with sim.async_subscriber("abc") as subscriber:
+            published(sim, 4)
             await leave_some(subscriber)
             subscriber.pause()
             assert await subscriber.poll(1) is None
@@ -263,11 +263,11 @@ def test_pause_keeps_the_events_of_a_cancelled_poll() -> None:
 
 @pytest.mark.parametrize("drain", [True, False])
 def test_the_end_of_the_subscription_ends_the_iteration(drain: bool) -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("abc") as subscriber:
-            published(world, 5)
+        async with sim.async_subscriber("abc") as subscriber:
+            published(sim, 5)
             first = await subscriber.poll(20)
             assert first is not None
             await subscriber.unsubscribe(drain=drain)
@@ -281,11 +281,11 @@ def test_the_end_of_the_subscription_ends_the_iteration(drain: bool) -> None:
 @pytest.mark.parametrize("held", [True, False])
 def test_unsubscribe_without_drain_discards_kept_events(held: bool) -> None:
     """The leftover events may be in the AsyncSubscriber or still in the thread."""
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("abc") as subscriber:
-            published(world, 4)
+        async with sim.async_subscriber("abc") as subscriber:
+            published(sim, 4)
             await leave_some(subscriber)
             if held:
                 subscriber.pause()
@@ -299,28 +299,28 @@ def test_unsubscribe_without_drain_discards_kept_events(held: bool) -> None:
 
 
 def test_kept_events_go_to_the_next_process_after_close() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("abc") as subscriber:
-            published(world, 4)
+        async with sim.async_subscriber("abc") as subscriber:
+            published(sim, 4)
             await leave_some(subscriber)
         with pytest.raises(SubscriptionEnded, match="closed"):
             await subscriber.poll_batch(4)
-        async with world.async_subscriber("abc") as again:
+        async with sim.async_subscriber("abc") as again:
             assert len(await everything(again)) == 4
 
     run(main)
 
 
 def test_kept_events_are_not_delivered_after_fencing() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("abc") as subscriber:
-            published(world, 4)
+        async with sim.async_subscriber("abc") as subscriber:
+            published(sim, 4)
             await leave_some(subscriber)
-            async with world.async_subscriber("abc"):
+            async with sim.async_subscriber("abc"):
                 with pytest.raises(Fenced):
                     await subscriber.subscribe(["a"])
                 with pytest.raises(Fenced):
@@ -331,11 +331,11 @@ def test_kept_events_are_not_delivered_after_fencing() -> None:
 
 def test_events_that_arrive_during_close_are_not_delivered() -> None:
     """Such an event could not be acknowledged and would be handled twice."""
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("abc") as subscriber:
-            published(world, 4)
+        async with sim.async_subscriber("abc") as subscriber:
+            published(sim, 4)
             assert await subscriber.poll_batch(1, 20)
             taken, _ = await asyncio.gather(subscriber.poll_batch(4, 20), subscriber.close())
             assert not taken
@@ -344,13 +344,13 @@ def test_events_that_arrive_during_close_are_not_delivered() -> None:
 
 
 def test_callback_error_during_a_cancelled_poll_is_raised_by_the_next_one() -> None:
-    world = World()
+    sim = Simulation()
 
     def fail(_: Granted) -> None:
         raise LookupError("of the callback")
 
     async def main() -> None:
-        async with world.async_subscriber("abc", on_granted=fail) as subscriber:
+        async with sim.async_subscriber("abc", on_granted=fail) as subscriber:
             cut_off = asyncio.ensure_future(subscriber.poll_batch())
             await asyncio.sleep(0)
             assert subscriber._slice is not None
@@ -365,56 +365,56 @@ def test_callback_error_during_a_cancelled_poll_is_raised_by_the_next_one() -> N
 
 
 def test_a_change_of_topics() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("a") as subscriber:
+        async with sim.async_subscriber("a") as subscriber:
             await subscriber.subscribe(["b"])
-            world.publish("a")
-            world.publish("b")
+            sim.publish("a")
+            sim.publish("b")
             assert [event.topic for event in await everything(subscriber)] == ["b"]
 
     run(main)
 
 
 def test_errors_are_those_of_a_subscriber() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
         with pytest.raises(SettingsError, match="start = 'tomorrow' is unknown"):
-            await world.async_subscriber("abc", start="tomorrow").start()
-        async with world.async_subscriber("abc") as subscriber:
+            await sim.async_subscriber("abc", start="tomorrow").start()
+        async with sim.async_subscriber("abc") as subscriber:
             with pytest.raises(Error, match="needs an event or batch"):
                 await subscriber.ack("event")  # type: ignore[arg-type]
             with pytest.raises(SettingsError, match="timeout_s = 'soon'"):
                 await subscriber.poll("soon")  # type: ignore[arg-type]
             with pytest.raises(SettingsError, match="max_events = 0"):
                 await subscriber.poll_batch(0)
-            async with world.async_subscriber("abc"):
-                published(world, 3)
+            async with sim.async_subscriber("abc"):
+                published(sim, 3)
                 for _ in range(2):
                     with pytest.raises(Fenced, match="took over"):
                         await everything(subscriber)
-        world.running = False
+        sim.running = False
         with pytest.raises(SequencerUnavailable):
-            async with world.async_subscriber("abc", start_timeout_s=1):
+            async with sim.async_subscriber("abc", start_timeout_s=1):
                 pass
 
     run(main)
 
 
 def test_cancelled_task_closes_its_subscriber() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
         async def service() -> None:
-            async with world.async_subscriber("abc", transport=transport) as subscriber:
-                published(world, 1)
+            async with sim.async_subscriber("abc", transport=transport) as subscriber:
+                published(sim, 1)
                 async for event in subscriber:
                     await subscriber.ack(event)
                     begun.set()
 
-        transport, begun = world.transport(), asyncio.Event()
+        transport, begun = sim.transport(), asyncio.Event()
         task = asyncio.ensure_future(service())
         await begun.wait()
         task.cancel()
@@ -426,12 +426,12 @@ def test_cancelled_task_closes_its_subscriber() -> None:
 
 
 def test_cancelled_start_releases_the_id() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        gate = Gate(world)
+        gate = Gate(sim)
         with gate.shut():
-            starting = asyncio.ensure_future(world.async_subscriber("abc", transport=gate.transport).start())
+            starting = asyncio.ensure_future(sim.async_subscriber("abc", transport=gate.transport).start())
             await gate.reached()
             starting.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -444,10 +444,10 @@ def test_cancelled_start_releases_the_id() -> None:
 
 _WAITS = """
 import asyncio, sys, threading
-from sim.small_domain import World
+from sim.small_domain import Simulation
 
 async def main():
-    world, polled = World(), threading.Event()
+    world, polled = Simulation(), threading.Event()
     transport = world.transport()
     subscriber = await world.async_subscriber("abc", transport=transport).start()
 
@@ -502,14 +502,14 @@ def test_closed_event_loop_causes_no_error_in_the_thread(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("raised", [StopIteration(), asyncio.CancelledError(), ValueError()])
 def test_polling_continues_after_any_callback_error(raised: BaseException) -> None:
-    world = World()
+    sim = Simulation()
 
     def tell(_: object) -> None:
         raise raised
 
     async def main() -> None:
-        async with world.async_subscriber("a", on_granted=tell) as subscriber:
-            published(world, 1)
+        async with sim.async_subscriber("a", on_granted=tell) as subscriber:
+            published(sim, 1)
             with pytest.raises((RuntimeError, asyncio.CancelledError, ValueError)):
                 await asyncio.wait_for(subscriber.poll(30), 20)
             event = await asyncio.wait_for(subscriber.poll(30), 20)
@@ -519,7 +519,7 @@ def test_polling_continues_after_any_callback_error(raised: BaseException) -> No
 
 
 def test_callbacks_run_in_the_worker_thread_and_can_schedule_work_in_the_loop() -> None:
-    world, told = World(), list[Any]()
+    sim, told = Simulation(), list[Any]()
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
@@ -529,8 +529,8 @@ def test_callbacks_run_in_the_worker_thread_and_can_schedule_work_in_the_loop() 
             told.append(threading.current_thread().name)
             loop.call_soon_threadsafe(granted.set_result, news)
 
-        async with world.async_subscriber("a", on_granted=tell) as subscriber:
-            published(world, 1)
+        async with sim.async_subscriber("a", on_granted=tell) as subscriber:
+            published(sim, 1)
             assert await asyncio.wait_for(subscriber.poll(30), 20) is not None
             assert (await granted).topics == ("a",)
 
@@ -540,12 +540,12 @@ def test_callbacks_run_in_the_worker_thread_and_can_schedule_work_in_the_loop() 
 
 def test_another_event_loop_is_refused_and_loses_no_events() -> None:
     """A call in progress on a loop that has ended would be lost to the next call."""
-    world = World()
-    subscriber = world.async_subscriber("a")
+    sim = Simulation()
+    subscriber = sim.async_subscriber("a")
 
     async def begin() -> None:
         await subscriber.start()
-        published(world, 3)
+        published(sim, 3)
         waits = asyncio.create_task(subscriber.poll(30))
         await asyncio.sleep(0)
         waits.cancel()
@@ -557,7 +557,7 @@ def test_another_event_loop_is_refused_and_loses_no_events() -> None:
         await subscriber.close()
 
     async def once_more() -> list[bytes | None]:
-        async with world.async_subscriber("a") as newer:
+        async with sim.async_subscriber("a") as newer:
             return [event.value async for event in _first(newer, 1)]
 
     asyncio.run(begin())
@@ -575,16 +575,16 @@ async def _first(subscriber: Any, count: int) -> Any:
 
 def test_reading_the_position_does_not_change_the_threads_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two threads that settle one acknowledgement at once would move the position past unacknowledged events."""
-    world, settle, callers = World(), AckTracker.settle, set[str]()
+    sim, settle, callers = Simulation(), AckTracker.settle, set[str]()
 
     def noted(acknowledged: AckTracker) -> None:
         callers.add(threading.current_thread().name)
         settle(acknowledged)
 
     async def main() -> None:
-        async with world.async_subscriber("abc", save_interval_s=60) as subscriber:
+        async with sim.async_subscriber("abc", save_interval_s=60) as subscriber:
             assert subscriber.position.g == subscriber.granted_g
-            published(world, 3)
+            published(sim, 3)
             event = await anext(subscriber)
             await subscriber.ack(event)
             assert subscriber.position == event.position
@@ -594,9 +594,9 @@ def test_reading_the_position_does_not_change_the_threads_state(monkeypatch: pyt
     assert callers == {"totalorder-s"}
 
 
-async def some_ready(world: World, subscriber: AsyncSubscriber[Event]) -> Event:
+async def some_ready(sim: Simulation, subscriber: AsyncSubscriber[Event]) -> Event:
     """Return an event after which more are ready and reserved."""
-    published(world, 60)
+    published(sim, 60)
     await subscriber._do(lambda: await_ready(subscriber._started, 60))
     await subscriber.ack(await subscriber.poll_batch(20, 20))
     await subscriber.poll_batch(1, 20)
@@ -604,16 +604,16 @@ async def some_ready(world: World, subscriber: AsyncSubscriber[Event]) -> Event:
 
 
 def test_ready_events_bypass_the_thread_for_a_millisecond() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("abc", save_interval_s=60) as subscriber:
-            first, turns = await some_ready(world, subscriber), list[str]()
+        async with sim.async_subscriber("abc", save_interval_s=60) as subscriber:
+            first, turns = await some_ready(sim, subscriber), list[str]()
             asyncio.get_running_loop().call_soon(turns.append, "another task")
             second = await anext(subscriber)
             await subscriber.ack(second)
             assert (second.g, subscriber.position, turns) == (first.g + 1, second.position, [])
-            world.now += 0.002
+            sim.now += 0.002
             assert ((await anext(subscriber)).g, turns) == (first.g + 2, ["another task"])
 
     run(main)
@@ -621,11 +621,11 @@ def test_ready_events_bypass_the_thread_for_a_millisecond() -> None:
 
 @pytest.mark.parametrize("before", ["a call of the thread", "a cancelled call", "the rest of a cancelled call"])
 def test_ready_events_do_not_overtake_earlier_ones(before: str) -> None:
-    world, free = World(), threading.Event()
+    sim, free = Simulation(), threading.Event()
 
     async def main() -> None:
-        async with world.async_subscriber("abc", save_interval_s=60) as subscriber:
-            last = await some_ready(world, subscriber)
+        async with sim.async_subscriber("abc", save_interval_s=60) as subscriber:
+            last = await some_ready(sim, subscriber)
             if before == "a call of the thread":
                 subscriber._submit(lambda: free.wait(BOUND_S))
                 asyncio.get_running_loop().call_soon(free.set)
@@ -643,12 +643,12 @@ def test_ready_events_do_not_overtake_earlier_ones(before: str) -> None:
 
 
 def test_pause_does_not_end_iteration_while_events_are_kept() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("a") as subscriber:
-            world.publish("a")
-            world.sequencer.run()
+        async with sim.async_subscriber("a") as subscriber:
+            sim.publish("a")
+            sim.sequencer.run()
             await subscriber.unsubscribe()
             while subscriber._started._session.subscription.finished is None:
                 await subscriber._rest(1)
@@ -672,7 +672,7 @@ def test_callback_cannot_end_iteration_silently() -> None:
         raise StopAsyncIteration
 
     async def main() -> None:
-        async with World().async_subscriber("a", on_granted=exhausted) as subscriber:
+        async with Simulation().async_subscriber("a", on_granted=exhausted) as subscriber:
             with pytest.raises(RuntimeError, match="a callback raised StopAsyncIteration"):
                 await anext(subscriber)
 
@@ -680,11 +680,11 @@ def test_callback_cannot_end_iteration_silently() -> None:
 
 
 def test_cancelled_unsubscribe_still_discards_kept_events() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("abc") as subscriber:
-            published(world, 4)
+        async with sim.async_subscriber("abc") as subscriber:
+            published(sim, 4)
             await leave_some(subscriber)
             cut_off = asyncio.ensure_future(subscriber.unsubscribe(drain=False))
             await asyncio.sleep(0)

@@ -4,11 +4,11 @@ import json
 from typing import Any
 
 import pytest
-from harness.handler_apis import Face, rest, world_with
+from harness.handler_apis import Face, rest, sim_with
 from harness.logs import by_us
 from sim.kafka import SimCrash
 from sim.receipts import receipts_of
-from sim.small_domain import World
+from sim.small_domain import Simulation
 
 from totalorder.errors import BrokerUnavailable, Error, HandlerFailed, SettingsError, WireError
 from totalorder.kafka.transport import Partition, Record
@@ -24,15 +24,15 @@ def face(request: pytest.FixtureRequest) -> Face:
     return Face(request.param)
 
 
-def world_to_park(count: int) -> World:
-    world = world_with(count)
-    world.kafka.create(PARKING, 1)
-    world.kafka.policies[PARKING] = "compact"
-    return world
+def sim_to_park(count: int) -> Simulation:
+    sim = sim_with(count)
+    sim.kafka.create(PARKING, 1)
+    sim.kafka.policies[PARKING] = "compact"
+    return sim
 
 
-def parked(world: World) -> list[ParkedEvent]:
-    return [ParkedEvent.read(record) for record in world.kafka.ever(AT)]
+def parked(sim: Simulation) -> list[ParkedEvent]:
+    return [ParkedEvent.read(record) for record in sim.kafka.ever(AT)]
 
 
 def refuse(*values: bytes) -> Any:
@@ -48,14 +48,14 @@ def refuse(*values: bytes) -> Any:
 
 
 def test_a_parked_event_has_its_place_and_all_that_it_had_and_the_rest_goes_on(face: Face) -> None:
-    world = world_to_park(1)
+    sim = sim_to_park(1)
     headers = (("trace", b"7"), ("none", None), ("trace", b"8"))
-    world.kafka.append(Partition("b", 1), key=b"k", value=b"b2", headers=headers, timestamp_ms=2)
-    world.publish("c", "c3")
-    face.run(world, refuse(b"b2"), retry=Retry(times=2), park=PARKING)
-    (found,) = parked(world)
+    sim.kafka.append(Partition("b", 1), key=b"k", value=b"b2", headers=headers, timestamp_ms=2)
+    sim.publish("c", "c3")
+    face.run(sim, refuse(b"b2"), retry=Retry(times=2), park=PARKING)
+    (found,) = parked(sim)
     assert (found.key, found.value, found.headers) == (b"k", b"b2", headers)
-    (g,) = (receipt.g for receipt in receipts_of(world.kafka, "s") if receipt.topic == "b")
+    (g,) = (receipt.g for receipt in receipts_of(sim.kafka, "s") if receipt.topic == "b")
     assert found.about == DeadLetterHeader(
         domain="d",
         id="s",
@@ -63,7 +63,7 @@ def test_a_parked_event_has_its_place_and_all_that_it_had_and_the_rest_goes_on(f
         n=1,
         topic="b",
         kafka_topic="b",
-        topic_id=world.kafka.ids["b"],
+        topic_id=sim.kafka.ids["b"],
         partition=1,
         offset=0,
         timestamp_ms=2,
@@ -72,49 +72,49 @@ def test_a_parked_event_has_its_place_and_all_that_it_had_and_the_rest_goes_on(f
         parked_ms=found.about.parked_ms,
     )
     assert found.about.parked_ms >= 1_000_000
-    assert [receipt.topic for receipt in receipts_of(world.kafka, "s")] == ["a", "b", "c"]
-    assert rest(world) == []
+    assert [receipt.topic for receipt in receipts_of(sim.kafka, "s")] == ["a", "b", "c"]
+    assert rest(sim) == []
     assert face.left is None
 
 
 @pytest.mark.parametrize("value", [None, b"", b"\x00" * 10])
 def test_values_of_every_kind_come_back(face: Face, value: bytes | None) -> None:
     """A record with a null value would be a tombstone."""
-    world = world_to_park(0)
-    world.kafka.append(Partition("b", 0), value=value)
-    world.publish("c", "c3")
+    sim = sim_to_park(0)
+    sim.kafka.append(Partition("b", 0), value=value)
+    sim.publish("c", "c3")
 
     def handle(subscriber: Any, event: Event) -> None:
         refuse(b"c3")(subscriber, event)
         raise ValueError("no")
 
-    face.run(world, handle, park=PARKING)
-    assert [found.value for found in parked(world)] == [value, b"c3"]
-    assert all(record.value is not None for record in world.kafka.ever(AT))
+    face.run(sim, handle, park=PARKING)
+    assert [found.value for found in parked(sim)] == [value, b"c3"]
+    assert all(record.value is not None for record in sim.kafka.ever(AT))
 
 
 def test_it_is_there_before_it_is_acknowledged(face: Face) -> None:
-    world = world_to_park(3)
-    transport = world.transport()
-    face.run(world, refuse(b"b2"), settings={"transport": transport, "receipts": False}, park=PARKING)
+    sim = sim_to_park(3)
+    transport = sim.transport()
+    face.run(sim, refuse(b"b2"), settings={"transport": transport, "receipts": False}, park=PARKING)
     behind = transport.sent[transport.sent.index(PARKING) + 1 :]
     assert "d.positions" in behind
 
 
 @pytest.mark.parametrize("error", [BrokerUnavailable("gone"), Error("too large")])
 def test_what_cannot_be_parked_is_not_acknowledged(face: Face, error: Error) -> None:
-    world = world_to_park(3)
-    transport = world.transport()
+    sim = sim_to_park(3)
+    transport = sim.transport()
     transport.refused = {PARKING: error}
     with pytest.raises(type(error), match="gone" if isinstance(error, BrokerUnavailable) else r"b#1 .*max\.message"):
-        face.run(world, refuse(b"b2"), settings={"transport": transport}, park=PARKING)
-    assert [event.value for event in rest(world)] == [b"b2", b"c3"]
+        face.run(sim, refuse(b"b2"), settings={"transport": transport}, park=PARKING)
+    assert [event.value for event in rest(sim)] == [b"b2", b"c3"]
 
 
 def test_a_crash_before_it_is_acknowledged_parks_it_again_under_the_same_key() -> None:
-    world = world_to_park(3)
-    transport = world.transport()
-    subscriber = world.subscriber("abc", transport=transport)
+    sim = sim_to_park(3)
+    transport = sim.transport()
+    subscriber = sim.subscriber("abc", transport=transport)
 
     def handle(event: Event) -> None:
         if event.value == b"b2":
@@ -123,14 +123,14 @@ def test_a_crash_before_it_is_acknowledged_parks_it_again_under_the_same_key() -
 
     with pytest.raises(SimCrash):
         subscriber.run(handle, park=PARKING)
-    Face("run").run(world, refuse(b"b2"), park=PARKING)
-    keys = [record.key for record in world.kafka.ever(AT)]
-    assert keys == [b"s/b/%b/0/0" % world.kafka.ids["b"].encode()] * 2
-    assert rest(world) == []
+    Face("run").run(sim, refuse(b"b2"), park=PARKING)
+    keys = [record.key for record in sim.kafka.ever(AT)]
+    assert keys == [b"s/b/%b/0/0" % sim.kafka.ids["b"].encode()] * 2
+    assert rest(sim) == []
 
 
 def test_without_a_place_to_park_nothing_begins(face: Face) -> None:
-    world = world_to_park(3)
+    sim = sim_to_park(3)
     for park, said in (
         ("nowhere", "Dead-letter topic does not exist: 'nowhere'.*totalorder parked create nowhere"),
         ("a", "which the subscriber reads"),
@@ -138,13 +138,13 @@ def test_without_a_place_to_park_nothing_begins(face: Face) -> None:
         ("", "park is ''"),
     ):
         with pytest.raises(SettingsError, match=said):
-            face.run(world, refuse(), park=park)
-    assert len(rest(world)) == 3
+            face.run(sim, refuse(), park=park)
+    assert len(rest(sim)) == 3
 
 
 def test_after_a_wrong_place_to_park_the_subscriber_goes_on(caplog: pytest.LogCaptureFixture) -> None:
-    world = world_to_park(3)
-    subscriber = world.subscriber("abc")
+    sim = sim_to_park(3)
+    subscriber = sim.subscriber("abc")
     for park in ("nowhere", "a", "d.control", ""):
         with pytest.raises(SettingsError):
             subscriber.run(print, park=park, signals=False)
@@ -155,7 +155,7 @@ def test_after_a_wrong_place_to_park_the_subscriber_goes_on(caplog: pytest.LogCa
         subscriber.ack(event)
     assert len(values) == 3
     subscriber.close()
-    assert rest(world) == []
+    assert rest(sim) == []
 
 
 @pytest.mark.parametrize(
@@ -167,19 +167,19 @@ def test_after_a_wrong_place_to_park_the_subscriber_goes_on(caplog: pytest.LogCa
 )
 def test_what_expires_or_has_events_of_its_own_is_not_parked_on(face: Face, policy: str, said: str) -> None:
     """A topic with another team's events must not be written to, whether or not the domain reads it."""
-    world = world_to_park(3)
-    world.kafka.policies[PARKING] = policy
+    sim = sim_to_park(3)
+    sim.kafka.policies[PARKING] = policy
     with pytest.raises(SettingsError, match=said):
-        face.run(world, refuse(b"b2"), park=PARKING)
-    assert parked(world) == []
-    assert len(rest(world)) == 3
+        face.run(sim, refuse(b"b2"), park=PARKING)
+    assert parked(sim) == []
+    assert len(rest(sim)) == 3
 
 
 def test_who_may_not_see_whether_it_expires_is_told_once(face: Face, caplog: pytest.LogCaptureFixture) -> None:
-    world = world_to_park(3)
-    world.kafka.policies[PARKING] = ""
-    face.run(world, refuse(b"b2"), park=PARKING)
-    assert len(parked(world)) == 1
+    sim = sim_to_park(3)
+    sim.kafka.policies[PARKING] = ""
+    face.run(sim, refuse(b"b2"), park=PARKING)
+    assert len(parked(sim)) == 1
     said = [line for line in by_us(caplog) if "ACLs" in line]
     assert said == [
         "ACLs hide the settings of Kafka topic 's.parked': if it is not compacted, parked events will expire"
@@ -187,39 +187,39 @@ def test_who_may_not_see_whether_it_expires_is_told_once(face: Face, caplog: pyt
 
 
 def test_a_notice_of_loss_is_not_parked(face: Face) -> None:
-    world = world_to_park(3)
-    world.tick(0)
-    world.kafka.trim(Partition("b", 0), 1)
+    sim = sim_to_park(3)
+    sim.tick(0)
+    sim.kafka.trim(Partition("b", 0), 1)
 
     def handle(_: Any, event: Event | Lost) -> None:
         if isinstance(event, Lost):
             raise ValueError("lost")
 
     with pytest.raises(HandlerFailed, match="the loss notice for b"):
-        face.run(world, handle, settings={"on_lost": "skip"}, park=PARKING)
+        face.run(sim, handle, settings={"on_lost": "skip"}, park=PARKING)
 
 
 def test_an_error_of_any_length_and_kind_of_text_is_kept_in_part(face: Face) -> None:
-    world = world_to_park(3)
+    sim = sim_to_park(3)
 
     def handle(subscriber: Any, event: Event) -> None:
         refuse()(subscriber, event)
         raise ValueError("\ud800" + "x" * 1_000_000)
 
-    face.run(world, handle, park=PARKING)
-    errors = [found.about.error for found in parked(world)]
+    face.run(sim, handle, park=PARKING)
+    errors = [found.about.error for found in parked(sim)]
     assert len(errors) == 3
     assert all(error.startswith("ValueError: ?xx") and len(error) == 1_000 for error in errors)
 
 
 @pytest.mark.parametrize("timestamp_ms", [-1, -(2**63)])
 def test_an_event_without_a_time_or_from_before_1970_comes_back(face: Face, timestamp_ms: int) -> None:
-    world = world_to_park(1)
-    world.kafka.append(Partition("b", 1), value=b"b2", timestamp_ms=timestamp_ms)
-    world.tick(0)
-    world.publish("c", "c3")
-    face.run(world, refuse(b"b2"), park=PARKING)
-    assert [found.about.timestamp_ms for found in parked(world)] == [timestamp_ms]
+    sim = sim_to_park(1)
+    sim.kafka.append(Partition("b", 1), value=b"b2", timestamp_ms=timestamp_ms)
+    sim.tick(0)
+    sim.publish("c", "c3")
+    face.run(sim, refuse(b"b2"), park=PARKING)
+    assert [found.about.timestamp_ms for found in parked(sim)] == [timestamp_ms]
 
 
 def good() -> Record:

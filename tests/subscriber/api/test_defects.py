@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
-from harness.handler_apis import BOUND_S, Face, rest, world_with
-from sim.small_domain import World, take
+from harness.handler_apis import BOUND_S, Face, rest, sim_with
+from sim.small_domain import Simulation, take
 
 from totalorder.cli import app
 from totalorder.cli.app import main
@@ -42,12 +42,12 @@ def only_what_is_always_looked_at() -> Iterator[None]:
         yield
 
 
-def broken(world: World, subscriber: Subscriber[Any]) -> None:
+def broken(sim: Simulation, subscriber: Subscriber[Any]) -> None:
     """Corrupt the state so that the next delivery has more rows than are counted as released."""
     for part in subscriber._session.machine._stamps.parts.values():
         part.waiting -= 100
     for topic in "ab":
-        world.publish(topic)
+        sim.publish(topic)
 
 
 def call_of_ours(error: AssertionError) -> NoReturn:
@@ -67,13 +67,13 @@ def assert_reported(error: BaseException, *said: str) -> None:
 @pytest.mark.parametrize("name", TAKES)
 def test_subscriber_repeats_the_defect_and_neither_delivers_nor_writes(name: str) -> None:
     """The next process resumes from the saved position."""
-    world = world_with(3)
-    transport = world.transport()
-    subscriber = world.subscriber("abc", transport=transport, save_interval_s=1_000)
+    sim = sim_with(3)
+    transport = sim.transport()
+    subscriber = sim.subscriber("abc", transport=transport, save_interval_s=1_000)
     done = take(subscriber, 2)
     subscriber.save()
     take(subscriber, 1)
-    broken(world, subscriber)
+    broken(sim, subscriber)
     with pytest.raises(Defect) as failed:
         TAKES[name](subscriber)
     assert_reported(failed.value, *SAID)
@@ -87,16 +87,16 @@ def test_subscriber_repeats_the_defect_and_neither_delivers_nor_writes(name: str
     subscriber.close()
     assert transport.closed
     assert not transport.sent
-    left = rest(world)
+    left = rest(sim)
     assert [event.value for event in (*done, *left)] == [b"a1", b"b2", b"c3", b"a4", b"b5"]
 
 
 def test_async_subscriber_raises_the_same_defect() -> None:
-    world = world_with(0)
+    sim = sim_with(0)
 
     async def take_all() -> None:
-        async with world.async_subscriber("abc") as subscriber:
-            broken(world, subscriber._started)
+        async with sim.async_subscriber("abc") as subscriber:
+            broken(sim, subscriber._started)
             await subscriber.poll(20)
 
     with pytest.raises(Defect) as failed:
@@ -106,18 +106,18 @@ def test_async_subscriber_raises_the_same_defect() -> None:
 
 @pytest.mark.parametrize("name", ["run", "async run"])
 def test_run_ends_with_the_defect_and_the_next_process_continues(name: str) -> None:
-    world, seen, face = world_with(1), list[bytes | None](), Face(name)
+    sim, seen, face = sim_with(1), list[bytes | None](), Face(name)
 
     def handle(subscriber: Any, event: Event) -> None:
         seen.append(event.value)
         assert len(seen) == 1
-        broken(world, getattr(subscriber, "_started", subscriber))
+        broken(sim, getattr(subscriber, "_started", subscriber))
 
     with pytest.raises(Defect) as failed:
-        face.run(world, handle, retry=Retry(times=None))
+        face.run(sim, handle, retry=Retry(times=None))
     assert_reported(failed.value, *SAID)
     assert face.left is failed.value
-    assert [*seen, *(event.value for event in rest(world))] == [b"a1", b"a2", b"b3"]
+    assert [*seen, *(event.value for event in rest(sim))] == [b"a1", b"a2", b"b3"]
 
 
 def test_defect_during_start_up_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,10 +129,10 @@ def test_defect_during_start_up_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
         start(session, choice)
 
     monkeypatch.setattr(Session, "start", forgets)
-    world = World()
-    transport = world.transport()
+    sim = Simulation()
+    transport = sim.transport()
     with pytest.raises(Defect) as failed:
-        world.subscriber("a", transport=transport)
+        sim.subscriber("a", transport=transport)
     assert_reported(
         failed.value, "does not hold: assert self._takeover is not None (totalorder.subscriber.session.session, line"
     )
@@ -140,9 +140,9 @@ def test_defect_during_start_up_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_defect_in_a_store_acknowledgement_stops_the_subscriber(tmp_path: Path) -> None:
-    world = World()
-    subscriber = world.subscriber("a", positions=SqlitePositions(tmp_path / "shop.db"))
-    world.publish("a")
+    sim = Simulation()
+    subscriber = sim.subscriber("a", positions=SqlitePositions(tmp_path / "shop.db"))
+    sim.publish("a")
     event = subscriber.poll(20)
     assert event is not None
     assert subscriber._session.stored is not None
@@ -155,16 +155,16 @@ def test_defect_in_a_store_acknowledgement_stops_the_subscriber(tmp_path: Path) 
     subscriber.close()
 
 
-def reader_of(world: World) -> Reader[Any]:
-    return Reader(["a"], domain="d", transport=world.transport(), clock=lambda: world.now, wall_clock=lambda: world.now)
+def reader_of(sim: Simulation) -> Reader[Any]:
+    return Reader(["a"], domain="d", transport=sim.transport(), clock=lambda: sim.now, wall_clock=lambda: sim.now)
 
 
-def world_to_read() -> World:
-    world = World()
-    world.tick(0)
-    world.publish("a")
-    world.tick(1)
-    return world
+def sim_to_read() -> Simulation:
+    sim = Simulation()
+    sim.tick(0)
+    sim.publish("a")
+    sim.tick(1)
+    return sim
 
 
 def lose_count(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -187,11 +187,11 @@ READ = (
 
 @pytest.mark.parametrize("take_from", [lambda reader: reader.poll(60), lambda reader: reader.poll_batch(5, 60), next])
 def test_reader_reports_a_defect(take_from: Callable[[Reader[Any]], object], monkeypatch: pytest.MonkeyPatch) -> None:
-    world = world_to_read()
-    with reader_of(world) as reader:
+    sim = sim_to_read()
+    with reader_of(sim) as reader:
         take_from(reader)
         lose_count(monkeypatch)
-        world.publish("a")
+        sim.publish("a")
         for _ in range(2):
             with pytest.raises(Defect) as failed:
                 take_from(reader)
@@ -201,7 +201,7 @@ def test_reader_reports_a_defect(take_from: Callable[[Reader[Any]], object], mon
 def test_reader_reports_a_defect_during_start_up(monkeypatch: pytest.MonkeyPatch) -> None:
     lose_count(monkeypatch)
     with pytest.raises(Defect) as failed:
-        reader_of(world_to_read())
+        reader_of(sim_to_read())
     assert_reported(failed.value, *READ)
 
 
@@ -209,8 +209,8 @@ def test_command_prints_a_defect_with_its_traceback(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lose_count(monkeypatch)
-    world = world_to_read()
-    monkeypatch.setattr(domain_source, "transport_of", lambda _: lambda *_, **__: world.transport())
+    sim = sim_to_read()
+    monkeypatch.setattr(domain_source, "transport_of", lambda _: lambda *_, **__: sim.transport())
     with pytest.raises(SystemExit) as end:
         main(["read", "a", "--domain", "d"])
     told = capsys.readouterr().err
@@ -239,9 +239,9 @@ def test_command_without_a_subscriber_prints_a_defect(
 
 def test_assertions_of_libraries_and_applications_propagate_unchanged() -> None:
     """The transport stands in for any foreign code, such as the application's store or a Kafka client."""
-    world = World()
-    transport = world.transport()
-    subscriber = world.subscriber("a", transport=transport)
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = sim.subscriber("a", transport=transport)
     theirs = AssertionError("of theirs")
 
     def fail(_: float) -> None:
@@ -266,27 +266,27 @@ def test_command_prints_a_librarys_assertion_unchanged(monkeypatch: pytest.Monke
 
 
 def test_callback_assertion_propagates_unchanged() -> None:
-    world = World()
+    sim = Simulation()
 
     def fail(_: object) -> None:
         raise AssertionError("of theirs")
 
-    subscriber = world.subscriber("a", on_granted=fail)
+    subscriber = sim.subscriber("a", on_granted=fail)
     with pytest.raises(AssertionError, match="of theirs"):
         subscriber.poll(20)
-    world.publish("a")
+    sim.publish("a")
     take(subscriber, 1)
 
 
 @pytest.mark.parametrize("name", ["run", "async run"])
 def test_a_handlers_assertion_is_the_handlers_failure(name: str) -> None:
-    world, face = world_with(2), Face(name)
+    sim, face = sim_with(2), Face(name)
 
     def handle(*_: Any) -> None:
         raise AssertionError("of theirs")
 
     with pytest.raises(HandlerFailed, match="AssertionError: of theirs"):
-        face.run(world, handle)
+        face.run(sim, handle)
     assert isinstance(face.left, HandlerFailed)
 
 
@@ -294,9 +294,9 @@ def test_deserializer_assertion_is_a_payload_error() -> None:
     def read(_: Event) -> None:
         raise AssertionError("of theirs")
 
-    world = World()
-    subscriber = world.subscriber("a", deserializer=read)
-    world.publish("a")
+    sim = Simulation()
+    subscriber = sim.subscriber("a", deserializer=read)
+    sim.publish("a")
     (event,) = take(subscriber, 1)
     with pytest.raises(PayloadError, match="of theirs"):
         event.payload  # type: ignore[attr-defined]  # noqa: B018

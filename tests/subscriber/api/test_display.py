@@ -5,17 +5,17 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 
 from totalorder.errors import Fenced, SettingsError
 from totalorder.subscriber import AsyncSubscriber, Reader, Subscriber
 
 
 def test_a_subscriber_tells_what_it_is_and_how_far() -> None:
-    world = World()
-    subscriber = world.subscriber("ab", control_key=f"s:{'7a' * 32}")
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", control_key=f"s:{'7a' * 32}")
     assert repr(subscriber) == "<Subscriber 's' of domain 'd', topics a, b: at g 1>"
-    world.publish("a")
+    sim.publish("a")
     take(subscriber, 1)
     subscriber.pause()
     assert repr(subscriber) == "<Subscriber 's' of domain 'd', topics a, b: at g 2, paused>"
@@ -27,11 +27,11 @@ def test_a_subscriber_tells_what_it_is_and_how_far() -> None:
 
 
 def test_a_subscriber_tells_why_it_is_of_no_more_use() -> None:
-    world = World()
-    ends, old, torn = world.subscriber("a", "e"), world.subscriber("a"), world.subscriber("a", "t")
+    sim = Simulation()
+    ends, old, torn = sim.subscriber("a", "e"), sim.subscriber("a"), sim.subscriber("a", "t")
     ends.unsubscribe(drain=False)
     assert repr(ends).endswith(", finished>")
-    world.subscriber("a")
+    sim.subscriber("a")
     with pytest.raises(Fenced):
         old.poll(5)
     assert repr(old).endswith(", ended by Fenced>")
@@ -48,10 +48,10 @@ def test_a_subscriber_tells_why_it_is_of_no_more_use() -> None:
 
 
 def test_an_async_subscriber_tells_the_like() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        subscriber = world.async_subscriber("ab")
+        subscriber = sim.async_subscriber("ab")
         assert repr(subscriber) == "<AsyncSubscriber: not started>"
         async with subscriber:
             assert repr(subscriber) == "<AsyncSubscriber 's' of domain 'd', topics a, b: at g 1>"
@@ -62,17 +62,17 @@ def test_an_async_subscriber_tells_the_like() -> None:
 
 
 def test_a_reader_tells_what_it_reads() -> None:
-    world = World()
-    world.publish("a")
-    world.tick(0)
-    settings: dict[str, Any] = {"domain": "d", "clock": lambda: world.now, "until": "now"}
-    with Reader[Any](["b", "a"], transport=world.transport(), **settings) as reader:
+    sim = Simulation()
+    sim.publish("a")
+    sim.tick(0)
+    settings: dict[str, Any] = {"domain": "d", "clock": lambda: sim.now, "until": "now"}
+    with Reader[Any](["b", "a"], transport=sim.transport(), **settings) as reader:
         assert repr(reader) == "<Reader of domain 'd', topics a, b: at g 0>"
         assert [event.topic for event in reader] == ["a"]
         assert repr(reader) == "<Reader of domain 'd', topics a, b: at g 1, finished>"
         reader.stop()
     assert repr(reader) == "<Reader of domain 'd', topics a, b: at g 1, finished, stopped, closed>"
-    with Reader[Any](pattern="[ab]", transport=world.transport(), **settings) as reader:
+    with Reader[Any](pattern="[ab]", transport=sim.transport(), **settings) as reader:
         assert repr(reader) == "<Reader of domain 'd', pattern '[ab]': at g 0>"
 
 

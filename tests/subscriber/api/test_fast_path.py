@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from sim.receipts import Receipt, receipts_of
-from sim.small_domain import World, await_ready, take
+from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition, Record
@@ -20,8 +20,8 @@ def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[list[Record]
 
     It takes events singly and in batches, is sometimes slow, pauses, and changes its topics.
     """
-    world, rng, seen = World(min_subscriptions=m), random.Random(seed), list[Any]()
-    subscriber = world.subscriber(
+    sim, rng, seen = Simulation(min_subscriptions=m), random.Random(seed), list[Any]()
+    subscriber = sim.subscriber(
         "abc", nonce="mine", save_interval_s=rng.choice([0, 0.01, 1]), lease_s=9, on_change=seen.append
     )
     event: Event | None = None
@@ -29,7 +29,7 @@ def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[list[Record]
         step = rng.random()
         if step < 0.3:
             for _ in range(rng.randint(1, 8)):
-                world.publish(rng.choice("abc"))
+                sim.publish(rng.choice("abc"))
         elif step < 0.8:
             event = subscriber.poll(rng.choice([0, 0, 0.2]))
             seen.append((event, subscriber.topics, subscriber.metrics()))
@@ -39,7 +39,7 @@ def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[list[Record]
             batch = subscriber.poll_batch(rng.randint(1, 5))
             seen.append((list(batch), subscriber.topics, subscriber.metrics()))
         elif step < 0.95:
-            world.now += rng.choice([0.0001, 0.0004, 0.002, 0.3, 2.0])
+            sim.now += rng.choice([0.0001, 0.0004, 0.002, 0.3, 2.0])
         elif step < 0.98:
             held = rng.random() < 0.5
             (subscriber.pause if held else subscriber.resume)()
@@ -47,8 +47,8 @@ def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[list[Record]
             subscriber.subscribe(list(rng.choice(SETS)))
     subscriber.resume()
     subscriber.close()
-    logs = [world.kafka.logs.get(Partition("d.positions", number), []) for number in range(2)]
-    return seen, receipts_of(world.kafka, "s"), logs
+    logs = [sim.kafka.logs.get(Partition("d.positions", number), []) for number in range(2)]
+    return seen, receipts_of(sim.kafka, "s"), logs
 
 
 @pytest.mark.parametrize("m", [1, 2])
@@ -67,10 +67,10 @@ def test_it_is_as_though_each_was_looked_at(seed: int, m: int, monkeypatch: pyte
 
 
 def test_most_are_handed_out_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
-    subscriber = world.subscriber("abc")
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
     for at in range(30):
-        world.publish("abc"[at % 3])
+        sim.publish("abc"[at % 3])
     await_ready(subscriber, 30)
     looked = list[object]()
     hand_out = Session.deliver_next
@@ -86,16 +86,16 @@ def test_most_are_handed_out_so(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_loss_that_somebody_looked_at_still_stops_it() -> None:
-    world = World()
-    subscriber = world.subscriber("a")
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
     for _ in range(4):
-        world.publish("a")
+        sim.publish("a")
     await_ready(subscriber, 4)
     for _ in range(4):
-        world.publish("a")
-    world.tick(0)
+        sim.publish("a")
+    sim.tick(0)
     for number in range(2):
-        world.kafka.trim(Partition("a", number), 3)
+        sim.kafka.trim(Partition("a", number), 3)
     handed = take(subscriber, 3)
     while len(subscriber._session.ready) < 2:
         subscriber._session.pump(0)

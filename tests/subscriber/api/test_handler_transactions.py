@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 import sqlalchemy
 from harness.postgres import postgres
-from sim.small_domain import World
+from sim.small_domain import Simulation
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import totalorder as to
@@ -21,15 +21,15 @@ class Application:
     """Has the events 1, 2 and 3 pending, and inserts each into a SQLite table."""
 
     def __init__(self, path, kind, *, is_async):
-        self.path, self.world, self.is_async = path, World(), is_async
+        self.path, self.sim, self.is_async = path, Simulation(), is_async
         self.engine = sqlalchemy.create_engine(f"sqlite:///{path}")
         self.store = to.SqlitePositions(path) if kind == "sqlite" else to.SqlAlchemyPositions(self.engine)
         self.query(CREATE)
-        self.world.kafka.create("parked", 1)
-        self.world.kafka.policies["parked"] = "compact"
-        self.world.subscriber("a", positions=self.store).close()
+        self.sim.kafka.create("parked", 1)
+        self.sim.kafka.policies["parked"] = "compact"
+        self.sim.subscriber("a", positions=self.store).close()
         for value in "123":
-            self.world.publish("a", value)
+            self.sim.publish("a", value)
 
     def query(self, statement):
         with closing(sqlite3.connect(self.path)) as connection, connection:
@@ -41,7 +41,7 @@ class Application:
 
     @property
     def parked(self):
-        return [record.value for record in self.world.kafka.ever(Partition("parked", 0))]
+        return [record.value for record in self.sim.kafka.ever(Partition("parked", 0))]
 
     def run(self, after=lambda event, connection: None, **options):
         """Handle all pending events. `after` runs when an event's effect is written."""
@@ -56,7 +56,7 @@ class Application:
             handle(event, connection)
 
         async def main():
-            async with self.world.async_subscriber("a", positions=self.store) as subscriber:
+            async with self.sim.async_subscriber("a", positions=self.store) as subscriber:
                 self.subscriber = subscriber._started
                 subscriber.stop(drain=True)
                 await subscriber.run(handle_async, **options)
@@ -64,7 +64,7 @@ class Application:
         if self.is_async:
             asyncio.run(main())
             return
-        with self.world.subscriber("a", positions=self.store) as self.subscriber:
+        with self.sim.subscriber("a", positions=self.store) as self.subscriber:
             self.subscriber.stop(drain=True)
             self.subscriber.run(handle, **options)
 
@@ -140,7 +140,7 @@ def test_a_failed_commit_is_retried_and_never_parked(tmp_path, monkeypatch, is_c
 
 def test_an_async_subscriber_acknowledges_in_the_loops_connection_while_another_task_polls(tmp_path):
     async def main():
-        async with application.world.async_subscriber("a", positions=application.store) as subscriber:
+        async with application.sim.async_subscriber("a", positions=application.store) as subscriber:
             events = [await subscriber.poll(60) for _ in range(3)]
             waiting = asyncio.create_task(anext(subscriber))
             await asyncio.sleep(0)
@@ -167,13 +167,13 @@ def test_an_async_engine_gives_the_handler_an_async_connection():
         fail(event, connection)
 
     async def main(url):
-        world, async_engine = World(), create_async_engine(url)
+        sim, async_engine = Simulation(), create_async_engine(url)
         store = to.SqlAlchemyPositions(engine, async_engine=async_engine)
         for values in ("12", "3"):
-            async with world.async_subscriber("a", positions=store) as subscriber:
+            async with sim.async_subscriber("a", positions=store) as subscriber:
                 for value in values:
-                    world.publish("a", value)
-                world.tick(0)
+                    sim.publish("a", value)
+                sim.tick(0)
                 subscriber.stop(drain=True)
                 await subscriber.run(handle, retry=to.Retry(times=1))
         await async_engine.dispose()

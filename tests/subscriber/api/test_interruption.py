@@ -7,7 +7,7 @@ from types import FrameType
 from typing import Any
 
 import pytest
-from sim.small_domain import World, await_ready
+from sim.small_domain import Simulation, await_ready
 
 from totalorder.errors import Error
 from totalorder.subscriber import Event, Subscriber
@@ -62,10 +62,10 @@ def take_one(subscriber: Subscriber[Event], handed: list[Event]) -> None:
     subscriber.ack(event)
 
 
-def life(world: World, call: Call, error: type[BaseException], line: int) -> tuple[list[Event], list[str]]:
+def life(sim: Simulation, call: Call, error: type[BaseException], line: int) -> tuple[list[Event], list[str]]:
     """Return the events delivered to a process whose third call is interrupted at a line, and that location."""
     handed: list[Event] = []
-    with suppress(error), world.subscriber("abc") as subscriber:
+    with suppress(error), sim.subscriber("abc") as subscriber:
         await_ready(subscriber, 20)
         for _ in range(2):
             take_one(subscriber, handed)
@@ -76,10 +76,10 @@ def life(world: World, call: Call, error: type[BaseException], line: int) -> tup
 
 def test_one_that_was_broken_off_writes_nothing_when_it_is_closed() -> None:
     """The state may be half updated, so the last saved position must stand."""
-    world = World()
-    transport = world.transport()
-    subscriber = world.subscriber("a", transport=transport, save_interval_s=1_000)
-    world.publish("a")
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = sim.subscriber("a", transport=transport, save_interval_s=1_000)
+    sim.publish("a")
     take_one(subscriber, [])
 
     def break_off(_: float) -> None:
@@ -96,10 +96,10 @@ def test_one_that_was_broken_off_writes_nothing_when_it_is_closed() -> None:
 
 def test_one_that_was_broken_off_says_so_and_hands_nothing_out() -> None:
     """Fetched records may have been dropped, and delivering later ones would hide that."""
-    world = World()
-    subscriber = world.subscriber("abc")
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
     for at in range(COUNT):
-        world.publish("abc"[at % 3])
+        sim.publish("abc"[at % 3])
     with pytest.raises(TimeIsOver), broken_off(TimeIsOver, 60):
         subscriber.poll(20)
     with pytest.raises(Error, match="A call was interrupted by TimeIsOver"):
@@ -113,14 +113,14 @@ def test_who_comes_next_goes_on_wherever_a_call_was_broken_off(call: Call, error
     """No event is redelivered without a tag, and none is missing."""
     tried = 0
     for line in range(1, 10_000, 13):
-        world = World()
+        sim = Simulation()
         for at in range(COUNT):
-            world.publish("abc"[at % 3])
-        handed, places = life(world, call, error, line)
+            sim.publish("abc"[at % 3])
+        handed, places = life(sim, call, error, line)
         if not places:
             break
         tried += 1
-        following = world.subscriber("abc")
+        following = sim.subscriber("abc")
         rest: list[Event] = []
         while (event := following.poll(20)) is not None:
             rest.append(event)

@@ -5,16 +5,16 @@ import random
 import pyarrow as pa
 import pytest
 from sim.receipts import receipts_of
-from sim.small_domain import World, await_ready
+from sim.small_domain import Simulation, await_ready
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, SubscriptionEnded
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Event, EventBatch, Lost, Subscriber
 
 
-def published(world: World, count: int) -> None:
+def published(sim: Simulation, count: int) -> None:
     for at in range(count):
-        world.publish("abc"[at % 3])
+        sim.publish("abc"[at % 3])
 
 
 def everything(subscriber: Subscriber[Event | Lost], most: int = 1_000) -> list[Event | Lost]:
@@ -29,9 +29,9 @@ def everything(subscriber: Subscriber[Event | Lost], most: int = 1_000) -> list[
 @pytest.mark.parametrize("m", [1, 2])
 @pytest.mark.parametrize("most", [1, 3, 1_000])
 def test_batches_have_what_single_polls_give(m: int, most: int) -> None:
-    world = World(min_subscriptions=m)
-    one, other = world.subscriber("abc"), world.subscriber("abc", id="t")
-    published(world, 30)
+    sim = Simulation(min_subscriptions=m)
+    one, other = sim.subscriber("abc"), sim.subscriber("abc", id="t")
+    published(sim, 30)
     singles = [event for _ in range(30) if (event := one.poll(60)) is not None]
     batched = everything(other, most)
     assert sorted(singles) == sorted(batched) if m == 2 else singles == batched
@@ -39,9 +39,9 @@ def test_batches_have_what_single_polls_give(m: int, most: int) -> None:
 
 
 def test_single_polls_and_batches_may_take_turns() -> None:
-    world, rng = World(), random.Random(1)
-    subscriber = world.subscriber("abc")
-    published(world, 60)
+    sim, rng = Simulation(), random.Random(1)
+    subscriber = sim.subscriber("abc")
+    published(sim, 60)
     events: list[Event] = []
     while len(events) < 60:
         if rng.random() < 0.5:
@@ -51,15 +51,15 @@ def test_single_polls_and_batches_may_take_turns() -> None:
     assert [event.g for event in events] == sorted(event.g for event in events)
     assert [event.value for event in events] == [f"{'abc'[at % 3]}{at + 1}".encode() for at in range(60)]
     subscriber.ack(events[-1])
-    assert [receipt.is_of(event) for receipt, event in zip(receipts_of(world.kafka, "s"), events, strict=True)] == [
+    assert [receipt.is_of(event) for receipt, event in zip(receipts_of(sim.kafka, "s"), events, strict=True)] == [
         True
     ] * 60
 
 
 def test_columns_are_those_of_the_events() -> None:
-    world = World()
-    subscriber = world.subscriber("abc")
-    published(world, 20)
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
+    published(sim, 20)
     await_ready(subscriber, 20)
     batch = subscriber.poll_batch(20)
     events = [event for event in batch if isinstance(event, Event)]
@@ -71,9 +71,9 @@ def test_columns_are_those_of_the_events() -> None:
 
 
 def test_an_arrow_table_has_the_columns() -> None:
-    world = World()
-    subscriber = world.subscriber("abc")
-    published(world, 7)
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
+    published(sim, 7)
     await_ready(subscriber, 7)
     batch = subscriber.poll_batch()
     table = batch.to_arrow()
@@ -85,8 +85,8 @@ def test_an_arrow_table_has_the_columns() -> None:
 
 
 def test_nothing_in_time_is_an_empty_batch() -> None:
-    world = World()
-    subscriber = world.subscriber("abc")
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
     batch = subscriber.poll_batch(5, 1)
     assert not batch
     assert (len(batch), list(batch), batch.g.tolist(), batch.topic) == (0, [], [], [])
@@ -96,9 +96,9 @@ def test_nothing_in_time_is_an_empty_batch() -> None:
 
 
 def test_no_more_than_was_asked_for_comes() -> None:
-    world = World()
-    subscriber = world.subscriber("abc")
-    published(world, 10)
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
+    published(sim, 10)
     await_ready(subscriber, 10)
     assert [len(subscriber.poll_batch(4)) for _ in range(3)] == [4, 4, 2]
     with pytest.raises(SettingsError, match="max_events = 0 must be at least 1"):
@@ -106,9 +106,9 @@ def test_no_more_than_was_asked_for_comes() -> None:
 
 
 def test_a_batch_is_acknowledged_whole_or_through_one_of_its_events() -> None:
-    world = World()
-    subscriber = world.subscriber("abc")
-    published(world, 10)
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
+    published(sim, 10)
     await_ready(subscriber, 10)
     first, second = subscriber.poll_batch(5), subscriber.poll_batch(5)
     subscriber.ack(list(first)[2])
@@ -117,13 +117,13 @@ def test_a_batch_is_acknowledged_whole_or_through_one_of_its_events() -> None:
     subscriber.ack(first)
     assert subscriber.position == second.position
     subscriber.close()
-    assert everything(world.subscriber("abc")) == []
+    assert everything(sim.subscriber("abc")) == []
 
 
 def test_another_ones_batch_is_not_acknowledged() -> None:
-    world = World()
-    one, other = world.subscriber("abc"), world.subscriber("abc", id="t")
-    published(world, 3)
+    sim = Simulation()
+    one, other = sim.subscriber("abc"), sim.subscriber("abc", id="t")
+    published(sim, 3)
     await_ready(one, 3)
     batch = one.poll_batch()
     with pytest.raises(Error, match="which subscriber 't' has not delivered"):
@@ -132,26 +132,26 @@ def test_another_ones_batch_is_not_acknowledged() -> None:
 
 def test_what_was_handed_out_and_not_acknowledged_comes_again_with_a_tag() -> None:
     """A batch ends at the delivery reservation, here the one written by the previous acknowledgement."""
-    world = World()
-    subscriber = world.subscriber("abc")
-    published(world, 9)
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
+    published(sim, 9)
     await_ready(subscriber, 9)
     subscriber.ack(subscriber.poll_batch(3))
     handed = list(subscriber.poll_batch(9))
     assert 1 <= len(handed) < 6
-    events = everything(world.subscriber("abc"))
+    events = everything(sim.subscriber("abc"))
     assert [event.g for event in events[: len(handed)]] == [event.g for event in handed]
     assert [event.tag for event in events] == ["redelivered"] * len(handed) + [None] * (6 - len(handed))
 
 
 def test_what_is_lost_comes_first_in_its_batch() -> None:
-    world = World()
-    world.subscriber("a").close()
+    sim = Simulation()
+    sim.subscriber("a").close()
     for _ in range(8):
-        world.publish("a")
-    world.tick(0)
-    world.kafka.trim(Partition("a", 0), 2)
-    subscriber: Subscriber[Event | Lost] = world.subscriber("a", on_lost="skip")
+        sim.publish("a")
+    sim.tick(0)
+    sim.kafka.trim(Partition("a", 0), 2)
+    subscriber: Subscriber[Event | Lost] = sim.subscriber("a", on_lost="skip")
     batches: list[EventBatch[Event | Lost]] = []
     while batch := subscriber.poll_batch(10, 20):
         batches.append(batch)
@@ -161,16 +161,16 @@ def test_what_is_lost_comes_first_in_its_batch() -> None:
     assert sum(isinstance(event, Lost) for event in events) == 2 == sum(len(batch.lost) for batch in batches)
     subscriber.ack(batches[-1])
     subscriber.close()
-    assert [receipt.is_of(event) for receipt, event in zip(receipts_of(world.kafka, "s"), events, strict=True)] == [
+    assert [receipt.is_of(event) for receipt, event in zip(receipts_of(sim.kafka, "s"), events, strict=True)] == [
         True
     ] * 8
 
 
 def test_while_kafka_is_silent_nothing_is_handed_out() -> None:
-    world = World()
-    transport = world.transport()
-    subscriber = world.subscriber("abc", transport=transport)
-    published(world, 5)
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = sim.subscriber("abc", transport=transport)
+    published(sim, 5)
     await_ready(subscriber, 5)
     transport.refused = {"d.positions": BrokerUnavailable("gone")}
     assert not subscriber.poll_batch(5)
@@ -179,9 +179,9 @@ def test_while_kafka_is_silent_nothing_is_handed_out() -> None:
 
 
 def test_a_paused_one_and_one_that_is_over() -> None:
-    world = World()
-    subscriber = world.subscriber("abc")
-    published(world, 4)
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
+    published(sim, 4)
     await_ready(subscriber, 4)
     subscriber.pause()
     assert not subscriber.poll_batch(5, 1)
@@ -195,10 +195,10 @@ def test_a_paused_one_and_one_that_is_over() -> None:
 
 
 def test_an_error_within_is_told_again() -> None:
-    world = World()
-    subscriber = world.subscriber("abc")
-    world.subscriber("abc")
-    published(world, 3)
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
+    sim.subscriber("abc")
+    published(sim, 3)
     for _ in range(2):
         with pytest.raises(Error, match="took over"):
             everything(subscriber)
@@ -207,9 +207,9 @@ def test_an_error_within_is_told_again() -> None:
 @pytest.mark.parametrize("column", ["offset", "n", "g"])
 def test_columns_cannot_be_written_to(column: str) -> None:
     """The saved position is computed from the same arrays."""
-    world = World()
-    subscriber = world.subscriber("abc")
-    published(world, 6)
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
+    published(sim, 6)
     await_ready(subscriber, 6)
     batch = subscriber.poll_batch(1_000, 20)
     with pytest.raises(ValueError, match="read-only"):
@@ -218,10 +218,10 @@ def test_columns_cannot_be_written_to(column: str) -> None:
 
 def test_what_is_acknowledged_leaves_memory_though_no_position_is_saved(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("totalorder.subscriber.delivery.ack_tracker._MOST_UNSETTLED", 5)
-    world = World()
-    subscriber = world.subscriber("a", save_interval_s=3_600)
+    sim = Simulation()
+    subscriber = sim.subscriber("a", save_interval_s=3_600)
     for _ in range(30):
-        world.publish("a")
+        sim.publish("a")
         subscriber.ack(subscriber.poll_batch(1, 60))
     assert len(subscriber._session.machine._acked.rows) <= 6
 
@@ -229,9 +229,9 @@ def test_what_is_acknowledged_leaves_memory_though_no_position_is_saved(monkeypa
 def test_a_batch_that_is_put_in_line_in_pieces_comes_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     """The batch is history, where no entries can order the remaining rows."""
     monkeypatch.setattr("totalorder.subscriber.delivery.order._MOST", 2)
-    world = World(stamps_partitions=4)
+    sim = Simulation(stamps_partitions=4)
     for topic in "ab" * 30:
-        world.publish(topic)
-    world.tick(0)
-    subscriber = world.subscriber("ab", start="earliest")
+        sim.publish(topic)
+    sim.tick(0)
+    subscriber = sim.subscriber("ab", start="earliest")
     assert [event.g for event in iter(lambda: subscriber.poll(20), None)] == list(range(1, 61))

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from harness.logs import by_us
 from sim.kafka import SimTransport
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 
 from totalorder.errors import Contradiction, Error, EventsLost, SettingsError
 from totalorder.kafka.transport import Partition, Record
@@ -18,33 +18,35 @@ from totalorder.subscriber import Event, Lost, Position, Reader
 from totalorder.subscriber.fetch import stamps_scanner
 
 
-def reader_of(world: World, topics: Any = "abc", transport: SimTransport | None = None, **settings: Any) -> Reader[Any]:
+def reader_of(
+    sim: Simulation, topics: Any = "abc", transport: SimTransport | None = None, **settings: Any
+) -> Reader[Any]:
     return Reader(
         None if topics is None else list(topics),
         domain="d",
-        transport=transport or world.transport(),
-        clock=lambda: world.now,
-        wall_clock=lambda: world.sequencer.time_ms / 1000,
+        transport=transport or sim.transport(),
+        clock=lambda: sim.now,
+        wall_clock=lambda: sim.sequencer.time_ms / 1000,
         **settings,
     )
 
 
-def read(world: World, topics: Any = "abc", **settings: Any) -> list[Any]:
+def read(sim: Simulation, topics: Any = "abc", **settings: Any) -> list[Any]:
     """Read everything, by default up to now."""
-    return list(reader_of(world, topics, **{"until": "now", **settings}))
+    return list(reader_of(sim, topics, **{"until": "now", **settings}))
 
 
-def backlog(rounds: int = 12, **domain: object) -> World:
+def backlog(rounds: int = 12, **domain: object) -> Simulation:
     """Publish events of a, b and c, three per round, with a batch every two rounds."""
-    world = World(**domain)
-    world.tick(0)
+    sim = Simulation(**domain)
+    sim.tick(0)
     for each in range(rounds):
         for topic in "abc":
-            world.publish(topic)
+            sim.publish(topic)
         if each % 2:
-            world.tick(1)
-    world.tick(1)
-    return world
+            sim.tick(1)
+    sim.tick(1)
+    return sim
 
 
 def taken(reader: Reader[Any]) -> Any:
@@ -64,143 +66,143 @@ def said(events: list[Any]) -> list[tuple[Any, ...]]:
 
 
 def test_reader_delivers_the_same_events_as_subscribers() -> None:
-    world = World(stamps_partitions=4)
+    sim = Simulation(stamps_partitions=4)
     sets = ("ab", "bc", "abc", "a")
-    subscribers = [world.subscriber(topics, id=topics) for topics in sets]
+    subscribers = [sim.subscriber(topics, id=topics) for topics in sets]
     for each in range(60):
-        world.publish("abc"[each * each % 3])
-        world.tick(0.01)
+        sim.publish("abc"[each * each % 3])
+        sim.tick(0.01)
     everything = take(subscribers[2], 60)
-    assert said(read(world)) == said(everything)
+    assert said(read(sim)) == said(everything)
     for topics, subscriber in zip(sets, subscribers, strict=True):
         mine = [event for event in everything if event.topic in topics]
-        assert said(read(world, topics)) == said(mine)
+        assert said(read(sim, topics)) == said(mine)
         if topics != "abc":
             assert said(take(subscriber, len(mine))) == said(mine)
 
 
 def test_each_position_is_followed_by_exactly_the_remaining_events() -> None:
-    world = backlog(stamps_partitions=4)
-    everything = read(world)
+    sim = backlog(stamps_partitions=4)
+    everything = read(sim)
     assert [event.n for event in everything if event.topic == "b"] == list(range(1, 13))
     for at, event in enumerate(everything):
-        assert said(read(world, start=event.position)) == said(everything[at + 1 :])
-        assert said(read(world, start="earliest", until=event.position)) == said(everything[: at + 1])
-    assert said(read(world, start=everything[3].position.at(0))) == said(everything)
+        assert said(read(sim, start=event.position)) == said(everything[at + 1 :])
+        assert said(read(sim, start="earliest", until=event.position)) == said(everything[: at + 1])
+    assert said(read(sim, start=everything[3].position.at(0))) == said(everything)
 
 
 def test_snapshot_and_continuation_are_complete_for_any_topics_while_the_job_runs() -> None:
-    world = backlog()
-    seen = read(world, "ab")
-    late = reader_of(world, "bc", start=seen[7].position)
+    sim = backlog()
+    seen = read(sim, "ab")
+    late = reader_of(sim, "bc", start=seen[7].position)
     for topic in "cab" * 3:
-        world.publish(topic)
+        sim.publish(topic)
     got = [taken(late) for _ in range(8 + 8 + 6 - sum(e.topic == "b" for e in seen[:8]))]
-    rest = [event for event in read(world, "bc") if event.g > seen[7].g]
+    rest = [event for event in read(sim, "bc") if event.g > seen[7].g]
     assert said(got) == said(rest[: len(got)])
     assert late.position == got[-1].position
 
 
 def test_stamped_events_are_read_while_the_job_is_down_and_the_rest_later() -> None:
-    world = backlog()
-    world.running = False
-    world.publish("a")
-    reader = reader_of(world, "a")
+    sim = backlog()
+    sim.running = False
+    sim.publish("a")
+    reader = reader_of(sim, "a")
     assert len([reader.poll(60) for _ in range(12)]) == 12
     assert reader.poll(60) is None
     assert not reader.finished
-    world.running = True
+    sim.running = True
     late = taken(reader)
     assert (late.n, late.topic) == (13, "a")
 
 
 def test_partly_written_batch_is_neither_delivered_nor_awaited() -> None:
-    world = backlog(stamps_partitions=4)
-    whole = read(world)
-    world.publish("a")
-    world.publish("b")
-    world.tick(1)
+    sim = backlog(stamps_partitions=4)
+    whole = read(sim)
+    sim.publish("a")
+    sim.publish("b")
+    sim.tick(1)
     torn = Partition("d.stamps", 1)
-    last = world.kafka.logs[torn].pop()
-    world.kafka.ends[torn] -= 1
-    world.running = False
-    assert said(read(world)) == said(whole)
-    follows = reader_of(world, start=whole[-1].position)
+    last = sim.kafka.logs[torn].pop()
+    sim.kafka.ends[torn] -= 1
+    sim.running = False
+    assert said(read(sim)) == said(whole)
+    follows = reader_of(sim, start=whole[-1].position)
     assert follows.poll(60) is None
-    world.kafka.logs[torn].append(last)
-    world.kafka.ends[torn] += 1
+    sim.kafka.logs[torn].append(last)
+    sim.kafka.ends[torn] += 1
     assert [taken(follows).topic, taken(follows).topic] == ["a", "b"]
 
 
 def test_nothing_is_written() -> None:
-    world = backlog()
-    before = dict(world.kafka.ends)
-    transport = world.transport()
-    world.running = False
-    with reader_of(world, transport=transport, until="now") as reader:
+    sim = backlog()
+    before = dict(sim.kafka.ends)
+    transport = sim.transport()
+    sim.running = False
+    with reader_of(sim, transport=transport, until="now") as reader:
         assert len(list(reader)) == 36
         assert reader.finished
     assert transport.sent == []
     assert transport.closed
-    assert world.kafka.ends == before
+    assert sim.kafka.ends == before
 
 
 # --- start and end ----------------------------------------------------------------------------------------------------
 
 
-def batch_times(world: World) -> list[datetime]:
-    return [datetime.fromtimestamp(cut.time_ms / 1000, UTC) for cut in world.sequencer.batches]
+def batch_times(sim: Simulation) -> list[datetime]:
+    return [datetime.fromtimestamp(cut.time_ms / 1000, UTC) for cut in sim.sequencer.batches]
 
 
 def test_start_time_selects_the_first_batch_stamped_then_or_later() -> None:
-    world = backlog()
-    everything, times = read(world), batch_times(world)
+    sim = backlog()
+    everything, times = read(sim), batch_times(sim)
     by_batch = [list(group) for _, group in itertools.groupby(everything, lambda event: (event.g - 1) // 6)]
     assert len(times) == len(by_batch) == 6
     for number, time in enumerate(times):
         rest = [event for batch in by_batch[number:] for event in batch]
         past = [event for batch in by_batch[:number] for event in batch]
-        assert said(read(world, start=time)) == said(rest)
-        assert said(read(world, start=time - timedelta(milliseconds=1))) == said(rest)
-        assert said(read(world, until=time)) == said(past)
-        assert said(read(world, start=time + timedelta(milliseconds=1))) == said(rest[6:])
+        assert said(read(sim, start=time)) == said(rest)
+        assert said(read(sim, start=time - timedelta(milliseconds=1))) == said(rest)
+        assert said(read(sim, until=time)) == said(past)
+        assert said(read(sim, start=time + timedelta(milliseconds=1))) == said(rest[6:])
 
 
 def test_until_a_past_time_ends_without_a_later_batch() -> None:
-    world = backlog()
-    world.running = False
-    world.sequencer.time_ms += 3_600_000
-    assert len(read(world, until=batch_times(world)[-1] + timedelta(minutes=1))) == 36
+    sim = backlog()
+    sim.running = False
+    sim.sequencer.time_ms += 3_600_000
+    assert len(read(sim, until=batch_times(sim)[-1] + timedelta(minutes=1))) == 36
 
 
 def test_until_a_future_time_waits_for_it() -> None:
-    world = backlog()
-    end = datetime.fromtimestamp(world.sequencer.time_ms / 1000 + 100, UTC)
-    reader = reader_of(world, "a", start="now", until=end)
+    sim = backlog()
+    end = datetime.fromtimestamp(sim.sequencer.time_ms / 1000 + 100, UTC)
+    reader = reader_of(sim, "a", start="now", until=end)
     assert reader.poll(10) is None
-    world.publish("a")
+    sim.publish("a")
     assert taken(reader).n == 13
     assert reader.poll(200) is None
-    world.publish("a")
+    sim.publish("a")
     assert reader.poll(20) is None
     assert reader.finished
 
 
 def test_now_is_after_all_stamped_events() -> None:
-    world = backlog()
-    reader = reader_of(world, start="now")
+    sim = backlog()
+    reader = reader_of(sim, start="now")
     assert reader.position.g == 36
     assert reader.poll(60) is None
-    world.publish("c")
+    sim.publish("c")
     assert (taken(reader).n, reader.position.g) == (13, 37)
 
 
 def test_empty_domain_has_a_start_and_an_end() -> None:
-    world = World()
-    assert read(world) == []
-    assert read(world, start="now") == []
-    reader = reader_of(world)
-    world.publish("a")
+    sim = Simulation()
+    assert read(sim) == []
+    assert read(sim, start="now") == []
+    reader = reader_of(sim)
+    sim.publish("a")
     assert taken(reader).g == 1
 
 
@@ -225,19 +227,19 @@ def test_empty_domain_has_a_start_and_an_end() -> None:
     ],
 )
 def test_invalid_arguments_are_refused(settings: dict[str, Any], why: str) -> None:
-    world = backlog(2)
-    assert world.kafka.ids["d.stamps"] == "id7"
+    sim = backlog(2)
+    assert sim.kafka.ids["d.stamps"] == "id7"
     with pytest.raises(SettingsError, match=why):
-        reader_of(world, **settings)
+        reader_of(sim, **settings)
 
 
 def test_recreated_domain_refuses_its_former_positions() -> None:
-    world = backlog(2)
-    stored = str(read(world)[-1].position)
-    for topic in list(world.kafka.topics):
+    sim = backlog(2)
+    stored = str(read(sim)[-1].position)
+    for topic in list(sim.kafka.topics):
         if topic.startswith("d."):
-            world.kafka.delete(topic)
-    recreated = World()
+            sim.kafka.delete(topic)
+    recreated = Simulation()
     recreated.kafka.made += 20
     recreated.kafka.delete("d.stamps")
     recreated.kafka.create("d.stamps", 2)
@@ -246,39 +248,39 @@ def test_recreated_domain_refuses_its_former_positions() -> None:
 
 
 def test_missing_domain_is_reported_at_once() -> None:
-    world = World()
-    world.kafka.delete("d.stamps")
+    sim = Simulation()
+    sim.kafka.delete("d.stamps")
     with pytest.raises(Error, match="Domain not found: 'd' has no topic"):
-        reader_of(world)
+        reader_of(sim)
 
 
 # --- deleted records --------------------------------------------------------------------------------------------------
 
 
-def gone(world: World, topic: str, partition: int, offset: int) -> None:
-    world.kafka.trim(Partition(topic, partition), offset)
+def gone(sim: Simulation, topic: str, partition: int, offset: int) -> None:
+    sim.kafka.trim(Partition(topic, partition), offset)
 
 
 def test_earliest_is_one_point_after_all_deleted_events() -> None:
-    world = backlog()
-    everything = read(world)
-    gone(world, "b", 0, 3)
+    sim = backlog()
+    everything = read(sim)
+    gone(sim, "b", 0, 3)
     last = max(event.g for event in everything if (event.topic, event.partition) == ("b", 0) and event.offset < 3)
     rest = [event for event in everything if event.g > last]
-    assert said(read(world)) == said(rest)
-    assert said(read(world, on_lost="skip")) == said(rest)
-    assert said(read(world, "ac")) == said([event for event in everything if event.topic in "ac"])
+    assert said(read(sim)) == said(rest)
+    assert said(read(sim, on_lost="skip")) == said(rest)
+    assert said(read(sim, "ac")) == said([event for event in everything if event.topic in "ac"])
 
 
 def test_deleted_event_stops_a_reader_or_is_reported_in_its_place() -> None:
-    world = backlog()
-    everything = read(world)
+    sim = backlog()
+    everything = read(sim)
     beginning = everything[0].position.at(0)
-    gone(world, "a", 1, 2)
+    gone(sim, "a", 1, 2)
     lost = [event for event in everything if (event.topic, event.partition) == ("a", 1) and event.offset < 2]
     with pytest.raises(EventsLost, match=r"a\[1\]@0 of topic 'a' is stamped \(g \d+, n \d+\), but Kafka no longer has"):
-        read(world, start=beginning)
-    got = read(world, start=beginning, on_lost="skip")
+        read(sim, start=beginning)
+    got = read(sim, start=beginning, on_lost="skip")
     assert [event.g for event in got] == [event.g for event in everything]
     told = [event for event in got if isinstance(event, Lost)]
     assert [(each.g, each.n, each.first_offset, each.last_offset) for each in told] == [
@@ -296,12 +298,12 @@ def take_all(reader: Reader[Any], size: int, got: list[Any]) -> None:
 @pytest.mark.parametrize("most", [1, 4, 100])
 @pytest.mark.parametrize("size", [1, 7])
 def test_loss_stops_a_reader_only_after_all_earlier_events(most: int, size: int) -> None:
-    world = backlog()
-    everything = read(world)
+    sim = backlog()
+    everything = read(sim)
     lost = next(event for event in everything if (event.topic, event.partition, event.offset) == ("a", 1, 3))
-    del world.kafka.logs[Partition("a", 1)][3]
-    beginning, transport = everything[0].position.at(0), SimTransport(world.kafka, world.rng, world.tick, most=most)
-    reader = reader_of(world, start=beginning, transport=transport, until="now")
+    del sim.kafka.logs[Partition("a", 1)][3]
+    beginning, transport = everything[0].position.at(0), SimTransport(sim.kafka, sim.rng, sim.tick, most=most)
+    reader = reader_of(sim, start=beginning, transport=transport, until="now")
     got: list[Any] = []
     for _ in range(2):
         with pytest.raises(
@@ -311,17 +313,17 @@ def test_loss_stops_a_reader_only_after_all_earlier_events(most: int, size: int)
     assert said(got) == said([event for event in everything if event.g < lost.g])
     assert reader.position == got[-1].position
     assert not reader.finished
-    rest = read(world, start=reader.position, on_lost="skip")
+    rest = read(sim, start=reader.position, on_lost="skip")
     assert (type(rest[0]), rest[0].g, len(got + rest)) == (Lost, lost.g, len(everything))
 
 
 def test_a_topic_that_was_deleted_is_lost_and_the_new_one_of_its_name_is_read() -> None:
-    world = backlog()
-    everything = read(world)
-    world.kafka.delete("a")
-    assert {type(event) for event in read(world, "a", start=everything[0].position, on_lost="skip")} == {Lost}
-    assert read(world, "a") == []
-    assert said(read(world, "bc")) == said([event for event in everything if event.topic != "a"])
+    sim = backlog()
+    everything = read(sim)
+    sim.kafka.delete("a")
+    assert {type(event) for event in read(sim, "a", start=everything[0].position, on_lost="skip")} == {Lost}
+    assert read(sim, "a") == []
+    assert said(read(sim, "bc")) == said([event for event in everything if event.topic != "a"])
 
 
 class LastRecords(SimTransport):
@@ -337,47 +339,47 @@ class LastRecords(SimTransport):
 
 
 def test_events_fetched_before_their_topic_was_deleted_are_delivered() -> None:
-    world = backlog()
-    everything = read(world, "a")
-    transport = LastRecords(world.kafka, world.rng, world.tick, most=100, fair=True)
-    assert said(read(world, "a", transport=transport)) == said(everything)
+    sim = backlog()
+    everything = read(sim, "a")
+    transport = LastRecords(sim.kafka, sim.rng, sim.tick, most=100, fair=True)
+    assert said(read(sim, "a", transport=transport)) == said(everything)
 
 
 def test_deleted_stamps_are_never_skipped() -> None:
-    world = backlog()
-    everything = read(world)
+    sim = backlog()
+    everything = read(sim)
     for number in range(2):
-        world.kafka.trim(Partition("d.stamps", number), 3)
+        sim.kafka.trim(Partition("d.stamps", number), 3)
     for start in (everything[0].position, everything[11].position, datetime.fromtimestamp(1, UTC)):
         with pytest.raises(EventsLost, match=r"d.stamps\[\d\] reaches back to batch 4"):
-            read(world, start=start)
-    assert said(read(world)) == said(everything[18:])
+            read(sim, start=start)
+    assert said(read(sim)) == said(everything[18:])
     # One partition reaches further back and shows where the third batch ends.
-    world = backlog()
-    world.kafka.trim(Partition("d.stamps", 0), 3)
-    world.kafka.trim(Partition("d.stamps", 1), 2)
-    assert said(read(world, start=everything[17].position)) == said(everything[18:])
+    sim = backlog()
+    sim.kafka.trim(Partition("d.stamps", 0), 3)
+    sim.kafka.trim(Partition("d.stamps", 1), 2)
+    assert said(read(sim, start=everything[17].position)) == said(everything[18:])
     with pytest.raises(EventsLost, match="reaches back"):
-        read(world, start=everything[16].position)
+        read(sim, start=everything[16].position)
 
 
 @pytest.mark.parametrize("late", [(0,), (1,), (0, 1)])
 def test_earliest_starts_after_a_stale_duplicate_at_the_start_of_the_log(late: tuple[int, ...]) -> None:
-    world = backlog(4)
+    sim = backlog(4)
     for number in range(2):
         at = Partition("d.stamps", number)
         if number in late:
-            first = world.kafka.logs[at][0]
-            world.kafka.append(at, value=first.value, headers=first.headers)
-        world.kafka.trim(at, 2)
+            first = sim.kafka.logs[at][0]
+            sim.kafka.append(at, value=first.value, headers=first.headers)
+        sim.kafka.trim(at, 2)
     for topic in "abcabc":
-        world.publish(topic)
-    world.tick(1)
-    world.publish("a")
-    world.tick(1)
+        sim.publish(topic)
+    sim.tick(1)
+    sim.publish("a")
+    sim.tick(1)
     expected = [*((topic, n) for n in (5, 6) for topic in "abc"), ("a", 7)]
-    assert [(event.topic, event.n) for event in read(world)] == expected
-    subscriber = world.subscriber("ab", id="late", start="earliest")
+    assert [(event.topic, event.n) for event in read(sim)] == expected
+    subscriber = sim.subscriber("ab", id="late", start="earliest")
     assert [(event.topic, event.n) for event in take(subscriber, 5)] == [each for each in expected if each[0] != "c"]
 
 
@@ -387,65 +389,65 @@ def test_stale_duplicate_does_not_mislead_a_start_after_deleted_stamps(
     late: tuple[int, ...], kept: tuple[int, int]
 ) -> None:
     """A partition has batch 3, a duplicate of batch 1, and then batch 4. The search finds the duplicate."""
-    world = backlog(6)
+    sim = backlog(6)
     for number in range(2):
         at = Partition("d.stamps", number)
         if number in late:
-            first = world.kafka.logs[at][0]
-            world.kafka.append(at, value=first.value, headers=first.headers)
-        world.kafka.trim(at, kept[number])
+            first = sim.kafka.logs[at][0]
+            sim.kafka.append(at, value=first.value, headers=first.headers)
+        sim.kafka.trim(at, kept[number])
     for topic in "abcabc":
-        world.publish(topic)
-        world.tick(1)
-    rest = read(world)[-6:]
+        sim.publish(topic)
+        sim.tick(1)
+    rest = read(sim)[-6:]
     start = rest[0].position.at(18)
     assert [event.g for event in rest] == [*range(19, 25)]
-    assert said(read(world, start=start)) == said(rest)
-    assert said(read(world, None, pattern=".*", start=start)) == said(rest)
-    subscriber = world.subscriber("ab", id="late", start=start)
+    assert said(read(sim, start=start)) == said(rest)
+    assert said(read(sim, None, pattern=".*", start=start)) == said(rest)
+    subscriber = sim.subscriber("ab", id="late", start=start)
     assert [event.g for event in take(subscriber, 4)] == [event.g for event in rest if event.topic in "ab"]
     with pytest.raises(EventsLost):
-        read(world, None, pattern=".*", start=start.at(11))
+        read(sim, None, pattern=".*", start=start.at(11))
 
 
 def test_domain_whose_stamps_all_expired_is_read_from_now() -> None:
-    world = backlog()
-    stored = read(world)[-1].position
+    sim = backlog()
+    stored = read(sim)[-1].position
     for number in range(2):
-        world.kafka.trim(Partition("d.stamps", number), world.kafka.end(Partition("d.stamps", number)))
+        sim.kafka.trim(Partition("d.stamps", number), sim.kafka.end(Partition("d.stamps", number)))
     with pytest.raises(EventsLost, match="reaches back to offset 6"):
-        reader_of(world, start=stored)
-    readers = [reader_of(world, start="now"), reader_of(world)]
-    world.publish("b")
+        reader_of(sim, start=stored)
+    readers = [reader_of(sim, start="now"), reader_of(sim)]
+    sim.publish("b")
     assert [taken(reader).n for reader in readers] == [13, 13]
 
 
 @pytest.mark.parametrize("poll", range(6))  # three polls for the search, three for the scan
 def test_retention_during_the_search_for_earliest_is_no_loss(poll: int) -> None:
     """The search reads all stamps, which takes time. Anything deleted meanwhile lies before the result."""
-    world = backlog(6, stamps_partitions=1)
-    everything, stamps, transport = read(world), Partition("d.stamps", 0), world.transport()
+    sim = backlog(6, stamps_partitions=1)
+    everything, stamps, transport = read(sim), Partition("d.stamps", 0), sim.transport()
     polls = count()
 
     def trim(timeout_s: float) -> None:
-        world.tick(timeout_s)
+        sim.tick(timeout_s)
         if next(polls) == poll:
-            world.kafka.trim(stamps, 1)
+            sim.kafka.trim(stamps, 1)
 
     transport.most, transport.fair, transport.on_poll = 1, True, trim
-    with Reader(list("abc"), domain="d", transport=transport, until="now", clock=lambda: world.now) as reader:
+    with Reader(list("abc"), domain="d", transport=transport, until="now", clock=lambda: sim.now) as reader:
         assert said(list(reader)) == said(everything[6:])
 
 
 def test_stamps_deleted_while_they_are_read_are_reported() -> None:
-    world = backlog()
-    reader = reader_of(world, "a", start="now")
-    world.publish("a")
-    world.tick(1)
-    world.publish("a")
-    world.tick(1)
+    sim = backlog()
+    reader = reader_of(sim, "a", start="now")
+    sim.publish("a")
+    sim.tick(1)
+    sim.publish("a")
+    sim.tick(1)
     for number in range(2):
-        world.kafka.trim(Partition("d.stamps", number), 7)
+        sim.kafka.trim(Partition("d.stamps", number), 7)
     with pytest.raises(EventsLost):
         reader.poll(60)
     with pytest.raises(EventsLost):
@@ -456,43 +458,43 @@ def test_stamps_deleted_while_they_are_read_are_reported() -> None:
 
 
 def test_pattern_includes_topics_that_appear_later() -> None:
-    world = backlog()
-    reader = reader_of(world, None, pattern="[ab]|d.*")
+    sim = backlog()
+    reader = reader_of(sim, None, pattern="[ab]|d.*")
     assert [taken(reader).topic for _ in range(24)] == ["a", "b"] * 12
-    world.publish("c")
-    world.publish("b")
+    sim.publish("c")
+    sim.publish("b")
     assert taken(reader).topic == "b"
-    assert read(world, None, pattern="A|ab") == []
+    assert read(sim, None, pattern="A|ab") == []
 
 
 def test_reader_has_a_total_order_where_subscribers_share_none() -> None:
-    world = backlog(min_subscriptions=2)
-    assert [event.g for event in read(world)] == list(range(1, 37))
-    assert read(world)[3].position.g == 4
+    sim = backlog(min_subscriptions=2)
+    assert [event.g for event in read(sim)] == list(range(1, 37))
+    assert read(sim)[3].position.g == 4
 
 
 def test_many_at_once() -> None:
-    world = backlog()
-    reader = reader_of(world, until="now")
+    sim = backlog()
+    reader = reader_of(sim, until="now")
     batches = []
     while not reader.finished:
         batches.append(reader.poll_batch(10, 60))
-    assert said([event for batch in batches for event in batch]) == said(read(world))
+    assert said([event for batch in batches for event in batch]) == said(read(sim))
     assert [event.entries for batch in batches for event in batch] == [{}] * 36
     assert reader.position == batches[-1].position if batches[-1] else batches[-2].position
     assert not reader.poll_batch(10, 60)
 
 
 def test_buffers_stay_small_on_a_large_backlog() -> None:
-    world = World()
+    sim = Simulation()
     for _ in range(400):
-        world.publish("a", "x")
-        world.publish("a", "x")
-        world.tick(0.01)
+        sim.publish("a", "x")
+        sim.publish("a", "x")
+        sim.tick(0.01)
     for _ in range(3):
-        world.publish("b")
-    world.tick(1)
-    reader = reader_of(world, "ab", max_buffered=5, until="now")
+        sim.publish("b")
+    sim.tick(1)
+    reader = reader_of(sim, "ab", max_buffered=5, until="now")
     reader._session.machine._batches._max_waiting = 20
     got, most = 0, (0, 0)
     while (event := reader.poll(60)) is not None:
@@ -506,17 +508,17 @@ def test_buffers_stay_small_on_a_large_backlog() -> None:
 
 
 def test_record_that_differs_from_its_stamp_is_not_delivered() -> None:
-    world = backlog()
+    sim = backlog()
     at = Partition("b", 0)
-    world.kafka.logs[at][2] = world.kafka.logs[at][2]._replace(value=b"forged")
+    sim.kafka.logs[at][2] = sim.kafka.logs[at][2]._replace(value=b"forged")
     with pytest.raises(Contradiction, match=r"b\[0\]@2 has a value with crc32 .*, but its stamp has"):
-        read(world)
+        read(sim)
 
 
 def test_topics_without_events_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    world = backlog()
+    sim = backlog()
     with caplog.at_level(logging.WARNING):
-        read(world, ["a", "ordres"])
+        read(sim, ["a", "ordres"])
     (line,) = by_us(caplog)
     assert 'no event of topic "ordres" in domain d' in line
 
@@ -524,10 +526,10 @@ def test_topics_without_events_cause_a_warning(caplog: pytest.LogCaptureFixture)
 # --- waits ------------------------------------------------------------------------------------------------------------
 
 
-def silent(reader: Reader[Any], world: World, seconds: int) -> None:
+def silent(reader: Reader[Any], sim: Simulation, seconds: int) -> None:
     """Poll for this long without receiving anything."""
-    end = world.now + seconds
-    while world.now < end:
+    end = sim.now + seconds
+    while sim.now < end:
         assert reader.poll(1) is None
 
 
@@ -539,87 +541,87 @@ def words(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 def test_slow_search_for_the_start_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    world = World(stamps_partitions=1)
+    sim = Simulation(stamps_partitions=1)
     for _ in range(100):
-        world.publish("a")
-        world.tick(1)
-    slow = SimTransport(world.kafka, world.rng, world.tick, most=1, fair=True)
-    Reader(["a"], domain="d", transport=slow, clock=lambda: world.now, wall_clock=lambda: 2_000.0)
+        sim.publish("a")
+        sim.tick(1)
+    slow = SimTransport(sim.kafka, sim.rng, sim.tick, most=1, fair=True)
+    Reader(["a"], domain="d", transport=slow, clock=lambda: sim.now, wall_clock=lambda: 2_000.0)
     (line,) = by_us(caplog)
     assert "a reader of domain 'd' has been waiting 3 s for the search of d.stamps to finish" in line
 
 
 @pytest.mark.parametrize("grants", [False, True])
 def test_unstamped_events_are_reported_and_idle_topics_are_not(caplog: pytest.LogCaptureFixture, grants: bool) -> None:
-    world = backlog()
+    sim = backlog()
     if grants:
-        world.subscriber("a").close()
-    follows = reader_of(world, "ab", start="earliest")
+        sim.subscriber("a").close()
+    follows = reader_of(sim, "ab", start="earliest")
     for _ in range(24):
         taken(follows)
-    world.running = False
-    silent(follows, world, 100)
-    world.publish("c")
-    silent(follows, world, 100)
+    sim.running = False
+    silent(follows, sim, 100)
+    sim.publish("c")
+    silent(follows, sim, 100)
     assert words(caplog) == []
-    world.publish("a")
-    silent(follows, world, 30)
+    sim.publish("a")
+    silent(follows, sim, 30)
     first, *again = words(caplog)
     assert "a reader of domain 'd' has waited 10 s for the stamps of event a[" in first
     assert "Check that `totalorder sequence` is running for domain 'd' and reads topic 'a'" in first
     assert len(again) == 1
-    world.running = True
+    sim.running = True
     assert taken(follows).n == 13
-    silent(follows, world, 30)
+    silent(follows, sim, 30)
     (over,) = words(caplog)
     assert "a reader of domain 'd' is no longer waiting for the stamps of event a[" in over
-    silent(follows, world, 1_000)
+    silent(follows, sim, 1_000)
     assert words(caplog) == []
 
 
 def test_unstamped_events_of_a_never_stamped_topic_are_reported(caplog: pytest.LogCaptureFixture) -> None:
-    world = backlog()
-    follows = reader_of(world, "a", start="now")
-    world.running = False
-    silent(follows, world, 100)
+    sim = backlog()
+    follows = reader_of(sim, "a", start="now")
+    sim.running = False
+    silent(follows, sim, 100)
     assert words(caplog) == []
-    world.publish("a")
-    silent(follows, world, 60)
+    sim.publish("a")
+    silent(follows, sim, 60)
     assert "has waited 10 s for the stamps of event a[" in words(caplog)[0]
 
 
 def test_unstamped_events_of_a_never_stamped_partition_are_reported(caplog: pytest.LogCaptureFixture) -> None:
-    world = World()
-    world.kafka.append(Partition("a", 0), value=b"stamped")
-    world.tick(1)
-    follows = reader_of(world, "a")
+    sim = Simulation()
+    sim.kafka.append(Partition("a", 0), value=b"stamped")
+    sim.tick(1)
+    follows = reader_of(sim, "a")
     assert taken(follows).value == b"stamped"
-    silent(follows, world, 100)
-    world.running = False
-    world.kafka.append(Partition("a", 1), value=b"nobody's")
-    silent(follows, world, 60)
+    silent(follows, sim, 100)
+    sim.running = False
+    sim.kafka.append(Partition("a", 1), value=b"nobody's")
+    silent(follows, sim, 60)
     assert "has waited 10 s for the stamps of event a[1]@0" in words(caplog)[0]
 
 
 def test_event_without_a_topic_key_is_not_reported_as_unstamped(caplog: pytest.LogCaptureFixture) -> None:
-    world = World(topic_by="key")
-    world.subscriber("a").close()
+    sim = Simulation(topic_by="key")
+    sim.subscriber("a").close()
     caplog.clear()
     at = Partition("a", 0)
-    world.kafka.append(at, key=b"a", value=b"1")
-    world.tick(1)
-    follows = reader_of(world, "a")
+    sim.kafka.append(at, key=b"a", value=b"1")
+    sim.tick(1)
+    follows = reader_of(sim, "a")
     assert taken(follows).value == b"1"
-    world.kafka.append(at, key=None, value=b"2")
-    world.running = False
-    silent(follows, world, 100)
+    sim.kafka.append(at, key=None, value=b"2")
+    sim.running = False
+    silent(follows, sim, 100)
     assert words(caplog) == []
 
 
 def test_stamped_event_that_does_not_arrive_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    world = backlog()
-    transport = world.transport()
-    late = reader_of(world, "a", transport=transport)
+    sim = backlog()
+    transport = sim.transport()
+    late = reader_of(sim, "a", transport=transport)
     while not (reads := [at for at in transport.positions if at.topic == "a"]):
         late._session.pump(0)
     taken(late)
@@ -627,13 +629,13 @@ def test_stamped_event_that_does_not_arrive_is_reported(caplog: pytest.LogCaptur
         transport.paused.add(at)  # as if its leader did not respond
     while late.poll(1) is not None:
         pass
-    silent(late, world, 30)
+    silent(late, sim, 30)
     assert "a reader of domain 'd' has waited 10 s for event a[" in words(caplog)[0]
 
 
 def test_stop_and_close_end_reading() -> None:
-    world = backlog()
-    reader = reader_of(world)
+    sim = backlog()
+    reader = reader_of(sim)
     for event in reader:
         if event.g == 5:
             reader.stop()
@@ -645,7 +647,7 @@ def test_stop_and_close_end_reading() -> None:
 
 
 def test_reader_cannot_be_used_after_an_interrupted_call() -> None:
-    world = backlog()
+    sim = backlog()
 
     class Interrupting(SimTransport):
         def poll(self, timeout_s: float) -> Any:
@@ -655,7 +657,7 @@ def test_reader_cannot_be_used_after_an_interrupted_call() -> None:
             return found
 
     broken: list[int] = []
-    reader = reader_of(world, transport=Interrupting(world.kafka, world.rng, world.tick))
+    reader = reader_of(sim, transport=Interrupting(sim.kafka, sim.rng, sim.tick))
     reader.poll(60)
     broken.append(1)
     call: Callable[[], Any] = lambda: [reader.poll(60) for _ in range(40)]  # noqa: E731
@@ -667,13 +669,13 @@ def test_reader_cannot_be_used_after_an_interrupted_call() -> None:
 
 def test_a_position_after_the_present_is_refused() -> None:
     """Otherwise the events in between would be skipped silently and stored as processed."""
-    world = World(stamps_partitions=2)
-    other = world.subscriber("ab", id="other")
+    sim = Simulation(stamps_partitions=2)
+    other = sim.subscriber("ab", id="other")
     for topic in "abab":
-        world.publish(topic)
+        sim.publish(topic)
     last = take(other, 4)[-1].position
     for start in (last, Position(last.domain, last.log, last.g + 1)):
-        settings: dict[str, Any] = {"domain": "d", "transport": world.transport(), "clock": lambda: world.now}
+        settings: dict[str, Any] = {"domain": "d", "transport": sim.transport(), "clock": lambda: sim.now}
         if start == last:
             assert list(Reader(["a"], start=start, until="now", **settings)) == []
         else:
@@ -681,27 +683,27 @@ def test_a_position_after_the_present_is_refused() -> None:
                 Reader(["a"], start=start, until="now", **settings)
 
 
-def write_once_more(world: World, number: int, times: int) -> None:
+def write_once_more(sim: Simulation, number: int, times: int) -> None:
     """Write a stale duplicate of an early batch, as a replaced job does."""
     at = Partition("d.stamps", number)
-    for record in world.kafka.ever(at)[1:2] * times:
-        world.kafka.append(at, value=record.value, headers=record.headers)
+    for record in sim.kafka.ever(at)[1:2] * times:
+        sim.kafka.append(at, value=record.value, headers=record.headers)
 
 
 @pytest.mark.parametrize("late", [(0,), (1,), (0, 1)])
 @pytest.mark.parametrize("times", [1, 15])
 def test_now_ignores_stale_duplicates(late: tuple[int, ...], times: int) -> None:
     """Otherwise a Reader would start in the past, and would reject a valid position as lying in the future."""
-    world = backlog(stamps_partitions=2)
-    last = read(world)[-1]
+    sim = backlog(stamps_partitions=2)
+    last = read(sim)[-1]
     for number in late:
-        write_once_more(world, number, times)
-    readers = [reader_of(world, pattern, start="now") for pattern in ("a", "abc")]
-    readers.append(reader_of(world, start=last.position))
+        write_once_more(sim, number, times)
+    readers = [reader_of(sim, pattern, start="now") for pattern in ("a", "abc")]
+    readers.append(reader_of(sim, start=last.position))
     assert [reader.position for reader in readers] == [last.position] * 3
     for topic in "abc":
-        world.publish(topic)
-        world.tick(1)
+        sim.publish(topic)
+        sim.tick(1)
     assert [event.n for event in itertools.islice(readers[0], 1)] == [13]
     for reader in readers[1:]:
         assert [(event.topic, event.n) for event in itertools.islice(reader, 3)] == [("a", 13), ("b", 13), ("c", 13)]
@@ -709,15 +711,15 @@ def test_now_ignores_stale_duplicates(late: tuple[int, ...], times: int) -> None
 
 def test_now_needs_no_earlier_stamps_if_a_partition_ends_with_a_stale_duplicate() -> None:
     """That partition does not show which batch its next one follows, but the other one does."""
-    world = backlog(stamps_partitions=2)
-    write_once_more(world, 0, 20)
-    reader = reader_of(world, None, pattern=".*", start="now")
+    sim = backlog(stamps_partitions=2)
+    write_once_more(sim, 0, 20)
+    reader = reader_of(sim, None, pattern=".*", start="now")
     for number in range(2):
         at = Partition("d.stamps", number)
-        world.kafka.trim(at, world.kafka.end(at))
+        sim.kafka.trim(at, sim.kafka.end(at))
     for topic in "abc":
-        world.publish(topic)
-        world.tick(1)
+        sim.publish(topic)
+        sim.tick(1)
     assert [(event.topic, event.n) for event in itertools.islice(reader, 3)] == [("a", 13), ("b", 13), ("c", 13)]
 
 
@@ -726,27 +728,27 @@ def test_scan_ends_when_a_paused_partition_waits_for_a_finished_one(
 ) -> None:
     """It has one more batch with many stamps, followed by a stale duplicate from a replaced job."""
     monkeypatch.setattr(stamps_scanner, "_MOST_WAITING", 1)
-    world = backlog(stamps_partitions=2)
-    everything = read(world)
+    sim = backlog(stamps_partitions=2)
+    everything = read(sim)
     other = Partition("d.stamps", 0)
-    write_once_more(world, 1, 3)
-    world.kafka.held[other] = world.kafka.end(other) - 1
-    world.running = False
-    transport = world.transport()
+    write_once_more(sim, 1, 3)
+    sim.kafka.held[other] = sim.kafka.end(other) - 1
+    sim.running = False
+    transport = sim.transport()
     transport.most, transport.fair = 1, True
-    reader = reader_of(world, None, pattern=".*", transport=transport, until="now")
+    reader = reader_of(sim, None, pattern=".*", transport=transport, until="now")
     assert said(list(reader)) == said(everything[:-6])
 
 
 def test_reread_after_a_misled_search_starts_at_the_current_log_start() -> None:
     """Retention continues while the application does not poll its Reader."""
-    world = backlog(6, stamps_partitions=1)
-    write_once_more(world, 0, 20)
+    sim = backlog(6, stamps_partitions=1)
+    write_once_more(sim, 0, 20)
     for topic in "abcabcabc":
-        world.publish(topic)
-        world.tick(1)
-    rest = read(world)[-9:]
-    reader = reader_of(world, start=rest[0].position.at(18))
+        sim.publish(topic)
+        sim.tick(1)
+    rest = read(sim)[-9:]
+    reader = reader_of(sim, start=rest[0].position.at(18))
     assert reader._session.machine._batches._marks[0].offset > 0, "otherwise it reads everything from the start"
-    world.kafka.trim(Partition("d.stamps", 0), 1)
+    sim.kafka.trim(Partition("d.stamps", 0), 1)
     assert said(list(itertools.islice(reader, 9))) == said(rest)

@@ -8,7 +8,7 @@ import pytest
 from harness.fork import in_a_fork
 from harness.two_threads import within
 from sim.kafka import SimTransport
-from sim.small_domain import World
+from sim.small_domain import Simulation
 
 from totalorder.errors import Error
 from totalorder.subscriber import Reader
@@ -21,22 +21,22 @@ CALLS: list[Callable[[Reader[Any]], object]] = [
 ]
 
 
-def begun() -> tuple[World, SimTransport, Reader[Any]]:
+def begun() -> tuple[Simulation, SimTransport, Reader[Any]]:
     """Return a Reader that is about to read the only event."""
-    world = World()
-    world.tick(0)
-    world.publish("a")
-    world.tick(1)
-    transport = world.transport()
+    sim = Simulation()
+    sim.tick(0)
+    sim.publish("a")
+    sim.tick(1)
+    transport = sim.transport()
     reader: Reader[Any] = Reader(
-        ["a"], domain="d", transport=transport, clock=lambda: world.now, wall_clock=lambda: world.now
+        ["a"], domain="d", transport=transport, clock=lambda: sim.now, wall_clock=lambda: sim.now
     )
-    return world, transport, reader
+    return sim, transport, reader
 
 
-def is_whole(world: World, transport: SimTransport, reader: Reader[Any]) -> None:
+def is_whole(sim: Simulation, transport: SimTransport, reader: Reader[Any]) -> None:
     """Check that the Reader's state is intact."""
-    transport.on_poll = world.tick
+    transport.on_poll = sim.tick
     event = reader.poll(60)
     assert event is not None
     assert event.value == b"a1"
@@ -46,18 +46,18 @@ def is_whole(world: World, transport: SimTransport, reader: Reader[Any]) -> None
 
 @pytest.mark.parametrize("call", CALLS)
 def test_a_second_thread_is_told_which_rule_it_breaks(call: Callable[[Reader[Any]], object]) -> None:
-    world, transport, reader = begun()
+    sim, transport, reader = begun()
     with (
         within(reader.poll, transport),
         pytest.raises(Error, match=r"two threads called one Reader at the same time.*Only stop"),
     ):
         call(reader)
-    is_whole(world, transport, reader)
+    is_whole(sim, transport, reader)
 
 
 @pytest.mark.parametrize("call", CALLS)
 def test_a_signal_handler_is_told_which_rule_it_breaks(call: Callable[[Reader[Any]], object]) -> None:
-    world, transport, reader = begun()
+    sim, transport, reader = begun()
 
     def break_in(_: float) -> None:
         call(reader)
@@ -65,11 +65,11 @@ def test_a_signal_handler_is_told_which_rule_it_breaks(call: Callable[[Reader[An
     transport.on_poll = break_in
     with pytest.raises(Error, match=r"called a Reader during another call.*Only stop"):
         reader.poll(0)
-    is_whole(world, transport, reader)
+    is_whole(sim, transport, reader)
 
 
 def test_in_a_fork_of_its_process_a_reader_is_refused_and_close_leaves_kafka_alone() -> None:
-    world, transport, reader = begun()
+    sim, transport, reader = begun()
 
     def tried() -> str:
         said = []
@@ -85,7 +85,7 @@ def test_in_a_fork_of_its_process_a_reader_is_refused_and_close_leaves_kafka_alo
 
     said = in_a_fork(tried)
     assert said.count(f"this Reader belongs to process {os.getpid()}, not process ") == 3
-    is_whole(world, transport, reader)
+    is_whole(sim, transport, reader)
 
 
 def test_what_ends_a_with_block_is_not_hidden_by_its_close() -> None:

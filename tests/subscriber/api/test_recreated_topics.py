@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from sim.receipts import receipts_of
-from sim.small_domain import World, await_ready, take
+from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition
@@ -20,32 +20,32 @@ def everything(subscriber: Subscriber[Any]) -> list[Any]:
     return events
 
 
-def recreate(world: World, topic: str, *, retire: bool = True) -> str:
+def recreate(sim: Simulation, topic: str, *, retire: bool = True) -> str:
     """Recreate the topic, let the sequencer notice, and return the new id."""
-    world.kafka.delete(topic)
-    world.kafka.create(topic, 2)
+    sim.kafka.delete(topic)
+    sim.kafka.create(topic, 2)
     if retire:
-        world.sequencer.retire()
-        world.tick(0)
-    return world.kafka.ids[topic]
+        sim.sequencer.retire()
+        sim.tick(0)
+    return sim.kafka.ids[topic]
 
 
-def small_world() -> World:
+def small_sim() -> Simulation:
     """Return a simulation whose sequencer tracks topics by id."""
-    world = World()
-    world.sequencer.retire()
-    return world
+    sim = Simulation()
+    sim.sequencer.retire()
+    return sim
 
 
 def test_goes_on_with_the_topic_that_has_the_name_now() -> None:
-    world = small_world()
-    subscriber = world.subscriber("ab")
+    sim = small_sim()
+    subscriber = sim.subscriber("ab")
     for topic in "aab":
-        world.publish(topic)
+        sim.publish(topic)
     events = everything(subscriber)
-    topic_id = recreate(world, "a")
+    topic_id = recreate(sim, "a")
     for topic in "aba":
-        world.publish(topic)
+        sim.publish(topic)
     events += everything(subscriber)
     of_a = [event for event in events if event.topic == "a"]
     assert [event.n for event in of_a] == [1, 2, 3, 4]
@@ -57,55 +57,55 @@ def test_goes_on_with_the_topic_that_has_the_name_now() -> None:
 
 
 def test_receipts_tell_which_topic_of_a_name() -> None:
-    world = small_world()
-    subscriber = world.subscriber("a")
-    world.publish("a")
+    sim = small_sim()
+    subscriber = sim.subscriber("a")
+    sim.publish("a")
     events = everything(subscriber)
-    recreate(world, "a")
-    world.publish("a")
-    world.publish("a")
+    recreate(sim, "a")
+    sim.publish("a")
+    sim.publish("a")
     events += everything(subscriber)
     subscriber.close()
-    receipts = receipts_of(world.kafka, "s")
+    receipts = receipts_of(sim.kafka, "s")
     assert all(receipt.is_of(event) for receipt, event in zip(receipts, events, strict=True))
     assert len({receipt.source.topic_id for receipt in receipts}) == 2
 
 
 @pytest.mark.parametrize("away", [True, False])
 def test_what_was_stamped_and_not_read_stops_a_subscriber(away: bool) -> None:
-    world = small_world()
-    subscriber = world.subscriber("ab", max_buffered=1)
-    former = world.kafka.ids["a"]
+    sim = small_sim()
+    subscriber = sim.subscriber("ab", max_buffered=1)
+    former = sim.kafka.ids["a"]
     for topic in "a" * 40 + "bb":  # more than the read-ahead
-        world.publish(topic)
+        sim.publish(topic)
     take(subscriber, 1)
-    while world.sequencer.run():
+    while sim.sequencer.run():
         pass
     if away:
         subscriber.close()
-    recreate(world, "a")
-    world.publish("a")
+    recreate(sim, "a")
+    sim.publish("a")
     if away:
-        subscriber = world.subscriber("ab")
+        subscriber = sim.subscriber("ab")
     with pytest.raises(EventsLost, match=f"Kafka topic a with id {former} was deleted or recreated") as told:
         everything(subscriber)
     assert "--on-lost skip" in told.value.remedy
 
 
 def test_with_skip_it_is_marked_and_the_order_goes_on() -> None:
-    world = small_world()
-    first = world.subscriber("ab")
-    other = world.subscriber("ab", id="other")
+    sim = small_sim()
+    first = sim.subscriber("ab")
+    other = sim.subscriber("ab", id="other")
     for _ in range(4):
-        world.publish("a")
-        world.publish("b")
+        sim.publish("a")
+        sim.publish("b")
     seen = everything(other)
     take(first, 2)
     first.close()
-    topic_id = recreate(world, "a")
-    world.publish("a")
+    topic_id = recreate(sim, "a")
+    sim.publish("a")
     seen += everything(other)
-    events = everything(world.subscriber("ab", on_lost="skip"))
+    events = everything(sim.subscriber("ab", on_lost="skip"))
     assert [event.g for event in events] == [event.g for event in seen if event.g >= events[0].g]
     assert len(events) == len(seen) - 2
     assert {event.topic_id == topic_id for event in events if isinstance(event, Lost)} == {False}
@@ -115,16 +115,16 @@ def test_with_skip_it_is_marked_and_the_order_goes_on() -> None:
 
 def test_a_later_process_knows_of_topics_that_were_retired_while_nobody_ran() -> None:
     """The Retired response is older than the latest responses and is not addressed to this id."""
-    world = small_world()
-    first = world.subscriber("ab")
-    world.publish("a")
+    sim = small_sim()
+    first = sim.subscriber("ab")
+    sim.publish("a")
     everything(first)
     first.close()
-    former = world.kafka.ids["a"]
-    recreate(world, "a")
-    world.subscriber("b", id="other").close()
-    world.publish("a")
-    second = world.subscriber("ab")
+    former = sim.kafka.ids["a"]
+    recreate(sim, "a")
+    sim.subscriber("b", id="other").close()
+    sim.publish("a")
+    second = sim.subscriber("ab")
     assert len(everything(second)) == 1
     sources = second._session.machine.position().sources
     assert former not in {source.topic_id for source in sources}
@@ -133,60 +133,60 @@ def test_a_later_process_knows_of_topics_that_were_retired_while_nobody_ran() ->
 
 def test_events_that_the_job_never_saw_hold_nobody_up() -> None:
     """The events were fetched, but their topic was deleted before the job stamped them."""
-    world = small_world()
-    subscriber = world.subscriber("ab", max_buffered=2)
+    sim = small_sim()
+    subscriber = sim.subscriber("ab", max_buffered=2)
     for topic in "aab":
-        world.publish(topic)
+        sim.publish(topic)
     everything(subscriber)
-    world.running = False
+    sim.running = False
     for _ in range(6):
-        world.publish("a")
+        sim.publish("a")
     for _ in range(20):
         subscriber._session.pump(0)
     assert subscriber.metrics().buffered_events > 0
-    world.running = True
-    recreate(world, "a")
-    world.publish("a")
-    world.publish("b")
+    sim.running = True
+    recreate(sim, "a")
+    sim.publish("a")
+    sim.publish("b")
     events = everything(subscriber)
     assert [event.topic for event in sorted(events, key=lambda event: event.topic)] == ["a", "b"]
-    assert {event.topic_id for event in events if event.topic == "a"} == {world.kafka.ids["a"]}
+    assert {event.topic_id for event in events if event.topic == "a"} == {sim.kafka.ids["a"]}
     assert subscriber.metrics().buffered_events == 0
 
 
 def test_a_topic_that_is_deleted_and_owes_nothing_is_no_news() -> None:
-    world = small_world()
-    subscriber = world.subscriber("ab")
-    world.publish("a")
+    sim = small_sim()
+    subscriber = sim.subscriber("ab")
+    sim.publish("a")
     everything(subscriber)
-    world.kafka.delete("a")
-    world.publish("b")
-    world.publish("b")
+    sim.kafka.delete("a")
+    sim.publish("b")
+    sim.publish("b")
     assert len(everything(subscriber)) == 2
     assert not [source for source in subscriber._session._feed.event_partitions if source.topic == "a"]
 
 
 def test_what_is_ready_when_its_topic_goes_is_still_handed_out() -> None:
-    world = small_world()
-    subscriber = world.subscriber("a")
+    sim = small_sim()
+    subscriber = sim.subscriber("a")
     for _ in range(3):
-        world.publish("a")
+        sim.publish("a")
     await_ready(subscriber, 3)
-    recreate(world, "a")
+    recreate(sim, "a")
     assert [event.tag for event in take(subscriber, 3)] == [None] * 3
 
 
 def test_another_topic_of_the_name_before_the_job_knows_of_it() -> None:
     """The stamps name the old topic. Records of the new one at the same offsets must never be used for them."""
-    world = small_world()
-    subscriber = world.subscriber("a")
-    world.publish("a")
-    world.publish("a")
-    while world.sequencer.run():
+    sim = small_sim()
+    subscriber = sim.subscriber("a")
+    sim.publish("a")
+    sim.publish("a")
+    while sim.sequencer.run():
         pass
-    former = world.kafka.ids["a"]
-    recreate(world, "a", retire=False)
+    former = sim.kafka.ids["a"]
+    recreate(sim, "a", retire=False)
     for number in (0, 1):
-        world.kafka.append(Partition("a", number), value=b"a1")
+        sim.kafka.append(Partition("a", number), value=b"a1")
     with pytest.raises(EventsLost, match=f"with id {former} was deleted"):
         everything(subscriber)

@@ -6,11 +6,11 @@ from operator import attrgetter
 
 import pytest
 from federations.network import Network, SimLinks
-from live_delivery.domain import LiveWorld
+from live_delivery.domain import LiveSimulation
 from prometheus_client import CollectorRegistry
 from relay_server.memory_feed import ORIGIN, MemoryFeed, MemoryOrder
 from relay_server.running import RunningRelay
-from sim.small_domain import World
+from sim.small_domain import Simulation
 
 import totalorder as to
 from totalorder.kafka.transport import Partition
@@ -37,7 +37,7 @@ class Domain:
     reader_class, async_reader_class = to.Reader, to.AsyncReader
 
     def __init__(self, *, live):
-        self.world, self.live, self.counts = LiveWorld(), live, dict.fromkeys("abc", 0)
+        self.sim, self.live, self.counts = LiveSimulation(), live, dict.fromkeys("abc", 0)
 
     def publish(self, topics):
         for topic in topics:
@@ -45,15 +45,15 @@ class Domain:
             self.write(topic, str(self.counts[topic]))
 
     def write(self, topic, value):
-        self.world.write(topic, value)
-        self.world.tick(0.1)
+        self.sim.write(topic, value)
+        self.sim.tick(0.1)
 
     def names(self, topics):
         return tuple(topics)
 
     def settings(self):
-        shared = {name: value for name, value in self.world.settings("", None).items() if name != "id"}
-        return shared | {"live": self.live, "live_transport": self.world.transport()}
+        shared = {name: value for name, value in self.sim.settings("", None).items() if name != "id"}
+        return shared | {"live": self.live, "live_transport": self.sim.transport()}
 
     def subscriber(self, topics="ab", kind=to.Subscriber, **settings):
         return kind(self.names(topics), **{"id": "s", **self.settings(), **settings})
@@ -62,13 +62,13 @@ class Domain:
         return (kind or self.reader_class)(self.names(topics), **self.settings() | settings)
 
     def kafka_of(self, topic):
-        return self.world.kafka
+        return self.sim.kafka
 
     def stall(self):
-        self.world.running = self.world.sampling = False
+        self.sim.running = self.sim.sampling = False
 
     def recover(self):
-        self.world.running = True
+        self.sim.running = True
 
 
 class Federation(Domain):
@@ -79,7 +79,7 @@ class Federation(Domain):
     def __init__(self, monkeypatch, *, live):
         self.network, self.live, self.counts = Network(), live, dict.fromkeys("abc", 0)
         self.sites = dict(zip("abc", self.network.sites.values(), strict=True))
-        self.brokers = {topic: World() for topic in self.sites}
+        self.brokers = {topic: Simulation() for topic in self.sites}
         for topic, site in self.sites.items():
             site.transport = self.brokers[topic].transport()
         monkeypatch.setattr(consumer, "KafkaLinks", lambda _, *, live, **__: SimLinks(self.network, live=live))
@@ -227,12 +227,12 @@ def test_live_frontier_ends_a_poll_while_the_job_is_down_and_never_passes_a_kept
     async def main():
         async with system.reader(kind=to.AsyncReader) as reader:
             assert await reader.poll(system.quiet_s) is None
-            system.world.running, before = False, reader.live_frontier
+            system.sim.running, before = False, reader.live_frontier
             system.publish("c")
             assert not await reader.poll_batch(timeout_s=10 * WAIT_S, progress=True)
             assert (reader.live_frontier > before, system.settings()["clock"]() < WAIT_S) == (True, True)
-            system.world.write("a", "1")
-            system.world.write("a", "2")
+            system.sim.write("a", "1")
+            system.sim.write("a", "2")
             cancelled = asyncio.ensure_future(reader.poll_batch(timeout_s=WAIT_S))
             await asyncio.sleep(0)
             cancelled.cancel()

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from sim.kafka import SimTransport
-from sim.small_domain import World, await_ready, take
+from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import (
     BrokerUnavailable,
@@ -27,13 +27,13 @@ from totalorder.subscriber import Event, Position, Subscriber
 
 @pytest.mark.parametrize("m", [1, 2])
 def test_delivers_in_order_and_goes_on_after_a_restart(m: int) -> None:
-    world = World(min_subscriptions=m)
-    first = world.subscriber("ab", save_interval_s=0)
+    sim = Simulation(min_subscriptions=m)
+    first = sim.subscriber("ab", save_interval_s=0)
     for topic in "aabbcab":
-        world.publish(topic)
+        sim.publish(topic)
     events = take(first, 4)
     first.close()
-    second = world.subscriber("ab")
+    second = sim.subscriber("ab")
     events += take(second, 2)
     assert [event.value for event in sorted(events, key=lambda e: e.g)] == [b"a1", b"a2", b"b3", b"b4", b"a6", b"b7"]
     assert second.poll(1) is None
@@ -56,15 +56,15 @@ def drained(subscriber: Subscriber) -> list[Event]:
 
 
 def test_what_was_not_acknowledged_comes_again_with_a_tag() -> None:
-    world = World()
-    first = world.subscriber("a", save_interval_s=0)
+    sim = Simulation()
+    first = sim.subscriber("a", save_interval_s=0)
     for _ in range(3):
-        world.publish("a")
+        sim.publish("a")
     take(first, 1)
-    world.now += 1  # such a slow application reserves one event at a time
+    sim.now += 1  # such a slow application reserves one event at a time
     assert first.poll(60) is not None
-    second = world.subscriber("a")
-    world.publish("a")
+    second = sim.subscriber("a")
+    sim.publish("a")
     assert [(e.value, e.tag) for e in take(second, 3)] == [
         (b"a2", "redelivered"),
         (b"a3", None),
@@ -73,26 +73,26 @@ def test_what_was_not_acknowledged_comes_again_with_a_tag() -> None:
 
 
 def test_a_with_block_that_fails_saves_what_was_acknowledged_and_nothing_more() -> None:
-    world = World()
+    sim = Simulation()
 
     def work() -> None:
-        with world.subscriber("a", save_interval_s=1000) as first:
+        with sim.subscriber("a", save_interval_s=1000) as first:
             for _ in range(3):
-                world.publish("a")
+                sim.publish("a")
             take(first, 1)
             assert first.poll(60) is not None
             raise RuntimeError
 
     with pytest.raises(RuntimeError):
         work()
-    assert values(take(world.subscriber("a"), 2)) == ["a2", "a3"]
+    assert values(take(sim.subscriber("a"), 2)) == ["a2", "a3"]
 
 
 def test_acknowledging_is_cumulative_and_an_older_event_changes_nothing() -> None:
-    world = World()
-    first = world.subscriber("a")
+    sim = Simulation()
+    first = sim.subscriber("a")
     for _ in range(3):
-        world.publish("a")
+        sim.publish("a")
     one, two = first.poll(60), first.poll(60)
     assert one is not None
     assert two is not None
@@ -101,13 +101,13 @@ def test_acknowledging_is_cumulative_and_an_older_event_changes_nothing() -> Non
     assert first.position == two.position
     assert first.metrics().unacknowledged == 0
     first.close()
-    assert values(take(world.subscriber("a"), 1)) == ["a3"]
+    assert values(take(sim.subscriber("a"), 1)) == ["a3"]
 
 
 def test_an_event_of_another_subscriber_cannot_be_acknowledged() -> None:
-    world = World()
-    first, second = world.subscriber("a"), world.subscriber("a", id="other")
-    world.publish("a")
+    sim = Simulation()
+    first, second = sim.subscriber("a"), sim.subscriber("a", id="other")
+    sim.publish("a")
     event = first.poll(60)
     assert event is not None
     said = r"ack.. was given a#1 .a.1.@0, g \d+., which subscriber 'other' has not delivered. Acknowledge an event with"
@@ -121,106 +121,106 @@ def test_an_event_of_another_subscriber_cannot_be_acknowledged() -> None:
 
 
 def test_start_new_begins_at_the_present() -> None:
-    world = World()
-    world.subscriber("a").close()
-    world.publish("a")
-    second = world.subscriber("a", start="now")
-    world.publish("a")
+    sim = Simulation()
+    sim.subscriber("a").close()
+    sim.publish("a")
+    second = sim.subscriber("a", start="now")
+    sim.publish("a")
     assert values(take(second, 1)) == ["a2"]
 
 
 def test_positions_are_saved_from_time_to_time_and_old_ones_deleted() -> None:
-    world = World()
+    sim = Simulation()
     partitions = [Partition("d.positions", number) for number in range(2)]
 
     def keys() -> list[tuple[bytes | None, bool]]:
-        return [(r.key, r.value is None) for at in partitions for r in world.kafka.logs.get(at, [])]
+        return [(r.key, r.value is None) for at in partitions for r in sim.kafka.logs.get(at, [])]
 
-    first = world.subscriber("a", save_interval_s=5)
+    first = sim.subscriber("a", save_interval_s=5)
     assert keys() == [(b"s/1", False)]
-    world.publish("a")
+    sim.publish("a")
     take(first, 1)
     assert keys() == [(b"s/1", False)] * 2  # the second record shrinks the reservation to this event
-    world.now += 5
+    sim.now += 5
     first.poll(0)
     assert keys() == [(b"s/1", False)] * 3
-    world.subscriber("a")
+    sim.subscriber("a")
     assert keys()[3:] == [(b"s/2", False), (b"s/1", True)]
 
 
 def test_a_subscriber_without_events_keeps_its_offsets_from_ageing() -> None:
     """With topics by key, other events fill the partition. Their expiry must not look like a loss."""
-    world = World(topic_by="key")
+    sim = Simulation(topic_by="key")
 
     def publish(key: bytes) -> None:
-        world.count += 1
-        world.kafka.append(Partition("a", 0), key=key, value=b"", timestamp_ms=world.count)
+        sim.count += 1
+        sim.kafka.append(Partition("a", 0), key=key, value=b"", timestamp_ms=sim.count)
 
-    first = world.subscriber("x", save_interval_s=0)
+    first = sim.subscriber("x", save_interval_s=0)
     publish(b"x")
     take(first, 1)
     for _ in range(10):
         publish(b"other")
-        world.now += 30
+        sim.now += 30
         assert first.poll(1) is None
-    world.kafka.trim(Partition("a", 0), 6)
-    second = world.subscriber("x")
+    sim.kafka.trim(Partition("a", 0), 6)
+    second = sim.subscriber("x")
     publish(b"x")
     assert [(event.offset, event.tag) for event in take(second, 1)] == [(11, None)]
 
 
 def test_what_could_not_be_saved_in_time_is_tried_again_soon() -> None:
     """The save interval must not delay the retry, or the end of an outage would go unnoticed for long."""
-    world = World()
-    transport = world.transport()
-    subscriber = world.subscriber("a", transport=transport)
-    world.publish("a")
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = sim.subscriber("a", transport=transport)
+    sim.publish("a")
     take(subscriber, 1)
     transport.sent.clear()
     transport.refused = {"d.positions": BrokerUnavailable("gone")}
-    world.publish("b")
-    while world.now < 70:
+    sim.publish("b")
+    while sim.now < 70:
         assert subscriber.poll(0.5) is None
-    transport.refused, begun = {}, world.now
+    transport.refused, begun = {}, sim.now
     while "d.positions" not in transport.sent:
-        assert world.now < begun + 3
+        assert sim.now < begun + 3
         assert subscriber.poll(0.5) is None
     transport.sent.clear()
-    while world.now < begun + 50:
+    while sim.now < begun + 50:
         assert subscriber.poll(0.5) is None
     assert "d.positions" not in transport.sent
 
 
 def test_a_batch_that_came_in_parts_is_read_again_from_its_first_one() -> None:
-    world = World(stamps_partitions=1, max_part_bytes=1)
-    first = world.subscriber("a")
+    sim = Simulation(stamps_partitions=1, max_part_bytes=1)
+    first = sim.subscriber("a")
     for _ in range(3):
-        world.publish("a")
+        sim.publish("a")
     await_ready(first, 3)
-    assert world.kafka.end(Partition("d.stamps", 0)) > 3
+    assert sim.kafka.end(Partition("d.stamps", 0)) > 3
     take(first, 1)
     first.close()
-    assert values(take(world.subscriber("a"), 2)) == ["a2", "a3"]
+    assert values(take(sim.subscriber("a"), 2)) == ["a2", "a3"]
 
 
 def test_a_damaged_position_is_refused_with_a_way_out() -> None:
-    world = World()
-    world.subscriber("a").close()
+    sim = Simulation()
+    sim.subscriber("a").close()
     for number in range(2):
-        world.kafka.append(Partition("d.positions", number), key=b"s/1", value=b"{}")
+        sim.kafka.append(Partition("d.positions", number), key=b"s/1", value=b"{}")
     with pytest.raises(WireError, match="--start now"):
-        world.subscriber("a")
-    world.subscriber("a", start="now").close()
+        sim.subscriber("a")
+    sim.subscriber("a", start="now").close()
 
 
 # --- one process per id -----------------------------------------------------------------------------------------------
 
 
 def test_the_newer_process_wins_and_the_older_stops() -> None:
-    world = World()
-    old = world.subscriber("a")
-    new = world.subscriber("a")
-    world.publish("a")
+    sim = Simulation()
+    old = sim.subscriber("a")
+    new = sim.subscriber("a")
+    sim.publish("a")
     assert values(take(new, 1)) == ["a1"]
     for _ in range(2):
         with pytest.raises(Fenced, match="subscriber id 's'"):
@@ -230,13 +230,13 @@ def test_the_newer_process_wins_and_the_older_stops() -> None:
 
 
 def test_unsubscribing_by_someone_else_ends_it_after_what_is_owed() -> None:
-    world = World()
-    subscriber = world.subscriber("a")
-    world.publish("a")
-    world.tick(0)
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
+    sim.publish("a")
+    sim.tick(0)
     request = Unsubscribe(id="s", generation=2, nonce="operator")
-    world.kafka.append(Partition("d.control", 0), value=encode_request(request), timestamp_ms=0)
-    world.publish("a")
+    sim.kafka.append(Partition("d.control", 0), value=encode_request(request), timestamp_ms=0)
+    sim.publish("a")
     assert values(take(subscriber, 1)) == ["a1"]
     with pytest.raises(SubscriptionEnded, match="unsubscribed"):
         subscriber.poll(60)
@@ -246,16 +246,16 @@ def test_unsubscribing_by_someone_else_ends_it_after_what_is_owed() -> None:
 
 
 def test_topics_can_be_left_one_after_the_other() -> None:
-    world = World()
-    subscriber = world.subscriber("abc", max_buffered=1)
+    sim = Simulation()
+    subscriber = sim.subscriber("abc", max_buffered=1)
     for number in range(3):
         for topic in "abc":
-            world.publish(topic, f"{topic}{number}")
-    world.tick(0)
+            sim.publish(topic, f"{topic}{number}")
+    sim.tick(0)
     subscriber.unsubscribe(["a"])
     subscriber.unsubscribe(["b"])  # from the last granted set, which delivery has not reached yet
     for topic in "abc":
-        world.publish(topic, f"{topic}3")
+        sim.publish(topic, f"{topic}3")
     events = take(subscriber, 10)
     assert [event.value for event in events] == [f"{topic}{n}".encode() for n in range(3) for topic in "abc"] + [b"c3"]
     assert subscriber.topics == ("c",)
@@ -273,90 +273,90 @@ def test_topics_can_be_left_one_after_the_other() -> None:
     ],
 )
 def test_what_cannot_be_left_changes_nothing(given: Any, drain: bool, why: str) -> None:
-    world = World()
-    subscriber = world.subscriber("ab")
+    sim = Simulation()
+    subscriber = sim.subscriber("ab")
     with pytest.raises(SettingsError, match=why):
         subscriber.unsubscribe(given, drain=drain)
-    world.publish("b", "b1")
+    sim.publish("b", "b1")
     assert [event.value for event in take(subscriber, 1)] == [b"b1"]
     assert subscriber.topics == ("a", "b")
 
 
 def test_unsubscribe_drains_or_drops() -> None:
-    world = World()
+    sim = Simulation()
     for drain, expected in ((True, ["a1"]), (False, [])):
-        subscriber = world.subscriber("a", start="now")
-        world.count = 0
-        world.publish("a")
-        world.tick(0)
+        subscriber = sim.subscriber("a", start="now")
+        sim.count = 0
+        sim.publish("a")
+        sim.tick(0)
         subscriber.unsubscribe(drain=drain)
-        world.publish("a")
+        sim.publish("a")
         assert values(list(subscriber)) == expected
         assert subscriber.finished
         subscriber.close()
 
 
 def test_after_its_end_a_subscription_begins_anew() -> None:
-    world = World()
-    first = world.subscriber("a")
-    world.publish("a")
+    sim = Simulation()
+    first = sim.subscriber("a")
+    sim.publish("a")
     assert values(take(first, 1)) == ["a1"]
     first.unsubscribe(drain=False)
     first.close()
-    world.publish("a")
-    world.tick(0)
-    second = world.subscriber("a")
-    world.publish("a")
+    sim.publish("a")
+    sim.tick(0)
+    second = sim.subscriber("a")
+    sim.publish("a")
     assert [(e.value, e.tag) for e in take(second, 1)] == [(b"a3", None)]
 
 
 def test_a_lapse_stops_a_process_and_the_next_one_loses_nothing() -> None:
-    world = World()
-    first = world.subscriber("ab", lease_s=10)
-    world.publish("a")
+    sim = Simulation()
+    first = sim.subscriber("ab", lease_s=10)
+    sim.publish("a")
     take(first, 1)
-    world.now += 100
-    world.sequencer.time_ms += 100_000
-    world.publish("b")  # an idle domain expires nothing
-    world.sequencer.run()
-    world.publish("a")
-    world.sequencer.run()
+    sim.now += 100
+    sim.sequencer.time_ms += 100_000
+    sim.publish("b")  # an idle domain expires nothing
+    sim.sequencer.run()
+    sim.publish("a")
+    sim.sequencer.run()
     with pytest.raises(SubscriptionEnded, match=r"id 's' in domain 'd' expired at g \d+: .* lease of 10 s"):
         drained(first)
     first.close()
-    second = world.subscriber("ab", lease_s=10)
-    world.publish("b")
+    second = sim.subscriber("ab", lease_s=10)
+    sim.publish("b")
     assert sorted(values(take(second, 3))) == ["a3", "b2", "b4"]
 
 
 def test_the_lease_is_renewed_in_time() -> None:
-    world = World()
-    subscriber = world.subscriber("a", lease_s=9)
-    began = world.now
+    sim = Simulation()
+    subscriber = sim.subscriber("a", lease_s=9)
+    began = sim.now
     for _ in range(20):
-        world.publish("a")
+        sim.publish("a")
         subscriber.poll(2)
-        world.now += 2
+        sim.now += 2
     kinds = [
-        encoded for r in world.kafka.logs[Partition("d.grants", 0)] if (encoded := r.value) and b"renewed" in encoded
+        encoded for r in sim.kafka.logs[Partition("d.grants", 0)] if (encoded := r.value) and b"renewed" in encoded
     ]
-    assert (world.now - began) / 6 <= len(kinds) <= (world.now - began) / 3 + 1
+    assert (sim.now - began) / 6 <= len(kinds) <= (sim.now - began) / 3 + 1
 
 
 @pytest.mark.parametrize(
     ("setting", "sent"), [({"lease_s": 1}, "d.control"), ({"save_interval_s": 0.4}, "d.positions")]
 )
 def test_what_is_due_soon_is_done_however_many_events_are_ready(setting: dict[str, object], sent: str) -> None:
-    world = World()
-    transport = world.transport()
+    sim = Simulation()
+    transport = sim.transport()
     settings: dict[str, object] = {"save_interval_s": 1000} | setting
-    subscriber = world.subscriber("a", "s", transport, **settings)
+    subscriber = sim.subscriber("a", "s", transport, **settings)
     for _ in range(5):
-        world.publish("a")
+        sim.publish("a")
     await_ready(subscriber, 5)
     take(subscriber, 1)
     transport.sent.clear()
-    world.now += 0.4
+    sim.now += 0.4
     take(subscriber, 1)
     assert sent in transport.sent
 
@@ -366,22 +366,22 @@ def test_what_is_due_soon_is_done_however_many_events_are_ready(setting: dict[st
 
 @pytest.mark.parametrize("topic_by", ["topic", "key"])
 def test_changes_its_topics_at_one_position(topic_by: str) -> None:
-    world = World(topic_by=topic_by)
+    sim = Simulation(topic_by=topic_by)
 
     def publish(topic: str) -> None:
-        world.count += 1
+        sim.count += 1
         kafka_topic = topic if topic_by == "topic" else "a"
-        world.kafka.append(
+        sim.kafka.append(
             Partition(kafka_topic, 0),
             key=topic.encode(),
-            value=f"{topic}{world.count}".encode(),
-            timestamp_ms=world.count,
+            value=f"{topic}{sim.count}".encode(),
+            timestamp_ms=sim.count,
         )
 
-    subscriber = world.subscriber("ab")
+    subscriber = sim.subscriber("ab")
     for topic in "abc":
         publish(topic)
-    world.tick(0)
+    sim.tick(0)
     subscriber.subscribe(["b", "c"])
     assert subscriber.topics in (("a", "b"), ("b", "c"))
     for topic in "abc":
@@ -393,8 +393,8 @@ def test_changes_its_topics_at_one_position(topic_by: str) -> None:
 class GrantsFirst(SimTransport):
     """Returns all available records at each poll, grants first."""
 
-    def __init__(self, world: World) -> None:
-        super().__init__(world.kafka, world.rng, world.tick, most=50, fair=True)
+    def __init__(self, sim: Simulation) -> None:
+        super().__init__(sim.kafka, sim.rng, sim.tick, most=50, fair=True)
 
     def poll(self, timeout_s: float) -> list[Record]:
         return sorted(super().poll(timeout_s), key=lambda record: record.topic != "d.grants")
@@ -402,30 +402,30 @@ class GrantsFirst(SimTransport):
 
 def test_what_was_fetched_before_a_partition_is_read_again_counts_for_nothing() -> None:
     """The new topic's events were discarded, and a later one arrives together with the grant."""
-    world = World(topic_by="key")
+    sim = Simulation(topic_by="key")
 
     def publish(key: bytes) -> None:
-        world.count += 1
-        world.kafka.append(Partition("a", 0), key=key, value=b"%s%d" % (key, world.count), timestamp_ms=world.count)
+        sim.count += 1
+        sim.kafka.append(Partition("a", 0), key=key, value=b"%s%d" % (key, sim.count), timestamp_ms=sim.count)
 
-    transport = GrantsFirst(world)
-    subscriber = world.subscriber("x", transport=transport)
+    transport = GrantsFirst(sim)
+    subscriber = sim.subscriber("x", transport=transport)
     publish(b"x")
     take(subscriber, 1)
-    world.running = False
+    sim.running = False
     publish(b"y")
     assert subscriber.poll(0) is None
     publish(b"y")
-    world.running = True
+    sim.running = True
     subscriber.subscribe(["x", "y"])
     assert values(take(subscriber, 2)) == ["y2", "y3"]
 
 
 def test_little_is_read_while_the_application_takes_nothing() -> None:
-    world = World()
-    subscriber = world.subscriber("a", max_buffered=2)
+    sim = Simulation()
+    subscriber = sim.subscriber("a", max_buffered=2)
     for _ in range(60):
-        world.publish("a")
+        sim.publish("a")
     for _ in range(100):
         subscriber._session.pump(0)
     held = subscriber.metrics()
@@ -434,11 +434,11 @@ def test_little_is_read_while_the_application_takes_nothing() -> None:
 
 
 def test_pause_holds_everything_back_and_resume_lets_it_come() -> None:
-    world = World()
-    subscriber = world.subscriber("a", lease_s=30)
+    sim = Simulation()
+    subscriber = sim.subscriber("a", lease_s=30)
     subscriber.pause()
     for _ in range(5):
-        world.publish("a")
+        sim.publish("a")
         assert subscriber.poll(10) is None
     subscriber.resume()
     assert values(take(subscriber, 5)) == ["a1", "a2", "a3", "a4", "a5"]
@@ -448,44 +448,44 @@ def test_pause_holds_everything_back_and_resume_lets_it_come() -> None:
 
 
 def test_wrong_settings_are_refused_before_anything_is_sent() -> None:
-    world = World()
+    sim = Simulation()
     bad: list[Callable[[], Subscriber]] = [
-        lambda: world.subscriber(""),
-        lambda: Subscriber("abc", id="s", domain="d", transport=world.transport()),
-        lambda: world.subscriber("a", id="a/b"),
-        lambda: world.subscriber("a", lease_s=-1),
-        lambda: world.subscriber("a", start_timeout_s=0),
-        lambda: world.subscriber("a", max_buffered=0),
-        lambda: world.subscriber("a", save_interval_s=-1),
-        lambda: world.subscriber("a", start="oldest"),
+        lambda: sim.subscriber(""),
+        lambda: Subscriber("abc", id="s", domain="d", transport=sim.transport()),
+        lambda: sim.subscriber("a", id="a/b"),
+        lambda: sim.subscriber("a", lease_s=-1),
+        lambda: sim.subscriber("a", start_timeout_s=0),
+        lambda: sim.subscriber("a", max_buffered=0),
+        lambda: sim.subscriber("a", save_interval_s=-1),
+        lambda: sim.subscriber("a", start="oldest"),
     ]
     for make in bad:
         with pytest.raises(SettingsError):
             make()
-    assert Partition("d.control", 0) not in world.kafka.logs
+    assert Partition("d.control", 0) not in sim.kafka.logs
 
 
 def test_says_when_the_sequencer_does_not_answer() -> None:
-    world = World()
-    world.running = False
+    sim = Simulation()
+    sim.running = False
     with pytest.raises(SequencerUnavailable, match=r"within 60 s.*totalorder sequence"):
-        world.subscriber("a")
-    assert world.now < 70
-    del world.kafka.topics["d.stamps"]
+        sim.subscriber("a")
+    assert sim.now < 70
+    del sim.kafka.topics["d.stamps"]
     with pytest.raises(SequencerUnavailable, match=r"no topic d\.stamps"):
-        world.subscriber("a", start_timeout_s=1)
+        sim.subscriber("a", start_timeout_s=1)
 
 
 def test_a_rejection_carries_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+    sim = Simulation()
     monkeypatch.setattr("totalorder.subscriber.validation.valid_topic", lambda name: True)
     with pytest.raises(Rejected, match="not a usable name"):
-        world.subscriber(["a", "x" * 256])
+        sim.subscriber(["a", "x" * 256])
 
 
 def test_a_closed_subscriber_says_so_and_its_iterator_ends() -> None:
-    world = World()
-    subscriber = world.subscriber("a")
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
     subscriber.close()
     subscriber.close()
     assert list(subscriber) == []
@@ -494,10 +494,10 @@ def test_a_closed_subscriber_says_so_and_its_iterator_ends() -> None:
 
 
 def test_stop_ends_the_iterator() -> None:
-    world = World()
-    subscriber = world.subscriber("a")
-    world.publish("a")
-    world.publish("a")
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
+    sim.publish("a")
+    sim.publish("a")
     seen = []
     for event in subscriber:
         seen.append(event)
@@ -506,12 +506,12 @@ def test_stop_ends_the_iterator() -> None:
 
 
 def test_foreign_records_in_the_domains_topics_stop_it_by_name() -> None:
-    world = World()
-    subscriber = world.subscriber("a")
-    world.kafka.append(Partition("d.grants", 0), value=b"hello")
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
+    sim.kafka.append(Partition("d.grants", 0), value=b"hello")
     with pytest.raises(WireError, match="grants"):
         subscriber.poll(60)
-    other = World()
+    other = Simulation()
     subscriber = other.subscriber("a")
     for number in range(2):
         other.kafka.append(Partition("d.stamps", number), value=b"hello")
@@ -520,26 +520,26 @@ def test_foreign_records_in_the_domains_topics_stop_it_by_name() -> None:
 
 
 def test_trimmed_partitions_stop_it_by_name() -> None:
-    world = World()
-    first = world.subscriber("a")
+    sim = Simulation()
+    first = sim.subscriber("a")
     for _ in range(4):
-        world.publish("a")
+        sim.publish("a")
     take(first, 1)
     first.close()
     for number in range(2):
-        world.kafka.trim(Partition("a", number), 2)
+        sim.kafka.trim(Partition("a", number), 2)
     with pytest.raises(EventsLost, match=r"of topic 'a' is stamped .* but Kafka no longer has it"):
-        world.subscriber("a").poll(60)
+        sim.subscriber("a").poll(60)
 
 
 def test_a_broker_that_is_gone_does_not_hide_what_went_wrong_before(caplog: pytest.LogCaptureFixture) -> None:
     """If the save on close fails, the previous position stands and the block's own error propagates."""
-    world = World()
+    sim = Simulation()
 
     def work() -> None:
-        transport = world.transport()
-        with world.subscriber("a", transport=transport) as subscriber:
-            world.publish("a")
+        transport = sim.transport()
+        with sim.subscriber("a", transport=transport) as subscriber:
+            sim.publish("a")
             assert subscriber.poll(60) is not None
             transport.refused = dict.fromkeys(("d.positions", "d.receipts"), BrokerUnavailable("gone"))
             raise RuntimeError("mine")

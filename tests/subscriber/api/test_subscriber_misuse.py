@@ -8,7 +8,7 @@ import pytest
 from harness.fork import in_a_fork
 from harness.two_threads import within
 from sim.kafka import SimTransport
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.factory import CLIENTS, Client
@@ -74,11 +74,11 @@ def test_a_start_without_a_broker_takes_no_longer_than_told(client: Client) -> N
 
 @pytest.mark.parametrize("given", [None, "orders", 7])
 def test_only_events_are_acknowledged(given: Any) -> None:
-    world = World()
-    subscriber = world.subscriber("a")
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
     with pytest.raises(Error, match=r"ack\(\) needs an event or batch from .* the iterator, not"):
         subscriber.ack(given)
-    world.publish("a")
+    sim.publish("a")
     take(subscriber, 1)
 
 
@@ -94,13 +94,13 @@ def test_only_events_are_acknowledged(given: Any) -> None:
     ],
 )
 def test_a_second_thread_is_told_which_rule_it_breaks(call: Callable[[Subscriber], object]) -> None:
-    world = World()
-    transport = world.transport()
-    subscriber = world.subscriber("a", transport=transport)
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = sim.subscriber("a", transport=transport)
     with within(subscriber.poll, transport), pytest.raises(Error, match=r"two threads .*at the same time.*Only stop"):
         call(subscriber)
-    transport.on_poll = world.tick
-    world.publish("a")
+    transport.on_poll = sim.tick
+    sim.publish("a")
     take(subscriber, 1)
     subscriber.close()
     assert transport.closed
@@ -108,14 +108,14 @@ def test_a_second_thread_is_told_which_rule_it_breaks(call: Callable[[Subscriber
 
 def test_a_signal_handler_is_told_which_rule_it_breaks() -> None:
     """The handler runs in the polling thread, in the middle of a poll."""
-    world = World()
-    transport = world.transport()
-    subscriber = world.subscriber("a", transport=transport)
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = sim.subscriber("a", transport=transport)
     transport.on_poll = lambda _: subscriber.close()
     with pytest.raises(Error, match=r"during another call.*Only stop"):
         subscriber.poll(0)
-    transport.on_poll = world.tick
-    world.publish("a")
+    transport.on_poll = sim.tick
+    sim.publish("a")
     take(subscriber, 1)
 
 
@@ -131,7 +131,7 @@ def test_a_setting_that_cannot_be_ends_a_subscriber_only_where_something_was_tou
 
 @pytest.mark.parametrize("timeout_s", [NAN, None, "1"])
 def test_a_time_to_wait_is_a_number(timeout_s: Any) -> None:
-    subscriber = World().subscriber("a")
+    subscriber = Simulation().subscriber("a")
     for call in (subscriber.poll, lambda given: subscriber.poll_batch(1, given)):
         with pytest.raises(SettingsError, match=r"timeout_s = .* is not a number"):
             call(timeout_s)
@@ -140,9 +140,9 @@ def test_a_time_to_wait_is_a_number(timeout_s: Any) -> None:
 
 def test_in_a_fork_of_its_process_a_subscriber_is_refused_and_close_leaves_kafka_alone() -> None:
     """The connections belong to the parent process, and the client's threads do not exist in the fork."""
-    world = World()
-    subscriber = world.subscriber("a")
-    world.publish("a")
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
+    sim.publish("a")
     transport = subscriber._session._transport
     assert isinstance(transport, SimTransport)
 
@@ -167,27 +167,27 @@ def test_in_a_fork_of_its_process_a_subscriber_is_refused_and_close_leaves_kafka
 
 def test_the_position_is_not_told_amid_another_call() -> None:
     """Reading the position mutates state that the other thread's call is using."""
-    subscriber = World().subscriber("a")
+    subscriber = Simulation().subscriber("a")
     with subscriber._guard, pytest.raises(Error, match="during another call"):
         _ = subscriber.position
     assert subscriber.position.g == subscriber.granted_g
 
 
 def test_a_later_event_of_another_subscriber_acknowledges_nothing() -> None:
-    world = World()
-    mine, other = world.subscriber("a", id="mine"), world.subscriber("b", id="other")
+    sim = Simulation()
+    mine, other = sim.subscriber("a", id="mine"), sim.subscriber("b", id="other")
     for topic in "aabb":
-        world.publish(topic)
-        world.tick(0)
+        sim.publish(topic)
+        sim.tick(0)
     assert [mine.poll(20) is not None for _ in range(2)] == [True, True]
     with pytest.raises(Error, match="has not delivered"):
         mine.ack(take(other, 2)[-1])
     mine.close()
-    assert [event.value for event in take(world.subscriber("a", id="mine"), 2)] == [b"a1", b"a2"]
+    assert [event.value for event in take(sim.subscriber("a", id="mine"), 2)] == [b"a1", b"a2"]
 
 
 def test_close_in_a_callback_ends_the_iterator() -> None:
-    subscriber: Subscriber[Any] = World().subscriber("a", on_granted=lambda _: subscriber.close())
+    subscriber: Subscriber[Any] = Simulation().subscriber("a", on_granted=lambda _: subscriber.close())
     assert list(subscriber) == []
 
 
@@ -196,4 +196,4 @@ def test_a_callback_that_nobody_would_await_is_refused() -> None:
         """An async callback would never run."""
 
     with pytest.raises(SettingsError, match="on_change cannot be `async def`"):
-        World().subscriber("a", on_change=on_change)
+        Simulation().subscriber("a", on_change=on_change)

@@ -60,7 +60,7 @@ many_worlds = worlds(changes, losses, ends)
 whole_worlds = worlds(changes)
 
 
-class World:
+class Simulation:
     """The engine's output and both machines, which read it in an order chosen by the seed."""
 
     def __init__(
@@ -301,12 +301,12 @@ tiny = st.fixed_dictionaries(
 @settings(max_examples=150, deadline=None)
 @given(many_worlds, st.integers(1, 4), tiny, seeds)
 def test_the_same_comes_out_in_every_step(items: list[Item], shards: int, limits: dict[str, Any], seed: int) -> None:
-    world = World(items, random.Random(seed), shards=shards, m=1, **limits)
-    world.live()
-    assert world.failed is None
+    sim = Simulation(items, random.Random(seed), shards=shards, m=1, **limits)
+    sim.live()
+    assert sim.failed is None
     expected = reference_deliveries(items, reference_intervals(items, ME))
-    told = [each.g for each in world.told[0] if isinstance(each, Deliver | DeliverLost)]
-    over = any(isinstance(each, Finished) for each in world.told[0])
+    told = [each.g for each in sim.told[0] if isinstance(each, Deliver | DeliverLost)]
+    over = any(isinstance(each, Finished) for each in sim.told[0])
     assert told == (expected[: len(told)] if over else expected)
 
 
@@ -315,8 +315,8 @@ def test_the_same_comes_out_in_every_step(items: list[Item], shards: int, limits
 def test_the_same_of_what_kafka_has_no_longer(
     items: list[Item], shards: int, limits: dict[str, Any], seed: int
 ) -> None:
-    world = World(items, random.Random(seed), shards=shards, m=1, retired=True, **limits)
-    world.live(trims=True)
+    sim = Simulation(items, random.Random(seed), shards=shards, m=1, retired=True, **limits)
+    sim.live(trims=True)
 
 
 @settings(max_examples=100, deadline=None)
@@ -324,8 +324,8 @@ def test_the_same_of_what_kafka_has_no_longer(
 def test_the_same_by_frontiers_where_links_are_missing(
     items: list[Item], shards: int, limits: dict[str, Any], seed: int
 ) -> None:
-    world = World(items, random.Random(seed), shards=shards, m=1, forgotten=True, **limits)
-    world.live()
+    sim = Simulation(items, random.Random(seed), shards=shards, m=1, forgotten=True, **limits)
+    sim.live()
 
 
 @settings(max_examples=100, deadline=None)
@@ -333,15 +333,15 @@ def test_the_same_by_frontiers_where_links_are_missing(
 def test_with_m_2_the_same_events_come_in_every_step(
     items: list[Item], shards: int, limits: dict[str, Any], seed: int
 ) -> None:
-    world = World(items, random.Random(seed), shards=shards, m=2, **limits)
-    world.live()
+    sim = Simulation(items, random.Random(seed), shards=shards, m=2, **limits)
+    sim.live()
 
 
 @settings(max_examples=100, deadline=None)
 @given(many_worlds, st.integers(1, 4), tiny, seeds)
 def test_both_go_on_alike_from_any_position(items: list[Item], shards: int, limits: dict[str, Any], seed: int) -> None:
     rng = random.Random(seed)
-    first = World(items, rng, shards=shards, m=1, **limits)
+    first = Simulation(items, rng, shards=shards, m=1, **limits)
     for _ in range(rng.randrange(60)):
         if not first.read_on():
             break
@@ -350,7 +350,7 @@ def test_both_go_on_alike_from_any_position(items: list[Item], shards: int, limi
         return
     last = max(each.g for each in [*first.told[0], Granted(generation=0, g=0, lease_s=0)])
     again = [*items, Change(ME, frozenset(TOPICS[:2]))]
-    second = World(
+    second = Simulation(
         again,
         rng,
         shards=shards,
@@ -372,7 +372,7 @@ def test_it_would_see_a_difference() -> None:
             return super().events(source, EventBlock(*(column[:-1] for column in block)))  # type: ignore[arg-type]
 
     items: list[Item] = [Change(ME, frozenset(TOPICS[:2])), *[Event(TOPICS[0]), Event(TOPICS[1])] * 5]
-    world = World(items, random.Random(1), shards=1, m=1)
-    world.machines = Careless(id=ME, nonce="n", domain=DOMAIN), world.machines[1]
+    sim = Simulation(items, random.Random(1), shards=1, m=1)
+    sim.machines = Careless(id=ME, nonce="n", domain=DOMAIN), sim.machines[1]
     with pytest.raises(AssertionError):
-        world.live()
+        sim.live()

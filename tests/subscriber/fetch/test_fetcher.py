@@ -51,7 +51,7 @@ class Taker:
     def take_events(self, source: Source, records: list[Record], /) -> None:
         self._give([record.offset for record in records])
 
-    def take_gone(self, source: Source, offset: int, /) -> None:
+    def take_deleted(self, source: Source, offset: int, /) -> None:
         self._give((source, offset))
 
     def missing_event(self) -> None:

@@ -6,25 +6,25 @@ from typing import Any
 
 import pytest
 from sim.recovery import recover
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Event, Reader, Subscriber
 
 
-def published(world: World, topics: str) -> list[bytes]:
+def published(sim: Simulation, topics: str) -> list[bytes]:
     """Publish one event per letter, in one batch."""
     values = []
     for topic in topics:
-        world.publish(topic)
-        values.append(f"{topic}{world.count}".encode())
-    world.sequencer.run()
+        sim.publish(topic)
+        values.append(f"{topic}{sim.count}".encode())
+    sim.sequencer.run()
     return values
 
 
-def split(world: World, by: int = 4) -> None:
-    assert recover(world.sequencer, 1, split_by=by)
+def split(sim: Simulation, by: int = 4) -> None:
+    assert recover(sim.sequencer, 1, split_by=by)
 
 
 def values(events: list[Event]) -> list[bytes | None]:
@@ -35,22 +35,22 @@ def rest(subscriber: Subscriber) -> list[bytes | None]:
     return values(list(iter(lambda: subscriber.poll(20), None)))
 
 
-def reader(world: World, **more: Any) -> Reader:
-    return Reader(list("abc"), domain="d", transport=world.transport(), clock=lambda: world.now, **more)
+def reader(sim: Simulation, **more: Any) -> Reader:
+    return Reader(list("abc"), domain="d", transport=sim.transport(), clock=lambda: sim.now, **more)
 
 
-def expire(world: World, numbers: range) -> None:
+def expire(sim: Simulation, numbers: range) -> None:
     for at in (Partition("d.stamps", number) for number in numbers):
-        world.kafka.trim(at, world.kafka.end(at))
+        sim.kafka.trim(at, sim.kafka.end(at))
 
 
 def test_subscriber_continues_only_in_the_partitions_of_its_topics() -> None:
-    world = World()
-    transport = world.transport()
-    subscriber = world.subscriber("a", transport=transport)
-    expected = published(world, "aa")
-    split(world)
-    expected += published(world, "aa")
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = sim.subscriber("a", transport=transport)
+    expected = published(sim, "aa")
+    split(sim)
+    expected += published(sim, "aa")
     assert rest(subscriber) == expected
     (read,) = (at.number for at in transport.positions if at.topic == "d.stamps")
     assert read >= 2
@@ -58,43 +58,43 @@ def test_subscriber_continues_only_in_the_partitions_of_its_topics() -> None:
 
 @pytest.mark.parametrize("acknowledged", range(10))
 def test_next_process_resumes_before_between_and_after_splits(acknowledged: int) -> None:
-    world = World()
-    with world.subscriber("abc") as first:
-        expected = published(world, "abc")
+    sim = Simulation()
+    with sim.subscriber("abc") as first:
+        expected = published(sim, "abc")
         for _ in range(2):
-            split(world, 2)
-            expected += published(world, "abc")
+            split(sim, 2)
+            expected += published(sim, "abc")
         events = list(iter(lambda: first.poll(20), None))
         for event in events[:acknowledged]:
             first.ack(event)
     assert values(events) == expected
-    assert rest(world.subscriber("abc")) == expected[acknowledged:]
+    assert rest(sim.subscriber("abc")) == expected[acknowledged:]
 
 
 def test_subscriber_past_a_split_needs_no_earlier_stamps() -> None:
-    world = World()
-    with world.subscriber("ab") as first:
-        split(world)
-        take(first, len(published(world, "ab")))
+    sim = Simulation()
+    with sim.subscriber("ab") as first:
+        split(sim)
+        take(first, len(published(sim, "ab")))
         assert rest(first) == []
-        expire(world, range(8))
+        expire(sim, range(8))
         first.subscribe(list("abc"))
-        expected = published(world, "abc")
-    assert rest(world.subscriber("abc")) == expected
+        expected = published(sim, "abc")
+    assert rest(sim.subscriber("abc")) == expected
 
 
 @pytest.mark.parametrize("ended", [False, True])
 def test_stopped_subscriber_resumes_with_other_topics(ended: bool) -> None:
-    world = World()
-    with world.subscriber("a") as first:
+    sim = Simulation()
+    with sim.subscriber("a") as first:
         if ended:
             first.unsubscribe()
             assert rest(first) == []
-    owed = published(world, "a")
-    split(world)
-    owed += published(world, "abc")[:1]
-    second = world.subscriber("bc")
-    expected = ([] if ended else owed) + published(world, "abc")[1:]
+    owed = published(sim, "a")
+    split(sim)
+    owed += published(sim, "abc")[:1]
+    second = sim.subscriber("bc")
+    expected = ([] if ended else owed) + published(sim, "abc")[1:]
     assert rest(second) == expected
 
 
@@ -102,21 +102,21 @@ def test_partition_at_a_split_does_not_hold_back_one_before_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """After a lease expiry frontiers decide. One partition has none yet; the other is too full to reach the split."""
-    world = World(stamps_partitions=4)
-    with world.subscriber("ab", lease_s=1_000) as first:
-        expected = [value for _ in range(30) for value in published(world, "aa")]
+    sim = Simulation(stamps_partitions=4)
+    with sim.subscriber("ab", lease_s=1_000) as first:
+        expected = [value for _ in range(30) for value in published(sim, "aa")]
         assert rest(first) == expected
-    split(world, 2)
-    world.tick(2_000)
+    split(sim, 2)
+    sim.tick(2_000)
     monkeypatch.setattr("totalorder.subscriber.session.startup._MOST_WAITING", 2)
-    assert rest(world.subscriber("ab")) == expected
+    assert rest(sim.subscriber("ab")) == expected
 
 
 def test_drain_includes_events_stamped_after_a_split() -> None:
-    world = World()
-    subscriber = world.subscriber("abc")
-    split(world)
-    expected = [value for _ in range(40) for value in published(world, "abc")]
+    sim = Simulation()
+    subscriber = sim.subscriber("abc")
+    split(sim)
+    expected = [value for _ in range(40) for value in published(sim, "abc")]
     subscriber.stop(drain=True)
     assert values(list(subscriber)) == expected
 
@@ -127,65 +127,65 @@ def test_any_operations_around_splits_deliver_each_event_once_and_in_order(
 ) -> None:
     """Buffers are so small that each partition waits for the others, and leases expire so that frontiers decide."""
     monkeypatch.setattr("totalorder.subscriber.session.startup._MOST_WAITING", 2)
-    rng, world, topics = random.Random(seed), World(stamps_partitions=3 + seed % 3), "abc"
-    begin = partial(world.subscriber, max_buffered=1, lease_s=1_000)
+    rng, sim, topics = random.Random(seed), Simulation(stamps_partitions=3 + seed % 3), "abc"
+    begin = partial(sim.subscriber, max_buffered=1, lease_s=1_000)
     subscriber, expected, got = begin(topics), list[bytes](), list[Event]()
     for step in rng.sample(["split"] * 2 + ["change", "killed", "lapsed"] * 2 + ["publish", "take"] * 8, 24):
         if step == "split":
-            split(world, 2)
+            split(sim, 2)
         elif step == "publish":
-            expected += [one for one in published(world, "".join(rng.choices("abc", k=4))) if chr(one[0]) in topics]
+            expected += [one for one in published(sim, "".join(rng.choices("abc", k=4))) if chr(one[0]) in topics]
         elif step == "take":
             got += take(subscriber, min(rng.randint(1, 3), len(expected) - len(got)))
         elif step == "change":
             topics = "".join(rng.sample("abc", rng.randint(1, 3)))
             subscriber.subscribe(list(topics))
         else:
-            world.tick(2_000 if step == "lapsed" else 0)
+            sim.tick(2_000 if step == "lapsed" else 0)
             subscriber = begin(topics)
     assert values(got) + rest(subscriber) == expected
 
 
 def test_reading_starts_at_any_position_before_and_after_splits() -> None:
-    world = World()
-    expected = published(world, "abc")
+    sim = Simulation()
+    expected = published(sim, "abc")
     for _ in range(2):
-        split(world, 2)
-        assert values(list(reader(world, until="now"))) == expected, "even while the new partitions are empty"
-        expected += published(world, "cba")
-    for at, event in enumerate(reader(world, until="now"), 1):
-        assert values(list(reader(world, start=event.position, until="now"))) == expected[at:]
-        assert rest(world.subscriber("abc", id=f"late{at}", start=event.position)) == expected[at:]
+        split(sim, 2)
+        assert values(list(reader(sim, until="now"))) == expected, "even while the new partitions are empty"
+        expected += published(sim, "cba")
+    for at, event in enumerate(reader(sim, until="now"), 1):
+        assert values(list(reader(sim, start=event.position, until="now"))) == expected[at:]
+        assert rest(sim.subscriber("abc", id=f"late{at}", start=event.position)) == expected[at:]
 
 
 def test_now_is_found_while_new_partitions_are_empty() -> None:
-    world = World()
-    published(world, "abc")
-    following = [reader(world, start="now")]
-    split(world, 16)
-    following.append(reader(world, start="now"))
-    expected = published(world, "abc")
+    sim = Simulation()
+    published(sim, "abc")
+    following = [reader(sim, start="now")]
+    split(sim, 16)
+    following.append(reader(sim, start="now"))
+    expected = published(sim, "abc")
     for one in following:
         assert one.position.g == 3
         assert values(list(iter(partial(one.poll, 20), None))) == expected
 
 
 def test_retention_in_new_partitions_affects_only_their_readers() -> None:
-    world = World()
-    world.subscriber("abc").close()
-    published(world, "abc")
-    split(world)
-    published(world, "abc")
-    first = next(reader(world))
-    expire(world, range(2, 8))
-    expected = published(world, "abc") + published(world, "abc")
-    events = list(reader(world, until="now"))
+    sim = Simulation()
+    sim.subscriber("abc").close()
+    published(sim, "abc")
+    split(sim)
+    published(sim, "abc")
+    first = next(reader(sim))
+    expire(sim, range(2, 8))
+    expected = published(sim, "abc") + published(sim, "abc")
+    events = list(reader(sim, until="now"))
     assert values(events) == expected
-    assert values(list(reader(world, start=events[2].position, until="now"))) == expected[3:]
+    assert values(list(reader(sim, start=events[2].position, until="now"))) == expected[3:]
     with pytest.raises(EventsLost):
-        list(reader(world, start=first.position, until="now"))
+        list(reader(sim, start=first.position, until="now"))
     with pytest.raises(EventsLost):
-        rest(world.subscriber("abc"))
+        rest(sim.subscriber("abc"))
 
 
 # --- retention and stale duplicates -----------------------------------------------------------------------------------
@@ -198,140 +198,140 @@ def stamps(number: int) -> Partition:
     return Partition("d.stamps", number)
 
 
-def once_more(world: World, number: int, offset: int) -> None:
-    record = world.kafka.ever(stamps(number))[offset]
-    world.kafka.append(stamps(number), value=record.value, headers=record.headers)
+def once_more(sim: Simulation, number: int, offset: int) -> None:
+    record = sim.kafka.ever(stamps(number))[offset]
+    sim.kafka.append(stamps(number), value=record.value, headers=record.headers)
 
 
 @with_and_without
 @pytest.mark.parametrize("who", ["reader", "subscriber"])
 @pytest.mark.parametrize("where", ["earliest", "position"])
 def test_retention_in_a_partition_of_other_topics_causes_no_loss(by: int, who: str, where: str) -> None:
-    world = World()
-    expected = published(world, "abc") + published(world, "abc")
-    first = next(reader(world))
-    split(world, by)
-    expire(world, range(1))
-    expected += published(world, "abc")
+    sim = Simulation()
+    expected = published(sim, "abc") + published(sim, "abc")
+    first = next(reader(sim))
+    split(sim, by)
+    expire(sim, range(1))
+    expected += published(sim, "abc")
     start, expected = ("earliest", expected) if where == "earliest" else (first.position, expected[1:])
     if who == "reader":
-        assert values(list(reader(world, start=start, until="now"))) == expected
+        assert values(list(reader(sim, start=start, until="now"))) == expected
     else:
-        assert rest(world.subscriber("abc", start=start)) == expected
+        assert rest(sim.subscriber("abc", start=start)) == expected
 
 
 @with_and_without
 def test_loss_is_reported_while_new_partitions_are_empty(by: int) -> None:
-    world = World()
-    published(world, "abc")
-    published(world, "abc")
-    first = next(reader(world))
-    split(world, by)
-    expire(world, range(2))
+    sim = Simulation()
+    published(sim, "abc")
+    published(sim, "abc")
+    first = next(reader(sim))
+    split(sim, by)
+    expire(sim, range(2))
     with pytest.raises(EventsLost):
-        list(reader(world, start=first.position, until="now"))
+        list(reader(sim, start=first.position, until="now"))
 
 
 @with_and_without
 def test_earliest_is_the_next_event_if_old_partitions_expired_and_new_ones_are_empty(by: int) -> None:
-    world = World()
-    published(world, "abc")
-    split(world, by)
-    expire(world, range(2))
-    one = reader(world)
-    expected = published(world, "abc")
+    sim = Simulation()
+    published(sim, "abc")
+    split(sim, by)
+    expire(sim, range(2))
+    one = reader(sim)
+    expected = published(sim, "abc")
     assert values(list(iter(partial(one.poll, 20), None))) == expected
 
 
 @pytest.mark.parametrize("where", ["earliest", "position"])
 @pytest.mark.parametrize("more", [False, True])
 def test_retention_in_a_parent_does_not_affect_events_after_the_split(where: str, more: bool) -> None:
-    world = World()
-    published(world, "abc")
-    split(world)
-    expected = published(world, "abc") + published(world, "abc") + published(world, "abc")
-    place = list(reader(world, until="now"))[6].position
-    expire(world, range(1, 2))
-    expected += published(world, "abc") if more else []
+    sim = Simulation()
+    published(sim, "abc")
+    split(sim)
+    expected = published(sim, "abc") + published(sim, "abc") + published(sim, "abc")
+    place = list(reader(sim, until="now"))[6].position
+    expire(sim, range(1, 2))
+    expected += published(sim, "abc") if more else []
     start, expected = ("earliest", expected) if where == "earliest" else (place, expected[4:])
-    assert values(list(reader(world, start=start, until="now"))) == expected
+    assert values(list(reader(sim, start=start, until="now"))) == expected
 
 
 @with_and_without
 def test_stale_duplicate_in_a_parent_does_not_send_a_reader_to_offset_0_of_new_partitions(by: int) -> None:
-    world = World()
-    published(world, "abc")
-    split(world, by)
-    published(world, "abc")
-    expire(world, range(1, 2 * by))
-    expected = [value for _ in range(4) for value in published(world, "abc")]
-    place = list(reader(world, until="now"))[-4].position
-    once_more(world, 1, 0)
-    assert values(list(reader(world, start=place, until="now"))) == expected[-3:]
+    sim = Simulation()
+    published(sim, "abc")
+    split(sim, by)
+    published(sim, "abc")
+    expire(sim, range(1, 2 * by))
+    expected = [value for _ in range(4) for value in published(sim, "abc")]
+    place = list(reader(sim, until="now"))[-4].position
+    once_more(sim, 1, 0)
+    assert values(list(reader(sim, start=place, until="now"))) == expected[-3:]
 
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_subscriber_before_a_split_adds_a_topic_of_a_trimmed_partition(restarts: bool) -> None:
-    world = World()
-    subscriber = world.subscriber("a")
-    split(world)
-    expected = published(world, "ab")[:1]
-    expire(world, range(5, 6))  # stamps of b, from before anyone subscribed to it
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
+    split(sim)
+    expected = published(sim, "ab")[:1]
+    expire(sim, range(5, 6))  # stamps of b, from before anyone subscribed to it
     subscriber.subscribe(list("ab"))
-    expected += published(world, "ab")
-    assert rest(world.subscriber("ab") if restarts else subscriber) == expected
+    expected += published(sim, "ab")
+    assert rest(sim.subscriber("ab") if restarts else subscriber) == expected
 
 
 @pytest.mark.parametrize("by", [1, 2])
 def test_drain_ends_if_the_job_died_twice_in_the_first_batch_after_a_split(by: int) -> None:
-    world = World(stamps_partitions=4)
-    subscriber = world.subscriber("ab")
-    take(subscriber, len(published(world, "ab")))
-    split(world, by)
-    world.kafka.hold(stamps(1))  # the batch is not written to this partition
-    published(world, "ab")
-    world.running = False
+    sim = Simulation(stamps_partitions=4)
+    subscriber = sim.subscriber("ab")
+    take(subscriber, len(published(sim, "ab")))
+    split(sim, by)
+    sim.kafka.hold(stamps(1))  # the batch is not written to this partition
+    published(sim, "ab")
+    sim.running = False
     rest(subscriber)
-    once_more(world, 3, -1)
+    once_more(sim, 3, -1)
     subscriber.stop(drain=True)
     rest(subscriber)
     assert subscriber.stopped
 
 
 def test_old_foreign_record_in_a_partition_of_other_topics_does_not_block_start_now() -> None:
-    world = World()
-    world.kafka.append(stamps(0), value=b"hello")
-    published(world, "abc")
-    assert reader(world, start="now").position.g == 3
+    sim = Simulation()
+    sim.kafka.append(stamps(0), value=b"hello")
+    published(sim, "abc")
+    assert reader(sim, start="now").position.g == 3
 
 
 @pytest.mark.parametrize("by", [1, 2])
 def test_unsubscribed_id_with_pending_events_resumes_after_two_splits(by: int) -> None:
-    world = World()
-    with world.subscriber("a") as first:
-        expected = published(world, "a")
+    sim = Simulation()
+    with sim.subscriber("a") as first:
+        expected = published(sim, "a")
         first.unsubscribe()
     for _ in range(2):
         for _ in range(40):
-            published(world, "b")
-        split(world, by)
-    second = world.subscriber("a")
-    expected += published(world, "a")
+            published(sim, "b")
+        split(sim, by)
+    second = sim.subscriber("a")
+    expected += published(sim, "a")
     assert values(list(iter(lambda: second.poll(200), None))) == expected
 
 
 @pytest.mark.parametrize("who", ["reader", "subscriber"])
 def test_earliest_is_after_two_splits_if_all_stamps_between_them_expired(who: str) -> None:
-    world = World(stamps_partitions=1)
+    sim = Simulation(stamps_partitions=1)
     for by in (2, 4):
-        published(world, "abc")
-        split(world, by)
-    expire(world, range(1, 2))
-    expected = published(world, "abc")
+        published(sim, "abc")
+        split(sim, by)
+    expire(sim, range(1, 2))
+    expected = published(sim, "abc")
     if who == "reader":
-        assert values(list(reader(world, until="now"))) == expected
+        assert values(list(reader(sim, until="now"))) == expected
     else:
-        assert rest(world.subscriber("abc", start="earliest")) == expected
+        assert rest(sim.subscriber("abc", start="earliest")) == expected
 
 
 def test_stamps_before_a_split_are_not_scanned_if_new_partitions_are_trimmed(
@@ -339,10 +339,10 @@ def test_stamps_before_a_split_are_not_scanned_if_new_partitions_are_trimmed(
 ) -> None:
     """The few allowed scans are reserved for stamps that retention deletes during the search."""
     monkeypatch.setattr("totalorder.subscriber.fetch.seek._MOST_WALKS", 1)
-    world = World()
-    published(world, "abc")
-    split(world)
-    published(world, "abc")
-    expire(world, range(2, 8))
-    expected = published(world, "abc")
-    assert values(list(reader(world, until="now"))) == expected
+    sim = Simulation()
+    published(sim, "abc")
+    split(sim)
+    published(sim, "abc")
+    expire(sim, range(2, 8))
+    expected = published(sim, "abc")
+    assert values(list(reader(sim, until="now"))) == expected

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from live_delivery.domain import LiveWorld, drain, values
+from live_delivery.domain import LiveSimulation, drain, values
 from sim.kafka import SimTransport
 
 from totalorder.errors import Fenced, SettingsError
@@ -13,15 +13,15 @@ from totalorder.kafka.transport import Partition
 class CutTransport(SimTransport):
     """Returns no records of the world's unavailable partitions."""
 
-    def __init__(self, world):
-        super().__init__(world.kafka, world.rng, world.tick, most=50, fair=True)
-        self.world = world
+    def __init__(self, sim):
+        super().__init__(sim.kafka, sim.rng, sim.tick, most=50, fair=True)
+        self.sim = sim
 
     def _take(self, partition):
-        return [] if partition[:2] in self.world.unavailable else super()._take(partition)
+        return [] if partition[:2] in self.sim.unavailable else super()._take(partition)
 
 
-class CutWorld(LiveWorld):
+class CutSimulation(LiveSimulation):
     def __init__(self):
         super().__init__()
         self.unavailable = set()
@@ -34,97 +34,97 @@ class CutWorld(LiveWorld):
 
 
 @pytest.fixture
-def world():
-    return CutWorld()
+def sim():
+    return CutSimulation()
 
 
 def tagged(events):
     return [(event.value.decode(), event.tag) for event in events]
 
 
-def write_around_an_outage(world):
-    world.unavailable.add(("a", 0))
+def write_around_an_outage(sim):
+    sim.unavailable.add(("a", 0))
     for time_ms, (topic, value) in enumerate([("b", "1"), ("a", "2"), ("b", "3")]):
-        world.write(topic, value, time_ms=time_ms)
+        sim.write(topic, value, time_ms=time_ms)
 
 
 @pytest.mark.parametrize("is_job_running", [False, True])
 @pytest.mark.parametrize("kind", ["live", "reader"])
-def test_other_partitions_continue_and_late_events_are_tagged(world, kind, is_job_running):
-    stream = getattr(world, kind)(max_wait_ms=200)
+def test_other_partitions_continue_and_late_events_are_tagged(sim, kind, is_job_running):
+    stream = getattr(sim, kind)(max_wait_ms=200)
     assert drain(stream) == []
-    world.running = is_job_running
-    write_around_an_outage(world)
+    sim.running = is_job_running
+    write_around_an_outage(sim)
     assert tagged(drain(stream)) == [("1", None), ("3", None)]
-    world.write("a", "4")
-    world.write("b", "5", time_ms=9)
+    sim.write("a", "4")
+    sim.write("b", "5", time_ms=9)
     assert tagged(drain(stream)) == [("5", None)]
-    world.unavailable.clear()
+    sim.unavailable.clear()
     assert tagged(drain(stream)) == [("2", "out_of_order"), ("4", "out_of_order")]
-    world.write("a", "6")
+    sim.write("a", "6")
     assert tagged(drain(stream)) == [("6", None)]
-    assert world.stamped_values() == list("123456")
+    assert sim.stamped_values() == list("123456")
     assert drain(stream) == []
 
 
-def test_without_a_limit_or_within_it_delivery_waits(world):
-    streams = [world.live(id="strict"), world.live(id="patient", max_wait_ms=60_000)]
-    world.running = False
-    write_around_an_outage(world)
+def test_without_a_limit_or_within_it_delivery_waits(sim):
+    streams = [sim.live(id="strict"), sim.live(id="patient", max_wait_ms=60_000)]
+    sim.running = False
+    write_around_an_outage(sim)
     assert [drain(stream) for stream in streams] == [[], []]
-    world.unavailable.clear()
+    sim.unavailable.clear()
     assert [tagged(drain(stream)) for stream in streams] == [[("1", None), ("2", None), ("3", None)]] * 2
 
 
-def test_a_full_buffer_ends_the_wait(world):
-    subscriber = world.live(max_buffered_events=5, max_buffered=2)
-    world.running = False
-    write_around_an_outage(world)
+def test_a_full_buffer_ends_the_wait(sim):
+    subscriber = sim.live(max_buffered_events=5, max_buffered=2)
+    sim.running = False
+    write_around_an_outage(sim)
     for value in "456":
         assert drain(subscriber) == []
-        world.write("b", value)
+        sim.write("b", value)
     assert drain(subscriber) == []
-    world.write("b", "7")
+    sim.write("b", "7")
     assert values(drain(subscriber)) == list("134567")
 
 
-def test_the_position_never_passes_an_unacknowledged_late_event(world):
-    with world.live(max_wait_ms=200) as subscriber:
-        write_around_an_outage(world)
+def test_the_position_never_passes_an_unacknowledged_late_event(sim):
+    with sim.live(max_wait_ms=200) as subscriber:
+        write_around_an_outage(sim)
         assert values(drain(subscriber, ack=True)) == ["1", "3"]
-        world.unavailable.clear()
+        sim.unavailable.clear()
         assert values(drain(subscriber)) == ["2"]
-    assert tagged(drain(world.subscriber("ab"))) == [("2", "redelivered"), ("3", "redelivered")]
+    assert tagged(drain(sim.subscriber("ab"))) == [("2", "redelivered"), ("3", "redelivered")]
 
 
-def test_nothing_comes_again_once_the_late_event_is_acknowledged(world):
-    with world.live(max_wait_ms=200) as subscriber:
-        world.running = False
-        write_around_an_outage(world)
+def test_nothing_comes_again_once_the_late_event_is_acknowledged(sim):
+    with sim.live(max_wait_ms=200) as subscriber:
+        sim.running = False
+        write_around_an_outage(sim)
         drain(subscriber)
-        world.unavailable.clear()
+        sim.unavailable.clear()
         assert values(drain(subscriber, ack=True)) == ["2"]
-        world.running = True
-    assert drain(world.subscriber("ab")) == []
+        sim.running = True
+    assert drain(sim.subscriber("ab")) == []
 
 
-def test_a_partition_that_ends_with_a_transaction_marker_catches_up(world):
-    subscriber = world.live(max_wait_ms=200)
-    world.running = False
-    write_around_an_outage(world)
-    world.kafka.skip(Partition("a", 0))
+def test_a_partition_that_ends_with_a_transaction_marker_catches_up(sim):
+    subscriber = sim.live(max_wait_ms=200)
+    sim.running = False
+    write_around_an_outage(sim)
+    sim.kafka.skip(Partition("a", 0))
     drain(subscriber)
-    world.unavailable.clear()
+    sim.unavailable.clear()
     assert values(drain(subscriber)) == ["2"]
-    world.write("a", "4")
+    sim.write("a", "4")
     assert tagged(drain(subscriber)) == [("4", None)]
 
 
-def test_a_takeover_is_not_passed(world):
-    subscriber = world.live(max_wait_ms=200)
-    world.unavailable.add(("d.control", 0))
-    world.subscriber("ab")
-    world.write("b", "after the takeover")
+def test_a_takeover_is_not_passed(sim):
+    subscriber = sim.live(max_wait_ms=200)
+    sim.unavailable.add(("d.control", 0))
+    sim.subscriber("ab")
+    sim.write("b", "after the takeover")
     with pytest.raises(Fenced):
         assert drain(subscriber) == []
 
@@ -133,35 +133,35 @@ def test_a_takeover_is_not_passed(world):
     ("settings", "message"),
     [({"max_wait_ms": 5}, "needs live=True"), ({"live": True, "max_buffered_events": 0}, "max_buffered_events")],
 )
-def test_invalid_limits_are_refused(world, settings, message):
+def test_invalid_limits_are_refused(sim, settings, message):
     with pytest.raises(SettingsError, match=message):
-        world.subscriber("ab", live_transport=world.transport(), **settings)
+        sim.subscriber("ab", live_transport=sim.transport(), **settings)
 
 
 def random_run(seed):
     """Return what a subscriber received through random outages, and the stamped order."""
-    world, rng, events = CutWorld(), random.Random(seed), []
+    sim, rng, events = CutSimulation(), random.Random(seed), []
     limit = rng.choice([{"max_wait_ms": 100}, {"max_buffered_events": 3}])
-    with world.live(max_buffered=rng.choice([2, 1_000]), **limit) as subscriber:
+    with sim.live(max_buffered=rng.choice([2, 1_000]), **limit) as subscriber:
         for number in range(150):
             topic, partition = rng.choice("abc"), rng.randrange(2)
-            world.write(topic, f"{topic}{partition} {number:03}", partition=partition, time_ms=rng.randrange(50))
+            sim.write(topic, f"{topic}{partition} {number:03}", partition=partition, time_ms=rng.randrange(50))
             if rng.random() < 0.1:
-                world.kafka.skip(Partition(topic, partition))
+                sim.kafka.skip(Partition(topic, partition))
             if rng.random() < 0.1:
-                world.unavailable ^= {rng.choice([("a", 0), ("a", 1), ("b", 0)])}
+                sim.unavailable ^= {rng.choice([("a", 0), ("a", 1), ("b", 0)])}
             if rng.random() < 0.05:
-                world.running = not world.running
+                sim.running = not sim.running
             if rng.random() < 0.7:
                 events += subscriber.poll_batch(rng.randint(1, 5), rng.choice([0, 0.05, 0.3]))
             if events and rng.random() < 0.2:
                 subscriber.ack(events[-1])
-        world.running, world.unavailable = True, set()
+        sim.running, sim.unavailable = True, set()
         events += drain(subscriber)
         subscriber.ack(events[-1])
         assert subscriber.metrics().unconfirmed == 0
-    assert drain(world.subscriber("ab")) == []
-    return events, world.stamped_values()
+    assert drain(sim.subscriber("ab")) == []
+    return events, sim.stamped_values()
 
 
 def test_untagged_events_keep_the_stamped_order_through_random_outages():

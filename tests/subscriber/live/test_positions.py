@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import combinations
 
 import pytest
-from live_delivery.domain import LiveWorld, drain, values
+from live_delivery.domain import LiveSimulation, drain, values
 
 from totalorder.errors import (
     AlreadyDone,
@@ -27,32 +27,32 @@ DIFFERS = "Live delivery differs from the stamps"
 
 
 @pytest.fixture
-def world():
-    return LiveWorld()
+def sim():
+    return LiveSimulation()
 
 
-def publish(world, slices=3):
+def publish(sim, slices=3):
     """Write slices of six events, whose timestamps fall and tie within and across partitions."""
     for _ in range(slices):
         for topic, partition, time_ms in zip("abcaba", (0, 0, 1, 0, 1, 1), (7, 3, 5, 2, 7, 5), strict=True):
-            world.count += 1
-            world.write(topic, f"{topic}{world.count}", partition=partition, time_ms=time_ms, key=topic.encode())
-        world.sequencer.look()
+            sim.count += 1
+            sim.write(topic, f"{topic}{sim.count}", partition=partition, time_ms=time_ms, key=topic.encode())
+        sim.sequencer.look()
 
 
-def ahead(world, *topic_sets):
+def ahead(sim, *topic_sets):
     """Return live Readers that have found their place, with the job stopped."""
-    world.write("c", "first", key=b"c")
-    world.tick(0.1)
-    readers = [world.reader(topics, start="now") for topics in topic_sets]
+    sim.write("c", "first", key=b"c")
+    sim.tick(0.1)
+    readers = [sim.reader(topics, start="now") for topics in topic_sets]
     assert not any(map(drain, readers))
-    world.running = False
+    sim.running = False
     return readers
 
 
-def delivered_live(world, topics="ab"):
-    (reader,) = ahead(world, topics)
-    publish(world)
+def delivered_live(sim, topics="ab"):
+    (reader,) = ahead(sim, topics)
+    publish(sim)
     return drain(reader)
 
 
@@ -60,52 +60,52 @@ def after(order, value, topics):
     return [each for each in order[order.index(value) + 1 :] if each[0] in topics]
 
 
-def replace_log(world):
-    world.kafka.delete("d.slices")
-    world.kafka.create("d.slices", 1)
-    world.sequencer.restart()
-    world.running = True
+def replace_log(sim):
+    sim.kafka.delete("d.slices")
+    sim.kafka.create("d.slices", 1)
+    sim.sequencer.restart()
+    sim.running = True
 
 
 # --- order ------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("topic_order", [(), ("c", "b")])
-def test_positions_compare_in_stamped_order_whatever_the_topics_and_however_delivered(world, topic_order):
-    world.sequencer.topic_order = topic_order
-    readers = ahead(world, "ab", "bc")
-    publish(world)
+def test_positions_compare_in_stamped_order_whatever_the_topics_and_however_delivered(sim, topic_order):
+    sim.sequencer.topic_order = topic_order
+    readers = ahead(sim, "ab", "bc")
+    publish(sim)
     events = [event for reader in readers for event in drain(reader)]
-    order = world.stamped_values("abc")
-    events += drain(world.reader("abc"))
+    order = sim.stamped_values("abc")
+    events += drain(sim.reader("abc"))
     assert {event.position.kind for event in events} == {"e", "k"}
     placed = [(order.index(event.value.decode()), parse_position(str(event.position))) for event in events]
     for (number, position), (other_number, other) in combinations(placed, 2):
         assert (position < other, position == other) == (number < other_number, number == other_number)
 
 
-def test_positions_of_one_reader_rise_through_a_backlog_and_a_new_log(world):
-    world.sequencer.backlog_above = 7
-    (reader,) = ahead(world, "abc")
-    publish(world, 1)
+def test_positions_of_one_reader_rise_through_a_backlog_and_a_new_log(sim):
+    sim.sequencer.backlog_above = 7
+    (reader,) = ahead(sim, "abc")
+    publish(sim, 1)
     events = drain(reader)
     for _ in range(9):
-        world.publish("a")
-    world.running = True
+        sim.publish("a")
+    sim.running = True
     events += drain(reader)
-    world.write("b", "only the old log has its slice")
-    world.tick(0.1)
-    replace_log(world)
+    sim.write("b", "only the old log has its slice")
+    sim.tick(0.1)
+    replace_log(sim)
     events += drain(reader) + drain(reader)
     assert {event.position.kind for event in events} == {"e", "s", "b"}
     assert all(one.position < other.position for one, other in combinations(events, 2))
 
 
-def test_comparison_with_stamped_positions_is_exact_or_undecided(world):
-    events = delivered_live(world)
-    publish(world)
-    world.stamped_values()
-    stamped = {event.value: event.position for event in world.reader("abc", live=False, until="now")}
+def test_comparison_with_stamped_positions_is_exact_or_undecided(sim):
+    events = delivered_live(sim)
+    publish(sim)
+    sim.stamped_values()
+    stamped = {event.value: event.position for event in sim.reader("abc", live=False, until="now")}
     results = set()
     for event in events:
         for other in stamped.values():
@@ -115,48 +115,48 @@ def test_comparison_with_stamped_positions_is_exact_or_undecided(world):
 
 
 @pytest.mark.parametrize("backlog_above", [4, 1_000])
-def test_stamped_events_have_the_same_positions_in_batches_as_one_by_one(world, backlog_above):
-    world.sequencer.backlog_above = backlog_above
-    world.running = False
-    publish(world)
-    order = world.stamped_values()
-    single, reader = drain(world.reader("ab")), world.reader("ab")
+def test_stamped_events_have_the_same_positions_in_batches_as_one_by_one(sim, backlog_above):
+    sim.sequencer.backlog_above = backlog_above
+    sim.running = False
+    publish(sim)
+    order = sim.stamped_values()
+    single, reader = drain(sim.reader("ab")), sim.reader("ab")
     events = [event for batch in iter(lambda: list(reader.poll_batch(7, 1)), []) for event in batch]
     assert values(events) == order
     assert [(each.sequence, str(each.position)) for each in events] == [(e.sequence, str(e.position)) for e in single]
 
 
-def test_live_delivery_and_acknowledgements_continue_after_a_batch_of_stamped_events(world):
-    world.sequencer.backlog_above = 4
-    subscriber = world.live()
-    publish(world)
-    order = world.stamped_values()
+def test_live_delivery_and_acknowledgements_continue_after_a_batch_of_stamped_events(sim):
+    sim.sequencer.backlog_above = 4
+    subscriber = sim.live()
+    publish(sim)
+    order = sim.stamped_values()
     events = [event for batch in iter(lambda: list(subscriber.poll_batch(100, 1)), []) for event in batch]
     assert values(events) == order
-    world.running = False
-    world.write("a", "live")
+    sim.running = False
+    sim.write("a", "live")
     assert values(drain(subscriber)) == ["live"]
-    world.running = True
+    sim.running = True
     subscriber.ack(events[3])
     subscriber.close()
-    assert values(drain(world.subscriber("ab", "s"))) == [*order[4:], "live"]
+    assert values(drain(sim.subscriber("ab", "s"))) == [*order[4:], "live"]
 
 
-def test_batch_and_pickled_event_have_the_position(world):
-    (reader,) = ahead(world, "ab")
-    publish(world, 1)
+def test_batch_and_pickled_event_have_the_position(sim):
+    (reader,) = ahead(sim, "ab")
+    publish(sim, 1)
     batch = reader.poll_batch(3, 1)
     last = list(batch)[-1]
     assert str(batch.position) == str(last.position) == str(pickle.loads(pickle.dumps(last)).position)
 
 
-def test_events_that_may_overtake_others_have_no_position(world, tmp_path):
-    subscriber = world.live(max_wait_ms=100)
-    world.write("a", "x")
+def test_events_that_may_overtake_others_have_no_position(sim, tmp_path):
+    subscriber = sim.live(max_wait_ms=100)
+    sim.write("a", "x")
     with pytest.raises(Error, match="resuming here would skip it"):
         _ = subscriber.poll(1).position
     with pytest.raises(SettingsError, match="positions="):
-        world.live(max_wait_ms=100, positions=SqlitePositions(tmp_path / "db"))
+        sim.live(max_wait_ms=100, positions=SqlitePositions(tmp_path / "db"))
 
 
 # --- resuming ---------------------------------------------------------------------------------------------------------
@@ -165,46 +165,46 @@ def test_events_that_may_overtake_others_have_no_position(world, tmp_path):
 @pytest.mark.parametrize("topic_by", ["topic", "key"])
 @pytest.mark.parametrize(("topics", "live"), [("ab", True), ("ab", False), ("bc", True), ("c", False)])
 def test_reader_resumes_exactly_after_each_event(topic_by, topics, live):
-    world = LiveWorld(topic_by=topic_by)
-    events = delivered_live(world)
-    order = world.stamped_values("abc")
+    sim = LiveSimulation(topic_by=topic_by)
+    events = delivered_live(sim)
+    order = sim.stamped_values("abc")
     for event in events[::2]:
-        resumed = drain(world.reader(topics, live=live, start=parse_position(str(event.position))))
+        resumed = drain(sim.reader(topics, live=live, start=parse_position(str(event.position))))
         assert values(resumed) == after(order, event.value.decode(), topics)
         assert not live or all(event.position < later.position for later in resumed)
 
 
 @pytest.mark.parametrize("live", [False, True])
-def test_reader_waits_for_the_stamps_of_start_and_until(world, live):
-    events = delivered_live(world)
-    world.running = True
-    assert values(world.reader(live=live, start=events[2].position, until=events[8].position)) == values(events[3:9])
+def test_reader_waits_for_the_stamps_of_start_and_until(sim, live):
+    events = delivered_live(sim)
+    sim.running = True
+    assert values(sim.reader(live=live, start=events[2].position, until=events[8].position)) == values(events[3:9])
     with pytest.raises(SettingsError, match="is before start"):
-        world.reader(live=live, start=events[8].position, until=events[2].position)
+        sim.reader(live=live, start=events[8].position, until=events[2].position)
 
 
 @pytest.mark.parametrize(("topics", "live"), [("ab", True), ("bc", False)])
-def test_subscriber_starts_at_a_live_position(world, topics, live):
-    event = delivered_live(world)[6]
-    world.running = True
-    settings = {"live": True, "live_transport": world.transport()} if live else {}
-    resumed = drain(world.subscriber(topics, start=event.position, **settings))
-    assert values(resumed) == after(world.stamped_values("abc"), event.value.decode(), topics)
+def test_subscriber_starts_at_a_live_position(sim, topics, live):
+    event = delivered_live(sim)[6]
+    sim.running = True
+    settings = {"live": True, "live_transport": sim.transport()} if live else {}
+    resumed = drain(sim.subscriber(topics, start=event.position, **settings))
+    assert values(resumed) == after(sim.stamped_values("abc"), event.value.decode(), topics)
 
 
-def test_frontier_advances_between_events_and_resumes_for_any_topics(world):
-    quiet, busy = ahead(world, "b", "a")
+def test_frontier_advances_between_events_and_resumes_for_any_topics(sim):
+    quiet, busy = ahead(sim, "b", "a")
     frontiers, counts = [quiet.live_frontier], [0]
     for topic in "aba":
-        world.write(topic, f"{topic}{len(counts)}")
+        sim.write(topic, f"{topic}{len(counts)}")
         events = drain(quiet) + drain(busy)
         assert frontiers[-1] < events[0].position < quiet.live_frontier
         frontiers.append(quiet.live_frontier)
         counts.append(len(counts))
-    order = world.stamped_values("ab")
+    order = sim.stamped_values("ab")
     for frontier, count in zip(frontiers, counts, strict=True):
         for topics in ("b", "ab"):
-            resumed = world.reader(topics, start=parse_position(str(frontier)), until="now")
+            resumed = sim.reader(topics, start=parse_position(str(frontier)), until="now")
             assert values(resumed) == [value for value in order[count:] if value[0] in topics]
     drain(quiet)
     assert quiet.live_frontier > frontiers[-1]
@@ -218,98 +218,98 @@ def test_frontier_advances_between_events_and_resumes_for_any_topics(world):
 @pytest.mark.parametrize(
     ("domain", "log", "message"), [("e", "", "another domain"), ("d", "old", "another incarnation")]
 )
-def test_position_of_another_order_is_refused(world, name, domain, log, message):
-    position = delivered_live(world)[0].position
+def test_position_of_another_order_is_refused(sim, name, domain, log, message):
+    position = delivered_live(sim)[0].position
     foreign = replace(position, confirmed=Position(domain, log or position.log, 1))
     with pytest.raises(SettingsError, match=message):
-        world.reader(**{name: foreign})
+        sim.reader(**{name: foreign})
     with pytest.raises(SettingsError, match=message):
-        world.subscriber("ab", start=foreign)
+        sim.subscriber("ab", start=foreign)
 
 
-def test_position_from_the_future_is_refused(world):
-    position = delivered_live(world)[-1].position
-    world.stamped_values()
+def test_position_from_the_future_is_refused(sim):
+    position = delivered_live(sim)[-1].position
+    sim.stamped_values()
     with pytest.raises(SettingsError, match="in the future: the latest stamp"):
-        world.reader(start=replace(position, confirmed=position.confirmed.at(1_000)))
+        sim.reader(start=replace(position, confirmed=position.confirmed.at(1_000)))
     with pytest.raises(SettingsError, match="in the future: the slice log ends"):
-        world.reader("c", start=replace(position, key=(position.key[0] + 10**9, *position.key[1:])))
+        sim.reader("c", start=replace(position, key=(position.key[0] + 10**9, *position.key[1:])))
 
 
-def test_position_that_the_job_does_not_stamp_in_time(world):
-    position = delivered_live(world)[0].position
+def test_position_that_the_job_does_not_stamp_in_time(sim):
+    position = delivered_live(sim)[0].position
     with pytest.raises(SequencerUnavailable, match="is not stamped yet"):
-        world.reader(start=position, outage_timeout_s=5)
+        sim.reader(start=position, outage_timeout_s=5)
 
 
 @pytest.mark.parametrize("how", ["trimmed", "replaced"])
-def test_position_outlives_the_slice_log_only_for_its_own_topics(world, how):
-    events = delivered_live(world)
-    world.stamped_values()
+def test_position_outlives_the_slice_log_only_for_its_own_topics(sim, how):
+    events = delivered_live(sim)
+    sim.stamped_values()
     if how == "trimmed":
-        world.kafka.trim(world.slices, world.kafka.end(world.slices))
-        world.sequencer.restart()
+        sim.kafka.trim(sim.slices, sim.kafka.end(sim.slices))
+        sim.sequencer.restart()
     else:
-        replace_log(world)
-    assert values(drain(world.reader(start=events[6].position))) == values(events[7:])
+        replace_log(sim)
+    assert values(drain(sim.reader(start=events[6].position))) == values(events[7:])
     with pytest.raises(EventsLost, match="Slice deleted"):
-        world.reader("bc", start=events[6].position)
+        sim.reader("bc", start=events[6].position)
 
 
-def test_position_whose_slices_the_job_never_read(world):
-    events = delivered_live(world)
-    replace_log(world)
+def test_position_whose_slices_the_job_never_read(sim):
+    events = delivered_live(sim)
+    replace_log(sim)
     with pytest.raises(Contradiction, match=DIFFERS):
-        world.reader(start=events[-1].position)
+        sim.reader(start=events[-1].position)
     with pytest.raises(EventsLost, match="has other slices"):
-        world.reader("bc", start=events[-1].position)
+        sim.reader("bc", start=events[-1].position)
 
 
-def test_position_whose_stamps_were_deleted(world):
-    position = delivered_live(world)[0].position
-    world.stamped_values()
-    publish(world, 1)
-    world.stamped_values()
+def test_position_whose_stamps_were_deleted(sim):
+    position = delivered_live(sim)[0].position
+    sim.stamped_values()
+    publish(sim, 1)
+    sim.stamped_values()
     for at in (Partition("d.stamps", 0), Partition("d.stamps", 1)):
-        world.kafka.trim(at, world.kafka.end(at) - 1)
+        sim.kafka.trim(at, sim.kafka.end(at) - 1)
     with pytest.raises(EventsLost, match="Stamps deleted"):
-        world.reader(start=position)
+        sim.reader(start=position)
 
 
 @pytest.mark.parametrize("topics", ["a", "b"])
 @pytest.mark.parametrize("how", ["retention", "deleted topic", "compaction"])
-def test_position_of_an_event_that_was_deleted_before_its_stamp(world, how, topics):
-    world.subscriber("c")  # its grant shows that topics are Kafka topics
-    (reader,) = ahead(world, "a")
-    world.write("a", "deleted", key=b"k")
+def test_position_of_an_event_that_was_deleted_before_its_stamp(sim, how, topics):
+    sim.subscriber("c")  # its grant shows that topics are Kafka topics
+    (reader,) = ahead(sim, "a")
+    sim.write("a", "deleted", key=b"k")
     (event,) = drain(reader)
     if how == "retention":
-        world.kafka.trim(Partition("a", 0), 1)
+        sim.kafka.trim(Partition("a", 0), 1)
     elif how == "compaction":
-        world.write("a", "replaces it", key=b"k")
-        world.kafka.compact(Partition("a", 0))
+        sim.write("a", "replaces it", key=b"k")
+        sim.kafka.compact(Partition("a", 0))
     else:
-        world.kafka.delete("a")
-        world.sequencer.ids["a"] = event.topic_id
-        world.sequencer.retire()
-    world.running = True
+        sim.kafka.delete("a")
+        sim.sequencer.ids["a"] = event.topic_id
+        sim.sequencer.retire()
+    sim.running = True
     with pytest.raises(Contradiction, match=DIFFERS):
-        world.reader(topics, start=event.position, on_lost="skip")
+        sim.reader(topics, start=event.position, on_lost="skip")
 
 
-def test_loss_notice_is_neither_skipped_nor_a_way_back(world):
-    subscriber = world.live(on_lost="skip")
-    world.running = False
-    world.write("a", "stays")
+def test_loss_notice_is_neither_skipped_nor_a_way_back(sim):
+    subscriber = sim.live(on_lost="skip")
+    sim.running = False
+    sim.write("a", "stays")
     (event,) = drain(subscriber)
-    world.write("b", "expires")
-    world.kafka.trim(Partition("b", 0), 1)
-    world.running = True
+    sim.write("b", "expires")
+    sim.kafka.trim(Partition("b", 0), 1)
+    sim.running = True
     (notice,) = drain(subscriber)
     assert isinstance(notice, Lost)
     assert notice.position == event.position
     with pytest.raises(Contradiction, match="removed records of 'b'"):
-        world.reader(start=event.position)
+        sim.reader(start=event.position)
 
 
 # --- position stores --------------------------------------------------------------------------------------------------
@@ -318,19 +318,19 @@ def test_loss_notice_is_neither_skipped_nor_a_way_back(world):
 class Shop:
     """An application that stores the value of each event, with its position."""
 
-    def __init__(self, world, path):
-        self.world, self.store, self.connection = world, SqlitePositions(path), sqlite3.connect(path)
+    def __init__(self, sim, path):
+        self.sim, self.store, self.connection = sim, SqlitePositions(path), sqlite3.connect(path)
         self.connection.execute("CREATE TABLE effects (value)")
 
     def start(self, topics="ab", *, live=True, **settings):
-        self.world.running = True
-        settings |= {"live": True, "live_transport": self.world.transport()} if live else {}
-        return self.world.subscriber(topics, positions=self.store, **settings)
+        self.sim.running = True
+        settings |= {"live": True, "live_transport": self.sim.transport()} if live else {}
+        return self.sim.subscriber(topics, positions=self.store, **settings)
 
     def ahead(self):
         subscriber = self.start()
         assert drain(subscriber) == []
-        self.world.running = False
+        self.sim.running = False
         return subscriber
 
     def commit(self, subscriber, events):
@@ -349,33 +349,33 @@ class Shop:
 
 
 @pytest.fixture
-def shop(world, tmp_path):
-    made = Shop(world, tmp_path / "shop.db")
+def shop(sim, tmp_path):
+    made = Shop(sim, tmp_path / "shop.db")
     with closing(made.connection):
         yield made
 
 
 @pytest.mark.parametrize(("topics", "live"), [("ab", True), ("ab", False), ("c", True)])
-def test_next_process_resumes_from_an_unconfirmed_commit(world, shop, topics, live):
+def test_next_process_resumes_from_an_unconfirmed_commit(sim, shop, topics, live):
     first = shop.ahead()
-    publish(world)
+    publish(sim)
     shop.commit(first, drain(first)[:7])
     assert first.poll(5) is None  # the position in Kafka is saved meanwhile
     assert isinstance(shop.row, LivePosition)
     second = shop.start(topics, live=live)
     assert isinstance(shop.row, Position)
     shop.commit(second, drain(second))
-    assert shop.effects == world.stamped_values()
+    assert shop.effects == sim.stamped_values()
 
 
-def test_row_becomes_a_stamped_position_and_kafka_follows(world, shop):
+def test_row_becomes_a_stamped_position_and_kafka_follows(sim, shop):
     subscriber = shop.ahead()
-    publish(world)
+    publish(sim)
     events = drain(subscriber)
     shop.commit(subscriber, events[:7])
-    world.stamped_values()
+    sim.stamped_values()
     assert subscriber.poll(5) is None
-    stamped = list(world.reader(live=False, until="now"))
+    stamped = list(sim.reader(live=False, until="now"))
     assert stamped[6].position <= subscriber.position == shop.row < stamped[7].position
     shop.commit(subscriber, events[7:])
     subscriber.close()
@@ -383,35 +383,35 @@ def test_row_becomes_a_stamped_position_and_kafka_follows(world, shop):
     assert drain(shop.start(live=False)) == []
 
 
-def test_repeated_and_rolled_back_acknowledgements_are_detected(world, shop):
+def test_repeated_and_rolled_back_acknowledgements_are_detected(sim, shop):
     subscriber = shop.ahead()
-    publish(world)
+    publish(sim)
     events = drain(subscriber)
     shop.commit(subscriber, events[:2])
     for is_stamped in (False, True):
         with pytest.raises(AlreadyDone):
             shop.commit(subscriber, events[1:2])
-        world.running = not is_stamped
+        sim.running = not is_stamped
         subscriber.poll(5)
     subscriber.ack(events[2], within=shop.connection)
     shop.connection.rollback()
     with pytest.raises(NotCommitted):
         shop.commit(subscriber, events[3:])
     shop.commit(subscriber, events[2:])
-    assert shop.effects == world.stamped_values()
+    assert shop.effects == sim.stamped_values()
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("fault", ["log replaced", "event removed"])
-def test_after_a_contradiction_every_next_process_stops_until_it_is_given_a_start(world, shop, fault, is_killed):
+def test_after_a_contradiction_every_next_process_stops_until_it_is_given_a_start(sim, shop, fault, is_killed):
     first = shop.ahead()
-    publish(world)
+    publish(sim)
     shop.commit(first, drain(first))
     if fault == "log replaced":
-        replace_log(world)
+        replace_log(sim)
     else:
-        world.kafka.trim(Partition("b", 0), 1)
-        world.running = True
+        sim.kafka.trim(Partition("b", 0), 1)
+        sim.running = True
     if not is_killed:
         with pytest.raises(Contradiction, match=DIFFERS), first:
             drain(first)
@@ -423,17 +423,17 @@ def test_after_a_contradiction_every_next_process_stops_until_it_is_given_a_star
     assert sum(not isinstance(item, Lost) for item in again) == len(shop.effects) - (fault == "event removed")
 
 
-def test_compaction_after_the_stamp_is_no_contradiction(world, shop, monkeypatch):
+def test_compaction_after_the_stamp_is_no_contradiction(sim, shop, monkeypatch):
     monkeypatch.setattr(FetchedEvents, "end_from", lambda *_: None)  # as when the live side's copy was evicted
-    world.kafka.policies["a"] = "compact"
+    sim.kafka.policies["a"] = "compact"
     subscriber = shop.ahead()
-    world.write("a", "old", key=b"k")
-    subscriber._session._transport.paused.add(Partition("a", 0, world.kafka.ids["a"]))
+    sim.write("a", "old", key=b"k")
+    subscriber._session._transport.paused.add(Partition("a", 0, sim.kafka.ids["a"]))
     events = drain(subscriber)
-    world.write("a", "new", key=b"k")
+    sim.write("a", "new", key=b"k")
     shop.commit(subscriber, events + drain(subscriber))
-    world.stamped_values()
-    world.kafka.compact(Partition("a", 0))
+    sim.stamped_values()
+    sim.kafka.compact(Partition("a", 0))
     subscriber._session._transport.paused.clear()
     assert drain(subscriber) == []
     assert (shop.effects, subscriber.metrics().unconfirmed, subscriber.metrics().compacted) == (["old", "new"], 0, 1)
@@ -442,9 +442,9 @@ def test_compaction_after_the_stamp_is_no_contradiction(world, shop, monkeypatch
 @pytest.mark.parametrize(
     ("log", "g", "message"), [("old", 1, "does not match the domain"), ("", 1_000, "ahead of the domain")]
 )
-def test_stored_live_position_of_another_order_or_from_the_future(world, shop, log, g, message):
+def test_stored_live_position_of_another_order_or_from_the_future(sim, shop, log, g, message):
     first = shop.ahead()
-    publish(world)
+    publish(sim)
     shop.commit(first, drain(first))
     wrong = replace(shop.row, confirmed=Position("d", log or shop.row.log, g))
     with shop.connection:
@@ -453,11 +453,11 @@ def test_stored_live_position_of_another_order_or_from_the_future(world, shop, l
         shop.start()
 
 
-def test_events_of_two_readers_are_equal_although_their_positions_have_different_texts(world):
-    world.running = False
-    world.write("a", "one")
-    (live,) = drain(world.reader())
-    world.stamped_values()
-    (stamped,) = drain(world.reader())
+def test_events_of_two_readers_are_equal_although_their_positions_have_different_texts(sim):
+    sim.running = False
+    sim.write("a", "one")
+    (live,) = drain(sim.reader())
+    sim.stamped_values()
+    (stamped,) = drain(sim.reader())
     assert str(live.position) != str(stamped.position)
     assert (live == stamped, live != stamped, len({live, stamped})) == (True, False, 1)

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 from kafka.errors import OffsetOutOfRangeError
-from live_delivery.domain import LiveWorld, drain, values
+from live_delivery.domain import LiveSimulation, drain, values
 from sim.kafka import SimTransport
 
 from totalorder.errors import Contradiction, EventsLost
@@ -20,9 +20,9 @@ A0 = Partition("a", 0)
 class CountingTransport(SimTransport):
     """Counts the events that it returns. It returns none of the topics in `hidden`, and passes them through `edit`."""
 
-    def __init__(self, world):
-        super().__init__(world.kafka, world.rng, world.tick, most=50, fair=True)
-        self.fetches, self.hidden, self.edit = world.fetches, set(), lambda record: record
+    def __init__(self, sim):
+        super().__init__(sim.kafka, sim.rng, sim.tick, most=50, fair=True)
+        self.fetches, self.hidden, self.edit = sim.fetches, set(), lambda record: record
 
     def _take(self, partition):
         if partition.topic not in "abc":
@@ -32,7 +32,7 @@ class CountingTransport(SimTransport):
         return records
 
 
-class CountingWorld(LiveWorld):
+class CountingSimulation(LiveSimulation):
     def __init__(self):
         super().__init__()
         self.fetches = Counter()
@@ -49,8 +49,8 @@ class CountingWorld(LiveWorld):
 
 
 @pytest.fixture
-def world():
-    return CountingWorld()
+def sim():
+    return CountingSimulation()
 
 
 def drain_timed(reader):
@@ -59,86 +59,86 @@ def drain_timed(reader):
 
 @pytest.mark.parametrize("is_job_ahead", [False, True])
 @pytest.mark.parametrize("kind", ["subscriber", "reader", "site", "live site"])
-def test_each_event_is_fetched_once(world, kind, is_job_ahead):
+def test_each_event_is_fetched_once(sim, kind, is_job_ahead):
     if kind.endswith("site"):
-        stream, receive = world.reader(kind=TimedReader, live=kind == "live site"), drain_timed
+        stream, receive = sim.reader(kind=TimedReader, live=kind == "live site"), drain_timed
     else:
-        stream, receive = world.live() if kind == "subscriber" else world.reader(), drain
-    world.warm_up(lambda: receive(stream))
-    world.running, sent = is_job_ahead, [str(number) for number in range(20)]
+        stream, receive = sim.live() if kind == "subscriber" else sim.reader(), drain
+    sim.warm_up(lambda: receive(stream))
+    sim.running, sent = is_job_ahead, [str(number) for number in range(20)]
     for number, value in enumerate(sent):
-        world.write("ab"[number % 2], value, time_ms=number)
+        sim.write("ab"[number % 2], value, time_ms=number)
     events = receive(stream)
-    world.running = True
+    sim.running = True
     assert values(events + receive(stream)) == sent
-    assert world.fetches == Counter(sent)
+    assert sim.fetches == Counter(sent)
 
 
-def test_unstamped_events_do_not_keep_the_stamped_session_polling(world):
-    stamped, live, polls = world.transport(), world.transport(), []
-    subscriber = world.live(transport=stamped, live_transport=live)
-    world.warm_up(lambda: drain(subscriber))
-    world.running, stamped.on_poll, live.on_poll = False, polls.append, lambda _: world.tick(0.005)
+def test_unstamped_events_do_not_keep_the_stamped_session_polling(sim):
+    stamped, live, polls = sim.transport(), sim.transport(), []
+    subscriber = sim.live(transport=stamped, live_transport=live)
+    sim.warm_up(lambda: drain(subscriber))
+    sim.running, stamped.on_poll, live.on_poll = False, polls.append, lambda _: sim.tick(0.005)
     for _ in range(200):
-        world.write("a", "x")
+        sim.write("a", "x")
         assert subscriber.poll(1).value == b"x"
     assert 0 < len(polls) < 25
 
 
-def test_transaction_marker_at_the_end_of_a_batch_causes_no_second_fetch(world):
-    stamped = world.transport()
-    subscriber = world.live(transport=stamped)
-    world.warm_up(lambda: drain(subscriber))
-    world.write("a", "x")
-    world.kafka.skip(A0)
+def test_transaction_marker_at_the_end_of_a_batch_causes_no_second_fetch(sim):
+    stamped = sim.transport()
+    subscriber = sim.live(transport=stamped)
+    sim.warm_up(lambda: drain(subscriber))
+    sim.write("a", "x")
+    sim.kafka.skip(A0)
     assert values(drain(subscriber) + drain(subscriber)) == ["x"]
     assert not [at for at in stamped.positions if at.topic == "a"]
 
 
-def test_stamps_deliver_what_the_live_side_cannot_fetch_and_sharing_resumes(world):
-    live = world.transport()
-    subscriber = world.live(live_transport=live)
-    world.warm_up(lambda: drain(subscriber))
+def test_stamps_deliver_what_the_live_side_cannot_fetch_and_sharing_resumes(sim):
+    live = sim.transport()
+    subscriber = sim.live(live_transport=live)
+    sim.warm_up(lambda: drain(subscriber))
     live.hidden = {"a"}
-    world.write("a", "by its stamp")
+    sim.write("a", "by its stamp")
     assert subscriber.poll(5).value == b"by its stamp"
     live.hidden = set()
     assert drain(subscriber) == []
-    world.write("a", "once")
-    assert (values(drain(subscriber)), world.fetches["once"]) == (["once"], 1)
+    sim.write("a", "once")
+    assert (values(drain(subscriber)), sim.fetches["once"]) == (["once"], 1)
 
 
-def test_events_beyond_the_limit_are_fetched_again_when_their_stamps_come(world, monkeypatch):
+def test_events_beyond_the_limit_are_fetched_again_when_their_stamps_come(sim, monkeypatch):
     monkeypatch.setattr(shared, "KEPT_RECORDS", 8)
-    subscriber = world.live(max_buffered=4)
-    world.warm_up(lambda: drain(subscriber))
-    world.running, sent = False, [str(number) for number in range(40)]
+    subscriber = sim.live(max_buffered=4)
+    sim.warm_up(lambda: drain(subscriber))
+    sim.running, sent = False, [str(number) for number in range(40)]
     for value in sent:
-        world.write("a", value)
+        sim.write("a", value)
         assert values(drain(subscriber, ack=True)) == [value]
-    world.running = True
+    sim.running = True
     assert (drain(subscriber), subscriber.metrics().unconfirmed) == ([], 0)
-    assert (world.fetches["0"], world.fetches["20"]) == (1, 2)
+    assert (sim.fetches["0"], sim.fetches["20"]) == (1, 2)
 
 
-def test_value_that_differs_from_its_stamp_is_a_contradiction(world):
-    live = world.transport()
-    subscriber = world.live(live_transport=live)
-    world.warm_up(lambda: drain(subscriber))
-    world.running, live.edit = False, lambda record: record._replace(value=b"another")
-    world.write("a", "x")
+def test_value_that_differs_from_its_stamp_is_a_contradiction(sim):
+    live = sim.transport()
+    subscriber = sim.live(live_transport=live)
+    sim.warm_up(lambda: drain(subscriber))
+    sim.running, live.edit = False, lambda record: record._replace(value=b"another")
+    sim.write("a", "x")
     assert values(drain(subscriber)) == ["another"]
-    world.running = True
+    sim.running = True
     with pytest.raises(Contradiction, match=r"a\[0\]@1 has a value with crc32 \w+, but its stamp has"):
         drain(subscriber)
 
 
 @pytest.mark.parametrize("topic", ["a", "d.slices"])
-def test_truncation_is_an_error_only_below_records_that_the_stamped_session_has_taken(world, topic):
-    live = world.transport()
-    subscriber = world.live(live_transport=live)
-    world.warm_up(lambda: drain(subscriber))
-    world.write("a", "x")
+def test_truncation_is_an_error_only_below_records_that_the_stamped_session_has_taken(sim, topic):
+    live = sim.transport()
+    subscriber = sim.live(live_transport=live)
+    sim.warm_up(lambda: drain(subscriber))
+    sim.write("a", "x")
     drain(subscriber)
 
     def fail_once(_):
@@ -146,7 +146,7 @@ def test_truncation_is_an_error_only_below_records_that_the_stamped_session_has_
         raise EventsLost("The log was truncated") from OffsetOutOfRangeError({(topic, 0): 2})
 
     live.poll = fail_once
-    world.write("a", "y")
+    sim.write("a", "y")
     if topic == "a":
         with pytest.raises(EventsLost, match="truncated"):
             drain(subscriber)
@@ -154,17 +154,17 @@ def test_truncation_is_an_error_only_below_records_that_the_stamped_session_has_
         assert values(drain(subscriber)) == ["y"]
 
 
-def test_draining_ends_although_the_live_side_lacks_unstamped_events(world):
-    live = world.transport()
-    subscriber = world.live(live_transport=live)
-    world.warm_up(lambda: drain(subscriber))
-    world.running, live.hidden = False, {"a"}
-    world.write("a", "not stamped")
+def test_draining_ends_although_the_live_side_lacks_unstamped_events(sim):
+    live = sim.transport()
+    subscriber = sim.live(live_transport=live)
+    sim.warm_up(lambda: drain(subscriber))
+    sim.running, live.hidden = False, {"a"}
+    sim.write("a", "not stamped")
     subscriber.stop(drain=True)
-    deadline, tick = world.now + 60, live.on_poll
+    deadline, tick = sim.now + 60, live.on_poll
 
     def bounded(timeout_s):
-        assert world.now < deadline, "draining does not end"
+        assert sim.now < deadline, "draining does not end"
         tick(timeout_s)
 
     live.on_poll = bounded

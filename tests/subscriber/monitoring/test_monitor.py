@@ -21,11 +21,11 @@ class Watched:
         self.now = 100.0
         self.said: list[tuple[float, LogEntry]] = []
 
-    def look(self, *waits: Wait, seconds: int = 1, silent_s: float = 0.0) -> list[LogEntry]:
+    def check(self, *waits: Wait, seconds: int = 1, silent_s: float = 0.0) -> list[LogEntry]:
         """Advance the clock and return the reports made meanwhile."""
         before = len(self.said)
         for _ in range(seconds):
-            self.said += [(self.now, word) for word in self.watch.look(self.now, waits, silent_s=silent_s)]
+            self.said += [(self.now, word) for word in self.watch.check(self.now, waits, silent_s=silent_s)]
             self.now += 1
         return [word for _, word in self.said[before:]]
 
@@ -38,15 +38,15 @@ def watched() -> Watched:
 def test_what_comes_in_time_is_not_spoken_of(watched: Watched) -> None:
     for offset in range(200):
         wait = Wait(kind="stamps", topic="a", source=src("a"), offset=offset, stamps_partition=0)
-        assert watched.look(wait, seconds=3) == []
-    assert watched.look(seconds=3_600) == []  # an idle topic is not a stall
+        assert watched.check(wait, seconds=3) == []
+    assert watched.check(seconds=3_600) == []  # an idle topic is not a stall
     assert watched.watch.hold is None
 
 
 def test_a_wait_is_told_after_some_seconds_then_as_a_stall_then_more_and_more_seldom_and_its_end_once(
     watched: Watched,
 ) -> None:
-    watched.look(STAMPS, seconds=7_200)
+    watched.check(STAMPS, seconds=7_200)
     assert [(word.level, word.news is None) for _, word in watched.said[:2]] == [
         (logging.INFO, True),
         (logging.WARNING, False),
@@ -54,19 +54,19 @@ def test_a_wait_is_told_after_some_seconds_then_as_a_stall_then_more_and_more_se
     times = [at - 100 for at, _ in watched.said]
     assert times[:8] == [3, 10, 20, 40, 80, 160, 320, 640]
     assert {later - before for before, later in pairwise(times[7:])} == {600}
-    (over,) = watched.look(EVENT)
+    (over,) = watched.check(EVENT)
     assert over.news == Stalled(wait=STAMPS, for_s=7_200, stamps_s=None, over=True)
     assert over.text == (
         "subscriber 's' of domain 'd' is no longer waiting for the stamps of event a[0]@7 of topic 'a', in stamps "
         "partition 1; the wait took 7200 s"
     )
-    assert watched.look(seconds=100) == []
+    assert watched.check(seconds=100) == []
 
 
 def test_a_stall_says_what_where_since_when_and_what_to_look_at(watched: Watched) -> None:
-    watched.look()
+    watched.check()
     watched.watch.stamped(1, 0, 0.0)
-    _, stall = watched.look(STAMPS, seconds=11)
+    _, stall = watched.check(STAMPS, seconds=11)
     assert stall.text == (
         "subscriber 's' of domain 'd' has waited 10 s for the stamps of event a[0]@7 of topic 'a', in stamps "
         "partition 1. The last stamps arrived 11 s ago. "
@@ -77,18 +77,18 @@ def test_a_stall_says_what_where_since_when_and_what_to_look_at(watched: Watched
 
 
 def test_history_that_is_read_is_spoken_of_and_no_stall(watched: Watched) -> None:
-    words = watched.look(Wait(kind="history", topic="d.stamps"), seconds=200)
+    words = watched.check(Wait(kind="history", topic="d.stamps"), seconds=200)
     assert [(word.level, word.news) for word in words] == [(logging.INFO, None)] * 4
     assert not watched.watch.stalled
 
 
 def test_the_oldest_of_many_waits_is_told_and_a_stall_that_ends_gives_others_a_while(watched: Watched) -> None:
-    watched.look(EVENT)
-    watched.look(EVENT, STAMPS, seconds=50)
+    watched.check(EVENT)
+    watched.check(EVENT, STAMPS, seconds=50)
     hold = watched.watch.hold
     assert hold is not None
     assert (hold.wait, hold.for_s) == (EVENT, 50)
-    words = watched.look(STAMPS, seconds=20)
+    words = watched.check(STAMPS, seconds=20)
     assert [(word.news.wait, word.news.over) for word in words if isinstance(word.news, Stalled)] == [
         (EVENT, True),
         (STAMPS, False),
@@ -97,41 +97,41 @@ def test_the_oldest_of_many_waits_is_told_and_a_stall_that_ends_gives_others_a_w
 
 def test_waits_that_end_before_they_are_stalls_are_told_once_in_a_minute_at_most(watched: Watched) -> None:
     for offset in range(100):
-        watched.look(Wait(kind="event", topic="a", source=src("a"), offset=offset, g=offset), seconds=5)
+        watched.check(Wait(kind="event", topic="a", source=src("a"), offset=offset, g=offset), seconds=5)
     assert len(watched.said) == 9  # in 500 s
     assert {word.level for _, word in watched.said} == {logging.INFO}
 
 
 def test_an_application_that_does_not_poll_waits_for_nothing(watched: Watched) -> None:
-    watched.look(STAMPS)
+    watched.check(STAMPS)
     watched.now += 3_600
-    assert watched.look(STAMPS) == []
+    assert watched.check(STAMPS) == []
     hold = watched.watch.hold
     assert hold is not None
     assert hold.for_s == 2
 
 
 def test_a_broker_that_is_silent_explains_all_other_waits(watched: Watched) -> None:
-    watched.look(STAMPS, seconds=5)
-    watched.watch.asked()
-    words = watched.look(STAMPS, seconds=15, silent_s=1)
+    watched.check(STAMPS, seconds=5)
+    watched.watch.renewal_sent()
+    words = watched.check(STAMPS, seconds=15, silent_s=1)
     assert [word.news.wait.kind for word in words if isinstance(word.news, Stalled)] == ["broker"]
     assert [word.text for word in words][-1].endswith(
         "for a response from a Kafka broker. Check that the broker is running"
     )
-    words = watched.look(STAMPS, seconds=5)
+    words = watched.check(STAMPS, seconds=5)
     assert [word.news for word in words] == [Stalled(wait=Wait(kind="broker"), for_s=15, stamps_s=None, over=True)]
 
 
 def test_a_renewal_without_an_answer_is_no_sign_of_life(watched: Watched) -> None:
-    watched.look()
-    watched.watch.asked()
-    watched.look(seconds=5)
-    watched.watch.asked()  # a repeated renewal does not restart the wait
-    words = watched.look(seconds=7)
+    watched.check()
+    watched.watch.renewal_sent()
+    watched.check(seconds=5)
+    watched.watch.renewal_sent()  # a repeated renewal does not restart the wait
+    words = watched.check(seconds=7)
     assert "10 s for the sequencer's response to the lease renewal. Check that" in words[-1].text
-    watched.watch.answered()
-    (over,) = watched.look(seconds=5)
+    watched.watch.renewal_done()
+    (over,) = watched.check(seconds=5)
     assert isinstance(over.news, Stalled)
     assert over.news.over
 
@@ -160,17 +160,17 @@ def test_what_is_far_behind_waits_for_nobody(watched: Watched) -> None:
     other = Wait(kind="stamps", topic="b", source=src("b"), offset=7, stamps_partition=0)
     for _ in range(60):
         watched.watch.stamped(1, 1, 3_600.0)
-        assert watched.look(STAMPS) == []
-    words = watched.look(STAMPS, seconds=11)
+        assert watched.check(STAMPS) == []
+    words = watched.check(STAMPS, seconds=11)
     assert [word.news for word in words if word.news] == [Stalled(wait=STAMPS, for_s=10, stamps_s=10)]
     for _ in range(60):
         watched.watch.stamped(1, 1, 9.0)  # fresh stamps that do not include the awaited ones
         watched.watch.stamped(1, 0, 3_600.0)
-        watched.look(STAMPS, other)
+        watched.check(STAMPS, other)
     assert watched.watch.hold is not None
     assert (watched.watch.hold.wait, watched.watch.hold.for_s) == (STAMPS, 72)
     watched.watch.stamped(1, 1, 11.0)
-    (over,) = watched.look(STAMPS)
+    (over,) = watched.check(STAMPS)
     assert isinstance(over.news, Stalled)
     assert over.news.over
 

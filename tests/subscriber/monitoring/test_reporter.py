@@ -8,7 +8,7 @@ import pytest
 from harness.logs import by_us
 from sim.kafka import SimTransport
 from sim.sequencer import Domain
-from sim.small_domain import World, await_ready, take
+from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import BrokerUnavailable, EventsLost, Fenced
 from totalorder.kafka.transport import Partition
@@ -19,10 +19,10 @@ from totalorder.subscriber import Changed, Event, Granted, Lost, Stalled, Subscr
 class Told:
     """Records callback notifications and delivered events, in order."""
 
-    def __init__(self, world: World, **settings: Any) -> None:
+    def __init__(self, sim: Simulation, **settings: Any) -> None:
         self.all: list[Any] = []
-        self.world = world
-        self.subscriber: Subscriber[Any] = world.subscriber(
+        self.sim = sim
+        self.subscriber: Subscriber[Any] = sim.subscriber(
             **({"topics": "a"} | settings),
             on_granted=self.all.append,
             on_change=self.all.append,
@@ -42,15 +42,15 @@ def short(told: list[Any]) -> list[Any]:
 
 
 def test_events_that_come_while_no_sequencer_runs_are_a_stall_and_silence_is_none() -> None:
-    world = World()
-    told = Told(world)
-    world.publish("a")
-    world.publish("a")
+    sim = Simulation()
+    told = Told(sim)
+    sim.publish("a")
+    sim.publish("a")
     told.poll(10)
-    world.running = False
+    sim.running = False
     told.poll(100)
     assert short(told.all) == [Granted(g=1, topics=("a",), generation=1), 2, 3]
-    world.publish("a")
+    sim.publish("a")
     told.poll(25)
     stalls = told.all[3:]
     assert [(stall.wait.kind, stall.wait.topic, stall.over) for stall in stalls] == [("stamps", "a", False)] * 2
@@ -62,7 +62,7 @@ def test_events_that_come_while_no_sequencer_runs_are_a_stall_and_silence_is_non
     assert metrics.hold.for_s >= 20
     assert metrics.lag_events == metrics.buffered_events == 1
     assert metrics.lag_s > 1_000  # the record's timestamp is in 1970
-    world.running = True
+    sim.running = True
     told.poll(5)
     over, event = told.all[5:]
     assert isinstance(over, Stalled), "reported before the event that ended the stall is delivered"
@@ -74,16 +74,16 @@ def test_events_that_come_while_no_sequencer_runs_are_a_stall_and_silence_is_non
 
 @pytest.mark.parametrize("batch", [0, 100])
 def test_a_change_is_told_between_the_last_event_before_it_and_the_first_one_behind(batch: int) -> None:
-    world = World()
-    told = Told(world, topics="ab")
+    sim = Simulation()
+    told = Told(sim, topics="ab")
     for _ in range(3):
-        world.publish("a")
-        world.publish("b")
-    world.tick(0)
+        sim.publish("a")
+        sim.publish("b")
+    sim.tick(0)
     told.subscriber.subscribe(["b", "c"])
     for _ in range(3):
-        world.publish("b")
-        world.publish("c")
+        sim.publish("b")
+        sim.publish("c")
     await_ready(told.subscriber, 12)
     told.poll(20, batch)
     assert short(told.all) == [
@@ -96,10 +96,10 @@ def test_a_change_is_told_between_the_last_event_before_it_and_the_first_one_beh
 
 
 def test_the_end_of_a_subscription_is_a_change_to_no_topics() -> None:
-    world = World()
-    told = Told(world)
-    world.publish("a")
-    world.tick(0)
+    sim = Simulation()
+    told = Told(sim)
+    sim.publish("a")
+    sim.tick(0)
     told.subscriber.unsubscribe()
     for event in told.subscriber:
         told.all.append(event)
@@ -108,10 +108,10 @@ def test_the_end_of_a_subscription_is_a_change_to_no_topics() -> None:
 
 def test_a_process_that_goes_on_with_the_same_topics_tells_no_change(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    world = World()
-    world.subscriber("a").close()
-    told = Told(world)
-    world.publish("a")
+    sim = Simulation()
+    sim.subscriber("a").close()
+    told = Told(sim)
+    sim.publish("a")
     told.poll(10)
     assert short(told.all) == [Granted(g=2, topics=("a",), generation=2), 3]
     assert by_us(caplog)[-1].endswith("at g 2: topics a (generation 2, after generation 1 of another process)")
@@ -119,15 +119,15 @@ def test_a_process_that_goes_on_with_the_same_topics_tells_no_change(caplog: pyt
 
 @pytest.mark.parametrize("batch", [0, 100])
 def test_what_a_callback_raises_comes_out_of_the_poll_and_loses_nothing(batch: int) -> None:
-    world = World()
+    sim = Simulation()
     failing = [ZeroDivisionError("granted"), ZeroDivisionError("changed")]
 
     def fail(_: object) -> None:
         raise failing.pop(0)
 
-    subscriber = world.subscriber("ab", on_granted=fail, on_change=fail)
-    world.publish("a")
-    world.tick(0)
+    subscriber = sim.subscriber("ab", on_granted=fail, on_change=fail)
+    sim.publish("a")
+    sim.tick(0)
     seen: list[int] = []
 
     def poll() -> None:
@@ -138,7 +138,7 @@ def test_what_a_callback_raises_comes_out_of_the_poll_and_loses_nothing(batch: i
     poll()
     failing.insert(0, ZeroDivisionError("granted again"))
     subscriber.subscribe(["b"])
-    world.publish("b")
+    sim.publish("b")
     for said in ("granted again", "changed"):
         with pytest.raises(ZeroDivisionError, match=said):
             poll()
@@ -149,49 +149,49 @@ def test_what_a_callback_raises_comes_out_of_the_poll_and_loses_nothing(batch: i
 
 
 def test_a_callback_may_call_the_subscriber() -> None:
-    world = World()
+    sim = Simulation()
     seen = []
 
-    def look(_: Granted) -> None:
+    def check(_: Granted) -> None:
         seen.append(subscriber.metrics().generation)
         subscriber.save()
         if len(seen) == 1:
             subscriber.subscribe(["b"])
 
-    subscriber: Subscriber[Any] = world.subscriber("a", on_granted=look)
-    world.publish("b")
+    subscriber: Subscriber[Any] = sim.subscriber("a", on_granted=check)
+    sim.publish("b")
     take(subscriber, 1)
     assert seen == [1, 2]
 
 
 def test_a_callback_that_closes_the_subscriber_ends_the_iterator() -> None:
-    world = World()
-    subscriber: Subscriber[Any] = world.subscriber("a", on_granted=lambda _: subscriber.stop())
+    sim = Simulation()
+    subscriber: Subscriber[Any] = sim.subscriber("a", on_granted=lambda _: subscriber.stop())
     assert list(subscriber) == []
 
 
 def test_a_renewal_that_nobody_answers_is_a_stall_though_nothing_is_published() -> None:
-    world = World()
-    told = Told(world, lease_s=30)
+    sim = Simulation()
+    told = Told(sim, lease_s=30)
     told.poll(15)
     assert told.all[1:] == []
-    world.running = False
+    sim.running = False
     told.poll(20)
     assert [each.wait for each in told.all[1:]] == [Wait(kind="renewal")]
-    world.running = True
+    sim.running = True
     told.poll(5)
     assert [each.over for each in told.all[1:]] == [False, True]
 
 
 def test_a_silent_broker_is_told_instead_of_what_it_holds_up() -> None:
-    world = World()
-    transport = world.transport()
-    told = Told(world, transport=transport)
-    world.publish("a")
+    sim = Simulation()
+    transport = sim.transport()
+    told = Told(sim, transport=transport)
+    sim.publish("a")
     told.poll(10)
-    world.running = False
-    world.publish("a")
-    world.publish("a")
+    sim.running = False
+    sim.publish("a")
+    sim.publish("a")
     told.poll(3)
     transport.silent_s = 1.0
     told.poll(15)
@@ -201,19 +201,19 @@ def test_a_silent_broker_is_told_instead_of_what_it_holds_up() -> None:
 
 @pytest.mark.parametrize("absent", [False, True])
 def test_of_a_topic_that_nobody_stamped_yet_a_dead_sequencer_is_seen_too(absent: bool) -> None:
-    world = World()
+    sim = Simulation()
     if absent:
-        world.kafka.delete("a")
+        sim.kafka.delete("a")
     else:
-        world.kafka.append(Partition("a", 0), value=b"from before", timestamp_ms=0)
-    world.running = True
-    world.sequencer.event_topics = ["b", "c"]
-    told = Told(world)
+        sim.kafka.append(Partition("a", 0), value=b"from before", timestamp_ms=0)
+    sim.running = True
+    sim.sequencer.event_topics = ["b", "c"]
+    told = Told(sim)
     told.poll(100)
     assert told.all[1:] == []  # a warning was logged: the domain may start after existing records
     if absent:
-        world.kafka.create("a", 2)
-    world.kafka.append(Partition("a", 0), value=b"new", timestamp_ms=0)
+        sim.kafka.create("a", 2)
+    sim.kafka.append(Partition("a", 0), value=b"new", timestamp_ms=0)
     told.poll(45)
     (stall, *_) = told.all[1:]
     assert (stall.wait.kind, stall.wait.topic, stall.wait.offset) == ("stamps", "a", 0 if absent else 1)
@@ -222,19 +222,19 @@ def test_of_a_topic_that_nobody_stamped_yet_a_dead_sequencer_is_seen_too(absent:
 @pytest.mark.parametrize("seen", [True, False])
 def test_a_topic_that_nobody_stamps_any_more_is_told_while_events_of_others_come(seen: bool) -> None:
     """The job may have restarted with fewer topics. With `seen`, the domain had stamped the topic before."""
-    world = World()
-    told = Told(world, topics="ab")
+    sim = Simulation()
+    told = Told(sim, topics="ab")
     if seen:
-        world.publish("b")
+        sim.publish("b")
         told.poll(5)
-    world.sequencer.event_topics = ["a"]
-    world.kafka.append(Partition("b", 1), value=b"nobody's", timestamp_ms=0)
+    sim.sequencer.event_topics = ["a"]
+    sim.kafka.append(Partition("b", 1), value=b"nobody's", timestamp_ms=0)
     for _ in range(150):
-        world.publish("a")
-        world.publish("a")
-        world.tick(0.5)
+        sim.publish("a")
+        sim.publish("a")
+        sim.tick(0.5)
         told.poll(2)
-        world.kafka.append(Partition("b", 1), value=b"nobody's", timestamp_ms=0)
+        sim.kafka.append(Partition("b", 1), value=b"nobody's", timestamp_ms=0)
     stalls = [each.wait for each in told.all if isinstance(each, Stalled)]
     assert {(wait.kind, wait.topic) for wait in stalls} == {("stamps", "b")}
     assert sum(isinstance(each, Event) for each in told.all) > 250
@@ -243,59 +243,59 @@ def test_a_topic_that_nobody_stamps_any_more_is_told_while_events_of_others_come
 @pytest.mark.parametrize("is_read", [False, True])
 def test_a_partition_that_was_never_stamped_is_seen_though_others_of_its_topic_were(is_read: bool) -> None:
     """The job is dead or has too few partitions. With `is_read`, it is alive but slow."""
-    world = World()
+    sim = Simulation()
     first, second = Partition("a", 0), Partition("a", 1)
-    told = Told(world, topics="a")
-    world.kafka.append(first, value=b"stamped", timestamp_ms=0)
+    told = Told(sim, topics="a")
+    sim.kafka.append(first, value=b"stamped", timestamp_ms=0)
     told.poll(100)
     assert [type(each) for each in told.all] == [Granted, Event]
-    world.running = is_read
-    world.kafka.append(second, value=b"nobody's", timestamp_ms=0)
+    sim.running = is_read
+    sim.kafka.append(second, value=b"nobody's", timestamp_ms=0)
     told.poll(45)
     if is_read:
         assert [type(each) for each in told.all] == [Granted, Event, Event]
         return
     (stall, *_) = told.all[2:]
     assert str(stall.wait).startswith("the stamps of event a[1]@0 of topic 'a'")
-    world.running = True
+    sim.running = True
     told.poll(5)
     assert [each.over for each in told.all if isinstance(each, Stalled)][-1]
     assert [each.value for each in told.all if isinstance(each, Event)] == [b"stamped", b"nobody's"]
 
 
 def test_what_lay_in_a_partition_before_the_subscription_and_was_never_stamped_is_not_waited_for() -> None:
-    world = World()
-    world.kafka.append(Partition("a", 1), value=b"from before", timestamp_ms=0)
-    world.sequencer.event_topics = ["b", "c"]
-    told = Told(world, topics="ab")
+    sim = Simulation()
+    sim.kafka.append(Partition("a", 1), value=b"from before", timestamp_ms=0)
+    sim.sequencer.event_topics = ["b", "c"]
+    told = Told(sim, topics="ab")
     for name in "bb":
-        world.publish(name)
+        sim.publish(name)
     told.poll(100)
     assert not [each for each in told.all if isinstance(each, Stalled)]
 
 
 def test_an_application_that_takes_its_time_is_no_stall() -> None:
     """Missing records arrive when the application takes more events, because nothing was fetched meanwhile."""
-    world = World()
-    told = Told(world, topics="ab", max_buffered=20, transport=SimTransport(world.kafka, world.rng, world.tick, most=2))
+    sim = Simulation()
+    told = Told(sim, topics="ab", max_buffered=20, transport=SimTransport(sim.kafka, sim.rng, sim.tick, most=2))
     for _ in range(100):
-        world.publish("a")
-        world.publish("b")
-        world.tick(0)
+        sim.publish("a")
+        sim.publish("b")
+        sim.tick(0)
     while len(told.all) < 201:
-        world.now += 5
+        sim.now += 5
         told.poll(1)
     assert [each for each in told.all if isinstance(each, Stalled)] == []
 
 
 def test_while_it_is_paused_or_events_are_ready_nothing_is_waited_for() -> None:
-    world = World()
-    told = Told(world)
-    world.publish("a")
+    sim = Simulation()
+    told = Told(sim)
+    sim.publish("a")
     told.poll(10)
-    world.running = False
-    world.publish("a")
-    world.publish("a")
+    sim.running = False
+    sim.publish("a")
+    sim.publish("a")
     told.poll(1)
     told.subscriber.pause()
     told.poll(30)
@@ -307,12 +307,12 @@ def test_while_it_is_paused_or_events_are_ready_nothing_is_waited_for() -> None:
 
 def test_a_start_without_a_sequencer_says_what_it_waits_for(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    world = World()
-    world.subscriber("a").close()
-    world.running = False
+    sim = Simulation()
+    sim.subscriber("a").close()
+    sim.running = False
     caplog.clear()
     with pytest.raises(Exception, match="No response from the sequencer"):
-        world.subscriber("a", start_timeout_s=25)
+        sim.subscriber("a", start_timeout_s=25)
     waits, stall, again = by_us(caplog)
     assert "has been waiting 3 s for the sequencer's grant" in waits
     assert "s for the sequencer's grant. Check that `totalorder sequence` is running for domain 'd'" in stall
@@ -320,9 +320,9 @@ def test_a_start_without_a_sequencer_says_what_it_waits_for(caplog: pytest.LogCa
 
 
 def test_who_is_fenced_says_so_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    world = World()
-    old = world.subscriber("a")
-    world.subscriber("a")
+    sim = Simulation()
+    old = sim.subscriber("a")
+    sim.subscriber("a")
     with pytest.raises(Fenced):
         old.poll(5)
     (line,) = by_us(caplog, logging.ERROR)
@@ -336,11 +336,11 @@ def test_what_ends_it_is_not_printed_beside_the_error_where_no_log_is_set_up(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(logging.getLogger(), "handlers", [])
-    world = World()
-    old = world.subscriber(["a", "never-seen"])
+    sim = Simulation()
+    old = sim.subscriber(["a", "never-seen"])
     assert "never-seen" in capsys.readouterr().err  # Python prints warnings then
-    world.publish("a")
-    world.subscriber("a")
+    sim.publish("a")
+    sim.subscriber("a")
     with pytest.raises(Fenced):
         old.poll(5)
     assert capsys.readouterr().err == ""
@@ -348,13 +348,13 @@ def test_what_ends_it_is_not_printed_beside_the_error_where_no_log_is_set_up(
 
 @pytest.mark.parametrize("on_lost", ["fail", "skip"])
 def test_losses_are_in_the_log(on_lost: str, caplog: pytest.LogCaptureFixture) -> None:
-    world = World()
-    subscriber = world.subscriber("a", on_lost=on_lost)
+    sim = Simulation()
+    subscriber = sim.subscriber("a", on_lost=on_lost)
     for _ in range(8):
-        world.publish("a")
-    world.tick(0)
+        sim.publish("a")
+    sim.tick(0)
     for number in range(2):
-        world.kafka.trim(Partition("a", number), 2)
+        sim.kafka.trim(Partition("a", number), 2)
     if on_lost == "fail":
         with pytest.raises(EventsLost):
             subscriber.poll(5)
@@ -368,13 +368,13 @@ def test_losses_are_in_the_log(on_lost: str, caplog: pytest.LogCaptureFixture) -
 
 
 def test_a_kafka_topic_that_is_replaced_is_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    world = World()
-    subscriber = world.subscriber("a")
-    world.publish("a")
-    world.publish("a")
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
+    sim.publish("a")
+    sim.publish("a")
     take(subscriber, 2)
-    world.running = False
-    world.kafka.delete("a")
+    sim.running = False
+    sim.kafka.delete("a")
     subscriber.poll(1)
     said = "Kafka topic 'a' with id id1 was deleted or recreated"
     assert [line for line in by_us(caplog) if line.startswith("Kafka topic")] == [said]
@@ -382,18 +382,18 @@ def test_a_kafka_topic_that_is_replaced_is_in_the_log(caplog: pytest.LogCaptureF
 
 def test_time_that_is_not_positive_is_no_stall() -> None:
     with pytest.raises(Exception, match="stalled_after_s = 0 must be more than 0"):
-        World().subscriber("a", stalled_after_s=0)
+        Simulation().subscriber("a", stalled_after_s=0)
 
 
 def test_a_callback_cannot_end_the_iteration() -> None:
     """StopIteration from `__next__` would look like the end of the subscription."""
-    world = World()
+    sim = Simulation()
 
     def tell(_: Granted) -> None:
         raise StopIteration
 
-    subscriber = world.subscriber("a", on_granted=tell)
-    world.publish("a", "a1")
+    subscriber = sim.subscriber("a", on_granted=tell)
+    sim.publish("a", "a1")
     with pytest.raises(RuntimeError, match="a callback raised StopIteration"):
         next(subscriber)
     assert next(subscriber).value == b"a1"
@@ -413,10 +413,10 @@ class Deaf(SimTransport):
 def test_events_that_are_kept_back_since_grants_cannot_be_read_to_their_end_are_told(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    world, stalls = World(), list[Stalled]()
-    transport = Deaf(world.kafka, world.rng, world.tick)
-    subscriber = world.subscriber("a", transport=transport, on_stalled=stalls.append)
-    world.publish("a")
+    sim, stalls = Simulation(), list[Stalled]()
+    transport = Deaf(sim.kafka, sim.rng, sim.tick)
+    subscriber = sim.subscriber("a", transport=transport, on_stalled=stalls.append)
+    sim.publish("a")
     await_ready(subscriber, 1)
     transport.is_deaf = True
     assert subscriber.poll(30) is None
@@ -430,8 +430,8 @@ def test_events_that_are_kept_back_since_grants_cannot_be_read_to_their_end_are_
 
 
 def test_a_record_without_a_time_is_not_as_old_as_1970() -> None:
-    world = World()
-    subscriber = world.subscriber("a")
-    world.kafka.append(Partition("a", 0), value=b"", timestamp_ms=-1)
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
+    sim.kafka.append(Partition("a", 0), value=b"", timestamp_ms=-1)
     await_ready(subscriber, 1)
     assert subscriber.metrics().lag_s < 1

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from harness.logs import by_us
 from sim.kafka import SimTransport
-from sim.small_domain import World
+from sim.small_domain import Simulation
 
 from totalorder.kafka.kafka_python.domain_topics import TopicList
 from totalorder.kafka.transport import Partition
@@ -32,7 +32,7 @@ def said(caplog: pytest.LogCaptureFixture) -> Said:
 
 
 def test_a_kafka_topic_that_is_not_there_is_warned_of_once(said: Said) -> None:
-    subscriber = World().subscriber(["a", "ordres", "ord.*"])
+    subscriber = Simulation().subscriber(["a", "ordres", "ord.*"])
     absent = [
         f'no Kafka topic "{name}" on this broker: waiting for it to be created {EXACT}' for name in ("ord.*", "ordres")
     ]
@@ -42,74 +42,74 @@ def test_a_kafka_topic_that_is_not_there_is_warned_of_once(said: Said) -> None:
 
 
 def test_topics_that_are_quiet_or_read_are_not_spoken_of(said: Said) -> None:
-    world = World()
-    world.publish("a")
-    world.subscriber("ab")
+    sim = Simulation()
+    sim.publish("a")
+    sim.subscriber("ab")
     assert said() == []
 
 
 def test_events_that_the_sequencer_does_not_read_are_told(said: Said) -> None:
-    world = World()
-    world.kafka.create("other", 2)
-    world.kafka.append(Partition("other", 1), value=b"", timestamp_ms=0)
-    world.subscriber(["other"])
+    sim = Simulation()
+    sim.kafka.create("other", 2)
+    sim.kafka.append(Partition("other", 1), value=b"", timestamp_ms=0)
+    sim.subscriber(["other"])
     assert said() == [
         'Kafka topic "other" has events, but domain d has stamped none: check that its sequencer reads the topic'
     ]
 
 
 def test_the_domains_list_shows_every_topic_that_it_does_not_read(said: Said) -> None:
-    world, names = World(), [f"x{number:02}" for number in range(13)]
+    sim, names = Simulation(), [f"x{number:02}" for number in range(13)]
     for name in names[1:]:
-        world.kafka.create(name, 1)
+        sim.kafka.create(name, 1)
     listed = SimpleNamespace(domain="d", look_up=lambda _: TopicList(frozenset("abc")))
-    assert warn_of_unread(["a", *names], listed, world.transport())
+    assert warn_of_unread(["a", *names], listed, sim.transport())
     absent, unread, *_, rest = lines = said()
     assert absent.startswith('no Kafka topic "x00"')
     assert unread.startswith('domain d does not read Kafka topic "x01"')
     assert rest.endswith('"x10", "x11", "x12"')
     assert re.findall(r'"(\w+)"', "".join(lines)) == names
     listed.look_up = lambda _: TopicList(frozenset("abc"), "key")
-    assert warn_of_unread(names, listed, world.transport())
+    assert warn_of_unread(names, listed, sim.transport())
     assert said() == []
 
 
 def test_a_retired_topic_causes_a_warning_now_and_in_a_later_process(said: Said) -> None:
-    world = World()
-    world.publish("a")
-    subscriber = world.subscriber("ab")
-    reader = Reader(["a"], domain="d", start="now", transport=world.transport(), clock=lambda: world.now)
-    request = Retire(id="admin", nonce="n", topic="a", topic_id=world.kafka.ids["a"], seen={})
-    world.kafka.append(Partition("d.control", 0), value=encode_request(request))
+    sim = Simulation()
+    sim.publish("a")
+    subscriber = sim.subscriber("ab")
+    reader = Reader(["a"], domain="d", start="now", transport=sim.transport(), clock=lambda: sim.now)
+    request = Retire(id="admin", nonce="n", topic="a", topic_id=sim.kafka.ids["a"], seen={})
+    sim.kafka.append(Partition("d.control", 0), value=encode_request(request))
     for consumer in (subscriber, reader):
         consumer.poll(3)
         assert [line.split(" (")[0] for line in said()] == ['domain d retired Kafka topic "a"']
-    world.subscriber("ab", id="later")
+    sim.subscriber("ab", id="later")
     assert [line.split(",")[0] for line in said()] == ['domain d does not read Kafka topic "a"']
 
 
 def test_by_key_a_topic_without_an_event_is_doubtful(said: Said) -> None:
-    world = World(topic_by="key")
-    world.kafka.append(Partition("a", 0), key=b"JFK", value=b"", timestamp_ms=0)
-    world.sequencer.run()
-    first = world.subscriber(["JFK", "a"])
+    sim = Simulation(topic_by="key")
+    sim.kafka.append(Partition("a", 0), key=b"JFK", value=b"", timestamp_ms=0)
+    sim.sequencer.run()
+    first = sim.subscriber(["JFK", "a"])
     assert said() == [f'no event of topic "a" in domain d so far: waiting for the first one {EXACT}']
     assert first.granted_g == 2
 
 
 def test_of_many_a_few_are_named(said: Said) -> None:
-    World().subscriber([f"x{number}" for number in range(50)])
+    Simulation().subscriber([f"x{number}" for number in range(50)])
     assert len(said()) == 10
 
 
 def test_asking_about_topics_that_nobody_stamps_holds_no_poll_for_longer_than_one_of_them_takes() -> None:
     """Each broker response may take seconds and blocks the poll, so topics are checked one at a time."""
-    world = World()
-    transport = SlowTransport(world)
+    sim = Simulation()
+    transport = SlowTransport(sim)
     names = [f"t{at}" for at in range(9)]
     for name in names:
-        world.kafka.create(name, 1)
-    subscriber = world.subscriber(names, transport=transport)
+        sim.kafka.create(name, 1)
+    subscriber = sim.subscriber(names, transport=transport)
     transport.is_slow = True
     held: list[int] = []
     for _ in range(25):
@@ -123,9 +123,9 @@ def test_asking_about_topics_that_nobody_stamps_holds_no_poll_for_longer_than_on
 
 
 def test_of_many_topics_that_nobody_stamps_each_has_its_turn() -> None:
-    world, names = World(), [f"t{at}" for at in range(23)]
-    transport = SlowTransport(world)
-    subscriber = world.subscriber(names, transport=transport)
+    sim, names = Simulation(), [f"t{at}" for at in range(23)]
+    transport = SlowTransport(sim)
+    subscriber = sim.subscriber(names, transport=transport)
     transport.is_slow = True
     assert subscriber.poll(150) is None
     assert {name for name, _ in transport.asked} == set(names)
@@ -134,15 +134,15 @@ def test_of_many_topics_that_nobody_stamps_each_has_its_turn() -> None:
 class SlowTransport(SimTransport):
     """Responds to each request about a topic after two seconds."""
 
-    def __init__(self, world: World) -> None:
-        super().__init__(world.kafka, world.rng, world.tick)
-        self.world, self.is_slow = world, False
+    def __init__(self, sim: Simulation) -> None:
+        super().__init__(sim.kafka, sim.rng, sim.tick)
+        self.sim, self.is_slow = sim, False
         self.asked: list[tuple[str, bool]] = []
 
     def _answer(self, topic: str, once: bool) -> None:
         if self.is_slow:
             self.asked.append((topic, once))
-            self.world.now += 2.0
+            self.sim.now += 2.0
 
     def partitions(self, topic: str, *, once: bool = False) -> int:
         self._answer(topic, once)

@@ -16,7 +16,7 @@ from typing import Any, Self
 
 import pytest
 from sim.kafka import SimTransport
-from sim.small_domain import World
+from sim.small_domain import Simulation
 from sqlalchemy import Connection, create_engine
 
 from totalorder.kafka.transport import Partition
@@ -36,16 +36,16 @@ def _nothing() -> None:
     """Replace the default, a lambda, which cannot be pickled."""
 
 
-def new_world(path: Path) -> None:
+def new_sim(path: Path) -> None:
     """Return a simulation with a running sequencer and no events."""
-    world = World()
-    world.sequencer.meanwhile = _nothing
-    save(world, path)
+    sim = Simulation()
+    sim.sequencer.meanwhile = _nothing
+    save(sim, path)
 
 
-def save(world: World, path: Path) -> None:
+def save(sim: Simulation, path: Path) -> None:
     partial = path.with_suffix(".partial")
-    partial.write_bytes(pickle.dumps(world))
+    partial.write_bytes(pickle.dumps(sim))
     partial.replace(path)
 
 
@@ -152,22 +152,22 @@ def by_sqlalchemy(database: Path, kind: type[sqlite3.Connection]) -> tuple[Posit
 
 def live(store: Store, world_path: Path, database: Path, killed_at: int) -> None:
     """Run one application process, which handles events until all are done."""
-    world: World = pickle.loads(world_path.read_bytes())
+    sim: Simulation = pickle.loads(world_path.read_bytes())
     step = Steps(killed_at)
     positions, handling = store(database, stepping(step))
-    transport = KilledTransport(world.kafka, world.rng, world.tick)
-    transport.step, transport.save = step, lambda: save(world, world_path)
+    transport = KilledTransport(sim.kafka, sim.rng, sim.tick)
+    transport.step, transport.save = step, lambda: save(sim, world_path)
     nonce = f"process-{os.getpid()}"
     settings: dict[str, Any] = {"positions": positions, "save_interval_s": 0.001, "nonce": nonce}
-    with world.subscriber("ab", transport=transport, **settings) as subscriber:
-        published = sum(len(log) for at, log in world.kafka.logs.items() if at.topic in "ab")
+    with sim.subscriber("ab", transport=transport, **settings) as subscriber:
+        published = sum(len(log) for at, log in sim.kafka.logs.items() if at.topic in "ab")
         for number in range(published, EVENTS):
-            world.publish("ab"[number % 2], str(number))
+            sim.publish("ab"[number % 2], str(number))
         while (done := len(effects(database))) < EVENTS:
             for event in subscriber.poll_batch(2 if done else 1, 1):
                 with handling(event) as connection:
                     subscriber.ack(event, within=connection)
-    save(world, world_path)
+    save(sim, world_path)
     os._exit(7)
 
 
@@ -188,20 +188,20 @@ def run(*given: Any) -> int:
 
 @pytest.mark.parametrize("store", [by_sqlite, by_sqlalchemy])
 def test_each_event_has_its_effect_once_wherever_a_process_was_killed(tmp_path: Path, store: Store) -> None:
-    warm = World()  # load compiled modules once instead of in each process
+    warm = Simulation()  # load compiled modules once instead of in each process
     warm.publish("a")
     warm.tick(0)
     create_engine("sqlite://").dispose()
     killed_at, code = 0, -signal.SIGKILL
     while code == -signal.SIGKILL:
         killed_at += 1
-        world, database = tmp_path / f"world{killed_at}", tmp_path / f"shop{killed_at}.db"
-        new_world(world)
+        sim, database = tmp_path / f"world{killed_at}", tmp_path / f"shop{killed_at}.db"
+        new_sim(sim)
         with closing(sqlite3.connect(database)) as connection, connection:
             connection.execute("CREATE TABLE effects (g INTEGER, value BLOB)")
-        code = run(store, world, database, killed_at)
+        code = run(store, sim, database, killed_at)
         if code == -signal.SIGKILL:
-            assert run(store, world, database, 0) == 7, f"killed at step {killed_at}"
+            assert run(store, sim, database, 0) == 7, f"killed at step {killed_at}"
         done = effects(database)
         assert sorted(value for _, value in done) == [b"0", b"1", b"2"], f"killed at step {killed_at}"
         assert [g for g, _ in done] == sorted(g for g, _ in done)

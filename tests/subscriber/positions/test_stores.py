@@ -14,7 +14,7 @@ import sqlalchemy
 from harness.postgres import NotFound, postgres
 from sim.kafka import SimCrash
 from sim.receipts import receipts_of
-from sim.small_domain import World, await_ready
+from sim.small_domain import Simulation, await_ready
 from waiting import BOUND_S, wait_until
 
 from totalorder.errors import AlreadyDone, Error, Fenced, NotCommitted, SettingsError, StateError, StoreUnavailable
@@ -124,8 +124,8 @@ def file(request: pytest.FixtureRequest, tmp_path: Path) -> Shop:
     return Shop(tmp_path / "shop.db", request.param)
 
 
-def subscriber(world: World, shop: Shop, **settings: Any) -> Subscriber[Any]:
-    return world.subscriber("a", **({"positions": shop.store()} | settings))
+def subscriber(sim: Simulation, shop: Shop, **settings: Any) -> Subscriber[Any]:
+    return sim.subscriber("a", **({"positions": shop.store()} | settings))
 
 
 def polled(subscriber: Subscriber[Any]) -> Any:
@@ -145,9 +145,9 @@ def handle(shop: Shop, subscriber: Subscriber[Any], count: int) -> list[Any]:
     return events
 
 
-def publish(world: World, *values: str) -> None:
+def publish(sim: Simulation, *values: str) -> None:
     for value in values:
-        world.publish("a", value)
+        sim.publish("a", value)
 
 
 def _fail(shop: Shop, connection: Any, subscriber: Subscriber[Any], batch: Any) -> None:
@@ -161,53 +161,53 @@ def kill(subscriber: Subscriber[Any]) -> None:
     subscriber._transport.close()
 
 
-def saved_g(world: World) -> int:
+def saved_g(sim: Simulation) -> int:
     """Return the g of the id's position in Kafka."""
     from totalorder.sequencer.wire.position import decode_saved
 
-    records = [record for (at, log) in world.kafka.logs.items() if at.topic == "d.positions" for record in log]
+    records = [record for (at, log) in sim.kafka.logs.items() if at.topic == "d.positions" for record in log]
     return max(decode_saved(record.value).position.g for record in records if record.value is not None)
 
 
 def test_process_resumes_after_the_commit_although_kafka_lags(shop: Shop) -> None:
-    world = World()
-    first = subscriber(world, shop, save_interval_s=1_000)
-    publish(world, *"123456")
+    sim = Simulation()
+    first = subscriber(sim, shop, save_interval_s=1_000)
+    publish(sim, *"123456")
     events = handle(shop, first, 4)
-    assert saved_g(world) < events[0].g
+    assert saved_g(sim) < events[0].g
     kill(first)
-    second = subscriber(world, shop, nonce="second")
+    second = subscriber(sim, shop, nonce="second")
     await_ready(second, 2)
     second.save()
-    assert saved_g(world) == events[3].g
+    assert saved_g(sim) == events[3].g
     assert [event.value for event in handle(shop, second, 2)] == [b"5", b"6"]
     assert shop.effects == [*"123456"]
     metrics = second.metrics()
     assert (metrics.delivered, metrics.already_done) == (2, 4)
     second.close()
-    told = [(receipt.n, receipt.redelivered) for receipt in receipts_of(world.kafka, "s") if receipt.nonce == "second"]
+    told = [(receipt.n, receipt.redelivered) for receipt in receipts_of(sim.kafka, "s") if receipt.nonce == "second"]
     assert [n for n, _ in told] == [1, 2, 3, 4, 5, 6]
     assert all(redelivered for _, redelivered in told[:4])
 
 
 def test_kafka_follows_commits_and_never_runs_ahead(shop: Shop) -> None:
-    world = World()
-    with subscriber(world, shop) as mine:
-        publish(world, *"123")
+    sim = Simulation()
+    with subscriber(sim, shop) as mine:
+        publish(sim, *"123")
         one, two = handle(shop, mine, 2)
-        world.now += 3
+        sim.now += 3
         mine.poll(5)
-        assert saved_g(world) == two.g == one.g + 1
-        world.now += 3
+        assert saved_g(sim) == two.g == one.g + 1
+        sim.now += 3
         assert mine.poll(5) is None
         assert mine.position.g == two.g
-    assert saved_g(world) == two.g
+    assert saved_g(sim) == two.g
 
 
 def test_rollback_undoes_an_ack_and_blocks_later_commits(shop: Shop) -> None:
-    world = World()
-    mine = subscriber(world, shop)
-    publish(world, *"123")
+    sim = Simulation()
+    mine = subscriber(sim, shop)
+    publish(sim, *"123")
     handle(shop, mine, 1)
     event = polled(mine)
     with pytest.raises(ZeroDivisionError):
@@ -223,9 +223,9 @@ def test_rollback_undoes_an_ack_and_blocks_later_commits(shop: Shop) -> None:
 
 def test_repeated_ack_is_refused(shop: Shop) -> None:
     """This happens after a commit whose response was lost."""
-    world = World()
-    mine = subscriber(world, shop)
-    publish(world, *"12")
+    sim = Simulation()
+    mine = subscriber(sim, shop)
+    publish(sim, *"12")
     (event,) = handle(shop, mine, 1)
     with pytest.raises(AlreadyDone, match=r"Event already processed: .* and its effects"):
         shop.commit(mine, event)
@@ -235,47 +235,47 @@ def test_repeated_ack_is_refused(shop: Shop) -> None:
 
 @pytest.mark.parametrize("again", [0, 1], ids=["an older one", "the last one"])
 def test_repeated_ack_is_refused_after_kafka_has_followed(shop: Shop, again: int) -> None:
-    world = World()
-    with subscriber(world, shop) as mine:
-        publish(world, *"123")
+    sim = Simulation()
+    with subscriber(sim, shop) as mine:
+        publish(sim, *"123")
         events = handle(shop, mine, 2)
         mine.save()
         with pytest.raises(AlreadyDone):
             shop.commit(mine, events[again])
-    with subscriber(world, shop) as mine:
+    with subscriber(sim, shop) as mine:
         handle(shop, mine, 1)
     assert shop.effects == [*"123"]
 
 
 def test_ack_after_giving_up_does_not_move_the_position_back(shop: Shop) -> None:
-    world = World()
-    with subscriber(world, shop) as mine:
-        publish(world, "1")
+    sim = Simulation()
+    with subscriber(sim, shop) as mine:
+        publish(sim, "1")
         event = polled(mine)
         mine.unsubscribe(drain=False)
         with pytest.raises(AlreadyDone):
             shop.commit(mine, event)
-    subscriber(world, shop).close()
+    subscriber(sim, shop).close()
 
 
 def test_event_of_another_subscriber_does_not_move_the_position_past_pending_events(shop: Shop) -> None:
-    world = World()
-    mine, other = subscriber(world, shop), world.subscriber("b", id="other")
-    publish(world, *"12")
-    world.publish("b")
+    sim = Simulation()
+    mine, other = subscriber(sim, shop), sim.subscriber("b", id="other")
+    publish(sim, *"12")
+    sim.publish("b")
     own, foreign = polled(mine), polled(other)
     with pytest.raises(Error, match="has not delivered"):
         shop.commit(mine, foreign)
     shop.commit(mine, own)
     kill(mine)
-    handle(shop, subscriber(world, shop), 1)
+    handle(shop, subscriber(sim, shop), 1)
     assert shop.effects == [*"12"]
 
 
 def test_many_events_in_one_transaction_are_one_step(shop: Shop) -> None:
-    world = World()
-    mine = subscriber(world, shop)
-    publish(world, *"1234567")
+    sim = Simulation()
+    mine = subscriber(sim, shop)
+    publish(sim, *"1234567")
     await_ready(mine, 7)
     one = polled(mine)
     with shop.transaction() as connection:
@@ -286,7 +286,7 @@ def test_many_events_in_one_transaction_are_one_step(shop: Shop) -> None:
     with pytest.raises(ZeroDivisionError), shop.transaction() as connection:
         _fail(shop, connection, mine, batch)
     kill(mine)
-    with subscriber(world, shop) as other:
+    with subscriber(sim, shop) as other:
         await_ready(other, 5)
         batch = other.poll_batch(3, 60)
         with shop.transaction() as connection:
@@ -297,12 +297,12 @@ def test_many_events_in_one_transaction_are_one_step(shop: Shop) -> None:
 
 
 def test_an_old_process_that_wakes_commits_nothing(shop: Shop) -> None:
-    world = World()
-    old = subscriber(world, shop)
-    publish(world, *"123")
+    sim = Simulation()
+    old = subscriber(sim, shop)
+    publish(sim, *"123")
     handle(shop, old, 1)
     event = polled(old)
-    new = subscriber(world, shop)
+    new = subscriber(sim, shop)
     with pytest.raises(Fenced, match=r"with generation 2; this process .generation 1. can no longer commit"):
         shop.commit(old, event)
     assert shop.effects == ["1"]
@@ -319,7 +319,7 @@ ORDER = Position("d", "log", 0)
 def stored(shop: Shop, generation: int, nonce: str = "n") -> StoreSync:
     """Return one process's StoreSync, starting at the beginning of an order."""
     made = StoreSync(shop.store(), nonce=nonce, **HELD)
-    made.begin(generation=generation, kafka=ORDER, handed_g=0, granted_g=100, anew=False)
+    made.begin(generation=generation, kafka=ORDER, delivered_g=0, granted_g=100, resets_store=False)
     return made
 
 
@@ -335,13 +335,13 @@ def test_late_claim_does_not_displace_a_later_generation(shop: Shop) -> None:
     stored(shop, 4, "another")
     # A process that changes its topics meanwhile.
     with pytest.raises(Fenced, match=r"with generation 4; this process .generation 3"):
-        later.begin(generation=3, kafka=ORDER.at(1), handed_g=0, granted_g=100, anew=False)
+        later.begin(generation=3, kafka=ORDER.at(1), delivered_g=0, granted_g=100, resets_store=False)
 
 
-@pytest.mark.parametrize("anew", [False, True])
+@pytest.mark.parametrize("resets_store", [False, True])
 @pytest.mark.parametrize("generation", [1, 3])
 def test_later_of_two_simultaneous_first_processes_continues(
-    shop: Shop, generation: int, anew: bool, monkeypatch: pytest.MonkeyPatch
+    shop: Shop, generation: int, resets_store: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both find no row, and the other one, of generation 2, inserts it."""
     begin, others = PositionStore.begin, list[StoreSync]()
@@ -357,7 +357,7 @@ def test_later_of_two_simultaneous_first_processes_continues(
     made = StoreSync(shop.store(), nonce="n", **HELD)
 
     def starts() -> None:
-        made.begin(generation=generation, kafka=ORDER, handed_g=0, granted_g=300, anew=anew)
+        made.begin(generation=generation, kafka=ORDER, delivered_g=0, granted_g=300, resets_store=resets_store)
 
     if generation == 1:
         with pytest.raises(Fenced, match=r"with generation 2; this process .generation 1"):
@@ -365,7 +365,7 @@ def test_later_of_two_simultaneous_first_processes_continues(
         assert shop.rows() == [(str(ORDER.at(200)), 2)]
         return
     starts()
-    assert made.done == (ORDER if anew else ORDER.at(200))
+    assert made.done == (ORDER if resets_store else ORDER.at(200))
     assert shop.rows() == [(str(made.done), 3)]
     with shop.transaction() as connection, pytest.raises(Fenced):
         others[0].write(connection, 2, ORDER.at(201))
@@ -373,7 +373,7 @@ def test_later_of_two_simultaneous_first_processes_continues(
 
 def test_first_grant_that_only_the_store_knows_is_not_skipped(file: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two processes die between writing the store and Kafka, and compaction removes the first one's grant."""
-    world = World()
+    sim = Simulation()
 
     def dies(*_: object, **__: object) -> None:
         raise SimCrash
@@ -382,12 +382,12 @@ def test_first_grant_that_only_the_store_knows_is_not_skipped(file: Shop, monkey
         patch.setattr(KafkaPositionLog, "save", dies)
         for _ in range(2):
             with pytest.raises(SimCrash):
-                subscriber(world, file)
-            world.publish("a")
-            world.tick(0)
-    world.kafka.compact(Partition("d.grants", 0))
+                subscriber(sim, file)
+            sim.publish("a")
+            sim.tick(0)
+    sim.kafka.compact(Partition("d.grants", 0))
     with pytest.raises(StateError, match=r"Read the missing events with a Reader, from \S+\b1 through \S+\b3,"):
-        subscriber(world, file)
+        subscriber(sim, file)
 
 
 def test_fenced_process_gets_fenced_however_far_the_order_has_advanced(shop: Shop) -> None:
@@ -400,12 +400,12 @@ def test_fenced_process_gets_fenced_however_far_the_order_has_advanced(shop: Sho
 
 def test_process_of_another_cluster_claims_the_row_only_with_a_new_start(shop: Shop) -> None:
     mine, other = stored(shop, 2), StoreSync(shop.store(), nonce="other", **HELD)
-    elsewhere: dict[str, Any] = {"kafka": Position("d", "elsewhere", 9), "handed_g": 0, "granted_g": 100}
+    elsewhere: dict[str, Any] = {"kafka": Position("d", "elsewhere", 9), "delivered_g": 0, "granted_g": 100}
     with pytest.raises(StateError, match="to another incarnation of domain 'd'"):
-        other.begin(generation=3, anew=False, **elsewhere)
+        other.begin(generation=3, resets_store=False, **elsewhere)
     with shop.transaction() as connection:
         mine.write(connection, 1, ORDER.at(1))
-    other.begin(generation=1, anew=True, **elsewhere)
+    other.begin(generation=1, resets_store=True, **elsewhere)
     with pytest.raises(Fenced), shop.transaction() as connection:
         mine.write(connection, 2, ORDER.at(2))
     assert shop.rows() == [("d/elsewhere/9", 1)]
@@ -438,42 +438,42 @@ def test_open_or_rolled_back_transaction_is_not_saved_to_kafka(shop: Shop) -> No
 
 
 def test_store_follows_changes_and_ends_of_the_subscription(shop: Shop) -> None:
-    world = World()
-    mine = subscriber(world, shop)
-    publish(world, *"12")
+    sim = Simulation()
+    mine = subscriber(sim, shop)
+    publish(sim, *"12")
     handle(shop, mine, 1)
     mine.subscribe(["a", "b"])
-    world.publish("b", "3")
+    sim.publish("b", "3")
     handle(shop, mine, 2)
     mine.close()
     for _ in range(3):  # the position advances over grants without any event
-        subscriber(world, shop).close()
-    mine = subscriber(world, shop)
-    publish(world, "4")
+        subscriber(sim, shop).close()
+    mine = subscriber(sim, shop)
+    publish(sim, "4")
     handle(shop, mine, 1)
     mine.unsubscribe(drain=False)
     mine.close()
-    publish(world, "nobody's")
-    world.tick(0)
-    mine = subscriber(world, shop)
-    publish(world, "5")
+    publish(sim, "nobody's")
+    sim.tick(0)
+    mine = subscriber(sim, shop)
+    publish(sim, "5")
     handle(shop, mine, 1)
     assert shop.effects == [*"12345"]
 
 
 def test_topics_do_not_change_while_a_transaction_is_open(shop: Shop) -> None:
     """The change claims the row that the transaction has locked, which would deadlock in one thread."""
-    world = World()
-    mine = subscriber(world, shop)
-    publish(world, *"12")
+    sim = Simulation()
+    mine = subscriber(sim, shop)
+    publish(sim, *"12")
     one = polled(mine)
-    asked = world.kafka.end(Partition("d.control", 0))
+    asked = sim.kafka.end(Partition("d.control", 0))
     with shop.transaction() as connection:
         shop.work(connection, one)
         mine.ack(one, within=connection)
         with pytest.raises(SettingsError, match="transaction that acknowledged events is still open"):
             mine.subscribe(["a", "b"])
-    assert world.kafka.end(Partition("d.control", 0)) == asked
+    assert sim.kafka.end(Partition("d.control", 0)) == asked
     two = polled(mine)
     with pytest.raises(ZeroDivisionError):
         shop.commit(mine, two, fails=True)
@@ -481,45 +481,45 @@ def test_topics_do_not_change_while_a_transaction_is_open(shop: Shop) -> None:
         mine.subscribe(["a", "b"])
     shop.commit(mine, two)
     mine.subscribe(["a", "b"])
-    world.publish("b", "3")
+    sim.publish("b", "3")
     handle(shop, mine, 1)
     assert shop.effects == [*"123"]
 
 
 def test_unsubscribe_discards_events_although_their_transaction_was_rolled_back(shop: Shop) -> None:
-    world = World()
-    mine = subscriber(world, shop)
-    publish(world, *"12")
+    sim = Simulation()
+    mine = subscriber(sim, shop)
+    publish(sim, *"12")
     handle(shop, mine, 1)
     with pytest.raises(ZeroDivisionError):
         shop.commit(mine, polled(mine), fails=True)
     mine.unsubscribe(drain=False)
     mine.close()
-    with subscriber(world, shop) as mine:
-        publish(world, "3")
+    with subscriber(sim, shop) as mine:
+        publish(sim, "3")
         handle(shop, mine, 1)
     assert shop.effects == [*"13"]
 
 
 def test_restored_database_is_refused_and_the_missing_range_is_named(file: Shop, tmp_path: Path) -> None:
-    world = World()
-    mine = subscriber(world, file)
-    publish(world, *"123")
+    sim = Simulation()
+    mine = subscriber(sim, file)
+    publish(sim, *"123")
     (one,) = handle(file, mine, 1)
     shutil.copy(file.path, tmp_path / "backup.db")
     _, three = handle(file, mine, 2)
     mine.close()
     shutil.copy(tmp_path / "backup.db", file.path)
     with pytest.raises(StateError) as told:
-        subscriber(world, file)
+        subscriber(sim, file)
     assert f"{one.position}, but Kafka has {three.position}. The database may have been restored" in str(told.value)
     assert "Reader" in told.value.remedy
     store = file.store()
     with file.transaction() as connection:  # as a replay with a Reader would
         file.work(connection, *[three._replace(value=value) for value in (b"2", b"3")])
         store.repair(connection, id="s", before=one.position, position=three.position)
-    mine = subscriber(world, file)
-    publish(world, "4")
+    mine = subscriber(sim, file)
+    publish(sim, "4")
     handle(file, mine, 1)
     assert file.effects == [*"1234"]
     with pytest.raises(NotCommitted), file.transaction() as connection:
@@ -527,61 +527,61 @@ def test_restored_database_is_refused_and_the_missing_range_is_named(file: Shop,
 
 
 def test_restored_database_continues_if_kafka_is_not_ahead_of_it(file: Shop, tmp_path: Path) -> None:
-    world = World()
-    mine = subscriber(world, file, save_interval_s=1_000)
-    publish(world, *"123")
+    sim = Simulation()
+    mine = subscriber(sim, file, save_interval_s=1_000)
+    publish(sim, *"123")
     handle(file, mine, 1)
     shutil.copy(file.path, tmp_path / "backup.db")
     handle(file, mine, 2)
     kill(mine)
     shutil.copy(tmp_path / "backup.db", file.path)
-    handle(file, subscriber(world, file), 2)
+    handle(file, subscriber(sim, file), 2)
     assert file.effects == [*"123"]
 
 
 def test_restart_without_pending_events_does_not_hide_a_restored_database(file: Shop, tmp_path: Path) -> None:
     """Both positions advance past the grant, so an older copy of the database lags both."""
-    world = World()
-    subscriber(world, file).close()
-    publish(world, "1")
-    world.tick(0)
-    mine = subscriber(world, file)
+    sim = Simulation()
+    subscriber(sim, file).close()
+    publish(sim, "1")
+    sim.tick(0)
+    mine = subscriber(sim, file)
     shutil.copy(file.path, tmp_path / "backup.db")
     handle(file, mine, 1)
     mine.poll(5)
     mine.close()
     shutil.copy(tmp_path / "backup.db", file.path)
     with pytest.raises(StateError, match="Stored position is out of date"):
-        subscriber(world, file)
+        subscriber(sim, file)
 
 
 def test_id_with_deliveries_and_no_row_is_refused_or_adopted(shop: Shop) -> None:
-    world = World()
-    mine = world.subscriber("a")
-    publish(world, *"123")
+    sim = Simulation()
+    mine = sim.subscriber("a")
+    publish(sim, *"123")
     mine.ack(polled(mine))
     mine.close()
     with pytest.raises(StateError, match=r"has no position for subscriber 's', which may have received events"):
-        subscriber(world, shop)
-    with subscriber(world, shop, positions=shop.store(adopt=True)) as mine:
+        subscriber(sim, shop)
+    with subscriber(sim, shop, positions=shop.store(adopt=True)) as mine:
         handle(shop, mine, 2)
     assert shop.effects == [*"23"]
 
 
-def half_done(shop: Shop) -> World:
+def half_done(shop: Shop) -> Simulation:
     """Return a simulation in which a process handled one of two events and was killed."""
-    world = World()
-    mine = subscriber(world, shop)
-    publish(world, *"12")
+    sim = Simulation()
+    mine = subscriber(sim, shop)
+    publish(sim, *"12")
     handle(shop, mine, 1)
     kill(mine)
-    return world
+    return sim
 
 
 def test_new_start_also_discards_pending_events_in_the_database(shop: Shop) -> None:
-    world = half_done(shop)
-    mine = subscriber(world, shop, start="now")
-    publish(world, "3")
+    sim = half_done(shop)
+    mine = subscriber(sim, shop, start="now")
+    publish(sim, "3")
     handle(shop, mine, 1)
     assert shop.effects == [*"13"]
 
@@ -596,7 +596,7 @@ def test_kill_during_a_new_start_marks_no_event_as_processed(
     shop: Shop, after: bool, has_row: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is killed before or after resetting its row. The skipped events were not delivered and get no receipts."""
-    world = half_done(shop)
+    sim = half_done(shop)
     if not has_row:
         shop.change(f"DELETE FROM {TABLE}")
     step = "reset" if has_row else "begin"
@@ -610,16 +610,16 @@ def test_kill_during_a_new_start_marks_no_event_as_processed(
     with monkeypatch.context() as patched:
         patched.setattr(PositionStore, step, killed)
         with pytest.raises(Killed):
-            subscriber(world, shop, start="now")
-    with subscriber(world, shop) as mine:
-        publish(world, "3")
+            subscriber(sim, shop, start="now")
+    with subscriber(sim, shop) as mine:
+        publish(sim, "3")
         (three,) = handle(shop, mine, 1)
     assert shop.effects == [*"13"]
     # Event 1 was committed, but its receipt was unsent at the kill.
-    assert [receipt.n for receipt in receipts_of(world.kafka, "s")] == [3]
+    assert [receipt.n for receipt in receipts_of(sim.kafka, "s")] == [3]
     assert shop.rows()[0][0] == str(three.position)
-    with subscriber(world, shop) as mine:  # this process must not reset the store again
-        publish(world, "4")
+    with subscriber(sim, shop) as mine:  # this process must not reset the store again
+        publish(sim, "4")
         handle(shop, mine, 1)
     assert shop.effects == [*"134"]
 
@@ -628,17 +628,17 @@ def test_takeover_during_a_new_start_leaves_the_row_to_the_successor(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other process read the positions before the reset was recorded, and resumes with the pending events."""
-    world = half_done(shop)
+    sim = half_done(shop)
     save, claim = KafkaPositionLog.save, PositionStore.claim
     has_looked, may_claim = threading.Event(), threading.Event()
     others: list[Subscriber[Any]] = []
-    other = threading.Thread(target=lambda: others.append(subscriber(world, shop)))
+    other = threading.Thread(target=lambda: others.append(subscriber(sim, shop)))
 
-    def overtaken(positions: KafkaPositionLog, *given: Any, anew: bool = False, **named: Any) -> None:
-        if anew:
+    def overtaken(positions: KafkaPositionLog, *given: Any, resets_store: bool = False, **named: Any) -> None:
+        if resets_store:
             other.start()
             assert has_looked.wait(BOUND_S)
-        save(positions, *given, anew=anew, **named)
+        save(positions, *given, resets_store=resets_store, **named)
 
     def claims(store: PositionStore, holder: Holder, order: Position) -> Any:
         has_looked.set()
@@ -648,35 +648,35 @@ def test_takeover_during_a_new_start_leaves_the_row_to_the_successor(
     monkeypatch.setattr(KafkaPositionLog, "save", overtaken)
     monkeypatch.setattr(PositionStore, "claim", claims)
     with pytest.raises(Fenced):
-        subscriber(world, shop, start="now")
+        subscriber(sim, shop, start="now")
     may_claim.set()
     other.join(BOUND_S)
     handle(shop, others[0], 1)
     others[0].close()
     assert shop.effects == [*"12"]
-    assert [receipt.n for receipt in receipts_of(world.kafka, "s")] == [1, 2]
+    assert [receipt.n for receipt in receipts_of(sim.kafka, "s")] == [1, 2]
 
 
 def test_position_of_a_recreated_or_other_domain_is_refused(shop: Shop) -> None:
-    world = World()
-    with subscriber(world, shop) as mine:
-        publish(world, "1")
+    sim = Simulation()
+    with subscriber(sim, shop) as mine:
+        publish(sim, "1")
         handle(shop, mine, 1)
     ((place, _),) = shop.rows()
     for other in (place.replace("/id", "/other"), place.replace("d/", "e/"), f"{place.rpartition('/')[0]}/99"):
         shop.change(f"UPDATE {TABLE} SET place = :other", other=other)
         with pytest.raises(StateError, match=r"does not match the domain|order ends at g") as told:
-            subscriber(world, shop)
+            subscriber(sim, shop)
         assert 'start="now"' in told.value.remedy
     shop.change(f"UPDATE {TABLE} SET place = 'x'")
     with pytest.raises(SettingsError, match="Invalid position"):
-        subscriber(world, shop)
+        subscriber(sim, shop)
 
 
 def test_locked_or_failing_store_raises_and_stays_consistent(file: Shop) -> None:
-    world = World()
-    mine = subscriber(world, file)
-    publish(world, *"12")
+    sim = Simulation()
+    mine = subscriber(sim, file)
+    publish(sim, *"12")
     event = polled(mine)
     with closing(sqlite3.connect(file.path)) as other, closing(sqlite3.connect(file.path, timeout=0)) as own:
         other.execute("BEGIN IMMEDIATE")
@@ -694,11 +694,11 @@ def test_locked_or_failing_store_raises_and_stays_consistent(file: Shop) -> None
 
 def test_brief_writer_of_the_file_does_not_stop_a_change_of_topics(file: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """Another service's transaction on the same file comes between claiming the row and advancing it."""
-    world = World()
-    mine = subscriber(world, file)
-    publish(world, "1")
+    sim = Simulation()
+    mine = subscriber(sim, file)
+    publish(sim, "1")
     handle(file, mine, 1)
-    world.publish("b")
+    sim.publish("b")
     assert mine.poll(1) is None
     claim, move = PositionStore.claim, PositionStore.move
     is_moved, waits = threading.Event(), list[bool]()
@@ -725,7 +725,7 @@ def test_brief_writer_of_the_file_does_not_stop_a_change_of_topics(file: Shop, m
         mine.subscribe(["a", "c"])
         thread.join(BOUND_S)
     assert waits[0]
-    world.publish("c", "2")
+    sim.publish("c", "2")
     handle(file, mine, 1)
     assert file.effects == [*"12"]
 
@@ -761,33 +761,33 @@ def test_two_processes_that_create_the_table_at_once_both_start(server: Callable
 
 def test_an_id_that_has_a_store_is_not_opened_without_it(shop: Shop) -> None:
     """A colleague might do this to watch. Committed events would repeat, and Kafka's position pass the store's."""
-    world = World()
-    first = subscriber(world, shop, save_interval_s=1_000)
-    publish(world, *"123")
+    sim = Simulation()
+    first = subscriber(sim, shop, save_interval_s=1_000)
+    publish(sim, *"123")
     handle(shop, first, 2)
     kill(first)
     with pytest.raises(
         SettingsError, match=r"keeps its position in a store .*Pass the store, or use another id"
     ) as told:
-        world.subscriber("a")
+        sim.subscriber("a")
     assert 'start="now"' in told.value.remedy
-    with subscriber(world, shop) as again:
+    with subscriber(sim, shop) as again:
         assert [event.value for event in handle(shop, again, 1)] == [b"3"]
     ((place, _),) = shop.rows()
-    publish(world, "4")
-    with world.subscriber("a", start=Position.parse(place)) as without:
+    publish(sim, "4")
+    with sim.subscriber("a", start=Position.parse(place)) as without:
         event = polled(without)
         assert event.value == b"4"
         without.ack(event)
-    with world.subscriber("a") as without:
+    with sim.subscriber("a") as without:
         assert without.poll(20) is None
 
 
 def test_connection_to_another_file_is_reported(file: Shop, tmp_path: Path) -> None:
     """This happens with a relative path and another working directory."""
-    world = World()
-    mine = subscriber(world, file)
-    publish(world, "1")
+    sim = Simulation()
+    mine = subscriber(sim, file)
+    publish(sim, "1")
     event = polled(mine)
     other = Shop(tmp_path / "other.db", file.kind)
     with pytest.raises(StoreUnavailable, match="the connection uses another database"):
@@ -798,9 +798,9 @@ def test_connection_to_another_file_is_reported(file: Shop, tmp_path: Path) -> N
 
 
 def test_deleted_row_ends_the_subscriber(shop: Shop) -> None:
-    world = World()
-    mine = subscriber(world, shop)
-    publish(world, "1")
+    sim = Simulation()
+    mine = subscriber(sim, shop)
+    publish(sim, "1")
     event = polled(mine)
     shop.change(f"DELETE FROM {TABLE}")
     with pytest.raises(StateError, match="the store has no row for subscriber"), shop.transaction() as connection:
@@ -810,35 +810,35 @@ def test_deleted_row_ends_the_subscriber(shop: Shop) -> None:
 
 
 def test_losses_take_their_place_like_events(shop: Shop) -> None:
-    world = World()
-    mine = subscriber(world, shop, on_lost="skip")
-    publish(world, *"1234")
-    world.tick(0)
-    world.kafka.trim(Partition("a", 0), 1)
+    sim = Simulation()
+    mine = subscriber(sim, shop, on_lost="skip")
+    publish(sim, *"1234")
+    sim.tick(0)
+    sim.kafka.trim(Partition("a", 0), 1)
     handle(shop, mine, 2)
     kill(mine)
-    events = handle(shop, subscriber(world, shop, on_lost="skip"), 2)
+    events = handle(shop, subscriber(sim, shop, on_lost="skip"), 2)
     assert sorted(shop.effects) == sorted([*"134", "lost"]) or sorted(shop.effects) == sorted([*"124", "lost"])
     assert not any(isinstance(event, Lost) for event in events[1:])
 
 
 def test_processed_event_that_is_deleted_later_stops_no_process(shop: Shop) -> None:
     """Kafka's position lags the store's, so an event can be pending in Kafka and committed in the store."""
-    world = World()
-    mine = subscriber(world, shop)
-    publish(world, *"1234")
+    sim = Simulation()
+    mine = subscriber(sim, shop)
+    publish(sim, *"1234")
     handle(shop, mine, 2)
     kill(mine)
     for number in range(2):
-        world.kafka.trim(Partition("a", number), 1)
-    handle(shop, subscriber(world, shop), 2)
+        sim.kafka.trim(Partition("a", number), 1)
+    handle(shop, subscriber(sim, shop), 2)
     assert shop.effects == list("1234")
 
 
 def test_misuse_is_reported(file: Shop, tmp_path: Path) -> None:
-    world = World()
-    plain, mine = world.subscriber("a", id="plain"), subscriber(world, file)
-    publish(world, "1")
+    sim = Simulation()
+    plain, mine = sim.subscriber("a", id="plain"), subscriber(sim, file)
+    publish(sim, "1")
     event, other = polled(mine), polled(plain)
     wrong: list[tuple[Subscriber[Any], Any, Any, str]] = [
         (mine, event, None, "ack.event, within=connection"),
@@ -872,15 +872,15 @@ def test_misuse_is_reported(file: Shop, tmp_path: Path) -> None:
 )
 def test_an_engine_that_commits_each_statement_is_refused(tmp_path: Path, settings: dict[str, Any]) -> None:
     """Otherwise the position would advance even for rolled-back effects."""
-    world, path = World(), tmp_path / "shop.db"
+    sim, path = Simulation(), tmp_path / "shop.db"
     engine = sqlalchemy.create_engine(f"sqlite:///{path}", **settings)
-    mine = world.subscriber("a", positions=SqlAlchemyPositions(engine))
-    publish(world, "a1")
+    mine = sim.subscriber("a", positions=SqlAlchemyPositions(engine))
+    publish(sim, "a1")
     first = polled(mine)
     with engine.begin() as connection, pytest.raises(SettingsError, match="in autocommit mode"):
         mine.ack(first, within=connection)
     mine.close()
-    assert polled(world.subscriber("a", positions=SqlAlchemyPositions(engine))).value == b"a1"
+    assert polled(sim.subscriber("a", positions=SqlAlchemyPositions(engine))).value == b"a1"
 
 
 def test_an_engine_of_one_connection_is_refused(tmp_path: Path) -> None:
@@ -890,9 +890,9 @@ def test_an_engine_of_one_connection_is_refused(tmp_path: Path) -> None:
 
 
 def test_application_may_set_any_row_factory(tmp_path: Path) -> None:
-    world, shop = World(), Shop(tmp_path / "shop.db", "sqlite")
-    mine = subscriber(world, shop)
-    publish(world, "a1", "a2")
+    sim, shop = Simulation(), Shop(tmp_path / "shop.db", "sqlite")
+    mine = subscriber(sim, shop)
+    publish(sim, "a1", "a2")
     first = polled(mine)
     with closing(sqlite3.connect(shop.path)) as connection:
         connection.row_factory = lambda cursor, row: dict(
@@ -906,9 +906,9 @@ def test_application_may_set_any_row_factory(tmp_path: Path) -> None:
 
 
 def test_run_refuses_a_handler_that_takes_no_connection(shop: Shop) -> None:
-    world = World()
-    mine = subscriber(world, shop)
-    publish(world, "a1")
+    sim = Simulation()
+    mine = subscriber(sim, shop)
+    publish(sim, "a1")
     given: list[Event | Lost] = []
     with pytest.raises(SettingsError, match="needs two parameters"):
         mine.run(given.append)
@@ -919,5 +919,5 @@ def test_run_refuses_a_handler_that_takes_no_connection(shop: Shop) -> None:
 
 def test_the_pairwise_mode_has_no_positions(shop: Shop) -> None:
     with pytest.raises(Error, match="Positions are not available with min_subscriptions = 2"):
-        subscriber(World(min_subscriptions=2), shop)
+        subscriber(Simulation(min_subscriptions=2), shop)
     assert Position.parse("d/x/1").g == 1

@@ -5,7 +5,7 @@ import sqlite3
 import pytest
 from harness.logs import by_us
 from sim.receipts import receipts_of
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 
 from totalorder.errors import Contradiction, EventsLost, LimitExceeded
 from totalorder.kafka.transport import Partition
@@ -17,25 +17,23 @@ A, B = Partition("a", 0), Partition("b", 0)
 
 def backlog(keys, *, policy="compact", **domain):
     """Subscribe "s", then stamp one event of topic a for each key and compact it. A "-" is an event of topic b."""
-    world = World(**domain)
-    world.kafka.policies["a"] = policy
-    world.subscriber("ab").close()
-    publish(world, keys)
-    return world
+    sim = Simulation(**domain)
+    sim.kafka.policies["a"] = policy
+    sim.subscriber("ab").close()
+    publish(sim, keys)
+    return sim
 
 
-def publish(world, keys):
+def publish(sim, keys):
     for key in keys:
-        world.count += 1
-        world.kafka.append(
-            B if key == "-" else A, key=key.encode(), value=b"%d" % world.count, timestamp_ms=world.count
-        )
-    world.sequencer.run()
-    world.kafka.compact(A)
+        sim.count += 1
+        sim.kafka.append(B if key == "-" else A, key=key.encode(), value=b"%d" % sim.count, timestamp_ms=sim.count)
+    sim.sequencer.run()
+    sim.kafka.compact(A)
 
 
-def reader(world, **settings):
-    return Reader(["a", "b"], domain="d", transport=world.transport(), clock=lambda: world.now, **settings)
+def reader(sim, **settings):
+    return Reader(["a", "b"], domain="d", transport=sim.transport(), clock=lambda: sim.now, **settings)
 
 
 def names(events):
@@ -67,57 +65,57 @@ def test_a_reader_gets_the_same_and_its_frontier_passes_the_skipped_events() -> 
 
 @pytest.mark.parametrize("by_batch", [False, True])
 def test_receipts_cover_skipped_events_in_their_place(by_batch) -> None:
-    world = backlog("xy-xx-y")
-    with world.subscriber("ab") as subscriber:
+    sim = backlog("xy-xx-y")
+    with sim.subscriber("ab") as subscriber:
         got = []
         while len(got) < 4:
             got += subscriber.poll_batch(10, 60) if by_batch else [subscriber.poll(60)]
-    receipts = receipts_of(world.kafka, "s")
+    receipts = receipts_of(sim.kafka, "s")
     assert names(receipts) == ["a1", "a2", "b1", "a3", "a4", "b2", "a5"]
     assert [receipt.sequence for receipt in receipts] == list(range(1, 8))
     assert [receipt.sequence for receipt in receipts if not receipt.compacted] == [event.sequence for event in got]
 
 
 def test_a_tombstone_is_delivered_and_one_that_was_removed_from_the_end_of_the_log_is_skipped() -> None:
-    world = backlog("x")
-    world.kafka.append(A, key=b"x", value=None, timestamp_ms=2)
-    world.kafka.append(A, key=b"y", value=None, timestamp_ms=3)
-    publish(world, "")
-    world.kafka.logs[A].pop()
-    world.count = 3
-    publish(world, "-")
-    for events in (take(world.subscriber("ab"), 2), list(reader(world, until="now"))):
+    sim = backlog("x")
+    sim.kafka.append(A, key=b"x", value=None, timestamp_ms=2)
+    sim.kafka.append(A, key=b"y", value=None, timestamp_ms=3)
+    publish(sim, "")
+    sim.kafka.logs[A].pop()
+    sim.count = 3
+    publish(sim, "-")
+    for events in (take(sim.subscriber("ab"), 2), list(reader(sim, until="now"))):
         assert [(event.key, event.value) for event in events] == [(b"x", None), (b"-", b"4")]
 
 
 def test_the_position_passes_skipped_events_only_with_the_event_before_them() -> None:
-    world = backlog("-xx")
-    world.kafka.logs[A].clear()
-    with world.subscriber("ab") as subscriber:
+    sim = backlog("-xx")
+    sim.kafka.logs[A].clear()
+    with sim.subscriber("ab") as subscriber:
         first = subscriber.poll(60)
         idle(subscriber)
         assert (subscriber.metrics().compacted, subscriber.metrics().unacknowledged) == (2, 1)
         assert subscriber.position < first.position
-    with world.subscriber("ab") as subscriber:
+    with sim.subscriber("ab") as subscriber:
         (again,) = take(subscriber, 1)
         idle(subscriber)
         assert (again.g, again.tag) == (first.g, "redelivered")
         assert subscriber.position.g > first.g + 1
-    publish(world, "x")
-    with world.subscriber("ab") as subscriber:
+    publish(sim, "x")
+    with sim.subscriber("ab") as subscriber:
         assert names(take(subscriber, 1)) == ["a3"]
         assert subscriber.metrics().compacted == 0
 
 
 def test_a_position_store_follows_past_skipped_events(tmp_path) -> None:
-    world, path = World(), tmp_path / "app.db"
-    world.kafka.policies["a"] = "compact"
-    world.subscriber("ab", positions=SqlitePositions(path)).close()
-    publish(world, "-xx")
-    world.kafka.logs[A].clear()
+    sim, path = Simulation(), tmp_path / "app.db"
+    sim.kafka.policies["a"] = "compact"
+    sim.subscriber("ab", positions=SqlitePositions(path)).close()
+    publish(sim, "-xx")
+    sim.kafka.logs[A].clear()
     connection = sqlite3.connect(path)
     for expected in ("b1", "a3"):
-        with world.subscriber("ab", positions=SqlitePositions(path)) as subscriber:
+        with sim.subscriber("ab", positions=SqlitePositions(path)) as subscriber:
             event = subscriber.poll(60)
             with connection:
                 connection.execute("BEGIN")
@@ -125,16 +123,16 @@ def test_a_position_store_follows_past_skipped_events(tmp_path) -> None:
             idle(subscriber)
             assert names([event]) == [expected]
             assert subscriber.position.g >= event.g + (2 if expected == "b1" else 0)
-        publish(world, "x")
+        publish(sim, "x")
     connection.close()
 
 
 def test_retention_is_still_a_loss_on_a_compacted_topic() -> None:
-    world = backlog("xyzzw", policy="compact,delete")
-    world.kafka.trim(A, 2)
-    with pytest.raises(EventsLost, match=r"a\[0\]@0"), world.subscriber("ab") as subscriber:
+    sim = backlog("xyzzw", policy="compact,delete")
+    sim.kafka.trim(A, 2)
+    with pytest.raises(EventsLost, match=r"a\[0\]@0"), sim.subscriber("ab") as subscriber:
         subscriber.poll(60)
-    subscriber = world.subscriber("ab", on_lost="skip")
+    subscriber = sim.subscriber("ab", on_lost="skip")
     got = [(type(event) is Lost, event.n) for event in take(subscriber, 4)]
     assert got == [(True, 1), (True, 2), (False, 4), (False, 5)]
     assert subscriber.metrics().compacted == 1
@@ -142,18 +140,18 @@ def test_retention_is_still_a_loss_on_a_compacted_topic() -> None:
 
 @pytest.mark.parametrize("is_last", [False, True])
 def test_a_gap_in_a_topic_that_is_not_compacted_is_a_loss(is_last) -> None:
-    world = backlog("xx", policy="delete")
+    sim = backlog("xx", policy="delete")
     if is_last:
-        world.kafka.logs[A].clear()
-    for consumer in (world.subscriber("ab"), reader(world)):
+        sim.kafka.logs[A].clear()
+    for consumer in (sim.subscriber("ab"), reader(sim)):
         with pytest.raises(EventsLost, match=r"a\[0\]@0"):
             consumer.poll(60)
 
 
 @pytest.mark.parametrize("leaves", [False, True])
 def test_a_fetched_event_that_is_compacted_before_the_job_reads_it_is_not_delivered(leaves) -> None:
-    subscriber, world = fetched_before_the_job("compact")
-    world.sequencer.run()
+    subscriber, sim = fetched_before_the_job("compact")
+    sim.sequencer.run()
     if leaves:
         stamps = subscriber._session._feed.stamps  # Hold these back, so that the change is known first.
         for partition in stamps:
@@ -162,7 +160,7 @@ def test_a_fetched_event_that_is_compacted_before_the_job_reads_it_is_not_delive
         for partition in stamps:
             subscriber._transport.resume(partition)
     assert [(event.n, event.offset) for event in take(subscriber, 1)] == [(2, 3)]
-    assert [(event.n, event.offset) for event in reader(world, until="now")] == [(1, 0), (2, 3)]
+    assert [(event.n, event.offset) for event in reader(sim, until="now")] == [(1, 0), (2, 3)]
 
 
 def test_without_compaction_a_fetched_event_that_gets_no_stamp_is_a_contradiction() -> None:
@@ -173,17 +171,17 @@ def test_without_compaction_a_fetched_event_that_gets_no_stamp_is_a_contradictio
 
 def fetched_before_the_job(policy):
     """Return a subscriber that has buffered offsets 1 to 3, of which the job finds only the last, and its world."""
-    world = backlog("y", policy=policy)
-    subscriber = world.subscriber("ab")
+    sim = backlog("y", policy=policy)
+    subscriber = sim.subscriber("ab")
     take(subscriber, 1)
-    world.running = False
+    sim.running = False
     for _ in range(3):
-        world.kafka.append(A, key=b"x", value=b"v", timestamp_ms=5)
+        sim.kafka.append(A, key=b"x", value=b"v", timestamp_ms=5)
     idle(subscriber)
     assert subscriber.metrics().buffered_events == 3
-    world.kafka.compact(A)
-    world.running = True
-    return subscriber, world
+    sim.kafka.compact(A)
+    sim.running = True
+    return subscriber, sim
 
 
 def test_a_hidden_policy_is_taken_for_compaction_with_one_warning(caplog) -> None:
@@ -200,10 +198,10 @@ def test_draining_goes_past_skipped_events() -> None:
 
 
 def test_skipped_events_do_not_pile_up_while_the_application_is_slow() -> None:
-    world = backlog("-")
+    sim = backlog("-")
     for _ in range(20):
-        publish(world, "xxxxx")
-    subscriber = world.subscriber("ab")
+        publish(sim, "xxxxx")
+    subscriber = sim.subscriber("ab")
     session = subscriber._session
     session.machine._limits["max_waiting"] = 10
     for _ in range(200):

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from hypothesis import given, strategies as st
 from sim.kafka import SimKafka, SimTransport
-from sim.small_domain import World, await_ready, take
+from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import BrokerUnavailable, Fenced
 from totalorder.kafka.compacted import read_compacted_to_end
@@ -20,8 +20,8 @@ AT = Partition("saved", 0)
 class Busy(SimTransport):
     """Runs `meanwhile` before each request for a topic's end offset."""
 
-    def __init__(self, world: World, topic: str, meanwhile: Callable[[], None]) -> None:
-        super().__init__(world.kafka, world.rng, world.tick)
+    def __init__(self, sim: Simulation, topic: str, meanwhile: Callable[[], None]) -> None:
+        super().__init__(sim.kafka, sim.rng, sim.tick)
         self.topic, self.meanwhile = topic, meanwhile
 
     def end_offsets(self, partitions: Iterable[Partition], *, once: bool = False) -> dict[Partition, int]:
@@ -36,15 +36,15 @@ class Late(Busy):
 
     late_s = 3.0
 
-    def __init__(self, world: World, topic: str, meanwhile: Callable[[], None]) -> None:
-        super().__init__(world, topic, meanwhile)
-        self.world, self.written = world, list[float]()
+    def __init__(self, sim: Simulation, topic: str, meanwhile: Callable[[], None]) -> None:
+        super().__init__(sim, topic, meanwhile)
+        self.sim, self.written = sim, list[float]()
         """When each record was written, or slightly later."""
 
     def _take(self, partition: Partition) -> list[Record]:
         if partition.topic != self.topic:
             return super()._take(partition)
-        now, position = self.world.now, self.positions[partition]
+        now, position = self.sim.now, self.positions[partition]
         self.written += [now] * (self.kafka.end(partition) - len(self.written))
         reached = max(position, sum(at <= now - self.late_s for at in self.written))
         self.positions[partition] = reached
@@ -151,22 +151,22 @@ def test_who_must_not_wait_for_a_broker_does_not() -> None:
 
 @pytest.mark.parametrize("topic", ["d.positions", "d.grants"])
 def test_a_subscriber_begins_and_goes_on_while_others_save_and_are_answered_all_the_time(topic: str) -> None:
-    world = World(stamps_partitions=1)
-    world.publish("a")
-    other = world.subscriber("a", id="other")
+    sim = Simulation(stamps_partitions=1)
+    sim.publish("a")
+    other = sim.subscriber("a", id="other")
 
     def meanwhile() -> None:
         if topic == "d.grants":
             other._session.subscription._requests.renew(other._session.subscription.generation, 2.0)
-            world.tick(0)
+            sim.tick(0)
         else:
             other._session.save(always=True)
 
-    subscriber = world.subscriber("a", transport=Busy(world, topic, meanwhile), start_timeout_s=20)
+    subscriber = sim.subscriber("a", transport=Busy(sim, topic, meanwhile), start_timeout_s=20)
     for _ in range(5):
-        world.publish("a")
+        sim.publish("a")
     assert [event.topic for event in take(subscriber, 5)] == ["a"] * 5
-    with Reader(["a"], domain="d", transport=Busy(world, topic, meanwhile), start="earliest", until="now") as reader:
+    with Reader(["a"], domain="d", transport=Busy(sim, topic, meanwhile), start="earliest", until="now") as reader:
         assert len(list(reader)) == 6
     for one in (subscriber, other):
         one.close()
@@ -174,39 +174,39 @@ def test_a_subscriber_begins_and_goes_on_while_others_save_and_are_answered_all_
 
 def test_what_is_there_may_take_longer_to_be_read_than_a_start_may_wait() -> None:
     """A domain may have many subscriptions. Only a lack of progress is a timeout."""
-    world = World(stamps_partitions=1)
-    other = world.subscriber("b", id="other")
+    sim = Simulation(stamps_partitions=1)
+    other = sim.subscriber("b", id="other")
     for _ in range(60):
         other._session.subscription._requests.renew(other._session.subscription.generation, 2.0)
-        world.tick(0.01)
-    slow = world.transport()
+        sim.tick(0.01)
+    slow = sim.transport()
     slow.most = 1
-    begun, subscriber = world.now, world.subscriber("a", transport=slow, start_timeout_s=5)
-    assert world.now - begun > 10
+    begun, subscriber = sim.now, sim.subscriber("a", transport=slow, start_timeout_s=5)
+    assert sim.now - begun > 10
     subscriber.close()
-    silent = Late(world, "d.grants", lambda: None)
+    silent = Late(sim, "d.grants", lambda: None)
     silent.late_s = 1e6
     with pytest.raises(BrokerUnavailable, match=r"d\.grants could not be read to its end within 5 s"):
-        world.subscriber("a", id="silent", transport=silent, start_timeout_s=5)
+        sim.subscriber("a", id="silent", transport=silent, start_timeout_s=5)
     other.close()
 
 
 @pytest.mark.parametrize("topic", ["d.grants", "d.stamps"])
 def test_a_reader_waits_for_its_beginning_while_something_comes_and_not_for_ever(topic: str) -> None:
-    world = World(stamps_partitions=1)
-    world.publish("a")
-    other = world.subscriber("a", id="other")
+    sim = Simulation(stamps_partitions=1)
+    sim.publish("a")
+    other = sim.subscriber("a", id="other")
     for _ in range(60):
         other._session.subscription._requests.renew(other._session.subscription.generation, 2.0)
-        world.publish("b")
-        world.tick(0.01)
+        sim.publish("b")
+        sim.tick(0.01)
     other.close()
-    settings: dict[str, Any] = {"domain": "d", "outage_timeout_s": 5, "clock": lambda: world.now}
-    slow, begun = world.transport(), world.now
+    settings: dict[str, Any] = {"domain": "d", "outage_timeout_s": 5, "clock": lambda: sim.now}
+    slow, begun = sim.transport(), sim.now
     slow.most = 1
     Reader(["a", "b"], transport=slow, **settings).close()
-    assert world.now - begun > 10
-    silent = Late(world, topic, lambda: None)
+    assert sim.now - begun > 10
+    silent = Late(sim, topic, lambda: None)
     silent.late_s = 1e6
     with pytest.raises(BrokerUnavailable, match=rf"{topic} could not be read to its end within 5 s.*outage_timeout_s"):
         Reader(["a", "b"], transport=silent, **settings)
@@ -214,16 +214,16 @@ def test_a_reader_waits_for_its_beginning_while_something_comes_and_not_for_ever
 
 def test_a_subscriber_whom_answers_reach_late_begins_and_goes_on_while_others_are_answered_all_the_time() -> None:
     """An ownership check times out before the responses arrive, and there are more by the next check."""
-    world = World(stamps_partitions=1)
-    other = world.subscriber("b", id="other")
+    sim = Simulation(stamps_partitions=1)
+    other = sim.subscriber("b", id="other")
 
     def meanwhile() -> None:
         other._session.subscription._requests.renew(other._session.subscription.generation, 2.0)
-        world.tick(0)
+        sim.tick(0)
 
-    subscriber = world.subscriber("a", transport=Late(world, "d.grants", meanwhile), start_timeout_s=20)
+    subscriber = sim.subscriber("a", transport=Late(sim, "d.grants", meanwhile), start_timeout_s=20)
     for _ in range(5):
-        world.publish("a")
+        sim.publish("a")
         assert [event.topic for event in take(subscriber, 1)] == ["a"]
     for one in (subscriber, other):
         one.close()
@@ -231,17 +231,17 @@ def test_a_subscriber_whom_answers_reach_late_begins_and_goes_on_while_others_ar
 
 def test_a_look_that_goes_on_covers_nothing_that_was_promised_since() -> None:
     """A process that was granted the id between the start of the check and the reservation has not seen it."""
-    world = World(stamps_partitions=1)
-    other = world.subscriber("b", id="other")
+    sim = Simulation(stamps_partitions=1)
+    other = sim.subscriber("b", id="other")
 
     def meanwhile() -> None:
         other._session.subscription._requests.renew(other._session.subscription.generation, 2.0)
-        world.tick(0)
+        sim.tick(0)
 
-    first = world.subscriber("a", transport=Late(world, "d.grants", meanwhile), save_interval_s=1e6)
+    first = sim.subscriber("a", transport=Late(sim, "d.grants", meanwhile), save_interval_s=1e6)
     holding, grants = first._session._ownership, Partition("d.grants", 0)
     for _ in range(20):
-        world.publish("a")
+        sim.publish("a")
     await_ready(first, 20)
     got: list[Event | Lost] = []
 
@@ -249,12 +249,12 @@ def test_a_look_that_goes_on_covers_nothing_that_was_promised_since() -> None:
         if (event := first._session.deliver_next()) is not None:  # `poll` would run more than one check
             got.append(event)
 
-    while not (got and grants in holding._begun):
+    while not (got and grants in holding._unfinished):
         take_next()
-    second = world.subscriber("a")
+    second = sim.subscriber("a")
     first._session._pace.ahead = 20
     first._session.save(always=True)
-    assert first._session._positions.promised > holding._begun[grants][0]
+    assert first._session._positions.reserved_g > holding._unfinished[grants][0]
 
     def take_all() -> None:
         while first._session.ready:

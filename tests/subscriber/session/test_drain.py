@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from sim.kafka import SimTransport
-from sim.small_domain import World, await_ready, take
+from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.transport import Partition, Record
@@ -26,9 +26,9 @@ def drained(subscriber: Subscriber[Any]) -> list[Any]:
     return found
 
 
-def published(world: World, count: int, topics: str = "ab") -> None:
+def published(sim: Simulation, count: int, topics: str = "ab") -> None:
     for number in range(count):
-        world.publish(topics[number % len(topics)])
+        sim.publish(topics[number % len(topics)])
 
 
 def numbers(events: list[Event]) -> list[int]:
@@ -38,11 +38,11 @@ def numbers(events: list[Event]) -> list[int]:
 @pytest.mark.parametrize("min_subscriptions", [1, 2])
 @pytest.mark.parametrize("max_buffered", [1, 1_000])
 def test_all_that_is_stamped_comes_and_then_the_end(min_subscriptions: int, max_buffered: int) -> None:
-    world = World(min_subscriptions=min_subscriptions)
-    subscriber = world.subscriber("ab", max_buffered=max_buffered)
+    sim = Simulation(min_subscriptions=min_subscriptions)
+    subscriber = sim.subscriber("ab", max_buffered=max_buffered)
     for _ in range(4):
-        published(world, 10)
-        world.tick(0)
+        published(sim, 10)
+        sim.tick(0)
     assert sorted(numbers(drained(subscriber))) == list(range(1, 41))
 
 
@@ -50,115 +50,115 @@ def test_all_that_is_stamped_comes_and_then_the_end(min_subscriptions: int, max_
 def test_it_ends_though_more_comes_all_the_time(min_subscriptions: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The subscriber polls before each event, so that some event is always ready."""
     monkeypatch.setattr("totalorder.subscriber.session.session._NEWS_S", 0.0)
-    world = World(min_subscriptions=min_subscriptions)
-    world.subscriber("ab", id="other")
-    subscriber = world.subscriber("ab")
-    published(world, 10)
-    world.tick(0)
+    sim = Simulation(min_subscriptions=min_subscriptions)
+    sim.subscriber("ab", id="other")
+    subscriber = sim.subscriber("ab")
+    published(sim, 10)
+    sim.tick(0)
     subscriber.stop(drain=True)
     found = []
     for event in itertools.islice(subscriber, 200):
         found.append(event)
-        published(world, 2)
+        published(sim, 2)
     assert 10 <= len(found) < 100
     assert numbers(found) == list(range(1, len(found) + 1))
 
 
 def test_who_takes_slowly_is_not_kept_by_what_has_come_since() -> None:
     """With one ack per event, events arrive faster than they are taken, and many are always ready."""
-    world = World()
-    transport = SimTransport(world.kafka, world.rng, world.tick, most=1_000, fair=True)
-    subscriber = world.subscriber("ab", transport=transport)
-    published(world, 200)
+    sim = Simulation()
+    transport = SimTransport(sim.kafka, sim.rng, sim.tick, most=1_000, fair=True)
+    subscriber = sim.subscriber("ab", transport=transport)
+    published(sim, 200)
     await_ready(subscriber, 200)
     found, there = [], 0
     for event in subscriber:
         subscriber.ack(event)
         found.append(event)
-        published(world, 3)
-        world.tick(0.01)
+        published(sim, 3)
+        sim.tick(0.01)
         if len(found) == 50:
-            there = world.count
+            there = sim.count
             subscriber.stop(drain=True)
     assert numbers(found) == list(range(1, len(found) + 1))
     assert there <= len(found) < there + 10
 
 
 def test_where_nothing_is_there_it_ends_at_once() -> None:
-    world = World()
-    subscriber = world.subscriber("ab")
-    published(world, 3)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab")
+    published(sim, 3)
     take(subscriber, 3)
-    began = world.now
+    began = sim.now
     assert drained(subscriber) == []
-    assert world.now - began < 3
+    assert sim.now - began < 3
 
 
 def test_no_sequencer_needs_to_run() -> None:
-    world = World()
-    subscriber = world.subscriber("ab")
-    published(world, 6)
-    world.tick(0)
-    world.running = False
-    published(world, 6)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab")
+    published(sim, 6)
+    sim.tick(0)
+    sim.running = False
+    published(sim, 6)
     assert numbers(drained(subscriber)) == [1, 2, 3, 4, 5, 6]
 
 
 def test_events_that_nobody_stamps_are_not_waited_for() -> None:
     """This holds for any number of them, even if their partition is paused."""
-    world = World()
-    subscriber = world.subscriber("ab", max_buffered=3)
-    published(world, 6)
-    world.tick(0)
-    world.running = False
-    published(world, 60)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", max_buffered=3)
+    published(sim, 6)
+    sim.tick(0)
+    sim.running = False
+    published(sim, 60)
     assert numbers(drained(subscriber)) == [1, 2, 3, 4, 5, 6]
 
 
 @pytest.mark.parametrize("writes", range(1, 5))
 def test_a_batch_that_is_stamped_by_half_is_not_waited_for(writes: int) -> None:
-    world = World(stamps_partitions=3)
-    subscriber = world.subscriber("abc")
-    published(world, 6, "abc")
-    world.tick(0)
-    world.running = False
-    published(world, 6, "abc")
-    world.sequencer.run(crash_after=writes)
+    sim = Simulation(stamps_partitions=3)
+    subscriber = sim.subscriber("abc")
+    published(sim, 6, "abc")
+    sim.tick(0)
+    sim.running = False
+    published(sim, 6, "abc")
+    sim.sequencer.run(crash_after=writes)
     found = numbers(drained(subscriber))
     assert found[:6] == [1, 2, 3, 4, 5, 6]
     subscriber.close()
-    world.running = True
-    assert sorted(found + numbers(drained(world.subscriber("abc")))) == list(range(1, 13))
+    sim.running = True
+    assert sorted(found + numbers(drained(sim.subscriber("abc")))) == list(range(1, 13))
 
 
 def test_a_change_on_the_way_is_gone_through() -> None:
-    world = World()
-    subscriber = world.subscriber("a")
-    published(world, 4, "a")
-    world.tick(0)
+    sim = Simulation()
+    subscriber = sim.subscriber("a")
+    published(sim, 4, "a")
+    sim.tick(0)
     subscriber.subscribe(["b"])
-    published(world, 4, "b")
-    world.tick(0)
+    published(sim, 4, "b")
+    sim.tick(0)
     assert [event.topic for event in drained(subscriber)] == ["a"] * 4 + ["b"] * 4
 
 
 def test_what_is_not_acknowledged_comes_again() -> None:
-    world = World()
-    subscriber = world.subscriber("ab")
-    published(world, 4)
-    world.tick(0)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab")
+    published(sim, 4)
+    sim.tick(0)
     subscriber.stop(drain=True)
     events = list(subscriber)
     subscriber.ack(events[1])
     subscriber.close()
-    assert numbers(drained(world.subscriber("ab"))) == [3, 4]
+    assert numbers(drained(sim.subscriber("ab"))) == [3, 4]
 
 
 def test_a_plain_stop_ends_it_too() -> None:
-    world = World()
-    subscriber = world.subscriber("ab")
-    published(world, 4)
-    world.tick(0)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab")
+    published(sim, 4)
+    sim.tick(0)
     subscriber.stop(drain=True)
     assert next(subscriber).value == b"a1"
     subscriber.stop()
@@ -166,10 +166,10 @@ def test_a_plain_stop_ends_it_too() -> None:
 
 
 def test_batches_end_too() -> None:
-    world = World()
-    subscriber = world.subscriber("ab")
-    published(world, 20)
-    world.tick(0)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab")
+    published(sim, 20)
+    sim.tick(0)
     subscriber.stop(drain=True)
     found: list[Event] = []
     while not subscriber.stopped:
@@ -180,8 +180,8 @@ def test_batches_end_too() -> None:
 class GrantsLast(SimTransport):
     """Delays responses, so that stamps wait for a record that is written but not yet read."""
 
-    def __init__(self, world: World, after: int) -> None:
-        super().__init__(world.kafka, world.rng, world.tick, most=100, fair=True)
+    def __init__(self, sim: Simulation, after: int) -> None:
+        super().__init__(sim.kafka, sim.rng, sim.tick, most=100, fair=True)
         self.after: int | None = None
         self.polls = after
 
@@ -196,13 +196,13 @@ class GrantsLast(SimTransport):
 
 
 def test_answers_that_stamps_wait_for_are_read_first() -> None:
-    world = World()
-    transport = GrantsLast(world, 20)
-    subscriber = world.subscriber("a", transport=transport)
-    published(world, 4)
-    world.subscriber("c", id="other")
-    published(world, 4)
-    world.tick(0)
+    sim = Simulation()
+    transport = GrantsLast(sim, 20)
+    subscriber = sim.subscriber("a", transport=transport)
+    published(sim, 4)
+    sim.subscriber("c", id="other")
+    published(sim, 4)
+    sim.tick(0)
     transport.after = 0
     subscriber.stop(drain=True)
     found = []
@@ -216,11 +216,11 @@ def test_answers_that_stamps_wait_for_are_read_first() -> None:
 
 
 def test_an_outage_is_borne(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
-    transport = world.transport()
-    subscriber = world.subscriber("ab", transport=transport)
-    published(world, 4)
-    world.tick(0)
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = sim.subscriber("ab", transport=transport)
+    published(sim, 4)
+    sim.tick(0)
     ends, silent = transport.end_offsets, [0]
 
     def fail(partitions: Any, *, once: bool = False) -> dict[Partition, int]:
@@ -237,34 +237,34 @@ def test_an_outage_is_borne(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("seed", range(15))
 def test_whatever_was_stamped_before_comes(seed: int) -> None:
     rng = random.Random(seed)
-    world = World(stamps_partitions=rng.choice([1, 2, 4]), min_subscriptions=rng.choice([1, 2]))
-    world.rng.seed(seed)
-    subscriber = world.subscriber("ab", max_buffered=rng.choice([1, 5, 1_000]))
+    sim = Simulation(stamps_partitions=rng.choice([1, 2, 4]), min_subscriptions=rng.choice([1, 2]))
+    sim.rng.seed(seed)
+    subscriber = sim.subscriber("ab", max_buffered=rng.choice([1, 5, 1_000]))
     got = []
     for _ in range(rng.randrange(30)):
-        published(world, rng.randrange(4), "abc")
-        world.tick(0)
+        published(sim, rng.randrange(4), "abc")
+        sim.tick(0)
         if rng.random() < 0.4 and (event := subscriber.poll(0)) is not None:
             got.append(event)
-    owed = {event for event in range(1, world.count + 1) if event}
+    owed = {event for event in range(1, sim.count + 1) if event}
     subscriber.stop(drain=True)
     for event in itertools.islice(subscriber, 500):
         got.append(event)
-        published(world, rng.randrange(3), "abc")
+        published(sim, rng.randrange(3), "abc")
     assert subscriber.stopped
-    read = {record.value for at in (0, 1) for record in world.kafka.logs.get(Partition("c", at), [])}
+    read = {record.value for at in (0, 1) for record in sim.kafka.logs.get(Partition("c", at), [])}
     others = {int((value or b"")[1:]) for value in read}
     assert owed - others <= set(numbers(got))
     assert len(set(numbers(got))) == len(got)
 
 
 def test_an_async_subscriber_ends_alike() -> None:
-    world = World()
+    sim = Simulation()
 
     async def main() -> None:
-        async with world.async_subscriber("ab") as subscriber:
-            published(world, 9)
-            world.tick(0)
+        async with sim.async_subscriber("ab") as subscriber:
+            published(sim, 9)
+            sim.tick(0)
             subscriber.stop(drain=True)
             assert not subscriber.stopped
             found = [event async for event in subscriber]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from harness.logs import by_us
 from sim.kafka import SimTransport
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 
 from totalorder.errors import BrokerUnavailable, Fenced, Rejected, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Partition
@@ -19,27 +19,27 @@ from totalorder.subscriber import AsyncSubscriber, Event, Reader, Retry, SqliteP
 
 
 def subscriber_of(
-    world: World, pattern: str | None = "[ab]|d.*", transport: SimTransport | None = None, **settings: Any
+    sim: Simulation, pattern: str | None = "[ab]|d.*", transport: SimTransport | None = None, **settings: Any
 ) -> Subscriber[Any]:
-    return Subscriber(pattern=pattern, **world.settings(settings.pop("id", "s"), transport), **settings)
+    return Subscriber(pattern=pattern, **sim.settings(settings.pop("id", "s"), transport), **settings)
 
 
-def begun(**domain: object) -> World:
+def begun(**domain: object) -> Simulation:
     """Return a domain that has run one batch."""
-    world = World(**domain)
-    world.publish("c")
-    world.tick(0)
-    return world
+    sim = Simulation(**domain)
+    sim.publish("c")
+    sim.tick(0)
+    return sim
 
 
-def admit(world: World, topic: str) -> None:
+def admit(sim: Simulation, topic: str) -> None:
     """Create a Kafka topic that the domain reads from now on."""
-    world.kafka.create(topic, 2)
-    world.sequencer.event_topics.append(topic)
+    sim.kafka.create(topic, 2)
+    sim.sequencer.event_topics.append(topic)
 
 
-def own(world: World) -> list[Grant]:
-    return [answer for answer in world.sequencer.answers if isinstance(answer, Grant) and answer.id == "s"]
+def own(sim: Simulation) -> list[Grant]:
+    return [answer for answer in sim.sequencer.answers if isinstance(answer, Grant) and answer.id == "s"]
 
 
 def until(subscriber: Subscriber[Any], met: Callable[[], bool]) -> list[Any]:
@@ -52,17 +52,17 @@ def until(subscriber: Subscriber[Any], met: Callable[[], bool]) -> list[Any]:
     raise AssertionError("the condition was never met")
 
 
-def owed(world: World) -> list[tuple[int, str, int]]:
+def owed(sim: Simulation) -> list[tuple[int, str, int]]:
     """Return the events that the id must receive: those of a Reader whose topic was granted at their g."""
     everything: Reader[Any] = Reader(
         pattern=".*",
         domain="d",
         until="now",
-        transport=world.transport(),
-        clock=lambda: world.now,
-        wall_clock=lambda: world.sequencer.time_ms / 1000,
+        transport=sim.transport(),
+        clock=lambda: sim.now,
+        wall_clock=lambda: sim.sequencer.time_ms / 1000,
     )
-    grants = own(world)
+    grants = own(sim)
     found = []
     for event in everything:
         sets = [grant.topics for grant in grants if grant.g < event.g]
@@ -96,31 +96,31 @@ def rest(subscriber: Subscriber[Any]) -> list[Any]:
 
 
 def test_it_has_what_fits_now_and_what_comes() -> None:
-    world = begun()
-    subscriber = subscriber_of(world)
+    sim = begun()
+    subscriber = subscriber_of(sim)
     assert subscriber.topics == ("a", "b")
     for topic in "abc":
-        world.publish(topic)
+        sim.publish(topic)
     assert [event.topic for event in take(subscriber, 2)] == ["a", "b"]
-    admit(world, "d1")
-    admit(world, "e")
-    world.publish("c")
+    admit(sim, "d1")
+    admit(sim, "e")
+    sim.publish("c")
     assert until(subscriber, lambda: "d1" in subscriber.topics) == []
-    world.publish("e")
-    world.publish("d1")
-    world.publish("a")
+    sim.publish("e")
+    sim.publish("d1")
+    sim.publish("a")
     assert [event.topic for event in take(subscriber, 2)] == ["d1", "a"]
-    assert [grant.topics for grant in own(world)] == [("a", "b"), ("a", "b", "d1")]
+    assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1")]
 
 
 def test_what_a_topic_had_before_it_joined_is_told_and_not_delivered(caplog: pytest.LogCaptureFixture) -> None:
-    world = begun()
-    subscriber = subscriber_of(world)
-    admit(world, "d1")
-    world.publish("d1")
-    world.publish("d1")
+    sim = begun()
+    subscriber = subscriber_of(sim)
+    admit(sim, "d1")
+    sim.publish("d1")
+    sim.publish("d1")
     until(subscriber, lambda: "d1" in subscriber.topics)
-    world.publish("d1")
+    sim.publish("d1")
     assert [event.n for event in take(subscriber, 1)] == [3]
     said = [line for line in by_us(caplog) if "joined" in line]
     assert len(said) == 1
@@ -128,80 +128,80 @@ def test_what_a_topic_had_before_it_joined_is_told_and_not_delivered(caplog: pyt
 
 
 def test_callbacks_tell_of_the_new_set_before_its_first_event() -> None:
-    world = begun()
+    sim = begun()
     changes: list[Any] = []
-    subscriber = subscriber_of(world, on_change=changes.append)
-    admit(world, "d1")
-    world.publish("c")
+    subscriber = subscriber_of(sim, on_change=changes.append)
+    admit(sim, "d1")
+    sim.publish("c")
     until(subscriber, lambda: bool(changes))
     assert [change.topics for change in changes] == [("a", "b", "d1")]
 
 
 def test_events_go_on_while_the_answer_is_awaited() -> None:
     """An unreachable sequencer must not delay the existing topics, however long it is down."""
-    world = begun()
-    subscriber = subscriber_of(world)
-    admit(world, "d1")
+    sim = begun()
+    subscriber = subscriber_of(sim)
+    admit(sim, "d1")
     for _ in range(5):
-        world.publish("a")
-    world.tick(0)
-    world.running = False
+        sim.publish("a")
+    sim.tick(0)
+    sim.running = False
     got = until(subscriber, lambda: subscriber._session.subscription._requests.is_open)
-    control = world.kafka.end(Partition("d.control", 0))
+    control = sim.kafka.end(Partition("d.control", 0))
     got += iter(lambda: subscriber.poll(1), None)
     assert told(got) == [(event.g, "a", number) for number, event in enumerate(got, 1)]
     assert len(got) == 5
     for _ in range(20):
         subscriber.poll(1)
-    assert world.kafka.end(Partition("d.control", 0)) == control  # the request is sent once
-    world.running = True
+    assert sim.kafka.end(Partition("d.control", 0)) == control  # the request is sent once
+    sim.running = True
     until(subscriber, lambda: "d1" in subscriber.topics)
 
 
 def test_many_topics_come_with_few_changes() -> None:
-    world = begun()
-    subscriber = subscriber_of(world)
+    sim = begun()
+    subscriber = subscriber_of(sim)
     for number in range(30):
-        admit(world, f"d{number}")
-        world.publish("c")
+        admit(sim, f"d{number}")
+        sim.publish("c")
         subscriber.poll(0.1)
     until(subscriber, lambda: len(subscriber.topics) == 32)
-    assert len(own(world)) <= 8
+    assert len(own(sim)) <= 8
 
 
 @pytest.mark.parametrize("seed", range(12))
 def test_each_event_is_delivered_whose_topic_is_of_the_set_at_its_place(seed: int) -> None:
     """Topics appear while events flow and processes restart. Grants and a Reader give the expected events."""
     rng = random.Random(seed)
-    world = begun(stamps_partitions=rng.choice([1, 3]))
-    world.rng.seed(seed)
+    sim = begun(stamps_partitions=rng.choice([1, 3]))
+    sim.rng.seed(seed)
     names = ["a", "b", "c"]
-    subscriber = subscriber_of(world, max_buffered=rng.choice([2, 1_000]), lease_s=0)
+    subscriber = subscriber_of(sim, max_buffered=rng.choice([2, 1_000]), lease_s=0)
     got: list[Event] = []
     for _ in range(150):
         what = rng.random()
         if what < 0.08:
             names.append(rng.choice("de") + str(len(names)))
-            admit(world, names[-1])
+            admit(sim, names[-1])
         elif what < 0.5:
-            world.publish(rng.choice(names))
+            sim.publish(rng.choice(names))
         elif what < 0.53:
             subscriber.close()
-            subscriber = subscriber_of(world, lease_s=0)
+            subscriber = subscriber_of(sim, lease_s=0)
         elif what < 0.6:
-            world.running = False
+            sim.running = False
             for _ in range(rng.randrange(5)):
                 got += taken(subscriber, 0.5)
-            world.running = True
+            sim.running = True
         else:
             got += taken(subscriber, rng.choice([0, 0.4]))
-    world.publish("c")
+    sim.publish("c")
     fitting = {name for name in names if name in "ab" or name.startswith("d")}
     got += until(subscriber, lambda: set(subscriber.topics) == fitting)
     for name in sorted(fitting):
-        world.publish(name)
+        sim.publish(name)
     got += rest(subscriber)
-    assert told(got) == owed(world)
+    assert told(got) == owed(sim)
     assert fitting == {event.topic for event in got}
 
 
@@ -209,68 +209,68 @@ def test_each_event_is_delivered_whose_topic_is_of_the_set_at_its_place(seed: in
 
 
 def test_a_topic_that_came_while_nobody_ran_joins_when_somebody_does(caplog: pytest.LogCaptureFixture) -> None:
-    world = begun()
-    first = subscriber_of(world)
+    sim = begun()
+    first = subscriber_of(sim)
     first.close()
-    admit(world, "d1")
-    world.publish("a")
-    world.publish("d1")
-    world.tick(0)
-    second = subscriber_of(world)
-    world.publish("d1")
+    admit(sim, "d1")
+    sim.publish("a")
+    sim.publish("d1")
+    sim.tick(0)
+    second = subscriber_of(sim)
+    sim.publish("d1")
     assert [(event.topic, event.n) for event in take(second, 2)] == [("a", 1), ("d1", 2)]
     assert "1 earlier events are not delivered" in caplog.text
 
 
 def test_a_topic_that_is_held_and_that_no_cut_names_stays() -> None:
-    world = begun()
-    subscriber_of(world, None, topics=["a", "d9"]).close()
-    second = subscriber_of(world)
-    assert own(world)[-1].topics == ("a", "b", "d9")
-    assert second.granted_g == own(world)[-1].g
+    sim = begun()
+    subscriber_of(sim, None, topics=["a", "d9"]).close()
+    second = subscriber_of(sim)
+    assert own(sim)[-1].topics == ("a", "b", "d9")
+    assert second.granted_g == own(sim)[-1].g
 
 
 def test_what_was_held_counts_no_longer_for_who_begins_anew() -> None:
-    world = begun()
-    subscriber_of(world, None, topics=["a", "d9"]).close()
-    subscriber_of(world, start="now").close()
-    assert own(world)[-1].topics == ("a", "b")
-    subscriber_of(world, None, topics=["a", "d9"]).unsubscribe()
-    subscriber_of(world)
-    assert own(world)[-1].topics == ("a", "b")
+    sim = begun()
+    subscriber_of(sim, None, topics=["a", "d9"]).close()
+    subscriber_of(sim, start="now").close()
+    assert own(sim)[-1].topics == ("a", "b")
+    subscriber_of(sim, None, topics=["a", "d9"]).unsubscribe()
+    subscriber_of(sim)
+    assert own(sim)[-1].topics == ("a", "b")
 
 
 def test_a_topic_that_is_gone_leaves_with_the_next_change() -> None:
-    world = begun()
-    subscriber = subscriber_of(world)
+    sim = begun()
+    subscriber = subscriber_of(sim)
     for name in ("d1", "d2"):
-        admit(world, name)
-        world.publish("c")
+        admit(sim, name)
+        sim.publish("c")
         until(subscriber, lambda name=name: name in subscriber.topics)  # type: ignore[misc]
-        world.sequencer.retire()
+        sim.sequencer.retire()
         if name == "d1":
-            world.publish("d1")
+            sim.publish("d1")
             assert len(take(subscriber, 1)) == 1
-            world.kafka.delete("d1")
-            world.sequencer.retire()
+            sim.kafka.delete("d1")
+            sim.sequencer.retire()
     assert subscriber.topics == ("a", "b", "d2")
 
 
 def test_a_topic_that_came_and_went_leaves_little_behind() -> None:
-    world = begun()
-    subscriber, other = subscriber_of(world), subscriber_of(world, None, topics=["a", "b"], id="other")
+    sim = begun()
+    subscriber, other = subscriber_of(sim), subscriber_of(sim, None, topics=["a", "b"], id="other")
     for number in range(3):
         name = f"d{number}"
-        admit(world, name)
-        world.publish("c")
+        admit(sim, name)
+        sim.publish("c")
         until(subscriber, lambda name=name: name in subscriber.topics)  # type: ignore[misc]
         for _ in range(100):
-            world.publish(name)
+            sim.publish(name)
         take(subscriber, 100)
-        world.sequencer.retire()
-        world.kafka.delete(name)
-        world.sequencer.retire()
-    world.publish("a")
+        sim.sequencer.retire()
+        sim.kafka.delete(name)
+        sim.sequencer.retire()
+    sim.publish("a")
     for each in (subscriber, other):
         take(each, 1)
         frontiers = each._session.machine._stamps.frontiers
@@ -284,16 +284,16 @@ def test_a_topic_that_came_and_went_leaves_little_behind() -> None:
 
 def test_it_may_begin_in_the_past() -> None:
     """Every matching topic is delivered from that point, whenever it appeared, and cuts are still read meanwhile."""
-    world = World()
+    sim = Simulation()
     for topic in "abcab":
-        world.publish(topic)
-        world.tick(1)
-    admit(world, "d1")
-    world.publish("d1")
-    world.tick(1)
-    subscriber = subscriber_of(world, start="earliest")
-    admit(world, "d2")
-    world.publish("a")
+        sim.publish(topic)
+        sim.tick(1)
+    admit(sim, "d1")
+    sim.publish("d1")
+    sim.tick(1)
+    subscriber = subscriber_of(sim, start="earliest")
+    admit(sim, "d2")
+    sim.publish("a")
     got = until(subscriber, lambda: "d2" in subscriber.topics)
     assert [event.topic for event in got] == ["a", "b", "a", "b", "d1", "a"]
 
@@ -301,39 +301,39 @@ def test_it_may_begin_in_the_past() -> None:
 class Growing(SimTransport):
     """Adds a topic to the domain when records of the given topic are first requested."""
 
-    def __init__(self, world: World, at: str) -> None:
-        super().__init__(world.kafka, world.rng, world.tick, most=1, fair=True)
-        self.world, self.at, self.done = world, at, False
+    def __init__(self, sim: Simulation, at: str) -> None:
+        super().__init__(sim.kafka, sim.rng, sim.tick, most=1, fair=True)
+        self.sim, self.at, self.done = sim, at, False
 
     def read(self, partition: Partition, offset: int) -> None:
         super().read(partition, offset)
         if partition.topic == self.at and not self.done:
             self.done = True
-            admit(self.world, "d1")
-            self.world.publish("c")
-            self.world.tick(0)
+            admit(self.sim, "d1")
+            self.sim.publish("c")
+            self.sim.tick(0)
 
 
 @pytest.mark.parametrize("at", ["d.grants", "d.cuts", "d.positions", "d.stamps", "d.receipts"])
 @pytest.mark.parametrize("start", ["saved", "earliest"])
 def test_no_topic_is_overlooked_that_comes_while_a_process_begins(at: str, start: str) -> None:
-    world = begun()
+    sim = begun()
     for number in range(20):
-        world.publish("a")
-        world.tick(0)
+        sim.publish("a")
+        sim.tick(0)
         # Make the positions topic slow to read.
-        world.kafka.append(Partition("d.positions", number % 2), key=b"other/7", value=b"{}")
-    subscriber = subscriber_of(world, transport=Growing(world, at), start=start)
-    world.publish("a")
+        sim.kafka.append(Partition("d.positions", number % 2), key=b"other/7", value=b"{}")
+    subscriber = subscriber_of(sim, transport=Growing(sim, at), start=start)
+    sim.publish("a")
     until(subscriber, lambda: "d1" in subscriber.topics or at == "d.receipts")
 
 
 def test_only_the_end_of_cuts_is_read() -> None:
-    world = begun()
+    sim = begun()
     for _ in range(300):
-        world.publish("c")
-        world.tick(0)
-    transport, begins = world.transport(), []
+        sim.publish("c")
+        sim.tick(0)
+    transport, begins = sim.transport(), []
     read = transport.read
 
     def note(partition: Partition, offset: int) -> None:
@@ -341,41 +341,41 @@ def test_only_the_end_of_cuts_is_read() -> None:
         read(partition, offset)
 
     transport.read = note  # type: ignore[method-assign]
-    subscriber_of(world, transport=transport)
-    end = world.kafka.end(Partition("d.cuts", 0))
+    subscriber_of(sim, transport=transport)
+    end = sim.kafka.end(Partition("d.cuts", 0))
     assert [end - offset < 70 for partition, offset in begins if partition.topic == "d.cuts"] == [True]
 
 
 def test_cuts_are_read_from_further_back_until_one_names_the_topics() -> None:
-    world = begun()
+    sim = begun()
     for _ in range(300):
-        world.publish("c")
-        world.tick(0)
-    log = world.kafka.logs[Partition("d.cuts", 0)]
+        sim.publish("c")
+        sim.tick(0)
+    log = sim.kafka.logs[Partition("d.cuts", 0)]
     log[1:] = [record for record in log[1:] if ("key", b"1") not in record.headers]
-    subscriber = subscriber_of(world, transport=SimTransport(world.kafka, world.rng, world.tick, most=100, fair=True))
+    subscriber = subscriber_of(sim, transport=SimTransport(sim.kafka, sim.rng, sim.tick, most=100, fair=True))
     assert subscriber.topics == ("a", "b")
 
 
 def test_cuts_that_are_gone_before_they_were_read_stop_nobody() -> None:
     """Later cuts also list all topics."""
-    world = begun()
-    subscriber = subscriber_of(world)
-    admit(world, "d1")
+    sim = begun()
+    subscriber = subscriber_of(sim)
+    admit(sim, "d1")
     for _ in range(20):
-        world.publish("c")
-        world.tick(0)
-    world.kafka.trim(Partition("d.cuts", 0), world.kafka.end(Partition("d.cuts", 0)) - 1)
+        sim.publish("c")
+        sim.tick(0)
+    sim.kafka.trim(Partition("d.cuts", 0), sim.kafka.end(Partition("d.cuts", 0)) - 1)
     for _ in range(6):
-        world.publish("c")
-        world.tick(0)
-    world.publish("a")
+        sim.publish("c")
+        sim.tick(0)
+    sim.publish("a")
     assert [event.topic for event in until(subscriber, lambda: "d1" in subscriber.topics)] == ["a"]
 
 
 def test_cuts_that_are_gone_while_a_process_begins_stop_nobody() -> None:
-    world = begun()
-    subscriber_of(world).close()
+    sim = begun()
+    subscriber_of(sim).close()
 
     class Trimming(SimTransport):
         """Deletes the cuts read so far, and more, when positions are read."""
@@ -384,11 +384,11 @@ def test_cuts_that_are_gone_while_a_process_begins_stop_nobody() -> None:
             super().read(partition, offset)
             if partition.topic == "d.positions":
                 for _ in range(12):
-                    world.publish("c")
+                    sim.publish("c")
                     self.on_poll(0)
-                world.kafka.trim(Partition("d.cuts", 0), world.kafka.end(Partition("d.cuts", 0)) - 1)
+                sim.kafka.trim(Partition("d.cuts", 0), sim.kafka.end(Partition("d.cuts", 0)) - 1)
 
-    subscriber = subscriber_of(world, transport=Trimming(world.kafka, world.rng, world.tick))
+    subscriber = subscriber_of(sim, transport=Trimming(sim.kafka, sim.rng, sim.tick))
     assert subscriber.topics == ("a", "b")
 
 
@@ -396,65 +396,65 @@ def test_cuts_that_are_gone_while_a_process_begins_stop_nobody() -> None:
 
 
 def test_names_take_the_place_of_a_pattern_and_a_pattern_that_of_names() -> None:
-    world = begun()
-    subscriber = subscriber_of(world, None, topics=["c"])
+    sim = begun()
+    subscriber = subscriber_of(sim, None, topics=["c"])
     subscriber.subscribe(pattern="[ab]|d.*")
-    admit(world, "d1")
-    world.publish("c")
+    admit(sim, "d1")
+    sim.publish("c")
     until(subscriber, lambda: subscriber.topics == ("a", "b", "d1"))
     subscriber.subscribe(pattern="[bc]")
     until(subscriber, lambda: subscriber.topics == ("b", "c"))
     for _ in range(5):
-        world.publish("a")
+        sim.publish("a")
         subscriber.poll(1)
-    assert own(world)[-1].topics == ("b", "c"), "the old pattern must cause no more requests"
+    assert own(sim)[-1].topics == ("b", "c"), "the old pattern must cause no more requests"
     subscriber.subscribe(["a"])
-    admit(world, "b2")
-    world.publish("a")
+    admit(sim, "b2")
+    sim.publish("a")
     assert [event.topic for event in until(subscriber, lambda: subscriber.topics == ("a",))] == []
     for _ in range(5):
-        world.publish("c")
+        sim.publish("c")
         subscriber.poll(1)
-    assert own(world)[-1].topics == ("a",)
+    assert own(sim)[-1].topics == ("a",)
 
 
 def test_a_change_to_a_pattern_that_nothing_fits_is_refused() -> None:
-    world = begun()
-    subscriber = subscriber_of(world)
+    sim = begun()
+    subscriber = subscriber_of(sim)
     with pytest.raises(SettingsError, match="No topic matches the pattern 'x'"):
         subscriber.subscribe(pattern="x")
-    assert [grant.topics for grant in own(world)] == [("a", "b")]
+    assert [grant.topics for grant in own(sim)] == [("a", "b")]
 
 
 def test_a_change_waits_for_the_answer_to_what_was_asked_before() -> None:
     """The sequencer would treat two requests with the same generation as one."""
-    world = begun()
-    subscriber = subscriber_of(world)
-    admit(world, "d1")
-    world.publish("c")
-    world.tick(0)
-    world.running = False
+    sim = begun()
+    subscriber = subscriber_of(sim)
+    admit(sim, "d1")
+    sim.publish("c")
+    sim.tick(0)
+    sim.running = False
     until(subscriber, lambda: subscriber._session.subscription._requests.is_open)
-    world.running = True
+    sim.running = True
     subscriber.subscribe(["c"])
-    assert [grant.topics for grant in own(world)] == [("a", "b"), ("a", "b", "d1"), ("c",)]
+    assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1"), ("c",)]
     until(subscriber, lambda: subscriber.topics == ("c",))
 
 
 def test_an_end_waits_for_it_too() -> None:
-    world = begun()
-    subscriber = subscriber_of(world)
-    admit(world, "d1")
-    world.publish("c")
-    world.publish("a")
-    world.tick(0)
-    world.running = False
+    sim = begun()
+    subscriber = subscriber_of(sim)
+    admit(sim, "d1")
+    sim.publish("c")
+    sim.publish("a")
+    sim.tick(0)
+    sim.running = False
     until(subscriber, lambda: subscriber._session.subscription._requests.is_open)
-    world.running = True
+    sim.running = True
     subscriber.unsubscribe()
     rest(subscriber)
     assert subscriber.finished
-    assert isinstance(world.sequencer.answers[-1], Ended)
+    assert isinstance(sim.sequencer.answers[-1], Ended)
 
 
 def test_some_topics_of_a_pattern_cannot_be_left() -> None:
@@ -469,11 +469,11 @@ def test_some_topics_of_a_pattern_cannot_be_left() -> None:
 
 @pytest.mark.parametrize("written", [True, False])
 def test_a_request_that_kafka_does_not_acknowledge_is_sent_again(written: bool) -> None:
-    world = begun()
-    transport = world.transport()
-    subscriber = subscriber_of(world, transport=transport)
-    admit(world, "d1")
-    world.publish("a")
+    sim = begun()
+    transport = sim.transport()
+    subscriber = subscriber_of(sim, transport=transport)
+    admit(sim, "d1")
+    sim.publish("a")
     send = transport.send
     failed: list[Partition] = []
 
@@ -488,137 +488,137 @@ def test_a_request_that_kafka_does_not_acknowledge_is_sent_again(written: bool) 
     transport.send = fail  # type: ignore[method-assign]
     assert [event.topic for event in until(subscriber, lambda: "d1" in subscriber.topics)] == ["a"]
     assert len(failed) == (1 if written else 3)
-    world.publish("d1")
+    sim.publish("d1")
     assert [event.topic for event in take(subscriber, 1)] == ["d1"]
-    assert [grant.topics for grant in own(world)] == [("a", "b"), ("a", "b", "d1")]
+    assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1")]
 
 
 def test_a_change_after_a_request_that_may_have_been_written_asks_for_it_again() -> None:
-    world = begun()
-    transport = world.transport()
-    subscriber = subscriber_of(world, transport=transport)
-    admit(world, "d1")
-    world.publish("c")
+    sim = begun()
+    transport = sim.transport()
+    subscriber = subscriber_of(sim, transport=transport)
+    admit(sim, "d1")
+    sim.publish("c")
     transport.refused = {"d.control": BrokerUnavailable("silence")}
     until(subscriber, lambda: subscriber._session.subscription._requests._request is not None)
     transport.refused = {}
     subscriber.subscribe(["c"])
-    assert [grant.topics for grant in own(world)] == [("a", "b"), ("a", "b", "d1"), ("c",)]
+    assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1"), ("c",)]
 
 
 def test_a_change_that_the_sequencer_refuses_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = begun()
-    subscriber = subscriber_of(world)
-    admit(world, "d1")
-    world.publish("c")
-    world.tick(0)
+    sim = begun()
+    subscriber = subscriber_of(sim)
+    admit(sim, "d1")
+    sim.publish("c")
+    sim.tick(0)
     monkeypatch.setattr("totalorder.sequencer.working_copy.MAX_TOPICS_PER_DOMAIN", MAX_KAFKA_TOPICS + 3)
     with pytest.raises(Rejected, match="more than 3 pub/sub topics"):
         until(subscriber, lambda: False)
 
 
 def test_after_its_lease_ran_out_nothing_more_is_asked() -> None:
-    world = begun()
-    subscriber = subscriber_of(world, lease_s=15)
+    sim = begun()
+    subscriber = subscriber_of(sim, lease_s=15)
     subscriber.pause()
     subscriber._session._throttle()
-    world.publish("a")
-    world.tick(0)
-    world.sequencer.time_ms += 100_000
-    world.publish("c")
-    world.tick(0)
+    sim.publish("a")
+    sim.tick(0)
+    sim.sequencer.time_ms += 100_000
+    sim.publish("c")
+    sim.tick(0)
     while not subscriber._session.subscription._requests.lapsed:
         subscriber._session.pump(0)
     assert subscriber._session.subscription.finished is None  # earlier pending events have not arrived
-    admit(world, "d1")
-    world.publish("c")
+    admit(sim, "d1")
+    sim.publish("c")
     for _ in range(20):
         subscriber._session.follow()
         subscriber._session.pump(0.3)
-    control = world.kafka.logs[Partition("d.control", 0)]
+    control = sim.kafka.logs[Partition("d.control", 0)]
     assert len([record for record in control if b'"subscribe"' in (record.value or b"")]) == 1
 
 
 def test_who_slept_asks_for_nothing_before_he_knows_that_he_holds_the_id() -> None:
     """Another process has taken over, and compaction has removed its grant but not its position."""
-    world = begun()
-    first = subscriber_of(world, lease_s=0)
-    subscriber_of(world, lease_s=0)
+    sim = begun()
+    first = subscriber_of(sim, lease_s=0)
+    subscriber_of(sim, lease_s=0)
     grants = Partition("d.grants", 0)
-    world.kafka.logs[grants] = [
-        record for record in world.kafka.logs[grants] if b'"generation":2' not in (record.value or b"")
+    sim.kafka.logs[grants] = [
+        record for record in sim.kafka.logs[grants] if b'"generation":2' not in (record.value or b"")
     ]
-    world.now += 400
-    admit(world, "d1")
-    world.publish("c")
-    world.tick(0)
-    control = world.kafka.end(Partition("d.control", 0))
+    sim.now += 400
+    admit(sim, "d1")
+    sim.publish("c")
+    sim.tick(0)
+    control = sim.kafka.end(Partition("d.control", 0))
     with pytest.raises(Fenced, match="generation 2"):
         until(first, lambda: False)
-    assert world.kafka.end(Partition("d.control", 0)) == control
+    assert sim.kafka.end(Partition("d.control", 0)) == control
 
 
 def test_a_pattern_that_nothing_fits_is_refused_before_anything_is_asked() -> None:
-    world = begun()
+    sim = begun()
     with pytest.raises(SettingsError, match="No topic matches the pattern 'x' among those that domain 'd'"):
-        subscriber_of(world, "x")
-    assert own(world) == []
-    assert Partition("d.control", 0) not in world.kafka.logs
+        subscriber_of(sim, "x")
+    assert own(sim) == []
+    assert Partition("d.control", 0) not in sim.kafka.logs
 
 
 @pytest.mark.parametrize("before", [{"pattern": None, "topics": ["a"]}, {"pattern": "a|d.*"}])
 def test_a_later_pattern_that_nothing_fits_leaves_the_subscription_as_it_was(before: dict[str, Any]) -> None:
-    world = begun()
-    subscriber = subscriber_of(world, **before)
+    sim = begun()
+    subscriber = subscriber_of(sim, **before)
     with pytest.raises(SettingsError, match="No topic matches the pattern 'x' among those that domain 'd'"):
         subscriber.subscribe(pattern="x")
     with pytest.raises(SettingsError, match="is not a regular expression"):
         subscriber.subscribe(pattern="(")
-    assert len(own(world)) == 1
-    admit(world, "x")
-    admit(world, "d1")
-    world.publish("a")
-    world.publish("c")
+    assert len(own(sim)) == 1
+    admit(sim, "x")
+    admit(sim, "d1")
+    sim.publish("a")
+    sim.publish("c")
     fitting = ("a", "d1") if before["pattern"] else ("a",)
-    got = until(subscriber, lambda: world.now > 20 and subscriber.topics == fitting)
+    got = until(subscriber, lambda: sim.now > 20 and subscriber.topics == fitting)
     assert [event.topic for event in got + rest(subscriber)] == ["a"]
-    assert own(world)[-1].topics == fitting
+    assert own(sim)[-1].topics == fitting
     subscriber.subscribe(pattern="x|a")
-    assert own(world)[-1].topics == ("a", "x")
+    assert own(sim)[-1].topics == ("a", "x")
 
 
 def test_a_domain_that_has_made_no_batch_makes_its_first() -> None:
-    world = World()
-    world.running = False
+    sim = Simulation()
+    sim.running = False
     with pytest.raises(SequencerUnavailable, match=r"d\.cuts has no record that lists all topics; the domain's next"):
-        subscriber_of(world, start_timeout_s=3)
-    transport = world.transport()
+        subscriber_of(sim, start_timeout_s=3)
+    transport = sim.transport()
     tick = transport.on_poll
 
     def begin(timeout_s: float) -> None:
-        world.running = world.now > 10
+        sim.running = sim.now > 10
         tick(timeout_s)
 
     transport.on_poll = begin
-    assert subscriber_of(world, transport=transport).topics == ("a", "b")
+    assert subscriber_of(sim, transport=transport).topics == ("a", "b")
 
 
 def test_who_holds_topics_begins_also_where_retention_has_taken_the_cut_that_names_all() -> None:
-    world = begun()
-    subscriber_of(world).close()
+    sim = begun()
+    subscriber_of(sim).close()
     cuts = Partition("d.cuts", 0)
-    world.kafka.trim(cuts, world.kafka.end(cuts))
-    world.running = False
+    sim.kafka.trim(cuts, sim.kafka.end(cuts))
+    sim.running = False
     with pytest.raises(SequencerUnavailable, match=r"the domain's next batch writes one"):
-        subscriber_of(world, id="new", start_timeout_s=3)
-    world.running = True
-    subscriber = subscriber_of(world, start_timeout_s=3)
+        subscriber_of(sim, id="new", start_timeout_s=3)
+    sim.running = True
+    subscriber = subscriber_of(sim, start_timeout_s=3)
     assert subscriber.topics == ("a", "b")
     assert not subscriber._session.subscription.selector._matcher.knows
-    admit(world, "d1")
+    admit(sim, "d1")
     for _ in range(6):
-        world.publish("c")
-        world.tick(0)
+        sim.publish("c")
+        sim.tick(0)
     until(subscriber, lambda: subscriber.topics == ("a", "b", "d1"))
 
 
@@ -627,83 +627,83 @@ def test_a_batch_is_asked_for_where_retention_has_taken_the_cut_that_names_all(
     id_: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Nothing was published during the retention of cuts, so nothing else would trigger a batch."""
-    world = begun()
+    sim = begun()
     if id_ != "new":
-        other = subscriber_of(world, None, topics=["c"], id=id_)
+        other = subscriber_of(sim, None, topics=["c"], id=id_)
         if id_ == "had-another":
             other.unsubscribe()
     cuts = Partition("d.cuts", 0)
-    world.tick(3_600)
-    world.kafka.trim(cuts, world.kafka.end(cuts))
+    sim.tick(3_600)
+    sim.kafka.trim(cuts, sim.kafka.end(cuts))
     if id_ == "holds-another":
         other.subscribe(pattern="[ab]")
-        world.publish("a")
+        sim.publish("a")
         assert take(other, 1)[0].topic == "a"
     else:
-        assert subscriber_of(world, id=id_).topics == ("a", "b")
-        answers = [record.key or b"" for record in world.kafka.logs[Partition("d.grants", 0)]]
+        assert subscriber_of(sim, id=id_).topics == ("a", "b")
+        answers = [record.key or b"" for record in sim.kafka.logs[Partition("d.grants", 0)]]
         assert sum(key.startswith(b"reject/") for key in answers) == 1
-    world.running = False
-    world.kafka.trim(cuts, world.kafka.end(cuts))
+    sim.running = False
+    sim.kafka.trim(cuts, sim.kafka.end(cuts))
     caplog.set_level(logging.INFO)
     with pytest.raises(SequencerUnavailable, match=r"d\.cuts has no record that lists all topics; the domain's next"):
-        subscriber_of(world, id="another")
+        subscriber_of(sim, id="another")
     assert "s for a record on d.cuts that lists all topics, which the domain's next batch writes" in caplog.text
 
 
 def test_a_topic_that_was_retired_before_the_pattern_came_is_not_of_it() -> None:
-    world = begun()
-    world.publish("b")
-    world.tick(0)
-    subscriber = subscriber_of(world, None, topics=["a"])
-    world.sequencer.retire()
-    world.kafka.delete("b")
-    world.sequencer.retire()
+    sim = begun()
+    sim.publish("b")
+    sim.tick(0)
+    subscriber = subscriber_of(sim, None, topics=["a"])
+    sim.sequencer.retire()
+    sim.kafka.delete("b")
+    sim.sequencer.retire()
     for _ in range(8):
-        world.publish("c")
-        world.tick(0)
+        sim.publish("c")
+        sim.tick(0)
     taken(subscriber, 1)
     subscriber.subscribe(pattern="[abc]")
-    assert own(world)[-1].topics == ("a", "c")
+    assert own(sim)[-1].topics == ("a", "c")
 
 
 def test_topics_that_keys_name_have_no_pattern() -> None:
-    world = World(topic_by="key")
-    world.kafka.append(Partition("a", 0), key=b"JFK", value=b"", timestamp_ms=0)
-    world.tick(0)
+    sim = Simulation(topic_by="key")
+    sim.kafka.append(Partition("a", 0), key=b"JFK", value=b"", timestamp_ms=0)
+    sim.tick(0)
     with pytest.raises(SettingsError, match="topic_by = 'key'"):
-        subscriber_of(world)
+        subscriber_of(sim)
     for _ in range(3):
-        world.tick(0)
-    assert isinstance(world.sequencer.answers[-1], Ended)  # the grant from before that was known is withdrawn
-    asked = world.kafka.end(Partition("d.control", 0))
+        sim.tick(0)
+    assert isinstance(sim.sequencer.answers[-1], Ended)  # the grant from before that was known is withdrawn
+    asked = sim.kafka.end(Partition("d.control", 0))
     with pytest.raises(SettingsError, match="topic_by = 'key'"):
-        subscriber_of(world, id="t")
-    assert world.kafka.end(Partition("d.control", 0)) == asked
+        subscriber_of(sim, id="t")
+    assert sim.kafka.end(Partition("d.control", 0)) == asked
 
 
 def test_a_subscriber_of_topics_that_keys_name_takes_no_pattern_later() -> None:
-    world = World(topic_by="key")
-    world.kafka.append(Partition("a", 0), key=b"JFK", value=b"", timestamp_ms=0)
-    world.tick(0)
-    subscriber = subscriber_of(world, None, topics=["JFK"])
-    asked = world.kafka.end(Partition("d.control", 0))
+    sim = Simulation(topic_by="key")
+    sim.kafka.append(Partition("a", 0), key=b"JFK", value=b"", timestamp_ms=0)
+    sim.tick(0)
+    subscriber = subscriber_of(sim, None, topics=["JFK"])
+    asked = sim.kafka.end(Partition("d.control", 0))
     with pytest.raises(SettingsError, match="topic_by = 'key'"):
         subscriber.subscribe(pattern="[ab]")
-    assert world.kafka.end(Partition("d.control", 0)) == asked
+    assert sim.kafka.end(Partition("d.control", 0)) == asked
 
 
 def test_what_was_read_of_cuts_for_a_former_pattern_is_not_all_for_a_later_one() -> None:
-    world = begun()
-    subscriber = subscriber_of(world)
+    sim = begun()
+    subscriber = subscriber_of(sim)
     subscriber.subscribe(["c"])
-    admit(world, "d1")
+    admit(sim, "d1")
     for _ in range(70):
-        world.publish("c")
-        world.tick(0)
+        sim.publish("c")
+        sim.tick(0)
     rest(subscriber)
     subscriber.subscribe(pattern="d.*|c")
-    assert own(world)[-1].topics == ("c", "d1")
+    assert own(sim)[-1].topics == ("c", "d1")
 
 
 @pytest.mark.parametrize(
@@ -718,17 +718,17 @@ def test_what_was_read_of_cuts_for_a_former_pattern_is_not_all_for_a_later_one()
     ],
 )
 def test_what_cannot_be_meant_is_refused(given: dict[str, Any], why: str) -> None:
-    world = begun()
+    sim = begun()
     with pytest.raises(SettingsError, match=why):
-        subscriber_of(world, **given)
-    assert own(world) == []
+        subscriber_of(sim, **given)
+    assert own(sim) == []
 
 
 def test_no_topic_that_fits_can_be_parked_on() -> None:
-    world = begun()
-    world.kafka.create("d.parked.x", 1)
+    sim = begun()
+    sim.kafka.create("d.parked.x", 1)
     with pytest.raises(SettingsError, match="the subscriber reads"):
-        subscriber_of(world).run(print, park="d.parked.x")
+        subscriber_of(sim).run(print, park="d.parked.x")
 
 
 # --- other APIs -------------------------------------------------------------------------------------------------------
@@ -736,37 +736,37 @@ def test_no_topic_that_fits_can_be_parked_on() -> None:
 
 def test_topics_join_while_a_handler_is_retried() -> None:
     """Nothing is delivered during the retries. The events afterwards include the new topic."""
-    world = begun()
-    subscriber = subscriber_of(world)
+    sim = begun()
+    subscriber = subscriber_of(sim)
     got: list[str] = []
 
     def handle(event: Event) -> None:
-        if not got and "d1" not in world.kafka.topics:
-            admit(world, "d1")
-            world.publish("c")
-        if len(own(world)) == 1:
+        if not got and "d1" not in sim.kafka.topics:
+            admit(sim, "d1")
+            sim.publish("c")
+        if len(own(sim)) == 1:
             raise ValueError("not yet")
         got.append(event.topic)
         if got == ["a"]:
-            world.publish("d1")
+            sim.publish("d1")
         else:
             subscriber.stop()
 
-    world.publish("a")
+    sim.publish("a")
     subscriber.run(handle, retry=Retry(times=50), signals=False)
     assert got == ["a", "d1"]
 
 
 def test_an_async_subscriber_has_a_pattern_too() -> None:
-    world = begun()
+    sim = begun()
 
     async def main() -> None:
-        async with AsyncSubscriber[Event](pattern="[ab]|d.*", **world.settings("s", None)) as subscriber:
-            admit(world, "d1")
-            world.publish("c")
+        async with AsyncSubscriber[Event](pattern="[ab]|d.*", **sim.settings("s", None)) as subscriber:
+            admit(sim, "d1")
+            sim.publish("c")
             while "d1" not in subscriber.topics:
                 assert await subscriber.poll(0.3) is None
-            world.publish("d1")
+            sim.publish("d1")
             event = await subscriber.poll(60)
             assert event is not None
             assert event.topic == "d1"
@@ -774,14 +774,14 @@ def test_an_async_subscriber_has_a_pattern_too() -> None:
             await subscriber.subscribe(["a"])
 
     asyncio.run(main())
-    assert [grant.topics for grant in own(world)] == [("a", "b"), ("a", "b", "d1"), ("b", "c"), ("a",)]
+    assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1"), ("b", "c"), ("a",)]
 
 
 def test_batches_are_asked_for_until_a_cut_names_all_topics() -> None:
     """The job writes a key cut immediately only if its last one is old, and retention may be shorter than that."""
-    world, cuts = World(), Partition("d.cuts", 0)
-    world.publish("a")
-    world.tick(0)
-    world.kafka.trim(cuts, world.kafka.end(cuts))
-    subscriber: Subscriber = Subscriber(pattern="a|b", **world.settings("s", None))
+    sim, cuts = Simulation(), Partition("d.cuts", 0)
+    sim.publish("a")
+    sim.tick(0)
+    sim.kafka.trim(cuts, sim.kafka.end(cuts))
+    subscriber: Subscriber = Subscriber(pattern="a|b", **sim.settings("s", None))
     assert subscriber.topics == ("a", "b")

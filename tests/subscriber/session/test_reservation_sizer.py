@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from sim.kafka import SimTransport
-from sim.small_domain import World
+from sim.small_domain import Simulation
 
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.session.reservation_sizer import ReservationSizer
@@ -16,17 +16,17 @@ EVENTS, EACH_S = 2_000, 0.001
 class Distant(SimTransport):
     """Adds a fixed latency to each write and each request for end offsets."""
 
-    def __init__(self, world: World, trip_s: float) -> None:
-        super().__init__(world.kafka, world.rng, world.tick, most=EVENTS, fair=True)
-        self._world, self._trip_s = world, trip_s
+    def __init__(self, sim: Simulation, trip_s: float) -> None:
+        super().__init__(sim.kafka, sim.rng, sim.tick, most=EVENTS, fair=True)
+        self._sim, self._trip_s = sim, trip_s
         self.questions = 0
 
     def send(self, partition: Partition, key: bytes | None, value: bytes | None, **rest: Any) -> int:
-        self._world.now += self._trip_s
+        self._sim.now += self._trip_s
         return super().send(partition, key, value, **rest)
 
     def end_offsets(self, partitions: Iterable[Partition], *, once: bool = False) -> dict[Partition, int]:
-        self._world.now += self._trip_s
+        self._sim.now += self._trip_s
         self.questions += 1
         return super().end_offsets(partitions, once=once)
 
@@ -38,16 +38,16 @@ def test_a_distant_broker_takes_no_more_trips_than_a_near_one(trip_s: float, sav
 
     Allow as many again for partial reservations made by saves, and a few to reach that size.
     """
-    world = World()
-    transport = Distant(world, trip_s)
-    subscriber = world.subscriber("a", transport=transport, save_interval_s=save_interval_s, lease_s=0)
+    sim = Simulation()
+    transport = Distant(sim, trip_s)
+    subscriber = sim.subscriber("a", transport=transport, save_interval_s=save_interval_s, lease_s=0)
     for _ in range(EVENTS):
-        world.publish("a")
+        sim.publish("a")
     transport.questions = 0
     for _ in range(EVENTS):
         event = subscriber.poll(60)
         assert event is not None
-        world.now += EACH_S
+        sim.now += EACH_S
         subscriber.ack(event)
     assert 10 <= transport.questions <= 50
     assert transport.sent.count("d.positions") <= 80
@@ -56,6 +56,6 @@ def test_a_distant_broker_takes_no_more_trips_than_a_near_one(trip_s: float, sav
 def test_a_promise_that_is_tried_again_says_nothing_of_the_pace() -> None:
     pace = ReservationSizer()
     pace.suit(0.0, 0, 100)
-    pace.promised(2.0, 0)
+    pace.reserved(2.0, 0)
     pace.suit(2.1, 0, 1)
     assert pace.ahead == 100

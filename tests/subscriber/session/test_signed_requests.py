@@ -2,7 +2,7 @@
 
 import pytest
 from sim.recovery import recover
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 
 from totalorder.errors import Rejected, SettingsError, SubscriptionEnded
 from totalorder.kafka.transport import Partition
@@ -17,100 +17,100 @@ OWN = key_of(KEY, domain="d", signer="s")
 PAIR = SecretKey(id="s", raw=b"p" * 32)
 
 
-def signed_world() -> World:
-    world = World()
-    world.sequencer.signatures = Signatures(keys=(KEY, PAIR.public.line), domain="d")
-    return world
+def signed_sim() -> Simulation:
+    sim = Simulation()
+    sim.sequencer.signatures = Signatures(keys=(KEY, PAIR.public.line), domain="d")
+    return sim
 
 
 @pytest.mark.parametrize("key", [KEY, OWN, PAIR.line, f"{PAIR.line}\n# as in its file\n"])
 def test_who_has_a_key_lives_as_ever(key: str) -> None:
     """The subscriber subscribes, renews, changes topics, is taken over and unsubscribes."""
-    world = signed_world()
-    first = world.subscriber("a", control_key=key, lease_s=60)
-    world.publish("a")
+    sim = signed_sim()
+    first = sim.subscriber("a", control_key=key, lease_s=60)
+    sim.publish("a")
     assert [event.value for event in take(first, 1)] == [b"a1"]
     for _ in range(5):
         first.poll(40)
     first.subscribe(["a", "b"])
-    world.publish("b")
+    sim.publish("b")
     assert [event.value for event in take(first, 1)] == [b"b2"]
-    second = world.subscriber("b", control_key=key)
-    world.publish("b")
+    second = sim.subscriber("b", control_key=key)
+    sim.publish("b")
     assert [event.value for event in take(second, 1)] == [b"b3"]
     second.unsubscribe()
     assert second.poll(1) is None
 
 
 def test_who_has_none_or_another_s_is_told() -> None:
-    world = signed_world()
+    sim = signed_sim()
     with pytest.raises(Rejected, match=r"not signed with the control key of this id \(control_key\)"):
-        world.subscriber("a")
+        sim.subscriber("a")
     with pytest.raises(Rejected, match=r"not signed.*your public key"):
-        world.subscriber("a", control_key="x" * 40)
+        sim.subscriber("a", control_key="x" * 40)
     with pytest.raises(SettingsError, match=r"control_key belongs to id 's', but .* needs the key of id 't'"):
-        world.subscriber("a", id="t", control_key=OWN)
+        sim.subscriber("a", id="t", control_key=OWN)
     with pytest.raises(SettingsError, match="neither"):
-        world.subscriber("a", control_key="s:7")
+        sim.subscriber("a", control_key="s:7")
 
 
 def test_another_tenant_cannot_end_it() -> None:
-    world = signed_world()
-    first = world.subscriber("a", control_key=OWN)
+    sim = signed_sim()
+    first = sim.subscriber("a", control_key=OWN)
     end = Unsubscribe(id="s", generation=2, nonce="evil")
-    world.kafka.append(Partition("d.control", 0), value=encode_request(end), timestamp_ms=0)
+    sim.kafka.append(Partition("d.control", 0), value=encode_request(end), timestamp_ms=0)
     theirs = Signer(key="x" * 40, domain="d", signer="s")
-    world.kafka.append(Partition("d.control", 0), value=encode_request(end, theirs), timestamp_ms=0)
-    world.publish("a")
+    sim.kafka.append(Partition("d.control", 0), value=encode_request(end, theirs), timestamp_ms=0)
+    sim.publish("a")
     assert [event.value for event in take(first, 1)] == [b"a1"]
 
 
-def another_tenant_holds(world: World, *topics: str) -> str:
+def another_tenant_holds(sim: Simulation, *topics: str) -> str:
     """Subscribe another tenant with its own id and key but the public nonce of id s. Returns that nonce."""
-    (nonce,) = {answer.nonce for answer in world.sequencer.answers if answer.id == "s"}
-    another_tenant_asks(world, Subscribe(id="t", generation=1, nonce=nonce, topics=topics, lease_s=0, stamps_ends={}))
+    (nonce,) = {answer.nonce for answer in sim.sequencer.answers if answer.id == "s"}
+    another_tenant_asks(sim, Subscribe(id="t", generation=1, nonce=nonce, topics=topics, lease_s=0, stamps_ends={}))
     return nonce
 
 
-def another_tenant_asks(world: World, request: Request) -> None:
+def another_tenant_asks(sim: Simulation, request: Request) -> None:
     theirs = Signer(key=key_of(KEY, domain="d", signer="t"), domain="d", signer="t")
-    world.kafka.append(Partition("d.control", 0), value=encode_request(request, theirs), timestamp_ms=0)
+    sim.kafka.append(Partition("d.control", 0), value=encode_request(request, theirs), timestamp_ms=0)
 
 
 def test_another_tenant_with_its_nonce_does_not_choose_what_is_left_of_its_topics() -> None:
-    world = signed_world()
-    one = world.subscriber("ab", control_key=OWN)
-    another_tenant_holds(world, "a", "c")
+    sim = signed_sim()
+    one = sim.subscriber("ab", control_key=OWN)
+    another_tenant_holds(sim, "a", "c")
     assert one.poll(5) is None
     one.unsubscribe(["a"])
-    world.publish("c")
-    world.publish("b")
+    sim.publish("c")
+    sim.publish("b")
     assert [event.value for event in take(one, 1)] == [b"b2"]
 
 
 def test_another_tenant_with_its_nonce_keeps_no_topic_from_its_pattern() -> None:
-    world = signed_world()
-    world.publish("c")
-    one = Subscriber(pattern="a.*", control_key=OWN, **world.settings("s", None))
-    another_tenant_holds(world, "a", "a2")
-    world.kafka.create("a2", 2)
-    world.sequencer.event_topics.append("a2")
+    sim = signed_sim()
+    sim.publish("c")
+    one = Subscriber(pattern="a.*", control_key=OWN, **sim.settings("s", None))
+    another_tenant_holds(sim, "a", "a2")
+    sim.kafka.create("a2", 2)
+    sim.sequencer.event_topics.append("a2")
     for _ in range(3):
-        world.publish("c")
+        sim.publish("c")
         assert one.poll(5) is None
     assert one.topics == ("a", "a2")
 
 
 def test_another_tenant_with_its_nonce_does_not_renew_for_it() -> None:
-    world = signed_world()
-    one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
-    nonce = another_tenant_holds(world, "a")
-    world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
+    sim = signed_sim()
+    one = sim.subscriber("a", control_key=PAIR.line, lease_s=60)
+    nonce = another_tenant_holds(sim, "a")
+    sim.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
     assert one.poll(30) is None
-    another_tenant_asks(world, Renew(id="t", generation=1, nonce=nonce))
+    another_tenant_asks(sim, Renew(id="t", generation=1, nonce=nonce))
     assert one.poll(1) is None
-    world.sequencer.time_ms += 60_000
-    world.publish("c")
+    sim.sequencer.time_ms += 60_000
+    sim.publish("c")
     with pytest.raises(SubscriptionEnded, match="rejected because it was not signed"):
         one.poll(5)
 
@@ -122,9 +122,9 @@ def test_no_key_is_shown() -> None:
 
 def test_whose_key_is_taken_back_is_told_why_its_lease_is_not_renewed(caplog: pytest.LogCaptureFixture) -> None:
     """The sequencer is running and responding, and poll() is called continuously."""
-    world = signed_world()
-    one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
-    world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
+    sim = signed_sim()
+    one = sim.subscriber("a", control_key=PAIR.line, lease_s=60)
+    sim.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
     with pytest.raises(SubscriptionEnded, match="rejected because it was not signed"):
         one.poll(120)
     assert "stop when its lease expires: its lease renewal was rejected because it was not signed" in caplog.text
@@ -132,25 +132,25 @@ def test_whose_key_is_taken_back_is_told_why_its_lease_is_not_renewed(caplog: py
 
 
 def test_a_renewal_that_another_has_forged_frightens_nobody(caplog: pytest.LogCaptureFixture) -> None:
-    world = signed_world()
-    one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
+    sim = signed_sim()
+    one = sim.subscriber("a", control_key=PAIR.line, lease_s=60)
     one.poll(30)
-    copied = parse_request(world.kafka.logs[Partition("d.control", 0)][-1].value or b"")
+    copied = parse_request(sim.kafka.logs[Partition("d.control", 0)][-1].value or b"")
     assert isinstance(copied, Renew)
-    world.kafka.append(Partition("d.control", 0), value=encode_request(copied), timestamp_ms=0)
+    sim.kafka.append(Partition("d.control", 0), value=encode_request(copied), timestamp_ms=0)
     one.poll(30)
     assert "not signed" not in caplog.text
 
 
 def test_a_recovery_does_not_grant_what_was_refused_before_its_key_was_known() -> None:
     """The tenant tries once before the job has its key, and once after."""
-    world = World()
-    world.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
+    sim = Simulation()
+    sim.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
     with pytest.raises(Rejected):
-        world.subscriber("a", control_key=PAIR.line)
-    world.sequencer.signatures = Signatures(keys=(KEY, PAIR.public.line), domain="d")
-    one = world.subscriber("a", control_key=PAIR.line, lease_s=60)
+        sim.subscriber("a", control_key=PAIR.line)
+    sim.sequencer.signatures = Signatures(keys=(KEY, PAIR.public.line), domain="d")
+    one = sim.subscriber("a", control_key=PAIR.line, lease_s=60)
     for _ in range(3):
-        world.publish("a")
+        sim.publish("a")
         take(one, 1)
-    assert recover(world.sequencer, 1)  # this compares the recovered state with the lost state
+    assert recover(sim.sequencer, 1)  # this compares the recovered state with the lost state

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from sim.kafka import SimCrash, SimTransport
-from sim.small_domain import World
+from sim.small_domain import Simulation
 
 from totalorder.errors import BrokerUnavailable, Contradiction, SubscriptionEnded
 from totalorder.kafka.transport import Partition, Record
@@ -29,26 +29,26 @@ class Sleeping(SimTransport):
         return offset
 
 
-def sleeping(world: World, most: int = 1) -> Sleeping:
-    return Sleeping(world.kafka, world.rng, world.tick, most=most, fair=True)
+def sleeping(sim: Simulation, most: int = 1) -> Sleeping:
+    return Sleeping(sim.kafka, sim.rng, sim.tick, most=most, fair=True)
 
 
-def left_late(world: World, record: Record, others: int = 0) -> None:
+def left_late(sim: Simulation, record: Record, others: int = 0) -> None:
     """Leave only a duplicate of this response, after the responses to a given number of other ids."""
     for number in range(others):
-        world.subscriber("c", id=f"other{number}", lease_s=0).close()
-    world.kafka.append(GRANTS, key=record.key, value=record.value)
-    world.kafka.compact(GRANTS)
+        sim.subscriber("c", id=f"other{number}", lease_s=0).close()
+    sim.kafka.append(GRANTS, key=record.key, value=record.value)
+    sim.kafka.compact(GRANTS)
 
 
-def lose(world: World, topic: str) -> Record:
+def lose(sim: Simulation, topic: str) -> Record:
     """Delete an event before it is stamped, and return the response that reports the loss."""
-    world.sequencer.minds_losses = world.sequencer.records_losses = True
+    sim.sequencer.minds_losses = sim.sequencer.records_losses = True
     at = Partition(topic, 0)
-    world.kafka.trim(at, world.kafka.append(at, value=b"gone") + 1)
-    while not world.sequencer.run():
+    sim.kafka.trim(at, sim.kafka.append(at, value=b"gone") + 1)
+    while not sim.sequencer.run():
         pass
-    return next(one for one in world.kafka.logs[GRANTS] if isinstance(decode_answer(one.value or b""), Skipped))
+    return next(one for one in sim.kafka.logs[GRANTS] if isinstance(decode_answer(one.value or b""), Skipped))
 
 
 def take_all(subscriber: Subscriber[Any], found: list[str]) -> None:
@@ -60,39 +60,39 @@ def take_all(subscriber: Subscriber[Any], found: list[str]) -> None:
 @pytest.mark.parametrize("save_interval_s", [0, 0.2])
 def test_the_next_process_has_the_events_of_a_topic_that_a_late_grant_added(save_interval_s: float) -> None:
     """No event of the old set holds the position back."""
-    world, found = World(), list[str]()
-    transport = sleeping(world)
-    first = world.subscriber("a", transport=transport, lease_s=0, save_interval_s=save_interval_s)
+    sim, found = Simulation(), list[str]()
+    transport = sleeping(sim)
+    first = sim.subscriber("a", transport=transport, lease_s=0, save_interval_s=save_interval_s)
 
     def meanwhile() -> None:
-        world.tick(0)
-        own = world.kafka.logs[GRANTS][-1]
-        world.publish("b")
-        world.tick(0)
-        left_late(world, own, others=6)
+        sim.tick(0)
+        own = sim.kafka.logs[GRANTS][-1]
+        sim.publish("b")
+        sim.tick(0)
+        left_late(sim, own, others=6)
 
     transport.meanwhile = meanwhile
     first.subscribe(["a", "b"])
     first.close()
-    take_all(world.subscriber("ab", lease_s=0), found)
+    take_all(sim.subscriber("ab", lease_s=0), found)
     assert found == ["b1"]
 
 
 @pytest.mark.parametrize("change", ["subscribe", "unsubscribe", "expire"])
 def test_a_loss_that_comes_late_behind_a_change_of_the_subscription_is_told(change: str) -> None:
-    world, found = World(), list[str]()
-    transport = sleeping(world, most=100)
-    first = world.subscriber("a", transport=transport, lease_s=600, on_lost="skip")
-    loss = lose(world, "a")
+    sim, found = Simulation(), list[str]()
+    transport = sleeping(sim, most=100)
+    first = sim.subscriber("a", transport=transport, lease_s=600, on_lost="skip")
+    loss = lose(sim, "a")
 
     def meanwhile() -> None:
-        world.tick(0)
-        left_late(world, loss)
+        sim.tick(0)
+        left_late(sim, loss)
 
     with first, suppress(SubscriptionEnded):
         if change == "expire":
-            world.sequencer.time_ms += 700_000
-            world.publish("c")
+            sim.sequencer.time_ms += 700_000
+            sim.publish("c")
             meanwhile()
         else:
             transport.meanwhile = meanwhile
@@ -101,54 +101,54 @@ def test_a_loss_that_comes_late_behind_a_change_of_the_subscription_is_told(chan
     assert found == ["lost"]
 
 
-def late_loss_between_events(world: World) -> None:
-    world.publish("a")
-    world.tick(0)
-    loss = lose(world, "b")
-    world.publish("a")
-    left_late(world, loss, others=12)
+def late_loss_between_events(sim: Simulation) -> None:
+    sim.publish("a")
+    sim.tick(0)
+    loss = lose(sim, "b")
+    sim.publish("a")
+    left_late(sim, loss, others=12)
 
 
 def named(event: Any) -> str:
     return "lost" if isinstance(event, Lost) else str(event.value.decode())
 
 
-def reader(world: World, transport: SimTransport, **settings: Any) -> Reader[Any]:
-    return Reader(["a", "b"], domain="d", transport=transport, clock=lambda: world.now, on_lost="skip", **settings)
+def reader(sim: Simulation, transport: SimTransport, **settings: Any) -> Reader[Any]:
+    return Reader(["a", "b"], domain="d", transport=transport, clock=lambda: sim.now, on_lost="skip", **settings)
 
 
 def test_a_reader_has_a_late_loss_in_its_place() -> None:
-    world = World()
-    one = reader(world, sleeping(world))
-    late_loss_between_events(world)
+    sim = Simulation()
+    one = reader(sim, sleeping(sim))
+    late_loss_between_events(sim)
     assert [named(one.poll(20)) for _ in range(3)] == ["a1", "lost", "a2"]
 
 
 def test_a_reader_does_not_end_within_a_gap() -> None:
-    world = World()
-    world.publish("a")
-    world.tick(0)
-    one = reader(world, sleeping(world), until="now")
-    left_late(world, lose(world, "c"), others=12)
+    sim = Simulation()
+    sim.publish("a")
+    sim.tick(0)
+    one = reader(sim, sleeping(sim), until="now")
+    left_late(sim, lose(sim, "c"), others=12)
     assert [named(event) for event in one] == ["a1"]
 
 
 def test_a_drain_does_not_end_within_a_gap() -> None:
-    world = World()
-    one = world.subscriber("a", transport=sleeping(world), lease_s=0)
-    world.publish("a")
-    world.tick(0)
+    sim = Simulation()
+    one = sim.subscriber("a", transport=sleeping(sim), lease_s=0)
+    sim.publish("a")
+    sim.tick(0)
     one.stop(drain=True)
     assert not one._session.is_drained()
-    left_late(world, lose(world, "c"), others=12)
+    left_late(sim, lose(sim, "c"), others=12)
     assert [named(event) for event in one] == ["a1"]
 
 
 def test_a_gap_stays_open_while_nobody_tells_the_end_of_grants(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, found = World(), list[str]()
-    transport = sleeping(world)
-    one = world.subscriber("ab", transport=transport, lease_s=0, on_lost="skip")
-    late_loss_between_events(world)
+    sim, found = Simulation(), list[str]()
+    transport = sleeping(sim)
+    one = sim.subscriber("ab", transport=transport, lease_s=0, on_lost="skip")
+    late_loss_between_events(sim)
 
     def silent(*_: object, **__: object) -> None:
         raise BrokerUnavailable("no answer")
@@ -163,10 +163,10 @@ def test_a_gap_stays_open_while_nobody_tells_the_end_of_grants(monkeypatch: pyte
 
 @pytest.mark.parametrize("who", ["reader", "subscriber"])
 def test_who_is_held_by_a_gap_says_that_it_waits_for_grants(who: str, caplog: pytest.LogCaptureFixture) -> None:
-    world = World()
-    transport = sleeping(world)
-    one = reader(world, transport) if who == "reader" else world.subscriber("a", transport=transport, lease_s=0)
-    left_late(world, lose(world, "c"), others=12)
+    sim = Simulation()
+    transport = sleeping(sim)
+    one = reader(sim, transport) if who == "reader" else sim.subscriber("a", transport=transport, lease_s=0)
+    left_late(sim, lose(sim, "c"), others=12)
     assert one.poll(0) is None
     transport.pause(GRANTS)
     caplog.clear()
@@ -176,87 +176,87 @@ def test_who_is_held_by_a_gap_says_that_it_waits_for_grants(who: str, caplog: py
 
 def test_a_copy_of_a_change_that_comes_when_the_gap_is_closed_is_refused() -> None:
     """An older duplicate had replaced the change, so it was missing from the log for a while."""
-    world = World()
-    one = world.subscriber("a", lease_s=600)
-    older = world.kafka.logs[GRANTS][-1]
-    world.sequencer.time_ms += 700_000
-    world.publish("a")
-    world.tick(0)
-    end = world.kafka.logs[GRANTS][-1]
-    left_late(world, older, others=1)
+    sim = Simulation()
+    one = sim.subscriber("a", lease_s=600)
+    older = sim.kafka.logs[GRANTS][-1]
+    sim.sequencer.time_ms += 700_000
+    sim.publish("a")
+    sim.tick(0)
+    end = sim.kafka.logs[GRANTS][-1]
+    left_late(sim, older, others=1)
     take_all(one, [])
-    world.kafka.append(GRANTS, key=end.key, value=end.value)
+    sim.kafka.append(GRANTS, key=end.key, value=end.value)
     with pytest.raises(Contradiction, match="Response out of order"):
         one.poll(20)
 
 
 def test_a_late_copy_during_a_start_does_not_hide_how_far_answers_go() -> None:
     """This case involves no compaction and no suspended process."""
-    world, found = World(), list[str]()
-    world.subscriber("c", id="former").close()
-    former, transport = world.kafka.logs[GRANTS][-1], sleeping(world, most=100)
+    sim, found = Simulation(), list[str]()
+    sim.subscriber("c", id="former").close()
+    former, transport = sim.kafka.logs[GRANTS][-1], sleeping(sim, most=100)
 
     def meanwhile() -> None:
-        world.subscriber("c", id="other").close()
-        world.kafka.append(GRANTS, key=former.key, value=former.value)
+        sim.subscriber("c", id="other").close()
+        sim.kafka.append(GRANTS, key=former.key, value=former.value)
 
     transport.meanwhile = meanwhile
-    subscriber = world.subscriber("a", transport=transport)
-    world.publish("a")
+    subscriber = sim.subscriber("a", transport=transport)
+    sim.publish("a")
     take_all(subscriber, found)
     assert found == ["a1"]
 
 
 @pytest.mark.parametrize("most", [1, 100])
 def test_a_late_loss_is_told_where_its_gap_was_closed_before_there_was_a_machine(most: int) -> None:
-    world, found = World(), list[str]()
-    world.subscriber("a", lease_s=0).close()
+    sim, found = Simulation(), list[str]()
+    sim.subscriber("a", lease_s=0).close()
 
     class Late(Sleeping):
         def send(self, partition: Partition, key: bytes | None, value: bytes | None, **rest: Any) -> int:
             if partition.topic != "d.control" or self.sent:
                 return super().send(partition, key, value, **rest)
-            loss = lose(world, "a")
+            loss = lose(sim, "a")
             offset = super().send(partition, key, value, **rest)
-            world.tick(0)
-            left_late(world, loss)
+            sim.tick(0)
+            left_late(sim, loss)
             return offset
 
-    transport = Late(world.kafka, world.rng, world.tick, most=most, fair=True)
-    take_all(world.subscriber("a", transport=transport, lease_s=0, on_lost="skip"), found)
+    transport = Late(sim.kafka, sim.rng, sim.tick, most=most, fair=True)
+    take_all(sim.subscriber("a", transport=transport, lease_s=0, on_lost="skip"), found)
     assert found == ["lost"]
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 def test_a_start_does_not_end_within_a_gap(is_compacted: bool) -> None:
     """There is no duplicate or suspension: another id simply gets a response right after this one."""
-    world = World()
+    sim = Simulation()
     for _ in range(2):
-        world.subscriber("a", lease_s=0).close()
+        sim.subscriber("a", lease_s=0).close()
     if is_compacted:
-        world.kafka.compact(GRANTS)
-    transport = sleeping(world)
-    transport.meanwhile = lambda: world.subscriber("c", id="other").close()
-    one = world.subscriber("b", transport=transport, lease_s=0)
+        sim.kafka.compact(GRANTS)
+    transport = sleeping(sim)
+    transport.meanwhile = lambda: sim.subscriber("c", id="other").close()
+    one = sim.subscriber("b", transport=transport, lease_s=0)
     assert (one.topics, one.position.g) == (("b",), one.granted_g)
 
 
 def test_a_rejection_does_not_hide_the_late_copy_of_a_grant_that_nobody_could_save() -> None:
     """Anyone who can write to the control topic can cause a rejection for the id, as can a process that lost a race."""
-    world, found = World(), list[str]()
-    transport = sleeping(world)
+    sim, found = Simulation(), list[str]()
+    transport = sleeping(sim)
 
     def dies() -> None:
         raise SimCrash
 
     transport.meanwhile = dies
     with pytest.raises(SimCrash):
-        world.subscriber("a", transport=transport, lease_s=0)
-    world.tick(0)
-    granted = world.kafka.logs[GRANTS][-1]
-    world.kafka.append(Partition("d.control", 0), value=b'{"id":"s"}')
-    world.publish("a")
-    world.tick(0)
-    left_late(world, granted)
-    take_all(world.subscriber("a", lease_s=0), found)
+        sim.subscriber("a", transport=transport, lease_s=0)
+    sim.tick(0)
+    granted = sim.kafka.logs[GRANTS][-1]
+    sim.kafka.append(Partition("d.control", 0), value=b'{"id":"s"}')
+    sim.publish("a")
+    sim.tick(0)
+    left_late(sim, granted)
+    take_all(sim.subscriber("a", lease_s=0), found)
     assert found == ["a1"]

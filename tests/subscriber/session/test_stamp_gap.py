@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from sim.receipts import receipts_of
 from sim.retention import batch_of
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 
 from totalorder.cli.subscribe import event_line
 from totalorder.errors import BrokerUnavailable, EventsLost, SubscriptionEnded
@@ -20,18 +20,18 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Changed, Event, Lost, PassedOver, SqlitePositions, Stalled, Subscriber
 
 
-def publish(world: World, topics: str) -> None:
+def publish(sim: Simulation, topics: str) -> None:
     """Publish each event in its own batch. Its value is its topic and its overall number."""
     for topic in topics:
-        world.publish(topic)
-        world.tick(0)
+        sim.publish(topic)
+        sim.tick(0)
 
 
-def expire(world: World) -> None:
+def expire(sim: Simulation) -> None:
     """Delete all stamps so far."""
-    for number in range(world.kafka.topics["d.stamps"]):
+    for number in range(sim.kafka.topics["d.stamps"]):
         at = Partition("d.stamps", number)
-        world.kafka.trim(at, world.kafka.end(at))
+        sim.kafka.trim(at, sim.kafka.end(at))
 
 
 def rest(subscriber: Subscriber[Any], *, acks: bool = True) -> list[Any]:
@@ -51,23 +51,23 @@ def told(events: list[Event | Lost]) -> list[Any]:
     ]
 
 
-def away(**domain: object) -> World:
+def away(**domain: object) -> Simulation:
     """Set up a subscriber of a and b that has received a1.
 
     The stamps of a2, b3, c4 and a5 are deleted, and those of b6 and a7 remain.
     """
-    world = World(**domain)
-    with world.subscriber("ab") as subscriber:
-        publish(world, "a")
+    sim = Simulation(**domain)
+    with sim.subscriber("ab") as subscriber:
+        publish(sim, "a")
         take(subscriber, 1)
-    publish(world, "abca")
-    expire(world)
-    publish(world, "ba")
-    return world
+    publish(sim, "abca")
+    expire(sim)
+    publish(sim, "ba")
+    return sim
 
 
-def source(world: World, topic: str, partition: int) -> Source:
-    return Source(topic, world.kafka.ids[topic], partition)
+def source(sim: Simulation, topic: str, partition: int) -> Source:
+    return Source(topic, sim.kafka.ids[topic], partition)
 
 
 def test_stamps_that_are_gone_stop_who_was_not_told_to_go_on() -> None:
@@ -83,19 +83,19 @@ def test_without_one_order_for_all_they_are_never_skipped() -> None:
 
 
 def test_one_notice_stands_for_all_until_stamps_are_whole_again(caplog: pytest.LogCaptureFixture) -> None:
-    world = away()
-    with world.subscriber("ab", on_lost="skip") as subscriber:
+    sim = away()
+    with sim.subscriber("ab", on_lost="skip") as subscriber:
         lost, *events = rest(subscriber)
-        publish(world, "b")
+        publish(sim, "b")
         events += rest(subscriber)
     assert [(event.value, event.n, event.sequence) for event in events] == [(b"b6", 2, 2), (b"a7", 4, 3), (b"b8", 3, 4)]
-    offsets = {source(world, "a", 0): (0, 0), source(world, "a", 1): (1, 1), source(world, "b", 1): (0, 0)}
+    offsets = {source(sim, "a", 0): (0, 0), source(sim, "a", 1): (1, 1), source(sim, "b", 1): (0, 0)}
     assert lost.passed_over == PassedOver(2, ("a", "b"), offsets)
     assert (lost.kafka_topic, lost.first_offset, lost.last_offset) == ("d.stamps", 2, 5)
     assert (lost.topic, lost.n, lost.g, lost.sequence) == (None, None, events[0].g - 1, 1)
-    assert sum(receipt.is_of(lost) for receipt in receipts_of(world.kafka, "s")) == 1
+    assert sum(receipt.is_of(lost) for receipt in receipts_of(sim.kafka, "s")) == 1
     assert "so the order of events of topics a, b after g 2 through g 6 is unknown" in caplog.text
-    assert rest(world.subscriber("ab")) == []
+    assert rest(sim.subscriber("ab")) == []
 
 
 def test_the_notice_is_printed_with_what_it_stands_for() -> None:
@@ -110,53 +110,53 @@ def test_the_notice_is_printed_with_what_it_stands_for() -> None:
 
 
 def test_the_partition_that_has_least_decides() -> None:
-    world = World(stamps_partitions=8)
-    world.subscriber("abc").close()
-    publish(world, "abcabc")
+    sim = Simulation(stamps_partitions=8)
+    sim.subscriber("abc").close()
+    publish(sim, "abcabc")
     for number in range(8):
         at = Partition("d.stamps", number)
         has_c = number == stamps_partition("c", 8)
-        world.kafka.trim(at, next(one.offset for one in world.kafka.logs[at] if batch_of(one) > (5 if has_c else 2)))
-    assert told(rest(world.subscriber("abc", on_lost="skip"))) == [("a", "b", "c"), "b5", "c6"]
+        sim.kafka.trim(at, next(one.offset for one in sim.kafka.logs[at] if batch_of(one) > (5 if has_c else 2)))
+    assert told(rest(sim.subscriber("abc", on_lost="skip"))) == [("a", "b", "c"), "b5", "c6"]
 
 
 def test_a_notice_that_was_not_acknowledged_comes_again() -> None:
-    world = away()
-    with world.subscriber("ab", on_lost="skip") as subscriber:
+    sim = away()
+    with sim.subscriber("ab", on_lost="skip") as subscriber:
         assert told(rest(subscriber, acks=False)) == [("a", "b"), "b6", "a7"]
         assert (subscriber.position.g, subscriber.metrics().unacknowledged) == (2, 3)
-    again = rest(world.subscriber("ab", on_lost="skip"))
+    again = rest(sim.subscriber("ab", on_lost="skip"))
     assert told(again) == [("a", "b"), "b6", "a7"]
     assert {one.tag for one in again} == {"redelivered"}
 
 
 def test_where_nothing_was_owed_nothing_is_told() -> None:
-    world = World()
-    world.subscriber("ab").close()
-    publish(world, "ccc")
-    expire(world)
-    publish(world, "a")
-    assert told(rest(world.subscriber("ab", on_lost="skip"))) == ["a4"]
+    sim = Simulation()
+    sim.subscriber("ab").close()
+    publish(sim, "ccc")
+    expire(sim)
+    publish(sim, "a")
+    assert told(rest(sim.subscriber("ab", on_lost="skip"))) == ["a4"]
 
 
 def test_a_topic_that_had_no_event_is_not_named_and_goes_on() -> None:
-    world = World()
-    subscriber = world.subscriber("ab", on_lost="skip")
-    publish(world, "aa")
-    expire(world)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", on_lost="skip")
+    publish(sim, "aa")
+    expire(sim)
     assert told(rest(subscriber)) == [("a",)]
-    publish(world, "ba")
+    publish(sim, "ba")
     assert [(event.topic, event.n) for event in rest(subscriber)] == [("b", 1), ("a", 3)]
 
 
 def test_what_was_handed_out_before_is_acknowledged_by_itself() -> None:
-    world = World()
-    subscriber = world.subscriber("ab", on_lost="skip")
-    publish(world, "ab")
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", on_lost="skip")
+    publish(sim, "ab")
     first, second = rest(subscriber, acks=False)
-    publish(world, "aa")
-    expire(world)
-    publish(world, "b")
+    publish(sim, "aa")
+    expire(sim)
+    publish(sim, "b")
     lost, last = rest(subscriber, acks=False)
     assert (lost.sequence, lost.passed_over.after_g, last.value) == (3, second.g, b"b5")
     for one in (first, second, lost):
@@ -165,65 +165,65 @@ def test_what_was_handed_out_before_is_acknowledged_by_itself() -> None:
 
 
 def test_changes_of_the_set_within_what_is_gone_are_passed_too() -> None:
-    world = World()
-    world.subscriber("a").close()
-    publish(world, "ab")
-    world.subscriber("b").close()
-    publish(world, "abc")
-    expire(world)
-    publish(world, "ab")
+    sim = Simulation()
+    sim.subscriber("a").close()
+    publish(sim, "ab")
+    sim.subscriber("b").close()
+    publish(sim, "abc")
+    expire(sim)
+    publish(sim, "ab")
     changes: list[Changed] = []
-    subscriber = world.subscriber("c", on_lost="skip", on_change=changes.append)
-    publish(world, "bc")
+    subscriber = sim.subscriber("c", on_lost="skip", on_change=changes.append)
+    publish(sim, "bc")
     lost, *events = rest(subscriber)
     assert (lost.passed_over.topics, told(events)) == (("a", "b"), ["b7", "c9"])
     assert {source: ends for source, ends in lost.passed_over.offsets.items() if source.topic == "b"} == {
-        source(world, "b", 0): (1, 1)
+        source(sim, "b", 0): (1, 1)
     }
     assert [change.topics for change in changes] == [("b",), ("c",)]
 
 
 def test_what_was_lost_before_it_was_stamped_is_told_with_the_rest() -> None:
-    world = World()
-    world.sequencer.minds_losses = world.sequencer.records_losses = True
-    world.subscriber("ab").close()
+    sim = Simulation()
+    sim.sequencer.minds_losses = sim.sequencer.records_losses = True
+    sim.subscriber("ab").close()
     for kept in (False, True):
-        world.publish("a")
-        at = Partition("a", world.count % 2)
-        world.kafka.trim(at, world.kafka.end(at))
+        sim.publish("a")
+        at = Partition("a", sim.count % 2)
+        sim.kafka.trim(at, sim.kafka.end(at))
         for _ in range(3):
-            world.tick(0)
+            sim.tick(0)
         if not kept:
-            expire(world)
-            publish(world, "b")
-    assert told(rest(world.subscriber("ab", on_lost="skip"))) == [("a",), "b2", None]
+            expire(sim)
+            publish(sim, "b")
+    assert told(rest(sim.subscriber("ab", on_lost="skip"))) == [("a",), "b2", None]
 
 
 def test_such_a_loss_is_named_though_its_partition_was_to_be_read_behind_it() -> None:
-    world = World()
-    world.sequencer.minds_losses = world.sequencer.records_losses = True
-    with world.subscriber("a", on_lost="skip") as subscriber:
-        publish(world, "aa")
+    sim = Simulation()
+    sim.sequencer.minds_losses = sim.sequencer.records_losses = True
+    with sim.subscriber("a", on_lost="skip") as subscriber:
+        publish(sim, "aa")
         take(subscriber, 2)
-        world.publish("a")
-        world.kafka.trim(Partition("a", 1), 2)
+        sim.publish("a")
+        sim.kafka.trim(Partition("a", 1), 2)
         assert told(rest(subscriber, acks=False)) == [None]
-    publish(world, "c")
-    expire(world)
-    (lost,) = rest(world.subscriber("a", on_lost="skip"))
-    assert lost.passed_over.offsets == {source(world, "a", 1): (1, 1)}
+    publish(sim, "c")
+    expire(sim)
+    (lost,) = rest(sim.subscriber("a", on_lost="skip"))
+    assert lost.passed_over.offsets == {source(sim, "a", 1): (1, 1)}
 
 
 @pytest.mark.parametrize("left", ["", "a"])
 def test_a_subscription_that_drains_comes_to_its_end(left: str) -> None:
-    world = World()
-    subscriber = world.subscriber("ab", on_lost="skip")
-    publish(world, "ab")
-    expire(world)
-    publish(world, left)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", on_lost="skip")
+    publish(sim, "ab")
+    expire(sim)
+    publish(sim, left)
     subscriber.unsubscribe()
     if not left:
-        expire(world)
+        expire(sim)
     assert told(rest(subscriber)) == [("a", "b"), *(["a3"] if left else [])]
     assert subscriber.finished
 
@@ -235,46 +235,46 @@ def test_a_stop_that_drains_waits_for_the_leap() -> None:
 
 
 def test_a_subscription_that_somebody_ends_meanwhile_is_not_begun_again() -> None:
-    world = World()
-    subscriber = world.subscriber("ab", on_lost="skip")
-    publish(world, "ab")
-    expire(world)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", on_lost="skip")
+    publish(sim, "ab")
+    expire(sim)
     subscriber._session.pump(0)
-    world.kafka.append(Partition("d.control", 0), value=encode_request(Unsubscribe(id="s", generation=2, nonce="x")))
+    sim.kafka.append(Partition("d.control", 0), value=encode_request(Unsubscribe(id="s", generation=2, nonce="x")))
     assert isinstance(subscriber.poll(20), Lost)
     with pytest.raises(SubscriptionEnded, match="by another process"):
         rest(subscriber)
-    assert sum(isinstance(answer, Grant) for answer in world.sequencer.answers) == 1
+    assert sum(isinstance(answer, Grant) for answer in sim.sequencer.answers) == 1
 
 
 def test_a_lease_that_has_run_out_leaves_the_leap_to_the_next_process() -> None:
-    world = World()
-    subscriber = world.subscriber("ab", on_lost="skip", lease_s=10)
-    publish(world, "a")
-    world.tick(60)
-    publish(world, "b")
-    expire(world)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", on_lost="skip", lease_s=10)
+    publish(sim, "a")
+    sim.tick(60)
+    publish(sim, "b")
+    expire(sim)
     for _ in range(20):
         subscriber._session.pump(0)
     with pytest.raises(EventsLost, match="its lease has expired"):
         rest(subscriber)
-    assert told(rest(world.subscriber("ab", on_lost="skip"))) == [("a", "b")]
+    assert told(rest(sim.subscriber("ab", on_lost="skip"))) == [("a", "b")]
 
 
 def test_an_open_transaction_leaves_the_leap_to_the_next_process(tmp_path: Path) -> None:
-    world, path = World(), tmp_path / "app.db"
-    subscriber = world.subscriber("ab", on_lost="skip", positions=SqlitePositions(path))
-    publish(world, "a")
+    sim, path = Simulation(), tmp_path / "app.db"
+    subscriber = sim.subscriber("ab", on_lost="skip", positions=SqlitePositions(path))
+    publish(sim, "a")
     with closing(sqlite3.connect(path)) as connection:
         subscriber.ack(rest(subscriber, acks=False)[0], within=connection)
-        publish(world, "b")
-        expire(world)
+        publish(sim, "b")
+        expire(sim)
         with pytest.raises(EventsLost, match="wait for the application's open transaction"):
             rest(subscriber)
         connection.commit()
         subscriber.close()
         for expected in ([("b",)], []):
-            with world.subscriber("ab", on_lost="skip", positions=SqlitePositions(path)) as subscriber:
+            with sim.subscriber("ab", on_lost="skip", positions=SqlitePositions(path)) as subscriber:
                 found = rest(subscriber, acks=False)
                 assert told(found) == expected
                 for one in found:
@@ -283,155 +283,155 @@ def test_an_open_transaction_leaves_the_leap_to_the_next_process(tmp_path: Path)
 
 
 def test_a_grant_whose_stamps_are_gone_too_is_followed_by_another() -> None:
-    world = World()
-    subscriber = world.subscriber("ab", on_lost="skip")
-    outrun(world)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", on_lost="skip")
+    outrun(sim)
     subscriber._session.pump(0)
     subscriber.subscribe(["a", "b"])
-    publish(world, "b")
-    expire(world)
-    publish(world, "a")
+    publish(sim, "b")
+    expire(sim)
+    publish(sim, "a")
     assert told(rest(subscriber)) == [("a", "b"), "a5"]
 
 
 def test_retention_that_is_always_quicker_ends_with_an_error() -> None:
-    world = away()
-    transport = world.transport()
-    subscriber = world.subscriber("ab", on_lost="skip", transport=transport)
+    sim = away()
+    transport = sim.transport()
+    subscriber = sim.subscriber("ab", on_lost="skip", transport=transport)
 
     def tick(timeout_s: float) -> None:
-        world.tick(timeout_s)
-        publish(world, "c")
-        expire(world)
+        sim.tick(timeout_s)
+        publish(sim, "c")
+        expire(sim)
 
     transport.on_poll = tick
     with pytest.raises(EventsLost, match="retention deleted more stamps during every search"):
         rest(subscriber)
 
 
-def outrun(world: World) -> None:
-    publish(world, "ab")
-    expire(world)
-    publish(world, "a")
+def outrun(sim: Simulation) -> None:
+    publish(sim, "ab")
+    expire(sim)
+    publish(sim, "a")
 
 
 def test_a_notice_has_its_effect_once_in_a_store(tmp_path: Path) -> None:
-    world, path = World(), tmp_path / "app.db"
-    subscriber = world.subscriber("ab", on_lost="skip", positions=SqlitePositions(path))
-    publish(world, "ab")
-    expire(world)
+    sim, path = Simulation(), tmp_path / "app.db"
+    subscriber = sim.subscriber("ab", on_lost="skip", positions=SqlitePositions(path))
+    publish(sim, "ab")
+    expire(sim)
     lost = subscriber.poll(20)
     assert isinstance(lost, Lost)
     with closing(sqlite3.connect(path)) as connection, connection:
         subscriber.ack(lost, within=connection)
     # Killed. Nothing is published, nothing more expires.
-    assert rest(world.subscriber("ab", on_lost="skip", positions=SqlitePositions(path))) == []
+    assert rest(sim.subscriber("ab", on_lost="skip", positions=SqlitePositions(path))) == []
 
 
 def test_a_job_that_is_down_for_a_while_is_waited_for() -> None:
-    world = World()
+    sim = Simulation()
     stalls: list[Stalled] = []
-    subscriber = world.subscriber("ab", on_lost="skip", on_stalled=stalls.append)
-    outrun(world)
-    world.running = False
+    subscriber = sim.subscriber("ab", on_lost="skip", on_stalled=stalls.append)
+    outrun(sim)
+    sim.running = False
     assert subscriber.poll(120) is None
     assert stalls
-    world.running = True
+    sim.running = True
     assert len(rest(subscriber)) == 2
 
 
 def test_a_stop_that_drains_waits_for_no_job_for_ever() -> None:
-    world = World()
-    subscriber = world.subscriber("ab", on_lost="skip")
-    outrun(world)
-    world.running = False
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", on_lost="skip")
+    outrun(sim)
+    sim.running = False
     subscriber.stop(drain=True)
     with pytest.raises(EventsLost, match="has not received the grant"):
         subscriber.poll(3_600)
 
 
 def test_a_stop_is_heard_while_the_grant_is_waited_for() -> None:
-    world = World()
-    transport = world.transport()
-    subscriber = world.subscriber("ab", on_lost="skip", transport=transport)
-    outrun(world)
-    world.running, begun = False, world.now
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = sim.subscriber("ab", on_lost="skip", transport=transport)
+    outrun(sim)
+    sim.running, begun = False, sim.now
 
     def tick(timeout_s: float) -> None:
-        world.tick(timeout_s)
-        if world.now > begun + 1:
+        sim.tick(timeout_s)
+        if sim.now > begun + 1:
             subscriber.stop()
 
     transport.on_poll = tick
     assert list(subscriber) == []
-    assert world.now < begun + 5
+    assert sim.now < begun + 5
 
 
-def with_pattern(world: World, transport: Any = None) -> Subscriber[Any]:
-    publish(world, "c")
-    subscriber: Subscriber[Any] = Subscriber(pattern="[abx]", on_lost="skip", **world.settings("s", transport))
+def with_pattern(sim: Simulation, transport: Any = None) -> Subscriber[Any]:
+    publish(sim, "c")
+    subscriber: Subscriber[Any] = Subscriber(pattern="[abx]", on_lost="skip", **sim.settings("s", transport))
     assert rest(subscriber) == []
-    world.kafka.create("x", 2)
-    world.sequencer.event_topics.append("x")
-    publish(world, "x")
+    sim.kafka.create("x", 2)
+    sim.sequencer.event_topics.append("x")
+    publish(sim, "x")
     return subscriber
 
 
 def test_the_new_grant_takes_no_topic_from_a_pattern() -> None:
-    world = World()
-    transport = world.transport()
-    subscriber = with_pattern(world, transport)
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = with_pattern(sim, transport)
     transport.refused = {"d.control": BrokerUnavailable("for a moment")}
     subscriber.poll(5)
     transport.refused = {}
-    outrun(world)
+    outrun(sim)
     subscriber._session.pump(0)
 
     def tick(timeout_s: float) -> None:
-        world.publish("x")
-        world.tick(timeout_s)
+        sim.publish("x")
+        sim.tick(timeout_s)
 
     transport.on_poll = tick
     numbers = [one.n for one in take(subscriber, 60) if one.topic == "x"]
-    sets = [answer.topics for answer in world.sequencer.answers if isinstance(answer, Grant)]
+    sets = [answer.topics for answer in sim.sequencer.answers if isinstance(answer, Grant)]
     assert numbers == list(range(numbers[0], numbers[-1] + 1)), sets
 
 
 def test_counts_do_not_go_back() -> None:
-    world = World()
-    subscriber = world.subscriber("ab", on_lost="skip")
-    publish(world, "ab")
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", on_lost="skip")
+    publish(sim, "ab")
     for number in range(2):
         at = Partition("d.stamps", number)
-        last = world.kafka.logs[at][-1]
-        world.kafka.append(at, key=last.key, value=last.value, headers=last.headers)
+        last = sim.kafka.logs[at][-1]
+        sim.kafka.append(at, key=last.key, value=last.value, headers=last.headers)
     rest(subscriber)
     before = subscriber.metrics().repeated_batches
     assert before
-    outrun(world)
+    outrun(sim)
     rest(subscriber)
     assert subscriber.metrics().repeated_batches >= before
 
 
 def test_no_stall_is_told_of_a_grant_that_nobody_has_asked_for() -> None:
     """The gap is found while run() waits between two attempts."""
-    world, stalls = World(), list[Stalled]()
-    subscriber = world.subscriber("ab", on_lost="skip", on_stalled=stalls.append)
-    outrun(world)
+    sim, stalls = Simulation(), list[Stalled]()
+    subscriber = sim.subscriber("ab", on_lost="skip", on_stalled=stalls.append)
+    outrun(sim)
     subscriber._rest(30)
     rest(subscriber)
     assert stalls == []
 
 
 def test_a_grant_whose_stamps_are_gone_too_is_not_waited_for_in_a_quiet_domain() -> None:
-    world = World()
-    subscriber = world.subscriber("ab", on_lost="skip")
-    publish(world, "a")
-    expire(world)
+    sim = Simulation()
+    subscriber = sim.subscriber("ab", on_lost="skip")
+    publish(sim, "a")
+    expire(sim)
     for _ in range(100):
         if subscriber.metrics().generation == 1:
             subscriber._session.tick()
             subscriber._session.pump(0)
     assert subscriber.metrics().generation == 2
-    expire(world)
+    expire(sim)
     assert told(rest(subscriber)) == [("a",)]

@@ -9,31 +9,31 @@ import pytest
 from harness.logs import by_us
 from sim.kafka import SimCrash, SimTransport
 from sim.receipts import receipts_of
-from sim.small_domain import World, take
+from sim.small_domain import Simulation, take
 
 from totalorder.errors import EventsLost, Fenced, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Partition, Record
 from totalorder.subscriber import Event, Lost, Position, Reader, Subscriber
 
 
-def history(rounds: int = 10, **domain: object) -> World:
+def history(rounds: int = 10, **domain: object) -> Simulation:
     """Publish events of a, b and c, with a batch every two rounds. Another subscriber has received them all."""
-    world = World(**domain)
-    other = world.subscriber("abc", id="other")
+    sim = Simulation(**domain)
+    other = sim.subscriber("abc", id="other")
     for each in range(rounds):
         for topic in "abc":
-            world.publish(topic)
+            sim.publish(topic)
         if each % 2:
-            world.tick(1)
-    world.tick(1)
+            sim.tick(1)
+    sim.tick(1)
     take(other, 3 * rounds)
     other.close()
-    return world
+    return sim
 
 
-def everything(world: World, topics: str = "abc") -> list[Any]:
+def everything(sim: Simulation, topics: str = "abc") -> list[Any]:
     reader: Reader[Any] = Reader(
-        list(topics), domain="d", transport=world.transport(), until="now", clock=lambda: world.now
+        list(topics), domain="d", transport=sim.transport(), until="now", clock=lambda: sim.now
     )
     return list(reader)
 
@@ -52,14 +52,14 @@ def taken(subscriber: Subscriber[Any]) -> list[Any]:
 
 
 def test_a_late_subscriber_has_exactly_what_follows_each_position_and_then_goes_on() -> None:
-    world = history(stamps_partitions=4)
-    known = everything(world)
+    sim = history(stamps_partitions=4)
+    known = everything(sim)
     for at in (0, 7, 15, 29):
-        late = world.subscriber("ab", id=f"late{at}", start=known[at].position)
+        late = sim.subscriber("ab", id=f"late{at}", start=known[at].position)
         for topic in "abc":
-            world.publish(topic)
+            sim.publish(topic)
         got = taken(late)
-        expected = [event for event in everything(world, "ab") if event.g > known[at].g]
+        expected = [event for event in everything(sim, "ab") if event.g > known[at].g]
         assert said(got) == said(expected)
         assert [event.tag for event in got] == [None] * len(got)
         assert late.position.g == max([late.granted_g, *(event.g for event in got)])
@@ -67,75 +67,75 @@ def test_a_late_subscriber_has_exactly_what_follows_each_position_and_then_goes_
 
 
 def test_earliest_and_a_time_and_now() -> None:
-    world = history()
-    known = everything(world, "ac")
-    time = datetime.fromtimestamp(world.sequencer.batches[4].time_ms / 1000, UTC)
-    world.kafka.trim(Partition("c", 1), 2)
+    sim = history()
+    known = everything(sim, "ac")
+    time = datetime.fromtimestamp(sim.sequencer.batches[4].time_ms / 1000, UTC)
+    sim.kafka.trim(Partition("c", 1), 2)
     gone = max(event.g for event in known if (event.topic, event.partition) == ("c", 1) and event.offset < 2)
     behind = [event for event in known if event.g > gone]
-    assert said(taken(world.subscriber("ac", id="earliest", start="earliest"))) == said(behind)
+    assert said(taken(sim.subscriber("ac", id="earliest", start="earliest"))) == said(behind)
     reader: Reader[Any] = Reader(
-        ["a"], domain="d", transport=world.transport(), until="now", start=time, clock=lambda: world.now,
+        ["a"], domain="d", transport=sim.transport(), until="now", start=time, clock=lambda: sim.now,
         wall_clock=lambda: 2e9,
     )  # fmt: skip
     since = list(reader)
     assert 0 < len(since) < 10
     late: Subscriber[Any] = Subscriber(
-        ["a"], id="time", domain="d", transport=world.transport(), start=time, clock=lambda: world.now,
+        ["a"], id="time", domain="d", transport=sim.transport(), start=time, clock=lambda: sim.now,
         wall_clock=lambda: 2e9,
     )  # fmt: skip
     assert said(taken(late)) == said(since)
-    new = world.subscriber("ab", id="now", start="now")
+    new = sim.subscriber("ab", id="now", start="now")
     assert new.poll(30) is None
-    world.publish("a")
+    sim.publish("a")
     assert [event.n for event in taken(new)] == [11]
 
 
 @pytest.mark.parametrize("count", [0, 1, 5, 14, 16, 18])
 def test_it_is_killed_and_goes_on_with_the_rest_by_what_it_saved(count: int) -> None:
     """It is killed within the history, at its end, and after it."""
-    world = history()
-    known = everything(world)
-    first = world.subscriber("ab", start=known[8].position)
+    sim = history()
+    known = everything(sim)
+    first = sim.subscriber("ab", start=known[8].position)
     for topic in "abab":
-        world.publish(topic)
+        sim.publish(topic)
     got = take(first, count)  # then it is killed
-    second = world.subscriber("ab")
+    second = sim.subscriber("ab")
     rest = taken(second)
-    assert said(got + rest) == said([event for event in everything(world, "ab") if event.g > known[8].g])
+    assert said(got + rest) == said([event for event in everything(sim, "ab") if event.g > known[8].g])
     granted = first.granted_g
     second.close()
-    told = sorted(receipt.g for receipt in receipts_of(world.kafka, "s"))
+    told = sorted(receipt.g for receipt in receipts_of(sim.kafka, "s"))
     assert told == [event.g for event in got + rest if event.g > granted]
 
 
 def test_it_is_killed_at_any_call_before_it_began_and_begins_again() -> None:
-    world = history()
-    known = everything(world)
-    expected = said([event for event in everything(world, "ab") if event.g > known[8].g])
+    sim = history()
+    known = everything(sim)
+    expected = said([event for event in everything(sim, "ab") if event.g > known[8].g])
     crashes = 0
     for calls in range(1, 200, 7):
-        transport = world.transport()
+        transport = sim.transport()
         transport.crash_in = calls
         try:
-            world.subscriber("ab", id=f"s{calls}", transport=transport, start=known[8].position)
+            sim.subscriber("ab", id=f"s{calls}", transport=transport, start=known[8].position)
         except SimCrash:
             crashes += 1
         else:
             break
-        again = world.subscriber("ab", id=f"s{calls}", start=known[8].position)
+        again = sim.subscriber("ab", id=f"s{calls}", start=known[8].position)
         assert said(taken(again)) == expected
         again.close()
     assert crashes > 3
 
 
 def test_an_application_that_stores_positions_begins_where_its_data_are_whatever_was_saved() -> None:
-    world = history()
-    known = everything(world)
-    first = world.subscriber("ab", start=known[2].position)
+    sim = history()
+    known = everything(sim)
+    first = sim.subscriber("ab", start=known[2].position)
     got = take(first, 6)
     stored = got[3].position  # its database was restored to this position
-    second = world.subscriber("abc", start=Position.parse(str(stored)))
+    second = sim.subscriber("abc", start=Position.parse(str(stored)))
     rest = taken(second)
     assert said(rest) == said([event for event in known if event.g > stored.g])
     assert {event.g for event in rest if event.tag} >= {event.g for event in got[4:]}
@@ -144,51 +144,51 @@ def test_an_application_that_stores_positions_begins_where_its_data_are_whatever
 
 
 def test_former_sets_of_the_id_do_not_count() -> None:
-    world = history(2)
-    first = world.subscriber("c")
+    sim = history(2)
+    first = sim.subscriber("c")
     for topic in "abc":
-        world.publish(topic)
+        sim.publish(topic)
     first.subscribe(["a"])
     for topic in "abc":
-        world.publish(topic)
+        sim.publish(topic)
     first.unsubscribe(drain=False)
     first.close()
-    second = world.subscriber("bc", start=everything(world)[0].position.at(1))
-    assert said(taken(second)) == said([event for event in everything(world, "bc") if event.g > 1])
+    second = sim.subscriber("bc", start=everything(sim)[0].position.at(1))
+    assert said(taken(second)) == said([event for event in everything(sim, "bc") if event.g > 1])
 
 
 def test_a_change_of_topics_within_the_history_comes_behind_it() -> None:
-    world = history()
-    known = everything(world)
-    late = world.subscriber("ab", start=known[8].position)
+    sim = history()
+    known = everything(sim)
+    late = sim.subscriber("ab", start=known[8].position)
     late.subscribe(["b", "c"])
     changed = late.granted_g
     for topic in "abc":
-        world.publish(topic)
+        sim.publish(topic)
     got = taken(late)
-    total = everything(world)
+    total = everything(sim)
     expected = [e for e in total if known[8].g < e.g and (e.topic in "ab" if e.g < changed else e.topic in "bc")]
     assert said(got) == said(expected)
 
 
 def test_what_is_gone_of_the_history_is_told() -> None:
-    world = history()
-    known = everything(world, "ab")
-    world.kafka.trim(Partition("a", 0), 3)
+    sim = history()
+    known = everything(sim, "ab")
+    sim.kafka.trim(Partition("a", 0), 3)
     with pytest.raises(EventsLost, match="Kafka no longer has it"):
-        taken(world.subscriber("ab", id="x", start=known[0].position))
-    got = taken(world.subscriber("ab", id="y", start=known[0].position, on_lost="skip"))
+        taken(sim.subscriber("ab", id="x", start=known[0].position))
+    got = taken(sim.subscriber("ab", id="y", start=known[0].position, on_lost="skip"))
     assert [event.g for event in got] == [event.g for event in known[1:]]
     assert {type(event) for event in got} == {Event, Lost}
     for number in range(2):
-        world.kafka.trim(Partition("d.stamps", number), 4)
+        sim.kafka.trim(Partition("d.stamps", number), 4)
     with pytest.raises(EventsLost, match="reaches back to batch"):
-        world.subscriber("ab", id="z", start=known[0].position)
+        sim.subscriber("ab", id="z", start=known[0].position)
 
 
 def test_places_that_cannot_be_are_refused_and_nothing_is_asked() -> None:
-    world = history()
-    before = world.kafka.end(Partition("d.control", 0))
+    sim = history()
+    before = sim.kafka.end(Partition("d.control", 0))
     for start, why in (
         (Position("d", "other", 3), "another incarnation"),
         (Position("e", "id7", 3), "from domain 'e'"),
@@ -196,43 +196,43 @@ def test_places_that_cannot_be_are_refused_and_nothing_is_asked() -> None:
         ("newest", "start = 'newest' is unknown"),
     ):
         with pytest.raises(SettingsError, match=why):
-            world.subscriber("ab", start=start)
-    assert world.kafka.end(Partition("d.control", 0)) == before
-    log = world.kafka.ids["d.stamps"]
+            sim.subscriber("ab", start=start)
+    assert sim.kafka.end(Partition("d.control", 0)) == before
+    log = sim.kafka.ids["d.stamps"]
     with pytest.raises(SettingsError, match="is after the latest stamp, at g 32\\."):
-        world.subscriber("ab", start=Position("d", log, 99))
+        sim.subscriber("ab", start=Position("d", log, 99))
 
 
 @pytest.mark.parametrize("is_time", [False, True])
 def test_a_place_that_is_the_present_has_no_history(is_time: bool) -> None:
     """A time that a lagging job clock has not reached yet also counts as now."""
-    world = history()
-    log = everything(world)[0].position.log
-    place: Any = datetime.fromtimestamp(world.sequencer.time_ms / 1000 + 60, UTC)
+    sim = history()
+    log = everything(sim)[0].position.log
+    place: Any = datetime.fromtimestamp(sim.sequencer.time_ms / 1000 + 60, UTC)
     if not is_time:
-        ahead = everything(world)[-1].g
-        place = Position("d", log, world.subscriber("ab", id="probe").granted_g + 1)
+        ahead = everything(sim)[-1].g
+        place = Position("d", log, sim.subscriber("ab", id="probe").granted_g + 1)
         assert place.g > ahead
     later: dict[str, Any] = {"wall_clock": lambda: 2e9} if is_time else {}
-    late: Subscriber[Any] = Subscriber(["a", "b"], **(world.settings("s", None) | later | {"start": place}))
+    late: Subscriber[Any] = Subscriber(["a", "b"], **(sim.settings("s", None) | later | {"start": place}))
     assert is_time or late.granted_g == place.g
     for topic in "abc":
-        world.publish(topic)
+        sim.publish(topic)
     assert [event.topic for event in taken(late)] == ["a", "b"]
-    again = world.subscriber("ab")
+    again = sim.subscriber("ab")
     assert taken(again) == []
 
 
 def test_where_there_is_no_common_order_history_is_refused() -> None:
-    world = history(min_subscriptions=2)
+    sim = history(min_subscriptions=2)
     with pytest.raises(SettingsError, match="needs min_subscriptions = 1"):
-        world.subscriber("ab", start="earliest")
+        sim.subscriber("ab", start="earliest")
 
 
 def test_stamps_of_the_grant_that_do_not_come_are_waited_for_no_longer_than_the_sequencer() -> None:
-    world = history()
-    known = everything(world)
-    transport, kafka = world.transport(), world.kafka
+    sim = history()
+    known = everything(sim)
+    transport, kafka = sim.transport(), sim.kafka
     end = kafka.end(Partition("d.stamps", 1))
     kept = transport._take
 
@@ -241,19 +241,19 @@ def test_stamps_of_the_grant_that_do_not_come_are_waited_for_no_longer_than_the_
 
     transport._take = hides  # type: ignore[method-assign]
     with pytest.raises(SequencerUnavailable, match="has not written the stamps up to its response"):
-        world.subscriber("abc", transport=transport, start=known[3].position)
+        sim.subscriber("abc", transport=transport, start=known[3].position)
 
 
 def test_keys_name_topics_and_old_and_new_events_of_one_partition_are_told_apart() -> None:
-    world = World(topic_by="key")
-    world.tick(0)
+    sim = Simulation(topic_by="key")
+    sim.tick(0)
     for number in range(40):
-        world.kafka.append(Partition("a", 0), key=b"xyz"[number % 3 : number % 3 + 1], value=b"%d" % number)
+        sim.kafka.append(Partition("a", 0), key=b"xyz"[number % 3 : number % 3 + 1], value=b"%d" % number)
         if number % 3:
-            world.tick(1)
-    world.tick(1)
-    known = everything(world, "xyz")
-    late = world.subscriber("yz", start=known[10].position)
+            sim.tick(1)
+    sim.tick(1)
+    known = everything(sim, "xyz")
+    late = sim.subscriber("yz", start=known[10].position)
     assert said(taken(late)) == said([event for event in known[11:] if event.topic in "yz"])
     assert all(one.g < other.g for one, other in pairwise(known))
 
@@ -274,12 +274,12 @@ class SlowLine(SimTransport):
 def test_a_long_history_over_a_slow_line_is_begun(caplog: pytest.LogCaptureFixture) -> None:
     """Any progress prevents a timeout, however many polls are empty. The wait is logged, but not as a stall."""
     caplog.set_level(logging.INFO)
-    world = World(stamps_partitions=1)
+    sim = Simulation(stamps_partitions=1)
     for _ in range(100):
-        world.publish("a")
-        world.tick(1)
-    slow = SlowLine(world.kafka, world.rng, world.tick, most=2, fair=True)
-    late = world.subscriber("a", transport=slow, start="earliest", start_timeout_s=3)
+        sim.publish("a")
+        sim.tick(1)
+    slow = SlowLine(sim.kafka, sim.rng, sim.tick, most=2, fair=True)
+    late = sim.subscriber("a", transport=slow, start="earliest", start_timeout_s=3)
     assert len(taken(late)) == 100
     assert "subscriber 's' of domain 'd' has been waiting 3 s for the search of d.stamps to finish" in caplog.text
     assert not by_us(caplog, logging.WARNING)
@@ -288,20 +288,20 @@ def test_a_long_history_over_a_slow_line_is_begun(caplog: pytest.LogCaptureFixtu
 @pytest.mark.parametrize("most", [1, 2, 50])
 def test_old_batches_that_a_replaced_job_wrote_once_more_are_no_loss(most: int) -> None:
     """They mislead the search. Records fetched with the one after the gap are dropped and read again later."""
-    world = World(stamps_partitions=1)
+    sim = Simulation(stamps_partitions=1)
     stamps = Partition("d.stamps", 0)
     for _ in range(60):
-        world.publish("a")
-        world.tick(1)
-    for record in list(world.kafka.logs[stamps])[2:5] * 6:
+        sim.publish("a")
+        sim.tick(1)
+    for record in list(sim.kafka.logs[stamps])[2:5] * 6:
         told: dict[str, Any] = {"headers": record.headers, "timestamp_ms": record.timestamp_ms}
-        world.kafka.append(stamps, key=record.key, value=record.value, **told)
+        sim.kafka.append(stamps, key=record.key, value=record.value, **told)
     for _ in range(20):
-        world.publish("a")
-        world.tick(1)
-    known = everything(world, "a")
-    transport = SimTransport(world.kafka, world.rng, world.tick, most=most, fair=True)
-    late = world.subscriber("a", transport=transport, start=known[49].position)
+        sim.publish("a")
+        sim.tick(1)
+    known = everything(sim, "a")
+    transport = SimTransport(sim.kafka, sim.rng, sim.tick, most=most, fair=True)
+    late = sim.subscriber("a", transport=transport, start=known[49].position)
     assert [event.g for event in taken(late)] == [event.g for event in known[50:]]
 
 
@@ -310,31 +310,31 @@ def test_stamps_of_the_grant_that_come_behind_it_where_all_others_expired_are_th
     is_killed_at_once: bool,
 ) -> None:
     """A subscriber that starts this way continues, and saves a position that a later process can read."""
-    world = World(stamps_partitions=2)
+    sim = Simulation(stamps_partitions=2)
     for topic in "abc":
-        world.publish(topic)
-    world.tick(1)
+        sim.publish(topic)
+    sim.tick(1)
     stamps = [Partition("d.stamps", number) for number in range(2)]
     for at in stamps:
-        world.kafka.trim(at, world.kafka.end(at))
-        world.kafka.hold(at)
-    transport = world.transport()
+        sim.kafka.trim(at, sim.kafka.end(at))
+        sim.kafka.hold(at)
+    transport = sim.transport()
 
     def show_what_is_waited_for(timeout_s: float) -> None:
-        world.tick(timeout_s)
+        sim.tick(timeout_s)
         if not transport.positions.keys().isdisjoint(stamps):
             for at in stamps:
-                world.kafka.held.pop(at, None)
+                sim.kafka.held.pop(at, None)
 
     transport.on_poll = show_what_is_waited_for
-    subscriber = world.subscriber("abc", start="earliest", transport=transport)
+    subscriber = sim.subscriber("abc", start="earliest", transport=transport)
     if is_killed_at_once:
         transport.close()
-        subscriber = world.subscriber("abc")
+        subscriber = sim.subscriber("abc")
     for n in (2, 3):
         for topic in "abc":
-            world.publish(topic)
-            world.tick(1)
+            sim.publish(topic)
+            sim.tick(1)
         assert [(event.topic, event.n) for event in take(subscriber, 3)] == [(topic, n) for topic in "abc"]
         subscriber._transport.close()
-        subscriber = world.subscriber("abc")
+        subscriber = sim.subscriber("abc")

@@ -63,7 +63,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler, decode_part, encode_stamps
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic
 from totalorder.subscriber.api.dead_letter import HEADER, KEY_HEADER, DeadLetterHeader, ParkedEvent
-from totalorder.subscriber.fetch.stamps_scanner import looked_at
+from totalorder.subscriber.fetch.stamps_scanner import probe_of
 
 MOST_S, MOST_BYTES = 1.0, 100_000_000
 """The most CPU time (on a typical machine) and memory that rejecting an input may take."""
@@ -335,7 +335,7 @@ def _stamps() -> Iterator[Target]:
         StampsAssembler(domain=_STAMPS.domain, partition=_STAMPS.partition).add(value, headers)
 
     def decode_headers(told: dict[str, bytes]) -> None:
-        looked_at(Record("d.stamps", _STAMPS.partition, 0, None, record.value, tuple(told.items()), 0), _STAMPS.domain)
+        probe_of(Record("d.stamps", _STAMPS.partition, 0, None, record.value, tuple(told.items()), 0), _STAMPS.domain)
         StampsAssembler(domain=_STAMPS.domain, partition=_STAMPS.partition).add(record.value, told)
 
     yield _headers("stamps", headers, decode_headers)

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from sim.small_domain import World
+from sim.small_domain import Simulation
 
 from totalorder.errors import Error
 from totalorder.subscriber import Event
@@ -22,9 +22,9 @@ class Face:
         self.left: BaseException | None = None
         """The error that the subscriber reports after run() has returned."""
 
-    def run(self, world: World, handle: Handle, *, settings: dict[str, Any] | None = None, **options: Any) -> None:
+    def run(self, sim: Simulation, handle: Handle, *, settings: dict[str, Any] | None = None, **options: Any) -> None:
         if self.name == "run":
-            with world.subscriber("abc", **settings or {}) as subscriber:
+            with sim.subscriber("abc", **settings or {}) as subscriber:
                 try:
                     subscriber.run(lambda event: handle(subscriber, event), **options)
                 finally:
@@ -33,10 +33,10 @@ class Face:
                     except Error as error:
                         self.left = error
         else:
-            asyncio.run(asyncio.wait_for(self._run(world, handle, settings or {}, options), BOUND_S))
+            asyncio.run(asyncio.wait_for(self._run(sim, handle, settings or {}, options), BOUND_S))
 
-    async def _run(self, world: World, handle: Handle, settings: dict[str, Any], options: dict[str, Any]) -> None:
-        async with world.async_subscriber("abc", **settings) as subscriber:
+    async def _run(self, sim: Simulation, handle: Handle, settings: dict[str, Any], options: dict[str, Any]) -> None:
+        async with sim.async_subscriber("abc", **settings) as subscriber:
 
             async def handler(event: Event) -> None:
                 await asyncio.sleep(0)
@@ -51,18 +51,18 @@ class Face:
                     self.left = error
 
 
-def world_with(count: int, **domain: object) -> World:
-    world = World(**domain)
-    world.subscriber("abc").close()
+def sim_with(count: int, **domain: object) -> Simulation:
+    sim = Simulation(**domain)
+    sim.subscriber("abc").close()
     for at in range(count):
-        world.publish("abc"[at % 3])
-    return world
+        sim.publish("abc"[at % 3])
+    return sim
 
 
-def rest(world: World) -> list[Event]:
+def rest(sim: Simulation) -> list[Event]:
     """Return the events that the next subscriber of the id receives."""
     events: list[Event] = []
-    with world.subscriber("abc") as subscriber:
+    with sim.subscriber("abc") as subscriber:
         while (event := subscriber.poll(20)) is not None:
             events.append(event)
     return events

@@ -1,13 +1,13 @@
 """A small in-memory domain whose sampler keeps writing the slice log while its job is stopped."""
 
 from sim.kafka import SimTransport
-from sim.small_domain import World
+from sim.small_domain import Simulation
 
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Reader
 
 
-class LiveWorld(World):
+class LiveSimulation(Simulation):
     """Set `running` to False to stop the job, and `sampling` to False to stop the sampler as well."""
 
     def __init__(self, **domain):

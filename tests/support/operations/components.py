@@ -80,7 +80,7 @@ def sequencer_metrics():
 class _Subscriber:
     _closed = False
     _guard = SimpleNamespace(failure=None)
-    _source = SimpleNamespace(name="shop", options=SimpleNamespace(id="billing"), on_look=[])
+    _source = SimpleNamespace(name="shop", options=SimpleNamespace(id="billing"), on_tick=[])
 
     def metrics(self):
         hold = Hold(wait=Wait(kind="stamps"), for_s=1)

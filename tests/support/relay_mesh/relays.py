@@ -26,22 +26,20 @@ HISTORY_S = 3.0
 class Relay:
     """The host and the store of one overlay node."""
 
-    def __init__(self, world, node_id, address, seeds):
-        self.world, self.clock, self.address = world, world.clock, address
-        self.peer = Peer(format_id(node_id), address, len(world.started))
-        self.place = world.rng.random()
+    def __init__(self, sim, node_id, address, seeds):
+        self.sim, self.clock, self.address = sim, sim.clock, address
+        self.peer = Peer(format_id(node_id), address, len(sim.started))
+        self.place = sim.rng.random()
         self.up, self.vanished = True, False
         self.backlog = None
         """While the relay is stalled, the calls that it has yet to handle."""
         self.send_delay, self.kafka_delay, self.kafka_up = 0.0, 0.0, True
         self.tick_delay = 0.0
         self.links, self.cursors, self.sessions, self.events = {}, {}, [], []
-        self.rings = RingStore(
-            world.ring_bytes, is_live=bool(world.live_share) and world.rng.random() < world.live_share
-        )
+        self.rings = RingStore(sim.ring_bytes, is_live=bool(sim.live_share) and sim.rng.random() < sim.live_share)
         self.live_readers, self.lanes = {}, {}
         self.node = OverlayNode(
-            self.peer, order=ORDER, seeds=seeds, store=self, host=self, now=self.clock.now, tuning=world.tuning
+            self.peer, order=ORDER, seeds=seeds, store=self, host=self, now=self.clock.now, tuning=sim.tuning
         )
         self._beat_at = 0.0
         self.later(0, self._tick)
@@ -58,7 +56,7 @@ class Relay:
     def _tick(self):
         now = self.clock.now
         if self.node.replaced_by is not None:
-            self.world.count["replaced relays that stopped"] += 1
+            self.sim.count["replaced relays that stopped"] += 1
             self.kill()
             return
         self.later(self.node.tuning.tick_s + self.tick_delay, self._tick)
@@ -75,7 +73,7 @@ class Relay:
         self.up, self.vanished = False, vanish
         self.resume()
         if not vanish:
-            self.world.network.close_links_to(self.address)
+            self.sim.network.close_links_to(self.address)
 
     def stall(self, seconds):
         if self.backlog is None:
@@ -96,21 +94,21 @@ class Relay:
     # The host
 
     def send(self, address, message):
-        self.world.network.send(self, address, message)
+        self.sim.network.send(self, address, message)
 
     def has_room(self, address):
-        link = self.world.network.link(self, address)
+        link = self.sim.network.link(self, address)
         link.blocked = link.spans >= WINDOW
         return not link.blocked
 
     def start_reading(self, tree, after):
         assert tree not in self.cursors
-        if any(tree in relay.cursors for relay in self.world.live()):
-            self.world.count["second roots"] += 1
+        if any(tree in relay.cursors for relay in self.sim.live()):
+            self.sim.count["second roots"] += 1
         if after is None:
-            after = self.world.domain.position_at(self.clock.now - HISTORY_S)
+            after = self.sim.domain.position_at(self.clock.now - HISTORY_S)
         # One Reader serves all trees of a root and starts at the least of their positions, so its spans overlap a ring.
-        self.cursors[tree] = max(0, after - self.world.rng.choice((0, 10)))
+        self.cursors[tree] = max(0, after - self.sim.rng.choice((0, 10)))
         self.later(0.05, self.poll_kafka)
 
     def stop_reading(self, tree):
@@ -119,10 +117,10 @@ class Relay:
 
     def report(self, event, **fields):
         self.events.append((self.clock.now, event, fields))
-        self.world.count[f"{event}: {fields['reason']}" if "reason" in fields else event] += 1
+        self.sim.count[f"{event}: {fields['reason']}" if "reason" in fields else event] += 1
 
     def poll_kafka(self):
-        domain, rng = self.world.domain, self.world.rng
+        domain, rng = self.sim.domain, self.sim.rng
         end = domain.position_at(self.clock.now - self.kafka_delay)
         for tree, after in list(self.cursors.items()) if self.kafka_up else ():
             if after < end or tree not in self.rings:
@@ -130,15 +128,15 @@ class Relay:
                 through = max(after, rng.randint(min(after, end), end) if rng.random() < 0.1 else end)
                 entries = domain.entries(tree, after, through)
                 self.cursors[tree] = through
-                self.world.count["entries read from Kafka"] += len(entries)
+                self.sim.count["entries read from Kafka"] += len(entries)
                 self.node.read_span(Span(tree, after, through, entries), self.clock.now)
             if self.rings.is_live:
                 self._poll_live(tree)
 
     def _poll_live(self, tree):
-        domain, now = self.world.domain, self.clock.now
+        domain, now = self.sim.domain, self.clock.now
         # The two Readers of a root are independent, so either may be ahead.
-        time = now - self.kafka_delay * self.world.rng.choice((0, 2))
+        time = now - self.kafka_delay * self.sim.rng.choice((0, 2))
         after = domain.position_at(now)
         after, chunker = self.live_readers.get(tree) or (after, LiveChunker(after))
         after, span = domain.read_live(tree, chunker, after, time)
@@ -150,7 +148,7 @@ class Relay:
 
     def deliver_live(self, span):
         outcome = self.rings.add_live(span)
-        self.world.count[f"live {outcome.name}"] += 1
+        self.sim.count[f"live {outcome.name}"] += 1
         for session in self.sessions:
             if session.view.live and span.tree in session.view.trees:
                 self.serve(session)
@@ -159,7 +157,7 @@ class Relay:
     def deliver(self, span, *, oldest=False):
         outcome = self.rings.add(span, oldest=oldest)
         if outcome is not Outcome.ADVANCED:
-            self.world.count[outcome.name] += 1
+            self.sim.count[outcome.name] += 1
         for session in self.sessions:
             if span.tree in session.view.trees:
                 self.serve(session)
@@ -188,7 +186,7 @@ class Relay:
         page, lane = session.view.page(self.rings, session.cursor, 4000), None
         if session.view.live:
             lane = self.lanes.setdefault(session.view, Lane(session.view, ORIGIN))
-            lane.advance(self.rings, self.world.lane_events)
+            lane.advance(self.rings, self.sim.lane_events)
         if page is not None or (lane is not None and lane.has_more(session.cursor, session.lead)):
             self._write(session, page, lane)
         elif session.view.needs_replay(self.rings, session.cursor):
@@ -199,9 +197,9 @@ class Relay:
         if not self.kafka_up:
             self.later(0.5, self._replay, session)
             return
-        domain = self.world.domain
+        domain = self.sim.domain
         through = max(session.cursor, min(domain.position_at(self.clock.now), session.cursor + 60))
-        self.world.count["replays"] += 1
+        self.sim.count["replays"] += 1
         self._write(session, Page(through, session.view.select(domain.entries(WHOLE_DOMAIN, session.cursor, through))))
 
     def _write(self, session, page, lane=None):
@@ -232,27 +230,27 @@ class Client:
     `position` is always a g, for the checker. A live client resumes from `live_position` while it has one.
     """
 
-    def __init__(self, world, topics, above=None, relay=None, *, live=False):
-        self.world, self.position, self.delay = world, world.domain.g if relay else 0, 0.0
+    def __init__(self, sim, topics, above=None, relay=None, *, live=False):
+        self.sim, self.position, self.delay = sim, sim.domain.g if relay else 0, 0.0
         self.session, self.history, self.live, self.live_position = None, [], live, None
         self.subscribe(topics, above, relay)
 
     def subscribe(self, topics, above, relay=None):
         self.history.append((self.position, topics, above, []))
-        trees = {WHOLE_DOMAIN} if self.world.one_tree else topics
+        trees = {WHOLE_DOMAIN} if self.sim.one_tree else topics
         self.view = View(frozenset(trees), frozenset(topics), None if above is None else _filter(above), self.live)
         self.live_position = None  # The relay finds its g in Kafka, because it was issued for another view.
         self.connect(relay)
 
     def connect(self, relay=None):
         self.disconnect()
-        relay = relay or self.world.rng.choice(self.world.live())
-        self.session, self.moved_at = Session(self, relay, self.view, self.position), self.world.clock.now
+        relay = relay or self.sim.rng.choice(self.sim.live())
+        self.session, self.moved_at = Session(self, relay, self.view, self.position), self.sim.clock.now
         if self.live_position is not None:
             start = LivePosition.parse(self.live_position)
             lead = Lead(start.window.events, start.window.checksum, start.key, self.live_position)
             self.session = replace(self.session, cursor=start.confirmed.g, lead=lead)
-            self.world.count[f"live positions resumed at a {'live' if relay.rings.is_live else 'plain'} relay"] += 1
+            self.sim.count[f"live positions resumed at a {'live' if relay.rings.is_live else 'plain'} relay"] += 1
         relay.later(0, relay.open, self.session)
 
     def disconnect(self):
@@ -261,11 +259,11 @@ class Client:
         self.session = None
 
     def take(self, page):
-        facts = self.world.domain.facts
+        facts = self.sim.domain.facts
         entries = [*page.stamped, *(msgspec.structs.replace(e, g=facts[e.offset].g) for _, e in page.live)]
-        self.live_position, self.moved_at = page.lead and page.lead.position, self.world.clock.now
+        self.live_position, self.moved_at = page.lead and page.lead.position, self.sim.clock.now
         self.position = max(self.position, page.through, *(e.g for e in entries))
-        self.world.count["live deliveries"] += len(page.live)
+        self.sim.count["live deliveries"] += len(page.live)
         self.history[-1][3].extend(
             (e.g, e.topic, e.first_offset, None) if isinstance(e, LossEntry) else (e.g, e.topic, e.offset, e.value)
             for e in entries

@@ -9,7 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 from sim.checker import Checker
-from sim.world import World
+from sim.simulation import Simulation
 
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks.audit.auditor import Auditor, Result, choose
@@ -18,28 +18,28 @@ from totalorder.sinks.audit.embedded import EmbeddedAuditor
 _ALL_ROWS = 10**6
 
 
-def check_audits(world: World, tables: Mapping[str, pa.Table]) -> None:
+def check_audits(sim: Simulation, tables: Mapping[str, pa.Table]) -> None:
     """Raise AssertionError if an audit reports rows for a run that kept all guarantees."""
     with DuckAuditor(tables) as auditor:
         results = ask_all(auditor)
     for result in results:
         name, rows = result.audit.name, rows_of(result) if result.verdict == "violated" else []
-        found = [row for row in rows if not any(excuse(world, row) for excuse in _EXCUSES.get(name, ()))]
+        found = [row for row in rows if not any(excuse(sim, row) for excuse in _EXCUSES.get(name, ()))]
         assert not found, f"the audit {name} finds {len(found)} rows, first {found[0]}"
 
 
-def _is_untold(world: World, row: Mapping[str, Any]) -> bool:
+def _is_untold(sim: Simulation, row: Mapping[str, Any]) -> bool:
     """Whether a process without receipts delivered the event, which looks like a gap once later ones have receipts."""
-    mute = [process for process in world.by_nonce.values() if process.id == row["subscriber"] and not process.receipts]
+    mute = [process for process in sim.by_nonce.values() if process.id == row["subscriber"] and not process.receipts]
     place = Source(row["kafka_topic"], row["topic_id"], row["partition"]), row["offset"]
-    is_skipped = bool(mute) and place in world.cleaner.removed
+    is_skipped = bool(mute) and place in sim.cleaner.removed
     return is_skipped or any(event.g == row["g"] for process in mute for event in process.events)
 
 
-def _is_forgotten(world: World, row: Mapping[str, Any]) -> bool:
+def _is_forgotten(sim: Simulation, row: Mapping[str, Any]) -> bool:
     """Whether compaction removed a change that lineage read but no process saw, so the previous topic set stayed."""
     is_fenced = row.get("taken_over_g") is not None and row["g"] > row["taken_over_g"]
-    return not is_fenced and row["g"] in Checker(world).forgotten(row["subscriber"])
+    return not is_fenced and row["g"] in Checker(sim).forgotten(row["subscriber"])
 
 
 _EXCUSES = {"gaps": (_is_untold, _is_forgotten), "subscribed": (_is_forgotten,)}

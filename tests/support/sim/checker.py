@@ -12,8 +12,8 @@ from sim.followers import Life
 from sim.lifecycles import Slot
 from sim.process import Handed, Process, passed_over
 from sim.receipts import Receipt, carried_sequences, receipts_of
+from sim.simulation import Simulation
 from sim.truth import Item, Told, Truth
-from sim.world import World
 
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
@@ -63,26 +63,26 @@ class Stream:
 class Checker:
     """`check` raises AssertionError if the run violated a guarantee."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        job = world.sequencer
+    def __init__(self, sim: Simulation) -> None:
+        self.sim = sim
+        job = sim.sequencer
         self.truth = Truth(job.batches, job.domain, job.names.control, job.starts)
-        self._removed = world.cleaner.removed
-        self.processes = [process for slot in world.slots for process in slot.processes]
+        self._removed = sim.cleaner.removed
+        self.processes = [process for slot in sim.slots for process in slot.processes]
 
     def check(self) -> int:
         """Check every guarantee and return the number of delivered events."""
-        DomainChecker(self.world.sequencer, self.truth).check()
+        DomainChecker(self.sim.sequencer, self.truth).check()
         for process in self.processes:
             self._check_events(process)
             self._check_end(process)
-        for slot in self.world.slots:
+        for slot in self.sim.slots:
             self._check_slot(slot)
-        for follower in self.world.followers.all:
+        for follower in self.sim.followers.all:
             for life in follower.lives:
                 self._check_life(life)
         self._check_pairs()
-        if self.world.domain.min_subscriptions == 1:
+        if self.sim.domain.min_subscriptions == 1:
             self._check_circles()
         return sum(len(process.handed) for process in self.processes)
 
@@ -91,7 +91,7 @@ class Checker:
     def _check_events(self, process: Process) -> None:
         """Check that delivered events equal the published ones and have correct stamps."""
         first = process.events[0].sequence if process.events and self._stores(process) else 1
-        if self.world.domain.min_subscriptions == 1:
+        if self.sim.domain.min_subscriptions == 1:
             assert all(one.g < other.g for one, other in pairwise(process.events)), f"{process.nonce}: g is not rising"
         number = first - 1
         for event in process.events:
@@ -111,10 +111,10 @@ class Checker:
 
     def _check_lost(self, lost: Lost, true: Item) -> None:
         """Check that a record reported as lost was deleted or never stamped."""
-        kafka, at = self.world.kafka, Partition(lost.kafka_topic, lost.partition)
+        kafka, at = self.sim.kafka, Partition(lost.kafka_topic, lost.partition)
         is_gone = kafka.ids.get(lost.kafka_topic) != lost.topic_id or lost.last_offset < kafka.begin(at)
         assert is_gone, f"{lost} is not lost"
-        by_topic = self.world.domain.topic_by == "topic"
+        by_topic = self.sim.domain.topic_by == "topic"
         topic = true.topic if true.topic else lost.kafka_topic if by_topic else None
         said = (true.g, true.n or None, topic, true.lost_to - 1 if true.lost_to else true.offset)
         assert (lost.g, lost.n, lost.topic, lost.last_offset) == said, f"{lost} is {true}"
@@ -129,21 +129,21 @@ class Checker:
             assert any(told.kind == "Ended" for told in chain), f"{process}: ended"
         if process.ended == "Rejected":
             of = [told for told in self.truth.told if (told.kind, told.nonce) == ("Rejection", process.nonce)]
-            assert any(told.offset not in self.world.keys.forged for told in of), f"{process}: rejected for a forgery"
+            assert any(told.offset not in self.sim.keys.forged for told in of), f"{process}: rejected for a forgery"
         if process.ended == "unordered":
-            vague = self.world.compacts_grants or any(told.said == "expired" for told in chain)
+            vague = self.sim.compacts_grants or any(told.said == "expired" for told in chain)
             assert vague, f"{process}: no order"
-            assert self.world.domain.min_subscriptions == 2, f"{process}: with m = 1 there is always an order"
+            assert self.sim.domain.min_subscriptions == 2, f"{process}: with m = 1 there is always an order"
 
     # --- one subscriber -----------------------------------------------------------------------------------------------
 
     def _check_slot(self, slot: Slot) -> None:
-        chain, forgets = self.truth.chain(slot.id), self.world.compacts_grants
+        chain, forgets = self.truth.chain(slot.id), self.sim.compacts_grants
         owed = self._unless_removed(self.truth.owed(chain, self._is_vague, forgets=forgets))
-        if self.world.domain.min_subscriptions == 1:
+        if self.sim.domain.min_subscriptions == 1:
             streams = [Stream.of(owed)]
         else:
-            streams = [Stream.of([each for each in owed if each[0].topic == topic]) for topic in self.world.topics]
+            streams = [Stream.of([each for each in owed if each[0].topic == topic]) for topic in self.sim.topics]
         known = {at for stream in streams for at in stream.index}
         for process in slot.processes:
             strange = [event for event in single(process.events) if place(event) not in known]
@@ -164,13 +164,13 @@ class Checker:
 
     def _check_passed_over(self, handed: Handed, stream: Stream, chain: Sequence[Told]) -> None:
         """Check that a stamp-gap notice covers only items with expired stamps, and names all of them."""
-        lost, kafka = handed.event, self.world.kafka
+        lost, kafka = handed.event, self.sim.kafka
         assert isinstance(lost, Lost)
         assert lost.passed_over is not None
-        assert (lost.kafka_topic, lost.topic, lost.n) == (self.world.names.stamps, None, None), lost
+        assert (lost.kafka_topic, lost.topic, lost.n) == (self.sim.names.stamps, None, None), lost
         assert lost.first_offset <= lost.last_offset < kafka.begin(Partition(lost.kafka_topic, lost.partition)), lost
         items = [stream.items[at] for at in stream.run([lost])]
-        is_vague = self.world.compacts_grants or any(told.said == "expired" for told in chain)
+        is_vague = self.sim.compacts_grants or any(told.said == "expired" for told in chain)
         assert items or is_vague, f"{lost} covers no item"
         for item in (item for item, is_certain in items if is_certain):
             # An emptied partition does not show whether it contained the newest batch.
@@ -212,7 +212,7 @@ class Checker:
         raise AssertionError(f"{process.nonce} was stopped by a loss, but nothing was lost")
 
     def _is_gone(self, item: Item) -> bool:
-        kafka, at = self.world.kafka, item.partition
+        kafka, at = self.sim.kafka, item.partition
         return item.lost_to > 0 or kafka.ids.get(at.topic) != at.topic_id or item.offset < kafka.begin(at)
 
     def _gapless(self, stream: Stream, run: Sequence[int]) -> list[int]:
@@ -223,22 +223,22 @@ class Checker:
             for at in range(run[0], max(run) + 1)
             if at in got
             or stream.items[at][1]
-            or not (self.world.compacts_grants or stream.items[at][0].place in self._removed)
+            or not (self.sim.compacts_grants or stream.items[at][0].place in self._removed)
         ]
 
     def forgotten(self, id: str) -> set[int]:  # noqa: A002
         """Return the g of events that are optional for an id because compaction may remove a response it never saw."""
-        if not self.world.compacts_grants:
+        if not self.sim.compacts_grants:
             return set()
         perhaps = self.truth.owed(self.truth.chain(id), self._is_vague, forgets=True)
         return {item.g for item, is_certain in perhaps if not is_certain}
 
     def _is_vague(self, told: Told) -> bool:
         """Whether the process may have missed the response and saved nothing, so that successors may not know it."""
-        process = self.world.by_nonce.get(told.nonce)
+        process = self.sim.by_nonce.get(told.nonce)
         if process is None or not process.started_at:
             return True
-        if not self.world.compacts_grants:
+        if not self.sim.compacts_grants:
             return False
         return not process.has_ended if told.kind == "Ended" else told.generation not in process.known
 
@@ -256,12 +256,12 @@ class Checker:
                 continue
             until = min(
                 (later.asked_at for later in slot.processes if later.asked_at > other.asked_at),
-                default=self.world.moment,
+                default=self.sim.moment,
             )
             until = min(until, process.asked_at)
             for at, index in self._marks(stream, other, runs.get(other.nonce, []), certain=True):
                 low = max(low, index) if at < until else low
-            begun = process.handed[0].at if process.handed else self.world.moment
+            begun = process.handed[0].at if process.handed else self.sim.moment
             for at, index in self._marks(stream, other, runs.get(other.nonce, []), certain=False):
                 high = max(high, index) if at <= begun else high
         high = max(low, high)
@@ -275,7 +275,7 @@ class Checker:
         A process requests a grant again if the grant ended and was compacted before the process saw it.
         """
         grants = [told for told in self.truth.chain(process.id) if told.nonce == process.nonce and told.kind == "Grant"]
-        if not self.world.compacts_grants:
+        if not self.sim.compacts_grants:
             grants = grants[:1]
         elif process.known:
             grants = [told for told in grants if told.generation == min(process.known)]
@@ -320,15 +320,15 @@ class Checker:
 
     def _stores(self, process: Process) -> bool:
         """Whether the application stores the position. Events that it has finished are counted but not delivered."""
-        return any(slot.stores and process in slot.processes for slot in self.world.slots)
+        return any(slot.stores and process in slot.processes for slot in self.sim.slots)
 
     def _check_effects(self, slot: Slot, stream: Stream) -> None:
         """Check that each event takes effect exactly once and in order, unless it was discarded."""
-        effects = self.world.stores.effects(slot.id)
+        effects = self.sim.stores.effects(slot.id)
         done = [(effect.source, effect.offset, effect.g) for effect in effects]
         assert len(set(done)) == len(done), f"{slot.id}: duplicate effect"
         assert [effect.g for effect in effects] == sorted(effect.g for effect in effects), f"{slot.id}: not in order"
-        events = [self.world.by_nonce[effect.nonce].events[effect.delivery] for effect in effects]
+        events = [self.sim.by_nonce[effect.nonce].events[effect.delivery] for effect in effects]
         for event, where in zip(events, done, strict=True):
             assert (*place(event), event.g) == where, f"{where} of {event}"
         if any(process.anew or process.dropping_at for process in slot.processes):
@@ -339,7 +339,7 @@ class Checker:
 
     def _check_receipts(self, slot: Slot) -> None:
         """Check that every receipt has a delivery, and every saved delivery has a receipt."""
-        receipts = receipts_of(self.world.kafka, slot.id)
+        receipts = receipts_of(self.sim.kafka, slot.id)
         by_process: dict[str, list[Receipt]] = {}
         for receipt in receipts:
             by_process.setdefault(receipt.nonce, []).append(receipt)
@@ -351,9 +351,9 @@ class Checker:
                 # A process writes receipts for, but does not deliver, events that were finished before it started or
                 # were delivered and then discarded.
                 own = [receipt for receipt in mine if handed and receipt.sequence >= handed[0].sequence]
-                known = {effect[2:4] for effect in self.world.stores.effects(slot.id)}
+                known = {effect[2:4] for effect in self.sim.stores.effects(slot.id)}
                 known |= {place(event) for other in slot.processes if other.dropping_at for event in other.events}
-                others = [r for r in mine if r not in own and r.source.topic != self.world.names.stamps]
+                others = [r for r in mine if r not in own and r.source.topic != self.sim.names.stamps]
                 strange = [r for r in others if (r.source, r.offset) not in known]
                 assert not strange, f"{process.nonce}: {strange[0]} has no delivery"
                 mine = own
@@ -367,7 +367,7 @@ class Checker:
             done = max((count for _, count in process.durable), default=0) if is_sure else 0
             if done > len(mine) and self._is_replaced(process):
                 # It saved these with their receipts after its successor had read its position, so they came again.
-                carried = carried_sequences(self.world.kafka, self.world.positions_of(slot.id), process.nonce)
+                carried = carried_sequences(self.sim.kafka, self.sim.positions_of(slot.id), process.nonce)
                 assert {event.sequence for event in process.events[len(mine) : done]} <= carried, process.nonce
                 done = len(mine)
             unsaid = [event for event in process.events[:done] if place(event) not in told]
@@ -447,14 +447,14 @@ class Checker:
             assert present <= begin or not life.is_shown, f"{life} starts before the stamped end {present}"
         elif life.start == "earliest":
             # The extent of the stamps that retention deleted is unknown.
-            begin = life.given[0].g - 1 if life.given and self.world.has("trims") else begin
+            begin = life.given[0].g - 1 if life.given and self.sim.has("trims") else begin
             if not life.given:
                 present = max([begin, *(batch.g for batch in self.truth.batches if batch.number <= life.trimmed)])
-            is_whole = not any(map(self.world.has, ("trims", "loses", "deletes", "starts")))
+            is_whole = not any(map(self.sim.has, ("trims", "loses", "deletes", "starts")))
             assert begin == 0 or not is_whole, f"{life} skips available events"
         else:
             assert begin == life.start.g, f"{life} starts at the wrong position"
-        by_topic = self.world.domain.topic_by == "topic"
+        by_topic = self.sim.domain.topic_by == "topic"
         owed = []
         for item in sorted([*self.truth.items, *self.truth.losses], key=lambda item: item.g):
             name = item.partition.topic if item.lost_to else item.topic
@@ -475,9 +475,9 @@ class Checker:
 
     def _sequences(self) -> list[tuple[str, list[Event | Lost]]]:
         """Return each participant's events. With m = 2, subscribers agree with each other but not with a Reader."""
-        lives = [(follower.name, life.given) for follower in self.world.followers.all for life in follower.lives]
+        lives = [(follower.name, life.given) for follower in self.sim.followers.all for life in follower.lives]
         processes = [(process.id, single(process.events)) for process in self.processes]
-        return [*processes, *(lives if self.world.domain.min_subscriptions == 1 else ())]
+        return [*processes, *(lives if self.sim.domain.min_subscriptions == 1 else ())]
 
     def _check_circles(self) -> None:
         """Check that the union of all subscribers' orders has no cycle."""

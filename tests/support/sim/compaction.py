@@ -6,7 +6,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
 
 if TYPE_CHECKING:
-    from sim.world import World
+    from sim.simulation import Simulation
 
 _LAG_BATCHES = 2
 """Stands for min.compaction.lag.ms: the newest batches may be replayed, so their records stay."""
@@ -15,19 +15,19 @@ _LAG_BATCHES = 2
 class Cleaner:
     """Removes records from anywhere in a log. Any record may have been superseded, or be an old tombstone."""
 
-    def __init__(self, world: "World") -> None:
-        self._world = world
+    def __init__(self, sim: "Simulation") -> None:
+        self._sim = sim
         self.removed: set[tuple[Source, int]] = set()
         """The stamped records that were removed."""
 
     def clean(self) -> None:
         """Make one Kafka topic compacted, and remove some of its records."""
-        world, kafka, rng = self._world, self._world.kafka, self._world.rng
-        topic, share = rng.choice(world.kafka_topics), rng.choice([0.1, 0.5, 1.0])
+        sim, kafka, rng = self._sim, self._sim.kafka, self._sim.rng
+        topic, share = rng.choice(sim.kafka_topics), rng.choice([0.1, 0.5, 1.0])
         kafka.policies[topic] = rng.choice(["compact,delete", ""])
         old = {
             (record.at.source, record.offset)
-            for cut in world.sequencer.batches[:-_LAG_BATCHES]
+            for cut in sim.sequencer.batches[:-_LAG_BATCHES]
             for records in cut.slices
             for record in records
         }
@@ -36,13 +36,13 @@ class Cleaner:
             places = [(record.at.source, record.offset) for record in kafka.logs.get(at, [])]
             self.removed |= {place for place in places if place in old and rng.random() < share}
             kafka.logs[at] = [one for one in kafka.logs.get(at, []) if (one.at.source, one.offset) not in self.removed]
-            if world.sequencer.planned is None:
+            if sim.sequencer.planned is None:
                 self._overtake_job(at._replace(topic_id=kafka.ids[topic]))
 
     def _overtake_job(self, at: Partition) -> None:
         """Remove some records that the job has not read, though subscribers may have. They were never events."""
-        kafka, named = self._world.kafka, at._replace(topic_id="")
-        unread = kafka.records(at, self._world.sequencer.offsets.get(at, 0), 1_000)[:-1]
-        gone = {record.offset for record in unread if self._world.rng.random() < 0.3}
+        kafka, named = self._sim.kafka, at._replace(topic_id="")
+        unread = kafka.records(at, self._sim.sequencer.offsets.get(at, 0), 1_000)[:-1]
+        gone = {record.offset for record in unread if self._sim.rng.random() < 0.3}
         kafka.logs[named] = [record for record in kafka.logs.get(named, []) if record.offset not in gone]
         kafka.history[at] = [record for record in kafka.history.get(at, []) if record.offset not in gone]

@@ -14,7 +14,7 @@ from totalorder.subscriber.fetch.stamps_scanner import LAST_RECORDS
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 if TYPE_CHECKING:
-    from sim.world import World
+    from sim.simulation import Simulation
 
 _QUIET = 3
 """A Reader counts as caught up after this many consecutive empty polls."""
@@ -45,28 +45,28 @@ class Life:
 class FollowerTransport(SimTransport):
     """A transport during whose waits producers publish and the job runs or crashes."""
 
-    def __init__(self, world: "World") -> None:
-        super().__init__(world.kafka, world.rng, self._let_others, most=world.rng.choice([1, 3, 20]))
-        self._world = world
+    def __init__(self, sim: "Simulation") -> None:
+        super().__init__(sim.kafka, sim.rng, self._let_others, most=sim.rng.choice([1, 3, 20]))
+        self._sim = sim
 
     def _let_others(self, _: float) -> None:
-        if self._world.healing or self.rng.random() > 0.05:
+        if self._sim.healing or self.rng.random() > 0.05:
             return
-        if self._world.silent:
+        if self._sim.silent:
             raise BrokerUnavailable("no broker")
-        (self._world.publish if self.rng.random() < 0.5 else self._world.sequence)()
+        (self._sim.publish if self.rng.random() < 0.5 else self._sim.sequence)()
 
 
 class Follower:
     """An application that reads the same topics with successive Readers and saves its position."""
 
-    def __init__(self, world: "World", name: str) -> None:
+    def __init__(self, sim: "Simulation", name: str) -> None:
         self.name = name
         self.lives: list[Life] = []
         self.reader: Reader[Event | Lost] | None = None
-        self.transport = FollowerTransport(world)
-        self._world, self._rng = world, world.rng
-        some = sorted(world.some_topics())
+        self.transport = FollowerTransport(sim)
+        self._sim, self._rng = sim, sim.rng
+        some = sorted(sim.some_topics())
         self._pattern = "|".join(some) if self._rng.random() < 0.7 else ".*"
         is_named = self._pattern != ".*" and self._rng.random() < 0.5
         self._chosen: dict[str, Any] = {"topics": some} if is_named else {"pattern": self._pattern}
@@ -77,24 +77,24 @@ class Follower:
         """Start, crash or poll the Reader. Return whether anything arrived."""
         if self.reader is None:
             self._begin()
-        elif not self._world.healing and self._rng.random() < 0.05:
+        elif not self._sim.healing and self._rng.random() < 0.05:
             self._end("killed")
         else:
             return self._take(self.reader)
         return True
 
     def _begin(self) -> None:
-        life = Life(self._pattern, self._start, len(self._world.sequencer.batches), self._is_present_shown())
-        self.transport = FollowerTransport(self._world)
+        life = Life(self._pattern, self._start, len(self._sim.sequencer.batches), self._is_present_shown())
+        self.transport = FollowerTransport(self._sim)
         try:
             self.reader = Reader(
                 **self._chosen,
-                domain=self._world.domain.name,
+                domain=self._sim.domain.name,
                 start=life.start,
                 on_lost="skip" if self._skips else "fail",
                 max_buffered=self._rng.choice([1, 3, 100]),
                 transport=self.transport,
-                clock=lambda: self._world.now,
+                clock=lambda: self._sim.now,
                 wall_clock=lambda: 2e9,
             )
         except BrokerUnavailable:
@@ -107,19 +107,17 @@ class Follower:
             return
         except EventsLost:
             # The simulation retains stamps for a Reader only while it is running.
-            assert self._world.has("trims"), f"{life}: no stamps have expired"
+            assert self._sim.has("trims"), f"{life}: no stamps have expired"
             self._start = "now"
             return
-        life.begin_g, life.trimmed = self.reader.position.g, self._world.retention.last_trimmed()
+        life.begin_g, life.trimmed = self.reader.position.g, self._sim.retention.last_trimmed()
         self.lives.append(life)
 
     def _is_present_shown(self) -> bool:
         """Whether the last batch on all stamps partitions is in the range where a Reader seeks the current end."""
-        kafka, count = self._world.kafka, self._world.domain.stamps_partitions
-        stamps = [Partition(self._world.names.stamps, number) for number in range(count)]
-        over = min(
-            max(map(batch_of, kafka.ever(at)), default=self._world.domain.made_behind(at.number)) for at in stamps
-        )
+        kafka, count = self._sim.kafka, self._sim.domain.stamps_partitions
+        stamps = [Partition(self._sim.names.stamps, number) for number in range(count)]
+        over = min(max(map(batch_of, kafka.ever(at)), default=self._sim.domain.made_behind(at.number)) for at in stamps)
         choice = TopicFilter(tuple(self._chosen.get("topics", ())), self._chosen.get("pattern"))
         read = [kafka.logs.get(stamps[number], []) for number in choice.partitions(count)]
         return over <= max((batch_of(record) for log in read for record in log[-LAST_RECORDS:]), default=0)
@@ -136,21 +134,21 @@ class Follower:
             return True
         except BatchesMissing:
             # Stale duplicates at the start of the log can hide that stamps expired before the Reader started.
-            assert self._world.has("trims"), f"{life}: no stamps have expired"
-            assert self._world.has("late"), f"{life} started in a stamp gap"
+            assert self._sim.has("trims"), f"{life}: no stamps have expired"
+            assert self._sim.has("late"), f"{life} started in a stamp gap"
             # Partitions are trimmed independently, so one may contain nothing but a stale duplicate.
-            is_misled = not life.is_shown or self._world.has("outruns")
+            is_misled = not life.is_shown or self._sim.has("outruns")
             assert isinstance(life.start, Position) or is_misled, f"{life} needs no earlier stamps"
             self._start = "now"
             self._end("unordered")
             return True
         except EventsLost as error:
-            if self._world.has("outruns") and self._world.names.stamps in error.what:
+            if self._sim.has("outruns") and self._sim.names.stamps in error.what:
                 self._start = "earliest"
                 self._end("unordered")
                 return True
             # Retention cannot know which unstamped events a Reader will need.
-            assert self._world.loses_events or self._world.has("trims"), f"{life}: nothing is lost"
+            assert self._sim.loses_events or self._sim.has("trims"), f"{life}: nothing is lost"
             assert not self._skips, f"{life} should skip losses"
             self._skips = True
             self._end("lost")
@@ -171,10 +169,10 @@ class Follower:
 class Followers:
     """All followers of a simulation run."""
 
-    def __init__(self, world: "World") -> None:
-        self._world = world
-        number = world.rng.randint(1, 2) if world.has("follows") else 0
-        self.all = [Follower(world, f"follower {at}") for at in range(number)]
+    def __init__(self, sim: "Simulation") -> None:
+        self._sim = sim
+        number = sim.rng.randint(1, 2) if sim.has("follows") else 0
+        self.all = [Follower(sim, f"follower {at}") for at in range(number)]
 
     @property
     def reading(self) -> list[Follower]:
@@ -183,8 +181,8 @@ class Followers:
 
     def go_on(self) -> None:
         """Advance one follower."""
-        if not self._world.silent:
-            self._world.rng.choice(self.all).go_on()
+        if not self._sim.silent:
+            self._sim.rng.choice(self.all).go_on()
 
     def settle(self) -> None:
         """Let every follower read all stamped events."""

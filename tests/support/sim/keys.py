@@ -13,7 +13,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Renew, Request, Retire, Skip, Subscribe, Unsubscribe, encode_request
 
 if TYPE_CHECKING:
-    from sim.world import World
+    from sim.simulation import Simulation
 
 CONTROL_KEYS = ("newer" * 8, "older" * 8)
 """The keys of a domain in the middle of a key rotation."""
@@ -52,8 +52,8 @@ def _h(key: str, *parts: str) -> str:
 class Keys:
     """The keys of a simulation run, and a record of the requests forged in the name of a subscriber or the job."""
 
-    def __init__(self, world: "World") -> None:
-        self._world, self._rng = world, world.rng
+    def __init__(self, sim: "Simulation") -> None:
+        self._sim, self._rng = sim, sim.rng
         self.forged: set[int] = set()
         """The control offsets of forged requests."""
         self._changes = 0
@@ -63,24 +63,24 @@ class Keys:
 
     def of(self, id: str) -> str | None:  # noqa: A002
         """Return the key given to a subscriber: the domain key, the previous one, or its own derived key."""
-        keys, name = self._world.domain.keys, self._world.domain.name
+        keys, name = self._sim.domain.keys, self._sim.domain.name
         if not keys:
             return None
-        if self._world.has("rekeys") and not self._world.healing:
+        if self._sim.has("rekeys") and not self._sim.healing:
             keys = (self._any_key(),)
         given = [*keys, *(_key_of(key, name, id) for key in keys)]
         return given[sum(id.encode()) % len(given)]
 
     def at_hand(self) -> str | None:
         """Return one of the domain's keys, from which a tenant key can be derived."""
-        keys = self._world.domain.keys
-        if self._world.has("rekeys"):
+        keys = self._sim.domain.keys
+        if self._sim.has("rekeys"):
             return self._any_key()
         return self._rng.choice(keys) if keys else None
 
     def _any_key(self) -> str:
         """Pick a key. Some clients get the next key before the job does, and some keep a removed key."""
-        job, rng = self._world.sequencer, self._rng
+        job, rng = self._sim.sequencer, self._rng
         return rng.choice(job.domain.keys if rng.random() < 0.7 else (self._coming, *job.former_keys[-1:]))
 
     @property
@@ -89,35 +89,35 @@ class Keys:
 
     def change(self) -> None:
         """Take the next step of "Rotating keys" (docs/operations/security.md), unless a batch is half written."""
-        world, job = self._world, self._world.sequencer
-        control = Partition(world.names.control, 0, world.kafka.ids[world.names.control])
+        sim, job = self._sim, self._sim.sequencer
+        control = Partition(sim.names.control, 0, sim.kafka.ids[sim.names.control])
         if job.planned is not None:
             return
         if len(job.domain.keys) == 1:
             job.rekey((self._coming, *job.domain.keys))
-            self._changes, self._in_front_at = self._changes + 1, world.kafka.end(control)
+            self._changes, self._in_front_at = self._changes + 1, sim.kafka.end(control)
         elif job.offsets.get(control, 0) >= self._in_front_at:  # the job's own signed requests are all answered
             job.rekey(job.domain.keys[:1])
-        world.domain = job.domain
+        sim.domain = job.domain
 
     def forge(self) -> None:
         """Send a forged request, as a party that has one tenant's key and can read the control topic."""
-        world, rng = self._world, self._rng
-        control = Partition(world.names.control, 0)
+        sim, rng = self._sim, self._rng
+        control = Partition(sim.names.control, 0)
         request = json.loads(encode_request(rng.choice([self._change, self._of_topic])()))
         signature, is_good = self._wrong(request)
         if signature is not None:
             request["signature"] = signature
         value = json.dumps(request).encode()
         if not is_good:
-            self.forged.add(world.kafka.end(control))
-        world.kafka.append(control, key=str(request["id"]).encode(), value=value)
+            self.forged.add(sim.kafka.end(control))
+        sim.kafka.append(control, key=str(request["id"]).encode(), value=value)
 
     def _change(self) -> Request:
         """Return a subscription change or renewal that would be accepted if it were signed."""
-        world, rng = self._world, self._rng
-        id_ = rng.choice(world.slots).id
-        held = next((answer for answer in reversed(world.sequencer.answers) if answer.id == id_), None)
+        sim, rng = self._sim, self._rng
+        id_ = rng.choice(sim.slots).id
+        held = next((answer for answer in reversed(sim.sequencer.answers) if answer.id == id_), None)
         generation, nonce = (held.generation, held.nonce) if held is not None else (0, "x")
         kind = rng.random()
         if kind < 0.2 and generation:
@@ -125,26 +125,26 @@ class Keys:
         new = rng.choice([nonce, "evil"])
         if kind < 0.6:
             return Unsubscribe(id=id_, generation=generation + 1, nonce=new)
-        at = [Partition(world.names.stamps, number) for number in range(world.domain.stamps_partitions)]
-        ends = {place.number: world.kafka.end(place) for place in at}
-        topics, lease_s = tuple(sorted(world.some_topics())), rng.choice([0, 1])
+        at = [Partition(sim.names.stamps, number) for number in range(sim.domain.stamps_partitions)]
+        ends = {place.number: sim.kafka.end(place) for place in at}
+        topics, lease_s = tuple(sorted(sim.some_topics())), rng.choice([0, 1])
         return Subscribe(id=id_, generation=generation + 1, nonce=new, topics=topics, lease_s=lease_s, stamps_ends=ends)
 
     def _of_topic(self) -> Request:
         """Return a request to retire or skip part of a topic that still exists."""
-        world, rng = self._world, self._rng
-        topic = rng.choice(sorted(world.kafka.topics.keys() & set(world.kafka_topics)) or ["t0"])
-        id_, at = world.kafka.ids.get(topic, "id0"), Partition(topic, 0)
+        sim, rng = self._sim, self._rng
+        topic = rng.choice(sorted(sim.kafka.topics.keys() & set(sim.kafka_topics)) or ["t0"])
+        id_, at = sim.kafka.ids.get(topic, "id0"), Partition(topic, 0)
         if rng.random() < 0.4:
-            return Retire(id="job", nonce="n", topic=topic, topic_id=id_, seen={0: world.kafka.end(at)})
-        begin = world.sequencer.offsets.get(at._replace(topic_id=id_), 0)
-        end = max(begin, world.kafka.end(at)) + rng.randint(1, 5)
+            return Retire(id="job", nonce="n", topic=topic, topic_id=id_, seen={0: sim.kafka.end(at)})
+        begin = sim.sequencer.offsets.get(at._replace(topic_id=id_), 0)
+        end = max(begin, sim.kafka.end(at)) + rng.randint(1, 5)
         return Skip(id="job", nonce="n", topic=topic, topic_id=id_, partition=0, begin=begin, end=end)
 
     def _wrong(self, request: dict[str, Any]) -> tuple[str | None, bool]:
         """Return a signature that was not made for this request, and whether it happens to be valid."""
-        world, rng = self._world, self._rng
-        domain, signer = world.domain, _RETIRE if request["kind"] in _OF_TOPICS else str(request["id"])
+        sim, rng = self._sim, self._rng
+        domain, signer = sim.domain, _RETIRE if request["kind"] in _OF_TOPICS else str(request["id"])
         key, true = rng.choice(domain.keys), _signature(domain.keys[0], domain.name, signer, request)
         found = rng.choice(
             [
@@ -164,6 +164,6 @@ class Keys:
 
     def _copied(self) -> str | None:
         """Return the signature of an earlier request."""
-        log = self._world.kafka.logs.get(Partition(self._world.names.control, 0), [])
+        log = self._sim.kafka.logs.get(Partition(self._sim.names.control, 0), [])
         found = [json.loads(record.value) for record in log if record.value and b'"signature"' in record.value]
         return str(self._rng.choice(found).get("signature")) if found else None

@@ -26,7 +26,7 @@ from totalorder.sequencer.wire.control import Grant, Renew, encode_request
 from totalorder.subscriber import LiveEvent, Subscriber
 
 if TYPE_CHECKING:
-    from sim.world import World
+    from sim.simulation import Simulation
 
 START_MS = 1_700_000_000_000
 
@@ -48,20 +48,20 @@ class Slot:
 class Lives:
     """All processes of the run, by nonce. The run's seed decides all their actions."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, sim: "Simulation") -> None:
         self.by_nonce: dict[str, Process] = {}
-        self._world, self._rng = world, world.rng
+        self._sim, self._rng = sim, sim.rng
 
     def begin(self, slot: Slot) -> None:
         """Create a process, which starts when it is scheduled. Its predecessor may still be running."""
         process = self._new(slot)
-        self._world.turns.begin(process, lambda: self._guarded(slot, process, lambda: self._live(slot, process)))
+        self._sim.turns.begin(process, lambda: self._guarded(slot, process, lambda: self._live(slot, process)))
 
     def kill(self, process: Process) -> None:
         """Kill the process at its current step."""
         process.note_ready()
         process.dead, process.ended = True, process.ended or "killed"
-        self._world.turns.end(process)
+        self._sim.turns.end(process)
         end(process)
 
     def finish(self, process: Process) -> None:
@@ -75,13 +75,13 @@ class Lives:
 
     def renew_late(self) -> None:
         """Send a late renewal of an old grant, as from a suspended process or a dead one with a slow client."""
-        granted = [answer for answer in self._world.sequencer.answers if isinstance(answer, Grant)]
+        granted = [answer for answer in self._sim.sequencer.answers if isinstance(answer, Grant)]
         if granted:
             one = self._rng.choice(granted[-10:])
             request = Renew(id=one.id, generation=one.generation, nonce=one.nonce)
-            control, signatures = Partition(self._world.names.control, 0), self._world.sequencer.signatures
+            control, signatures = Partition(self._sim.names.control, 0), self._sim.sequencer.signatures
             value = encode_request(request, signatures.signer(one.id) if signatures is not None else None)
-            self._world.kafka.append(control, key=one.id.encode(), value=value)
+            self._sim.kafka.append(control, key=one.id.encode(), value=value)
 
     def settle(self, slot: Slot) -> None:
         """Poll until the subscriber stays idle. Replace any process that turns out to have ended."""
@@ -105,9 +105,9 @@ class Lives:
     # --- process lifecycle --------------------------------------------------------------------------------------------
 
     def _new(self, slot: Slot) -> Process:
-        rng, world = self._rng, self._world
-        anew = world.has("anew") and bool(slot.processes) and not world.healing and rng.random() < 0.2
-        transport = StormTransport(world)
+        rng, sim = self._rng, self._sim
+        anew = sim.has("anew") and bool(slot.processes) and not sim.healing and rng.random() < 0.2
+        transport = StormTransport(sim)
         process = transport.process = Process(
             id=slot.id,
             nonce=f"n{len(self.by_nonce)}",
@@ -117,17 +117,17 @@ class Lives:
             transport=transport,
         )
         slot.must_begin_anew = False
-        may_be_live = "live" in world.faults and not world.has("two")
-        process.is_live = may_be_live and random.Random(f"{world.seed} {process.nonce}").random() < 0.7
-        if world.loses_events:
-            process.skips = slot.must_skip or not world.has("fails") or rng.random() < 0.5
-        if world.healing:
+        may_be_live = "live" in sim.faults and not sim.has("two")
+        process.is_live = may_be_live and random.Random(f"{sim.seed} {process.nonce}").random() < 0.7
+        if sim.loses_events:
+            process.skips = slot.must_skip or not sim.has("fails") or rng.random() < 0.5
+        if sim.healing:
             transport.fair, transport.most = True, 50
-        elif world.has("crashes") and rng.random() < 0.2:
+        elif sim.has("crashes") and rng.random() < 0.2:
             transport.crash_in = rng.randint(1, 40)
         elif process.is_live and rng.random() < 0.7:
             transport.fair, transport.most = True, 20
-        process.kept = list(world.retention.needs(slot.id)) if world.has("trims") else []
+        process.kept = list(sim.retention.needs(slot.id)) if sim.has("trims") else []
         slot.processes.append(process)
         self.by_nonce[process.nonce] = process
         return process
@@ -155,20 +155,20 @@ class Lives:
         except EventsLost as error:
             if "have no order that all subscribers share" in str(error):
                 process.ended, slot.must_begin_anew = "unordered", True
-            elif self._world.has("trims") and not process.started_at and self._world.stores.is_live(slot):
+            elif self._sim.has("trims") and not process.started_at and self._sim.stores.is_live(slot):
                 process.ended, slot.must_begin_anew = "unverified", True  # the stamps of its window have expired
-            elif self._world.has("outruns") and self._world.names.stamps in error.what:
+            elif self._sim.has("outruns") and self._sim.names.stamps in error.what:
                 if process.skips and "cannot skip the gap" not in error.what:
                     raise
                 process.ended, slot.must_skip = "outrun", True
-            elif self._world.loses_events and not process.skips:
+            elif self._sim.loses_events and not process.skips:
                 process.ended, slot.must_skip = "lost", True
             else:
                 raise
         finally:
             process.note_ready()
         if process.ended and process.subscriber is not None and not process.dead:
-            process.acking.append((self._world.moment, self._acked(process)))
+            process.acking.append((self._sim.moment, self._acked(process)))
             with suppress(SimCrash, GreenletExit):
                 process.subscriber.close()
         if process.ended:
@@ -179,10 +179,10 @@ class Lives:
         self._make(slot, process)
         for _ in range(self._rng.randint(1, 60)):
             process.idle = True
-            self._world.turns.let_others()
+            self._sim.turns.let_others()
             if process.dead:
                 raise GreenletExit
-            if self._world.healing:
+            if self._sim.healing:
                 return
             process.idle = False
             self._act(slot, process)
@@ -191,44 +191,44 @@ class Lives:
         self.close(process)
 
     def _make(self, slot: Slot, process: Process) -> None:
-        world, rng = self._world, self._rng
+        sim, rng = self._sim, self._rng
         # Store the subscriber before initializing it, so that the events it buffers during start-up are visible.
         process.making = Subscriber.__new__(Subscriber)
         process.making.__init__(  # type: ignore[misc]
-            **self._chosen(slot, world.some_topics() if world.has("changes") else slot.topics),
+            **self._chosen(slot, sim.some_topics() if sim.has("changes") else slot.topics),
             id=slot.id,
-            domain=world.domain.name,
+            domain=sim.domain.name,
             start="now" if process.anew else "saved",
             on_lost="skip" if process.skips else "fail",
-            lease_s=world.lease_s,
-            start_timeout_s=rng.choice([2, 30, 1e6]) if world.has("timeouts") and not world.healing else 1e6,
+            lease_s=sim.lease_s,
+            start_timeout_s=rng.choice([2, 30, 1e6]) if sim.has("timeouts") and not sim.healing else 1e6,
             save_interval_s=process.save_interval_s,
-            max_buffered=rng.choice([1, 2, 5]) if world.has("tiny") else 1000,
+            max_buffered=rng.choice([1, 2, 5]) if sim.has("tiny") else 1000,
             receipts=process.receipts,
-            positions=world.stores.positions(slot.id) if slot.stores else None,
-            control_key=world.keys.of(slot.id),
+            positions=sim.stores.positions(slot.id) if slot.stores else None,
+            control_key=sim.keys.of(slot.id),
             transport=process.transport,
             **self._live_arguments(process),
-            clock=lambda: world.now,
-            wall_clock=lambda: START_MS / 1000 + world.now,
+            clock=lambda: sim.now,
+            wall_clock=lambda: START_MS / 1000 + sim.now,
             nonce=process.nonce,
         )
-        process.subscriber, process.started_at = process.making, world.moment
+        process.subscriber, process.started_at = process.making, sim.moment
         process.known.add(process.subscriber.metrics().generation)
 
     def _live_arguments(self, process: Process) -> dict[str, Any]:
         if not process.is_live:
             return {}
-        transport = StormTransport(self._world)
+        transport = StormTransport(self._sim)
         transport.process, transport.fair, transport.most = process, self._rng.random() < 0.7, 10
-        bound = self._rng.choice([2, 10, 1_000]) if self._world.has("tiny") else 1_000
+        bound = self._rng.choice([2, 10, 1_000]) if self._sim.has("tiny") else 1_000
         return {"live": True, "live_transport": transport, "max_unconfirmed": bound}
 
     def _chosen(self, slot: Slot, topics: list[str]) -> dict[str, Any]:
         """Return these topics, or sometimes a pattern that a future topic may match."""
-        world, rng = self._world, self._rng
-        can_follow = world.has("patterns") and world.domain.topic_by == "topic" and not slot.stores
-        if not can_follow or world.healing or rng.random() < 0.5:
+        sim, rng = self._sim, self._rng
+        can_follow = sim.has("patterns") and sim.domain.topic_by == "topic" and not slot.stores
+        if not can_follow or sim.healing or rng.random() < 0.5:
             return {"topics": topics}
         return {"pattern": rng.choice(["t.*", "|".join(topics)])}
 
@@ -236,7 +236,7 @@ class Lives:
 
     def _act(self, slot: Slot, process: Process) -> None:
         """Perform one random application action."""
-        rng, world, subscriber = self._rng, self._world, process.subscriber
+        rng, sim, subscriber = self._rng, self._sim, process.subscriber
         assert subscriber is not None
         if process.drained and subscriber.finished:
             if process.handed:
@@ -245,7 +245,7 @@ class Lives:
                 self.close(process)
             return
         draw = rng.random()
-        if draw < 0.6 and process.is_live and not world.healing:
+        if draw < 0.6 and process.is_live and not sim.healing:
             self._take_fresh(process)
         elif draw < 0.6:
             for _ in range(rng.randint(1, 5)):
@@ -255,15 +255,15 @@ class Lives:
             if process.handed:
                 upto = len(process.handed) if rng.random() < 0.7 else rng.randint(1, len(process.handed))
                 self._acknowledge(slot, process, upto)
-        elif draw < 0.90 and world.has("changes") and not process.drained and not process.undone:
+        elif draw < 0.90 and sim.has("changes") and not process.drained and not process.undone:
             for _ in range(rng.choice([1, 1, 2, 3])):  # back to back
-                subscriber.subscribe(**self._chosen(slot, world.some_topics()))
+                subscriber.subscribe(**self._chosen(slot, sim.some_topics()))
                 process.known.add(subscriber.metrics().generation)
-        elif draw < 0.93 and world.has("drops") and not process.drained:
+        elif draw < 0.93 and sim.has("drops") and not process.drained:
             self._unsubscribe(process)
-        elif draw < 0.96 and world.has("crashes"):
+        elif draw < 0.96 and sim.has("crashes"):
             process.transport.crash_in = rng.randint(1, 20)
-        elif world.has("pauses"):
+        elif sim.has("pauses"):
             (subscriber.pause if rng.random() < 0.5 else subscriber.resume)()
 
     def _take(self, process: Process) -> bool:
@@ -276,14 +276,14 @@ class Lives:
             process.delivered_live = process.subscriber.metrics().live
         for event in events:
             process.seen_g = max(process.seen_g, 0 if isinstance(event, LiveEvent) else event.g)
-            trimmed = self._world.retention.last_trimmed() if passed_over(event) else 0
-            process.handed.append(Handed(self._world.moment, event, trimmed))
+            trimmed = self._sim.retention.last_trimmed() if passed_over(event) else 0
+            process.handed.append(Handed(self._sim.moment, event, trimmed))
         return bool(events)
 
     def _take_fresh(self, process: Process) -> None:
         """Poll for events that were just published and sampled, so that the process gets ahead of the job."""
-        self._world.publish()
-        self._world.sequencer.look()
+        self._sim.publish()
+        self._sim.sequencer.look()
         idle = 0
         while idle < 3:
             idle += not self._take(process)
@@ -302,16 +302,16 @@ class Lives:
         """Acknowledges the first `count` events."""
         assert process.subscriber is not None
         if slot.stores:
-            self._world.stores.work(process, count)
+            self._sim.stores.work(process, count)
             return
-        process.acking.append((self._world.moment, count))
+        process.acking.append((self._sim.moment, count))
         process.subscriber.ack(process.handed[count - 1].event)
         if process.is_live:
             if process.subscriber.metrics().unconfirmed or self._rng.random() < 0.7:
                 return
             process.subscriber.save()
         if process.save_interval_s == 0 or process.is_live:
-            process.durable.append((self._world.moment, self._acked(process)))
+            process.durable.append((self._sim.moment, self._acked(process)))
 
     def close(self, process: Process) -> None:
         """Close the process gracefully. Its acknowledgements are saved unless Kafka was unreachable."""
@@ -320,16 +320,16 @@ class Lives:
         process.subscriber.close()
         is_confirmed = not process.is_live or not process.subscriber.metrics().unconfirmed
         if silences == process.transport.silences and process.connection is None and is_confirmed:
-            process.durable.append((self._world.moment, self._acked(process)))
+            process.durable.append((self._sim.moment, self._acked(process)))
         process.ended, process.subscriber = "closed", None
 
     def _unsubscribe(self, process: Process) -> None:
         assert process.subscriber is not None
         if self._rng.random() < 0.5:
-            process.dropping_at = self._world.moment
+            process.dropping_at = self._sim.moment
             process.subscriber.unsubscribe(drain=False)
             process.has_ended = True
-            process.dropped_at = self._world.moment
+            process.dropped_at = self._sim.moment
             process.subscriber.close()
             process.ended, process.subscriber = "dropped", None
         else:

@@ -16,8 +16,8 @@ from sim.audits import check_audits
 from sim.cuts import read_cuts
 from sim.kafka import SimKafka
 from sim.receipts import receipts_of
+from sim.simulation import Simulation
 from sim.truth import Truth
-from sim.world import World
 
 from totalorder.kafka.transport import Partition
 from totalorder.sinks.decode import PLACE, SCHEMAS, LogRecord, event_ranges, with_reads
@@ -37,31 +37,31 @@ _TAGS = {(False, False): None, (True, False): "redelivered", (False, True): "los
 """The delivery tag, keyed by (redelivered, lost)."""
 
 
-def lineage_of(world: World) -> MemoryTables:
+def lineage_of(sim: Simulation) -> MemoryTables:
     """Build the tables from all records ever written to the domain's topics, with occasional crashes of the job."""
-    tables, rng = MemoryTables(world.domain.name), random.Random(world.seed)
+    tables, rng = MemoryTables(sim.domain.name), random.Random(sim.seed)
     for _ in range(3):
         tables.crash_after = rng.randint(1, 40)
         with suppress(CrashedHere):
-            _run(world, tables, rng)
+            _run(sim, tables, rng)
     tables.crash_after = None
-    _run(world, tables, rng)
+    _run(sim, tables, rng)
     return tables
 
 
-def _run(world: World, tables: MemoryTables, rng: random.Random) -> None:
+def _run(sim: Simulation, tables: MemoryTables, rng: random.Random) -> None:
     """Run the job once from the tables' position, reading a few records at a time from random partitions."""
-    domain, names = world.domain, world.names
-    writer, written = LineageWriter(domain.name, tables, lambda events: _read(world.kafka, events)), RowCounts()
+    domain, names = sim.domain, sim.names
+    writer, written = LineageWriter(domain.name, tables, lambda events: _read(sim.kafka, events)), RowCounts()
     marks = writer.marks
     streams: list[tuple[Callable[[Iterable[LogRecord], RowCounts], None], list[LogRecord]]] = [
-        (writer.write_cuts, _records(world.kafka, Partition(names.cuts, 0), marks.cuts_offset)),
-        (writer.write_answers, _records(world.kafka, Partition(names.grants, 0), marks.grants_offset)),
+        (writer.write_cuts, _records(sim.kafka, Partition(names.cuts, 0), marks.cuts_offset)),
+        (writer.write_answers, _records(sim.kafka, Partition(names.grants, 0), marks.grants_offset)),
     ]
     for number in range(domain.stamps_partitions):
         chain = marks.chains.get(number)
-        stamps = _records(world.kafka, Partition(names.stamps, number), chain.next_offset if chain else 0)
-        receipts = _records(world.kafka, Partition(names.receipts, number), marks.receipts_offsets.get(number, 0))
+        stamps = _records(sim.kafka, Partition(names.stamps, number), chain.next_offset if chain else 0)
+        receipts = _records(sim.kafka, Partition(names.receipts, number), marks.receipts_offsets.get(number, 0))
         streams += [(writer.write_stamps, stamps), (writer.write_receipts, receipts)]
     while streams := [stream for stream in streams if stream[1]]:
         write, left = rng.choice(streams)
@@ -102,18 +102,18 @@ def _crc(value: bytes | None) -> int:
 # --- checks -----------------------------------------------------------------------------------------------------------
 
 
-def check_lineage(world: World, truth: Truth) -> None:
+def check_lineage(sim: Simulation, truth: Truth) -> None:
     """Raise AssertionError if a table differs from what happened."""
-    tables = lineage_of(world)
+    tables = lineage_of(sim)
     _check_events(tables, truth)
     _check_batches(tables, truth)
     _check_subscriptions(tables, truth)
-    _check_cuts(tables, world)
+    _check_cuts(tables, sim)
     _require_equal("groups", sorted(tables.intervals.items()), sorted(truth.members.items()))
-    delivered = [row for slot in world.slots for row in _told_by(world.kafka, slot.id)]
+    delivered = [row for slot in sim.slots for row in _told_by(sim.kafka, slot.id)]
     columns = ("subscriber", "nonce", "generation", "delivery_index", "topic", *PLACE, "n", "g", "tag")
     _require_equal("deliveries", sorted(_rows(tables, "deliveries", *columns)), sorted(delivered))
-    check_audits(world, {name: tables.rows(name) for name in SCHEMAS})
+    check_audits(sim, {name: tables.rows(name) for name in SCHEMAS})
 
 
 def _rows(tables: MemoryTables, table: str, *columns: str) -> list[tuple[Any, ...]]:
@@ -181,8 +181,8 @@ def _check_subscriptions(tables: MemoryTables, truth: Truth) -> None:
     _require_equal("subscriptions", sorted(_rows(tables, "subscriptions", *columns)), true)
 
 
-def _check_cuts(tables: MemoryTables, world: World) -> None:
-    cuts, _ = read_cuts(world.kafka.ever(Partition(world.names.cuts, 0)), world.domain.name)
+def _check_cuts(tables: MemoryTables, sim: Simulation) -> None:
+    cuts, _ = read_cuts(sim.kafka.ever(Partition(sim.names.cuts, 0)), sim.domain.name)
     counting: dict[int, list[tuple[Any, ...]]] = {}
     for _, number, taken in sorted(_rows(tables, "cuts", "cuts_offset", "cut", "taken"), key=lambda row: row[0]):
         counting[number] = [tuple(part.values()) for part in taken]

@@ -29,7 +29,7 @@ def _is_gone(kafka, event):
     return not kafka.has(Partition.of(source)) or offset < kafka.begin(Partition.of(source))
 
 
-def _stamped(world, truth, events):
+def _stamped(sim, truth, events):
     """Return (index, item) for each item that has a place in the order, sorted by g, with events as stamped ones.
 
     Events that Kafka deleted before the job read them have none. Nor do events that a later stamp-gap notice covers.
@@ -42,7 +42,7 @@ def _stamped(world, truth, events):
             found.append((index, event))
         elif (true := truth.by_place.get(_place(event))) is None or true.lost_to:
             source, offset = _place(event)
-            kept = [record.offset for record in world.kafka.records(Partition.of(source), offset, 1)]
+            kept = [record.offset for record in sim.kafka.records(Partition.of(source), offset, 1)]
             assert kept != [offset], f"{event} was never stamped, although Kafka has it"
         elif not any(after < true.g <= through for after, through in gaps):
             assert (event.topic, event.value) == (true.topic, true.value), f"{event} is {true}"
@@ -83,53 +83,53 @@ def _was_overtaken(truth, events, index, after_g):
     )
 
 
-def _compacted_unread(world):
+def _compacted_unread(sim):
     """Return whether compaction removed a record before the job read it, which can change the order of its slice."""
-    kafka = world.kafka
+    kafka = sim.kafka
     readable = {(record.at, record.offset) for log in kafka.history.values() for record in log}
     return any(at.topic in kafka.policies and (at, offset) not in readable for at, offset in kafka.written)
 
 
 def restate(checker):
     """Check the live processes, and replace their histories with those of equivalent stamped processes."""
-    for slot in checker.world.slots:
+    for slot in checker.sim.slots:
         if any(process.is_live for process in slot.processes):
             _check_tags(slot, checker.truth)
             chain = checker.truth.chain(slot.id)
-            owed = checker.truth.owed(chain, checker._is_vague, forgets=checker.world.compacts_grants)
+            owed = checker.truth.owed(chain, checker._is_vague, forgets=checker.sim.compacts_grants)
             owed = checker._unless_removed(owed)
             if slot.stores:
-                _check_contradictions(checker.world, checker.truth, slot)
+                _check_contradictions(checker.sim, checker.truth, slot)
             kept = {}
             for process in (process for process in slot.processes if process.is_live):
                 granted_g = min((told.g for told in chain if told.nonce == process.nonce), default=0)
-                _check_order(checker.world, checker.truth, [process.events])
-                kept[process.nonce] = _restate(checker.world, checker.truth, process, owed, granted_g, slot.stores)
+                _check_order(checker.sim, checker.truth, [process.events])
+                kept[process.nonce] = _restate(checker.sim, checker.truth, process, owed, granted_g, slot.stores)
             if slot.stores:
-                _restate_effects(checker.world, slot, kept)
+                _restate_effects(checker.sim, slot, kept)
 
 
-def _may_differ(world, truth, events):
+def _may_differ(sim, truth, events):
     """Return whether Kafka removed something, so that the stamps may differ from these live deliveries."""
     is_unstamped = any(_place(event) not in truth.by_place for event in events if isinstance(event, Event))
-    return bool(is_unstamped or truth.losses or _compacted_unread(world))
+    return bool(is_unstamped or truth.losses or _compacted_unread(sim))
 
 
-def _check_contradictions(world, truth, slot):
+def _check_contradictions(sim, truth, slot):
     """Check that a position store makes a process stop only if the stamps can differ from what was delivered."""
     if any(process.ended == "Contradiction" for process in slot.processes):
         events = [event for process in slot.processes for event in process.events]
-        assert world.has("outruns") or _may_differ(world, truth, events), f"{slot.id}: a contradiction without a loss"
+        assert sim.has("outruns") or _may_differ(sim, truth, events), f"{slot.id}: a contradiction without a loss"
 
 
-def _restate_effects(world, slot, kept):
+def _restate_effects(sim, slot, kept):
     """Give effects their true stamps. After one that the stamps contradict, only a new start may let the id continue.
 
     `kept` has, for each live process, the new index of each delivery that agrees with the stamps.
     """
     restated, contradicted = [], None
-    for effect in world.stores.effects(slot.id):
-        process = world.by_nonce[effect.nonce]
+    for effect in sim.stores.effects(slot.id):
+        process = sim.by_nonce[effect.nonce]
         if contradicted is not None and process is not contradicted:
             assert _has_new_start(slot, contradicted), f"{process.nonce} continues after {contradicted.nonce}"
             contradicted = None
@@ -140,20 +140,20 @@ def _restate_effects(world, slot, kept):
         else:
             contradicted = process
     assert contradicted is None or _has_new_start(slot, contradicted), f"{contradicted.nonce} is never contradicted"
-    world.stores.restated[slot.id] = restated
+    sim.stores.restated[slot.id] = restated
 
 
 def _has_new_start(slot, process):
     return any(other.anew and other is not process for other in slot.processes)
 
 
-def _check_order(world, truth, streams):
+def _check_order(sim, truth, streams):
     """Check that positions compare as the stamps do, and always decide within one stream."""
     events = [(number, event) for number, stream in enumerate(streams) for event in stream if isinstance(event, Event)]
-    if _may_differ(world, truth, [event for _, event in events]):
+    if _may_differ(sim, truth, [event for _, event in events]):
         return
     placed = [(number, truth.by_place[_place(one)].g, parse_position(str(one.position))) for number, one in events]
-    sample = random.Random(world.seed).sample(placed, min(len(placed), 40))
+    sample = random.Random(sim.seed).sample(placed, min(len(placed), 40))
     for (stream, g, position), (other_stream, other_g, other) in combinations(sample, 2):
         expected = (g > other_g) - (g < other_g)
         is_certain = stream == other_stream or position.kind == other.kind == "e"
@@ -176,19 +176,19 @@ def _check_tags(slot, truth):
                     untagged.add(_place(event))
 
 
-def _restate(world, truth, process, owed, granted_g, stores):
+def _restate(sim, truth, process, owed, granted_g, stores):
     events = process.events
     assert all(isinstance(event, LiveEvent | Lost) for event in events)
-    found = _stamped(world, truth, events)
+    found = _stamped(sim, truth, events)
     count = _agreeing(found, owed)
-    if count < len(found) and not _compacted_unread(world):
+    if count < len(found) and not _compacted_unread(sim):
         first = min(index for index, _ in found[max(0, count - 1) :])
         assert any(_was_overtaken(truth, events, index, granted_g) for index in (first, found[count][0])), (
             f"{process.nonce}: {found[count][1]} is not next in the stamped order"
         )
-    if process.ended == "Contradiction" and not stores and not _compacted_unread(world):
+    if process.ended == "Contradiction" and not stores and not _compacted_unread(sim):
         assert any(loss.g > granted_g for loss in truth.losses), f"{process.nonce}: a contradiction without a loss"
-    own = [one for one in receipts_of(world.kafka, process.id) if one.nonce == process.nonce]
+    own = [one for one in receipts_of(sim.kafka, process.id) if one.nonce == process.nonce]
     compacted = {one.g for one in own if one.compacted}
     found = [(index, event) for index, event in found[:count] if event.g not in compacted]
     done = [one for one in own if stores and found and one.g < found[0][1].g]  # committed by earlier processes
@@ -197,7 +197,7 @@ def _restate(world, truth, process, owed, granted_g, stores):
     for index, event in found:
         was, receipt = process.handed[index], next(receipts, None)
         sequence = receipt.sequence if receipt and compacted else sequence + 1
-        handed.append(Handed(was.at, _as_receipt(world, event, sequence, receipt), was.trimmed))
+        handed.append(Handed(was.at, _as_receipt(sim, event, sequence, receipt), was.trimmed))
 
     def covered(count):
         return len(list(takewhile(lambda pair: pair[0] < count, found)))
@@ -205,18 +205,18 @@ def _restate(world, truth, process, owed, granted_g, stores):
     process.handed = handed
     process.acking = [(moment, covered(count)) for moment, count in process.acking]
     process.durable = [(moment, covered(count)) for moment, count in process.durable]
-    saves = (decode_saved(record.value) for record in world.kafka.ever(world.positions_of(process.id)) if record.value)
+    saves = (decode_saved(record.value) for record in sim.kafka.ever(sim.positions_of(process.id)) if record.value)
     process.seen_g = max([process.seen_g, *(one.delivered_through for one in saves if one.nonce == process.nonce)])
     return {index: new for new, (index, _) in enumerate(found)}
 
 
-def _as_receipt(world, event, sequence, receipt):
+def _as_receipt(sim, event, sequence, receipt):
     """Return the item as the stamped session saw it. That tags by g, and may have found the record deleted."""
     event = event._replace(sequence=sequence)
     if receipt is None or isinstance(event, Lost):
         return event
     tag = "redelivered" if receipt.redelivered else None
-    if receipt.lost and _is_gone(world.kafka, event):
+    if receipt.lost and _is_gone(sim.kafka, event):
         return Lost(*event[:5], event.offset, event.n, event.g, tag, sequence, event.origin)
     return event._replace(tag=tag)
 
@@ -224,18 +224,18 @@ def _as_receipt(world, event, sequence, receipt):
 class _Reading:
     """One live or timed Reader and what it returned."""
 
-    def __init__(self, world, rng):
-        self.world, self.rng, self.now = world, rng, 0.0
-        self.topics = set(rng.sample(world.topics, rng.randint(1, len(world.topics))))
+    def __init__(self, sim, rng):
+        self.sim, self.rng, self.now = sim, rng, 0.0
+        self.topics = set(rng.sample(sim.topics, rng.randint(1, len(sim.topics))))
         self.is_timed = rng.random() < 0.5
         is_live = not self.is_timed or rng.random() < 0.5
         self.given, self.times, self.ended = [], [], ""
         self.frontiers = {}
         """The live frontiers between events, each with the number of items before it."""
-        self.transports = [SimTransport(world.kafka, rng, self._tick, most=rng.choice([2, 20])) for _ in range(2)]
+        self.transports = [SimTransport(sim.kafka, rng, self._tick, most=rng.choice([2, 20])) for _ in range(2)]
         self.reader = (TimedReader if self.is_timed else Reader)(
             sorted(self.topics),
-            domain=world.domain.name,
+            domain=sim.domain.name,
             start=rng.choice(["earliest", "now"]),
             on_lost="skip",
             live=is_live,
@@ -271,25 +271,25 @@ class _Reading:
         return before != (len(self.given), [transport.positions for transport in self.transports])
 
     def check(self, truth):
-        world = self.world
-        found = _stamped(world, truth, self.given)
+        sim = self.sim
+        found = _stamped(sim, truth, self.given)
         selected = (item for item in truth.items if item.topic in self.topics and item.g > self.begin_g)
-        events = [(item, item.place not in world.cleaner.removed) for item in selected]
+        events = [(item, item.place not in sim.cleaner.removed) for item in selected]
         owed = [*events, *((loss, False) for loss in truth.losses)]
         count, is_overtaken = _agreeing(found, owed), any(loss.g > self.begin_g for loss in truth.losses)
-        is_overtaken |= _compacted_unread(world)
+        is_overtaken |= _compacted_unread(sim)
         assert count == len(found) or (is_overtaken and self.ended), f"a Reader: {found[count][1]} is not next"
         assert self.ended != "Contradiction" or is_overtaken, "a Reader: a contradiction without a loss"
-        assert self.ended != "EventsLost" or world.has("trims"), "a Reader: a loss of stamps without retention"
+        assert self.ended != "EventsLost" or sim.has("trims"), "a Reader: a loss of stamps without retention"
         # After retention, a start does not show how much of the order precedes it.
-        if not self.ended and not world.has("trims"):
+        if not self.ended and not sim.has("trims"):
             got = {event.g for _, event in found}
             assert not [item for item, is_certain in events if is_certain and item.g not in got], (
                 "a Reader has missed events"
             )
         times = {
             (record.at.source, record.offset): time_ms
-            for cut in world.sequencer.batches
+            for cut in sim.sequencer.batches
             for time_ms, records in zip(cut.times, cut.slices, strict=False)
             for record in records
         }
@@ -301,34 +301,34 @@ class _Reading:
 
     def _check_resuming(self, truth, times):
         """Start Readers at some of the positions, with these topics and with others."""
-        rng, world = self.rng, self.world
+        rng, sim = self.rng, self.sim
         events = [(str(one.position), at) for at, one in enumerate(self.given, 1) if isinstance(one, Event)]
         unstamped = [pair for pair in events if "~1e" in pair[0]]
         kinds = [events, unstamped, unstamped, list(self.frontiers.items())]
         kinds.append([pair for pair in self.frontiers.items() if "~1p" in pair[0]])
         for text, count in (rng.choice(kind) for kind in kinds if kind):
-            position, topics = parse_position(text), rng.choice([self.topics, set(world.some_topics())])
+            position, topics = parse_position(text), rng.choice([self.topics, set(sim.some_topics())])
             try:
                 got = list(self._resumed(position, topics))
             except EventsLost:
-                assert world.has("trims"), f"from {text} nothing is lost"
+                assert sim.has("trims"), f"from {text} nothing is lost"
             except (Contradiction, SequencerUnavailable) as error:
                 is_idle = isinstance(error, SequencerUnavailable) and position.kind == "p" and topics != self.topics
-                is_idle &= world.has("gaps") or world.has("open") or world.has("deletes")  # its slice has no event
-                if not is_idle and not _may_differ(world, truth, self.given[:count]):
+                is_idle &= sim.has("gaps") or sim.has("open") or sim.has("deletes")  # its slice has no event
+                if not is_idle and not _may_differ(sim, truth, self.given[:count]):
                     raise
             else:
                 after = self._after(truth, position, self.given[:count], topics, times)
                 got = [_place(event) for event in got if event.n is not None] if after is not None else []
                 owed = [item for item in truth.items if after is not None and item.topic in topics and item.g > after]
-                expected = [item.place for item in owed if item.place in got or item.place not in world.cleaner.removed]
+                expected = [item.place for item in owed if item.place in got or item.place not in sim.cleaner.removed]
                 assert got == expected, f"from {text}"
 
     def _after(self, truth, position, before, topics, times):
         """Return the g after which a Reader of `topics` must resume, or None if that is not known."""
         if position.kind not in "pf":
             return truth.by_place[_place(before[-1])].g
-        if _may_differ(self.world, truth, before) or self.world.has("trims"):
+        if _may_differ(self.sim, truth, before) or self.sim.has("trims"):
             return None
         if topics == self.topics:
             return truth.by_place[_place(before[-1])].g if before else self.begin_g
@@ -340,12 +340,12 @@ class _Reading:
     def _resumed(self, position, topics):
         return Reader(
             sorted(topics),
-            domain=self.world.domain.name,
+            domain=self.sim.domain.name,
             start=position,
             until="now",
             on_lost="skip",
             outage_timeout_s=300,
-            transport=SimTransport(self.world.kafka, self.rng, self._tick, most=50, fair=True),
+            transport=SimTransport(self.sim.kafka, self.rng, self._tick, most=50, fair=True),
             clock=lambda: self.now,
             wall_clock=lambda: 2e9,
         )
@@ -354,17 +354,17 @@ class _Reading:
 class LiveReaders:
     """Readers with `live=True` or slice times. They write nothing and have their own random numbers."""
 
-    def __init__(self, world):
-        self.world, self.rng = world, random.Random(f"{world.seed} live readers")
+    def __init__(self, sim):
+        self.sim, self.rng = sim, random.Random(f"{sim.seed} live readers")
         self.all = []
 
     def go_on(self):
         """Start a Reader, or let the running ones poll."""
         if len(self.all) < 2 and self.rng.random() < 0.08:
             try:
-                self.all.append(_Reading(self.world, self.rng))
+                self.all.append(_Reading(self.sim, self.rng))
             except EventsLost:
-                assert self.world.has("trims")
+                assert self.sim.has("trims")
         for reading in self.all:
             for _ in range(self.rng.randint(0, 4)):
                 if not reading.ended:
@@ -379,4 +379,4 @@ class LiveReaders:
             while quiet < 4 and not reading.ended:
                 quiet = 0 if reading.poll(0.5) else quiet + 1
             reading.check(truth)
-        _check_order(self.world, truth, [reading.given for reading in self.all if not reading.is_timed])
+        _check_order(self.sim, truth, [reading.given for reading in self.all if not reading.is_timed])

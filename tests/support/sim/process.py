@@ -15,7 +15,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost, PassedOver, Subscriber
 
 if TYPE_CHECKING:
-    from sim.world import World
+    from sim.simulation import Simulation
 
 
 Handing = TypeVar("Handing", Event, Event | Lost)
@@ -130,9 +130,9 @@ class StormTransport(SimTransport):
     `crash_in` = k kills the process at the k-th next call.
     """
 
-    def __init__(self, world: "World") -> None:
-        super().__init__(world.kafka, world.rng, world.pass_time, most=3, fair=False)
-        self.world = world
+    def __init__(self, sim: "Simulation") -> None:
+        super().__init__(sim.kafka, sim.rng, sim.pass_time, most=3, fair=False)
+        self.sim = sim
         self.process: Process | None = None
         self.silences = 0
         """How many calls Kafka did not answer."""
@@ -142,12 +142,12 @@ class StormTransport(SimTransport):
     def _call(self, *, bears: bool = True) -> None:
         """Raise BrokerUnavailable if the call gets no response, either quickly or after the outage timeout."""
         self._go_on()
-        if not self.world.silent:
+        if not self.sim.silent:
             return
-        while bears and self.world.silent and self.rng.random() < 0.95:
-            self.world.pass_time(1)
+        while bears and self.sim.silent and self.rng.random() < 0.95:
+            self.sim.pass_time(1)
             self._go_on()
-        if self.world.silent:
+        if self.sim.silent:
             self.silences += 1
             raise BrokerUnavailable("no broker")
 
@@ -157,7 +157,7 @@ class StormTransport(SimTransport):
         if process.dead:
             raise GreenletExit
         process.note_ready()
-        self.world.let_others()
+        self.sim.let_others()
         if process.dead:
             raise GreenletExit
 
@@ -200,8 +200,8 @@ class StormTransport(SimTransport):
         self.noted |= found
         process = self.process
         assert process is not None
-        if not process.started_at and any(at.topic == self.world.names.positions for at in found):
-            process.kept += self.world.retention.needs(process.id)
+        if not process.started_at and any(at.topic == self.sim.names.positions for at in found):
+            process.kept += self.sim.retention.needs(process.id)
         self._go_on()
         return found
 
@@ -209,8 +209,8 @@ class StormTransport(SimTransport):
         self._go_on()
         if self._killed():
             self._die()
-        if self.world.silent:
-            self.world.pass_time(timeout_s)
+        if self.sim.silent:
+            self.sim.pass_time(timeout_s)
             if self.rng.random() < 0.03:
                 raise BrokerUnavailable("no broker")
             return []
@@ -220,7 +220,7 @@ class StormTransport(SimTransport):
 
     def _mixed(self, records: list[Record]) -> list[Record]:
         """The records of several partitions in any order that keeps each partition's own."""
-        if not self.world.mixes:
+        if not self.sim.mixes:
             return records
         places = [record.at for record in records]
         self.rng.shuffle(places)
@@ -237,8 +237,8 @@ class StormTransport(SimTransport):
     def send(self, partition: Partition, key: bytes | None, value: bytes | None, **rest: Any) -> int:
         process = self.process
         assert process is not None
-        asks = value if partition.topic == self.world.names.control and value is not None else b""
-        renews = self.world.has("stale") and not self.world.healing and b'"renew"' in asks
+        asks = value if partition.topic == self.sim.names.control and value is not None else b""
+        renews = self.sim.has("stale") and not self.sim.healing and b'"renew"' in asks
         is_stale = renews and self.rng.random() < 0.3
         try:
             self._call(bears=rest.get("timeout_s") is None)
@@ -246,14 +246,14 @@ class StormTransport(SimTransport):
                 raise BrokerUnavailable("not in time")
         except BrokerUnavailable:
             if is_stale or self.rng.random() < 0.5:
-                self.world.late.append(Late(process, partition, key, value, tuple(rest.get("headers", ()))))
+                self.sim.late.append(Late(process, partition, key, value, tuple(rest.get("headers", ()))))
             raise
         if b'"subscribe"' in asks and not process.started_at:
-            process.asked_at = self.world.moment
+            process.asked_at = self.sim.moment
         killed = self._killed()
         if killed and self.rng.random() < 0.5:
             self._die()
-        self.world.write_late(lambda late: late.process is process and late.partition == partition)
+        self.sim.write_late(lambda late: late.process is process and late.partition == partition)
         offset = super().send(partition, key, value, headers=rest.get("headers", ()))
         if killed:
             self._die()

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from sim.kafka import SimTransport
+from sim.simulation import Simulation
 from sim.truth import Item, Truth
-from sim.world import World
 
 from totalorder.errors import BatchesMissing, EventsLost
 from totalorder.kafka.transport import Partition
@@ -26,13 +26,13 @@ READERS = 3
 """The number of Readers for each checked run."""
 
 
-def check_readers(world: World, truth: Truth) -> int:
+def check_readers(sim: Simulation, truth: Truth) -> int:
     """Check that each Reader returns the total order restricted to its topics. Return the number of events read."""
-    rng = random.Random(f"{world.seed} readers")
+    rng = random.Random(f"{sim.seed} readers")
     most = rng.choice([1, 5, 50_000])
     with patch.object(reader_session, "_MOST_WAITING", most), patch.object(stamps_scanner, "_MOST_WAITING", most):
-        given = sum(_ReaderCheck(world, truth, rng).check() for _ in range(READERS))
-        return given + (_LateCheck(world, truth, rng).check_late() if world.domain.min_subscriptions == 1 else 0)
+        given = sum(_ReaderCheck(sim, truth, rng).check() for _ in range(READERS))
+        return given + (_LateCheck(sim, truth, rng).check_late() if sim.domain.min_subscriptions == 1 else 0)
 
 
 class _Owed(NamedTuple):
@@ -44,13 +44,13 @@ class _Owed(NamedTuple):
 class _ReaderCheck:
     patterns = True
 
-    def __init__(self, world: World, truth: Truth, rng: random.Random) -> None:
-        self.world, self.truth, self.rng, self.kafka = world, truth, rng, world.kafka
-        self.topics = set(world.some_topics())
+    def __init__(self, sim: Simulation, truth: Truth, rng: random.Random) -> None:
+        self.sim, self.truth, self.rng, self.kafka = sim, truth, rng, sim.kafka
+        self.topics = set(sim.some_topics())
         self.everything = self.patterns and rng.random() < 0.2
         self.skips = rng.random() < 0.7
         if self.everything:
-            self.topics = set(world.topics)
+            self.topics = set(sim.topics)
         self.items = sorted((item for item in [*truth.items, *truth.losses] if self._chosen(item)), key=lambda i: i.g)
         self.first_batch = self._first_of_all()
         self.first_g = truth.batches[self.first_batch - 2].g if self.first_batch > 1 else 0
@@ -103,7 +103,7 @@ class _ReaderCheck:
         transport = SimTransport(self.kafka, self.rng, lambda _: None, most=self.rng.choice([1, 3, 20]))
         return Reader(
             **chosen,
-            domain=self.world.domain.name,
+            domain=self.sim.domain.name,
             start=start,
             until=until,
             on_lost="skip" if self.skips else "fail",
@@ -143,15 +143,15 @@ class _ReaderCheck:
         return self._position(g), g
 
     def _position(self, g: int) -> Position:
-        return Position(self.world.domain.name, self.kafka.ids[self.world.names.stamps], g)
+        return Position(self.sim.domain.name, self.kafka.ids[self.sim.names.stamps], g)
 
     def _first_of_all(self) -> int:
         """Return the first batch from which all are retained in the partitions that had the topics at the time."""
-        firsts = [self._first_batch(number) for number in range(self.world.domain.stamps_partitions)]
+        firsts = [self._first_batch(number) for number in range(self.sim.domain.stamps_partitions)]
         for batch in range(len(self.truth.batches), 0, -1):
             needed = {self.truth.partition_of(topic, batch) for topic in self.topics}
             if self.everything:
-                needed = set(range(self.world.domain.partitions_at(batch)))
+                needed = set(range(self.sim.domain.partitions_at(batch)))
             if any(firsts[number] > batch for number in needed):
                 return batch + 1
         return 1
@@ -162,7 +162,7 @@ class _ReaderCheck:
         A log may start with a stale duplicate, so the record after it need not belong to the next batch.
         """
         first, last = len(self.truth.batches) + 1, -1
-        for record in self.kafka.logs.get(Partition(self.world.names.stamps, number), []):
+        for record in self.kafka.logs.get(Partition(self.sim.names.stamps, number), []):
             headers = dict(record.headers)
             batch = int(headers["batch"] or 0)
             if last < 0 or batch > last + 1:
@@ -181,9 +181,9 @@ class _ReaderCheck:
         return not self._by_topic() or item.partition.topic in self.topics
 
     def _by_topic(self) -> bool:
-        log = self.kafka.logs.get(Partition(self.world.names.grants, 0), [])
+        log = self.kafka.logs.get(Partition(self.sim.names.grants, 0), [])
         granted = any(isinstance(decode_answer(record.value), Grant) for record in log if record.value is not None)
-        return granted and self.world.domain.topic_by == "topic"
+        return granted and self.sim.domain.topic_by == "topic"
 
     def _is_gone(self, item: Item) -> bool:
         at = item.partition
@@ -231,12 +231,12 @@ class _LateCheck(_ReaderCheck):
         return Subscriber(
             sorted(self.topics),
             id="late",
-            domain=self.world.domain.name,
+            domain=self.sim.domain.name,
             start=start,
             start_timeout_s=1_000,  # each poll uses up simulated time and may return only one record
             on_lost="skip" if self.skips else "fail",
             max_buffered=self.rng.choice([1, 3, 100]),
-            control_key=self.world.keys.of("late"),
+            control_key=self.sim.keys.of("late"),
             transport=transport,
             clock=lambda: self.now,
             wall_clock=lambda: 2e9,
@@ -259,8 +259,8 @@ class _LateCheck(_ReaderCheck):
 
     def _tick(self, timeout_s: float) -> None:
         self.now += max(timeout_s, 0.001)
-        self.world.sequencer.time_ms += max(1, round(timeout_s * 1000))
-        self.world.sequencer.run()
+        self.sim.sequencer.time_ms += max(1, round(timeout_s * 1000))
+        self.sim.sequencer.run()
 
     def _by_topic(self) -> bool:
-        return self.world.domain.topic_by == "topic"
+        return self.sim.domain.topic_by == "topic"

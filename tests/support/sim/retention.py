@@ -12,7 +12,7 @@ from totalorder.sequencer.wire.stamps import Source
 
 if TYPE_CHECKING:
     from sim.process import Process
-    from sim.world import World
+    from sim.simulation import Simulation
 
 Need = tuple[Mapping[int, int], Mapping[Source, int]]
 """The first offsets that a subscriber may need: of stamps by partition, and of events."""
@@ -26,17 +26,17 @@ def batch_of(record: Record) -> int:
 class Retention:
     """Deletes only records that no starting or suspended process can need, except in `lose` and `outrun`."""
 
-    def __init__(self, world: "World") -> None:
-        self._world = world
+    def __init__(self, sim: "Simulation") -> None:
+        self._sim = sim
 
     def compact(self) -> None:
         """Compact the positions and grants topics."""
-        world = self._world
-        for number in range(world.domain.partitions_at(0)):
-            world.kafka.compact(Partition(world.names.positions, number))
-        grants = Partition(world.names.grants, 0)
-        before = self._unheard_of(grants) if world.compacts_grants else self._old_grants(grants)
-        world.kafka.compact(grants, before)
+        sim = self._sim
+        for number in range(sim.domain.partitions_at(0)):
+            sim.kafka.compact(Partition(sim.names.positions, number))
+        grants = Partition(sim.names.grants, 0)
+        before = self._unheard_of(grants) if sim.compacts_grants else self._old_grants(grants)
+        sim.kafka.compact(grants, before)
 
     def _unheard_of(self, grants: Partition) -> int | None:
         """Return the lowest grants offset of any process that was granted and replaced but has not noticed yet.
@@ -44,18 +44,18 @@ class Retention:
         No simulated process is suspended for longer than the compaction lag of grants. docs/internals/protocol.md
         describes what happens to one that is.
         """
-        world = self._world
-        granted = [answer for answer in world.sequencer.answers if isinstance(answer, Grant)]
+        sim = self._sim
+        granted = [answer for answer in sim.sequencer.answers if isinstance(answer, Grant)]
         granted = [answer for answer in granted if answer.id not in TENANTS]  # tenants reuse the nonces of others
         newest = {answer.id: answer.nonce for answer in granted}
         nonces = {answer.nonce for answer in granted} - set(newest.values())
-        replaced = [process for process in world.turns.alive if process.nonce in nonces]
+        replaced = [process for process in sim.turns.alive if process.nonce in nonces]
         return min([*self._read_to(grants, replaced), *self._known_to_stores_alone(grants)], default=None)
 
     def _known_to_stores_alone(self, grants: Partition) -> list[int]:
         """Return the offsets of grants that an id needs to start (docs/internals/protocol.md, "Compaction")."""
-        unsaved = {slot.id for slot in self._world.slots if slot.stores and not self._saves(slot.id)}
-        log = ((one.offset, decode_answer(one.value or b"")) for one in self._world.kafka.logs.get(grants, []))
+        unsaved = {slot.id for slot in self._sim.slots if slot.stores and not self._saves(slot.id)}
+        log = ((one.offset, decode_answer(one.value or b"")) for one in self._sim.kafka.logs.get(grants, []))
         return [at for at, link in log if isinstance(link, Grant) and link.id in unsaved]
 
     def _old_grants(self, grants: Partition) -> int:
@@ -64,89 +64,89 @@ class Retention:
         A grant is too recent if a process has not read it, or if its batch's stamps still exist
         (`min.compaction.lag.ms` equals the retention of stamps).
         """
-        world = self._world
-        last = min(self._last_gone(number) for number in range(world.domain.stamps_partitions))
-        answers = ((record.offset, decode_answer(record.value or b"")) for record in world.kafka.logs.get(grants, []))
-        young = next((offset for offset, answer in answers if answer.batch > last), world.kafka.end(grants))
+        sim = self._sim
+        last = min(self._last_gone(number) for number in range(sim.domain.stamps_partitions))
+        answers = ((record.offset, decode_answer(record.value or b"")) for record in sim.kafka.logs.get(grants, []))
+        young = next((offset for offset, answer in answers if answer.batch > last), sim.kafka.end(grants))
         return min([young, *self._read_to(grants)])
 
     def _last_gone(self, number: int) -> int:
         """Return a lower bound for the last batch that a stamps partition has deleted completely."""
-        at = Partition(self._world.names.stamps, number)
-        log = self._world.kafka.logs.get(at, [])
+        at = Partition(self._sim.names.stamps, number)
+        log = self._sim.kafka.logs.get(at, [])
         return min(map(batch_of, log), default=1) - 1
 
     def trim(self) -> None:
         """Delete old stamps, events, receipts and cuts."""
-        world, kafka, names = self._world, self._world.kafka, self._world.names
+        sim, kafka, names = self._sim, self._sim.kafka, self._sim.names
         control = Partition(names.control, 0, kafka.ids[names.control])
-        unanswered = kafka.end(control) > world.sequencer.offsets.get(control, 0)
-        if world.sequencer.planned is not None or unanswered or world.late:
+        unanswered = kafka.end(control) > sim.sequencer.offsets.get(control, 0)
+        if sim.sequencer.planned is not None or unanswered or sim.late:
             return  # a pending grant may need the records after the end offsets in its request
-        kept = [need for slot in world.slots for need in self.needs(slot.id)]
+        kept = [need for slot in sim.slots for need in self.needs(slot.id)]
         # A starting process may be about to read from a position that is no longer the newest.
-        kept += [need for process in world.turns.alive if not process.started_at for need in process.kept]
+        kept += [need for process in sim.turns.alive if not process.started_at for need in process.kept]
         for number in range(self._partitions_known()):
             at = Partition(names.stamps, number)
             self._trim_one(at, [kafka.end(at), *(stamps.get(number, kafka.end(at)) for stamps, _ in kept)])
             self._trim_some(Partition(names.receipts, number))
         self._trim_some(Partition(names.cuts, 0))
-        for topic in kafka.topics.keys() & set(world.kafka_topics):
+        for topic in kafka.topics.keys() & set(sim.kafka_topics):
             for number in range(kafka.topics[topic]):
                 source = Partition(topic, number, kafka.ids[topic])
                 needed = [events.get(source.source, 0) for _, events in kept]
-                self._trim_one(Partition(topic, number), [world.sequencer.offsets.get(source, 0), *needed])
+                self._trim_one(Partition(topic, number), [sim.sequencer.offsets.get(source, 0), *needed])
 
     def _partitions_known(self) -> int:
         """Return the number of stamps partitions known to everyone. Partitions from later splits are kept in full."""
-        world = self._world
-        if not world.domain.splits or not all(process.started_at for process in world.turns.alive):
-            return world.domain.partitions_at(0)
-        counts = [one.subscriber._session.machine.stamps_partitions for one in world.turns.alive if one.subscriber]
-        counts += [one.reader._session.machine.partitions for one in world.followers.all if one.reader]
-        return min([world.domain.stamps_partitions, *counts])
+        sim = self._sim
+        if not sim.domain.splits or not all(process.started_at for process in sim.turns.alive):
+            return sim.domain.partitions_at(0)
+        counts = [one.subscriber._session.machine.stamps_partitions for one in sim.turns.alive if one.subscriber]
+        counts += [one.reader._session.machine.partitions for one in sim.followers.all if one.reader]
+        return min([sim.domain.stamps_partitions, *counts])
 
     def lose(self) -> None:
         """Delete events even if they are still needed."""
-        world, kafka = self._world, self._world.kafka
-        if not world.sequencer.event_topics:
+        sim, kafka = self._sim, self._sim.kafka
+        if not sim.sequencer.event_topics:
             return  # none was admitted yet, or all have retired
-        topic = world.rng.choice(world.sequencer.event_topics)
+        topic = sim.rng.choice(sim.sequencer.event_topics)
         if topic in kafka.topics:
-            self._trim_some(Partition(topic, world.rng.randrange(kafka.topics[topic])))
+            self._trim_some(Partition(topic, sim.rng.randrange(kafka.topics[topic])))
 
     def outrun(self) -> None:
         """Delete a random prefix of some stamps partitions, even if it is still needed."""
-        world = self._world
-        for number in range(world.domain.stamps_partitions):
-            if world.rng.random() < 0.7:
-                self._trim_some(Partition(world.names.stamps, number))
+        sim = self._sim
+        for number in range(sim.domain.stamps_partitions):
+            if sim.rng.random() < 0.7:
+                self._trim_some(Partition(sim.names.stamps, number))
 
     def last_trimmed(self) -> int:
         """Return the last batch whose stamps are partly deleted."""
-        kafka, count = self._world.kafka, self._world.domain.stamps_partitions
-        stamps = (Partition(self._world.names.stamps, number) for number in range(count))
+        kafka, count = self._sim.kafka, self._sim.domain.stamps_partitions
+        stamps = (Partition(self._sim.names.stamps, number) for number in range(count))
         gone = (one for at in stamps for one in kafka.ever(at) if one.offset < kafka.begin(at))
         return max(map(batch_of, gone), default=0)
 
     def _trim_one(self, at: Partition, needed: list[int]) -> None:
-        self._world.kafka.trim(at, min([*needed, *self._read_to(at)]))
+        self._sim.kafka.trim(at, min([*needed, *self._read_to(at)]))
 
     def _trim_some(self, at: Partition) -> None:
-        kafka = self._world.kafka
-        kafka.trim(at, self._world.rng.randint(kafka.begin(at), kafka.end(at)))
+        kafka = self._sim.kafka
+        kafka.trim(at, self._sim.rng.randint(kafka.begin(at), kafka.end(at)))
 
     def _read_to(self, at: Partition, processes: "Iterable[Process] | None" = None) -> list[int]:
         """Return the offsets that the processes (by default all, and Readers) are reading or may start to read."""
-        found = self._world.turns.alive if processes is None else processes
+        found = self._sim.turns.alive if processes is None else processes
         read = [places for process in found for places in (process.transport.positions, process.transport.noted)]
         if processes is None:
-            read += [reader.transport.positions for reader in self._world.followers.reading]
+            read += [reader.transport.positions for reader in self._sim.followers.reading]
         return [position for places in read for place, position in places.items() if place[:2] == at[:2]]
 
     def _saves(self, subscriber: str) -> list[SavedPosition]:
         newest: dict[bytes | None, bytes | None] = {}
-        for record in self._world.kafka.logs.get(self._world.positions_of(subscriber), []):
+        for record in self._sim.kafka.logs.get(self._sim.positions_of(subscriber), []):
             if record.key is not None and record.key.startswith(f"{subscriber}/".encode()):
                 newest[record.key] = record.value
         return [decode_saved(value) for value in newest.values() if value is not None]
@@ -158,10 +158,10 @@ class Retention:
             marks = {number: mark.offset for number, mark in saved.position.stamps.items()}
             yield self._later(saved.position.stamps_partitions) | marks, saved.position.sources
         known = min((saved.position.generation for saved in saves), default=0)
-        for answer in self._world.sequencer.answers:
+        for answer in self._sim.sequencer.answers:
             if isinstance(answer, Grant) and answer.id == subscriber and answer.generation > known:
                 yield self._later(0) | dict(answer.stamps_ends), answer.next_offsets
 
     def _later(self, known: int) -> dict[int, int]:
         """Return the start offsets of the stamps partitions beyond the first `known`."""
-        return dict.fromkeys(range(known, self._world.domain.stamps_partitions), 0)
+        return dict.fromkeys(range(known, self._sim.domain.stamps_partitions), 0)

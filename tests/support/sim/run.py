@@ -13,7 +13,7 @@ from sim.live import restate
 from sim.process import passed_over
 from sim.readers import check_readers
 from sim.receipts import receipts_of
-from sim.world import FAULTS, World
+from sim.simulation import FAULTS, Simulation
 
 from totalorder.sequencer.wire import invariants
 from totalorder.subscriber import Lost
@@ -67,31 +67,31 @@ def run(case: Case) -> Outcome:
     """Run one simulation and check it."""
     try:
         walks = invariants.looking(WALKS_EVERY)
-        with _limited(LIMIT_S), walks, World(case.seed, without=case.without) as world:
-            world.run(case.steps)
-            world.heal()
-            checker = Checker(world)
+        with _limited(LIMIT_S), walks, Simulation(case.seed, without=case.without) as sim:
+            sim.run(case.steps)
+            sim.heal()
+            checker = Checker(sim)
             restate(checker)
             delivered = checker.check()
-            world.live_readers.check(checker.truth)
-            world.tenants.check(checker.truth)
+            sim.live_readers.check(checker.truth)
+            sim.tenants.check(checker.truth)
             if case.seed % LINEAGE_EVERY == 0:
-                check_lineage(world, checker.truth)
-            if case.seed % READERS_EVERY == 0 and not world.cleaner.removed:  # followers check Readers of those
-                check_readers(world, checker.truth)
+                check_lineage(sim, checker.truth)
+            if case.seed % READERS_EVERY == 0 and not sim.cleaner.removed:  # followers check Readers of those
+                check_readers(sim, checker.truth)
     except Exception:
         return Outcome(case, failure=traceback.format_exc())
-    events = [event for process in world.by_nonce.values() for event in process.events]
+    events = [event for process in sim.by_nonce.values() for event in process.events]
     lost = sum(isinstance(event, Lost) for event in events)
     redelivered = sum(event.tag is not None for event in events)
     leaps = sum(passed_over(event) is not None for event in events)
     compacted = (
-        sum(one.compacted for slot in world.slots for one in receipts_of(world.kafka, slot.id))
-        if world.cleaner.removed
+        sum(one.compacted for slot in sim.slots for one in receipts_of(sim.kafka, slot.id))
+        if sim.cleaner.removed
         else 0
     )
-    live = sum(process.delivered_live for process in world.by_nonce.values())
-    return Outcome(case, delivered, lost, redelivered, leaps, world.sequencer.begun_behind, compacted, live)
+    live = sum(process.delivered_live for process in sim.by_nonce.values())
+    return Outcome(case, delivered, lost, redelivered, leaps, sim.sequencer.begun_behind, compacted, live)
 
 
 def shrink(failed: Outcome, tell: Callable[[str], None] = lambda _: None) -> Outcome:
@@ -114,7 +114,7 @@ def _smaller(case: Case) -> Iterator[Case]:
         yield Case(case.seed, case.steps - part, case.without)
         part //= 2
     for name in FAULTS:
-        if name not in case.without and World(case.seed, without=case.without).has(name):
+        if name not in case.without and Simulation(case.seed, without=case.without).has(name):
             yield Case(case.seed, case.steps, (*case.without, name))
 
 

@@ -11,7 +11,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.subscriber import AsyncSubscriber, Event, Subscriber
 
 
-class World:
+class Simulation:
     """A domain with topics a, b, c of two partitions each, a sequencer that runs at each poll, and a clock."""
 
     def __init__(self, **domain: object) -> None:

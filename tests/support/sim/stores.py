@@ -18,7 +18,7 @@ from totalorder.subscriber.positions import sqlite
 if TYPE_CHECKING:
     from sim.lifecycles import Slot
     from sim.process import Process
-    from sim.world import World
+    from sim.simulation import Simulation
 
 _MEMORY = Path("/dev/shm")
 """A RAM disk, used if it exists to avoid disk waits."""
@@ -40,8 +40,8 @@ class Effect(NamedTuple):
 class Stores:
     """The databases of a run, by subscriber id. Use it as a context manager."""
 
-    def __init__(self, world: "World") -> None:
-        self._world, self._rng = world, world.rng
+    def __init__(self, sim: "Simulation") -> None:
+        self._sim, self._rng = sim, sim.rng
         self._directory = TemporaryDirectory(prefix="sim", dir=_MEMORY if _MEMORY.is_dir() else None)
         self._patch = patch.object(sqlite, "_WAIT_S", 0.0)
         """Waiting for a lock is pointless, because its holder runs in the same thread."""
@@ -97,18 +97,18 @@ class Stores:
             self._open.append(process.connection)
         while process.committed < count:
             upto = min(count, process.committed + self._rng.randint(1, 3))
-            process.acking.append((self._world.moment, upto))
+            process.acking.append((self._sim.moment, upto))
             process.undone = not self._is_committed(process, process.connection, upto)
             if process.undone:
                 process.connection.rollback()
                 return
             process.committed = upto
-            process.durable.append((self._world.moment, upto))
+            process.durable.append((self._sim.moment, upto))
             self._die_perhaps(process)
 
     def _is_committed(self, process: "Process", connection: sqlite3.Connection, upto: int) -> bool:
         """Run one transaction. Return False if the application fails or another process has a transaction open."""
-        rng, healing = self._rng, self._world.healing
+        rng, healing = self._rng, self._sim.healing
         assert process.subscriber is not None
         with suppress(StoreUnavailable, sqlite3.OperationalError):
             for at in range(process.committed, upto):
@@ -130,12 +130,12 @@ class Stores:
     def _let_others(self, process: "Process") -> None:
         """Let other processes run while the transaction is open."""
         for _ in range(self._rng.choice([0, 0, 1, 5])):
-            self._world.let_others()
+            self._sim.let_others()
             if process.dead:
                 raise GreenletExit
 
     def _die_perhaps(self, process: "Process") -> None:
-        if self._world.has("crashes") and not self._world.healing and self._rng.random() < 0.05:
+        if self._sim.has("crashes") and not self._sim.healing and self._rng.random() < 0.05:
             process.dead = True
             raise SimCrash
 

@@ -62,15 +62,15 @@ class Twin:
 class YieldingTransport(SimTransport):
     """Yields to other processes before and after each network call."""
 
-    def __init__(self, world: "TwinWorld", twin: Twin) -> None:
-        super().__init__(world.kafka, world.rng, world.pass_time, most=3)
-        self.world, self.twin = world, twin
+    def __init__(self, sim: "TakeoverSimulation", twin: Twin) -> None:
+        super().__init__(sim.kafka, sim.rng, sim.pass_time, most=3)
+        self.sim, self.twin = sim, twin
 
     def _others(self) -> None:
         if self.twin.subscriber is not None:
             ready = self.twin.subscriber._session.ready
             self.twin.seen_g = max(self.twin.seen_g, ready.max_g(len(ready)))
-        self.world.let_others()
+        self.sim.let_others()
 
     def end_offsets(self, partitions: Iterable[Partition], *, once: bool = False) -> dict[Partition, int]:
         self._others()
@@ -87,13 +87,13 @@ class YieldingTransport(SimTransport):
     def send(self, partition: Partition, key: bytes | None, value: bytes | None, **rest: Any) -> int:
         self._others()
         if partition.topic == "d.control" and not self.twin.started:
-            self.twin.asked_at = self.world.moment
+            self.twin.asked_at = self.sim.moment
         offset = super().send(partition, key, value, **rest)
         self._others()
         return offset
 
 
-class TwinWorld:
+class TakeoverSimulation:
     """`run` lets processes of one id race. `heal` lets one last process receive all pending events."""
 
     def __init__(self, seed: int) -> None:

@@ -13,7 +13,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Renew, Request, Subscribe, Unsubscribe, Withdraw
 
 if TYPE_CHECKING:
-    from sim.world import World
+    from sim.simulation import Simulation
 
 TENANTS = ("s", "s00", "s0.", "s1:", "S0", "sequencer", "job", "renew", "reject")
 """Ids that resemble those of honest subscribers and the job, and the prefixes of keys on the grants topic."""
@@ -24,9 +24,9 @@ _MOST_CLIMBED = 4
 class Tenants:
     """The hostile tenants of a run."""
 
-    def __init__(self, world: "World") -> None:
-        self._world, self._rng = world, world.rng
-        self._control = Partition(world.names.control, 0)
+    def __init__(self, sim: "Simulation") -> None:
+        self._sim, self._rng = sim, sim.rng
+        self._control = Partition(sim.names.control, 0)
         self._ownership: set[tuple[str, str, int]] = set()
         """The id and nonce of each honest process, and the position that it gave for its grant."""
 
@@ -38,17 +38,17 @@ class Tenants:
             return
         id_, copied = self._rng.choice(TENANTS), self._rng.choice(honest[-3:])
         for request in self._rng.choice([self._climbing, self._any])(id_, copied):
-            value = signed(request, self._world.keys.at_hand(), self._world.domain.name)
-            self._world.kafka.append(self._control, key=self._rng.choice([id_, copied["id"]]).encode(), value=value)
+            value = signed(request, self._sim.keys.at_hand(), self._sim.domain.name)
+            self._sim.kafka.append(self._control, key=self._rng.choice([id_, copied["id"]]).encode(), value=value)
 
     def _honest(self) -> list[dict[str, Any]]:
-        found = (read_request(record.value) for record in self._world.kafka.logs.get(self._control, [])[-40:])
-        asked = [(process.id, process.nonce) for process in self._world.by_nonce.values()]
+        found = (read_request(record.value) for record in self._sim.kafka.logs.get(self._control, [])[-40:])
+        asked = [(process.id, process.nonce) for process in self._sim.by_nonce.values()]
         return [one for one in found if (one.get("id"), one.get("nonce")) in asked and "generation" in one]
 
     def _held(self, id_: str) -> tuple[int, str]:
         """Return the generation and nonce of the id according to the responses so far."""
-        answers = reversed(self._world.sequencer.answers)
+        answers = reversed(self._sim.sequencer.answers)
         return next(((answer.generation, answer.nonce) for answer in answers if answer.id == id_), (0, "x"))
 
     def _climbing(self, id_: str, copied: dict[str, Any]) -> list[Request]:
@@ -74,14 +74,14 @@ class Tenants:
     def _subscribe(self, id_: str, generation: int, nonce: str) -> Subscribe:
         """Build a subscription, possibly to unused topics or with end offsets and partitions that never existed."""
         rng = self._rng
-        topics = tuple(sorted({*self._world.some_topics(), *rng.sample(["t", "t00", "s0"], rng.randint(0, 1))}))
+        topics = tuple(sorted({*self._sim.some_topics(), *rng.sample(["t", "t00", "s0"], rng.randint(0, 1))}))
         ends = {number: rng.choice([0, 1, 10**12]) for number in rng.sample(range(14), rng.randint(0, 4))}
         lease_s = rng.choice([0, 1, 1, 5])
         return Subscribe(id=id_, generation=generation, nonce=nonce, topics=topics, lease_s=lease_s, stamps_ends=ends)
 
     def _note_grants(self) -> None:
         """Record the grant that each process holds. Few would reveal a wrong one through their next request."""
-        alive = self._world.turns.alive
+        alive = self._sim.turns.alive
         self._ownership |= {
             (one.id, one.nonce, one.subscriber.granted_g) for one in alive if one.subscriber is not None
         }
@@ -91,6 +91,6 @@ class Tenants:
         strange = self._ownership - {(told.id, told.nonce, told.g) for told in truth.told if told.kind == "Grant"}
         assert not strange, f"(id, nonce, g) {min(strange)} holds a grant that is not its own"
         refused = {(told.id, told.nonce) for told in truth.told if told.kind == "Rejection"}
-        for process in self._world.by_nonce.values():
+        for process in self._sim.by_nonce.values():
             is_true = process.ended != "Rejected" or (process.id, process.nonce) in refused
             assert is_true, f"{process}: rejected for a tenant's request"

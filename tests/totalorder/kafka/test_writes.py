@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from harness.logs import by_us
 from kafka.errors import KafkaTimeoutError
-from sim.small_domain import World
+from sim.small_domain import Simulation
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.base_transport import ANSWER_S, KafkaTransport, TopicDescription
@@ -93,10 +93,10 @@ def test_ack_and_close_wait_once_and_not_twice_for_an_outage(
     clock: Clock, monkeypatch: pytest.MonkeyPatch, silent_s: int
 ) -> None:
     """This also holds if reads have already used up part of the outage timeout."""
-    world = World()
-    transport = world.transport()
-    subscriber = world.subscriber("a", transport=transport)
-    world.publish("a")
+    sim = Simulation()
+    transport = sim.transport()
+    subscriber = sim.subscriber("a", transport=transport)
+    sim.publish("a")
     event = subscriber.poll(60)
     assert event is not None
     away, begun = Slow(clock, 1e9), clock.now

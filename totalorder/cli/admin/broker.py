@@ -11,7 +11,7 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from totalorder.cli.options import Json, on_hangup, said_if_long
+from totalorder.cli.options import Json, notice_if_slow, on_hangup
 from totalorder.errors import BrokerUnavailable
 
 _USUAL_PORT = 9092
@@ -64,7 +64,7 @@ def run(
         if nodes > 1:
             _run_cluster(nodes, port or None, data_dir, as_json=as_json)
         with closing(LocalBroker(port=port or None, data_dir=data_dir)) as broker:
-            with nullcontext() if as_json else said_if_long("starting Kafka…"):
+            with nullcontext() if as_json else notice_if_slow("starting Kafka…"):
                 broker.start()
             _announce(broker.bootstrap_servers, broker.data_dir, broker.log_path, as_json=as_json)
             broker.wait()
@@ -79,7 +79,7 @@ def _run_cluster(count: int, port: int | None, data_dir: Path | None, *, as_json
     from totalorder.local_cluster import LocalCluster
 
     with closing(LocalCluster(count, port=port, data_dir=data_dir)) as cluster:
-        with nullcontext() if as_json else said_if_long("starting Kafka…"):
+        with nullcontext() if as_json else notice_if_slow("starting Kafka…"):
             cluster.start()
         running = dict(enumerate(cluster.nodes, 1))
         nodes = [

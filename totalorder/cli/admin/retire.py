@@ -16,7 +16,7 @@ from totalorder.cli.options import (
     Json,
     Kafka,
     kafka_settings,
-    said_if_long,
+    notice_if_slow,
 )
 from totalorder.errors import Error, SettingsError
 from totalorder.text import did_you_mean
@@ -60,7 +60,7 @@ def run(
     topic_id = _id_of(topic, bootstrap_servers, settings)
     transport = KafkaPythonTransport(bootstrap_servers, settings)
     try:
-        with said_if_long(f"Waiting for the sequencer of domain {domain} …"):
+        with notice_if_slow(f"Waiting for the sequencer of domain {domain} …"):
             answer = _asked(transport, names, topic, topic_id, wait_s, signer)
     finally:
         transport.close()

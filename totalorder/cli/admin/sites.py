@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.options import Json, printable, said_if_long
+from totalorder.cli.options import Json, notice_if_slow, printable
 
 if TYPE_CHECKING:
     from totalorder.sites.admin import FederationAdmin
@@ -38,7 +38,7 @@ def _admin(path: str, timeout_s: float) -> Iterator["FederationAdmin"]:
 
     federation = Federation.load(path)
     with closing(KafkaLinks(federation)) as links:
-        with said_if_long(f"waiting for the sites of federation {federation.name} … (Ctrl-C stops)"):
+        with notice_if_slow(f"waiting for the sites of federation {federation.name} … (Ctrl-C stops)"):
             admin = FederationAdmin(federation, links, timeout_s)
         yield admin
 

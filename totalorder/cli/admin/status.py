@@ -19,8 +19,8 @@ from totalorder.cli.options import (
     Kafka,
     json_line,
     kafka_settings,
+    notice_if_slow,
     printable,
-    said_if_long,
 )
 from totalorder.errors import Error, SettingsError
 
@@ -68,7 +68,7 @@ def run(
     observer = DomainObserver(KafkaProbe(bootstrap_servers, settings), domain, max_lag_s=max_lag_s)
     with closing(observer), ExitStack() as stack:
         if not watch and metrics_port is None:
-            with said_if_long(f"Checking domain {domain} on {bootstrap_servers} …"):
+            with notice_if_slow(f"Checking domain {domain} on {bootstrap_servers} …"):
                 status = observer.status()
             _show(status, as_json=as_json)
             raise typer.Exit(1 if status.problems else 0)

@@ -17,7 +17,7 @@ from totalorder.cli.options import (
     Kafka,
     json_line,
     kafka_settings,
-    said_if_long,
+    notice_if_slow,
 )
 from totalorder.errors import Error, Rejected, SequencerUnavailable, SettingsError
 from totalorder.text import did_you_mean
@@ -61,7 +61,7 @@ def end(
 
     names, signatures = DomainTopics(domain=domain), read_signatures(control_key_file, domain)
     with closing(KafkaPythonTransport(bootstrap_servers, settings)) as transport:
-        with said_if_long(f"Waiting for the sequencer of domain {domain} …"):
+        with notice_if_slow(f"Waiting for the sequencer of domain {domain} …"):
             ended, grants_end = _newest_change(transport, names, id)
             if not isinstance(ended, Ended) or ended.reason == "expired":
                 signer = signatures.signer(id) if signatures else None

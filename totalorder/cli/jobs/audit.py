@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from totalorder.cli.options import Json, escape_controls, json_line, pairs, said_if_long, spark_settings
+from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, pairs, spark_settings
 from totalorder.errors import LimitExceeded, SettingsError, StateError
 from totalorder.java import SHORT_RUN
 from totalorder.text import few
@@ -139,7 +139,7 @@ def run(
     with _session(tables, spark_settings(spark)) as (root, session):
         from totalorder.sinks.audit.evidence import Evidence
 
-        evidence = Evidence(root, session, on_spark=engine == "spark" or bool(sql or values), said=said_if_long)
+        evidence = Evidence(root, session, on_spark=engine == "spark" or bool(sql or values), said=notice_if_slow)
         try:
             if incremental:
                 results = _audit_new(evidence, most_rows, acknowledge=acknowledge, as_json=as_json)
@@ -175,7 +175,7 @@ def _audit_window(
     not_compared = evidence.too_late(window) if at_floor else []
     with evidence.open(window, named) as auditor:
         auditor.check({f"the audit {audit.name}": audit.sql for audit in asked if own}, values)
-        auditor.count(said_if_long)
+        auditor.count(notice_if_slow)
         evidence.check_retained(window)
         screen = _Lines() if as_json else _Board([audit.titled(values) for audit in asked])
         results = []
@@ -187,7 +187,7 @@ def _audit_window(
             not_compared += [crossing.what for crossing in boundary.crossings(auditor, NO_POSITION)]
         screen.end(auditor.known(), auditor.not_judged(), window.after.g, not_compared)
         if html is not None:
-            with said_if_long("Writing the report …"):
+            with notice_if_slow("Writing the report …"):
                 report.write_report(html, auditor, results, tables=evidence.root, not_compared=not_compared)
             if not as_json:
                 print(f"The report is {html}.")
@@ -245,7 +245,7 @@ def _audit_sites(path: str, spark: Mapping[str, str], most_rows: int, *, as_json
     roots = {site: expand_home(root) for site, root in audit.lineage_roots(federation).items()}
     for root in roots.values():
         check_root(root)
-    with said_if_long("Reading the seals …"):
+    with notice_if_slow("Reading the seals …"):
         absences = audit.read_absences(federation)
     # The session needs the file system libraries if any root is a URI.
     with opened(max(roots.values(), key=lambda root: "://" in root), spark, []):
@@ -286,7 +286,7 @@ def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> 
 
     with _session(tables, spark) as (root, session):
         started = session()
-        with said_if_long("Opening the tables …"):
+        with notice_if_slow("Opening the tables …"):
             auditor = Auditor(started, root, sql=sql)
         yield auditor
 
@@ -311,7 +311,7 @@ def _session(tables: str, spark: Mapping[str, str]) -> Iterator[tuple[str, Calla
 
         @cache
         def started() -> "SparkSession":
-            with said_if_long("Spark is starting …"):
+            with notice_if_slow("Spark is starting …"):
                 own = session.start_delta_session("totalorder audit", SQL_CONF | _JAVA | dict(spark), root=tables)
             ends.callback(session.end_session, own)
             own.sparkContext.setLogLevel("OFF")

@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from totalorder.cli.jobs.audit import Parameters, Spark, Tables, opened, parameters, show_rows
-from totalorder.cli.options import Json, json_line, said_if_long, spark_settings
+from totalorder.cli.options import Json, json_line, notice_if_slow, spark_settings
 
 
 def register(app: typer.Typer) -> None:
@@ -35,7 +35,7 @@ def run(
     check_values({"the query": parameters_of(query)}, values)
     with opened(tables, spark_settings(spark), [query]) as auditor:
         auditor.check({"the query": query}, values)
-        with said_if_long("Running the query …"):
+        with notice_if_slow("Running the query …"):
             columns, rows = auditor.query(query, values, most_rows=most_rows + 1)
     if as_json:
         for row in rows[:most_rows]:

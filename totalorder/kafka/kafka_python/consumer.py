@@ -170,7 +170,7 @@ class KafkaPythonConsumer:
         found = self.consumer._subscription.assignment[TopicPartition(*at)].position
         return self.next[at] if found is None else int(found.offset)
 
-    def positions_to_ask(self) -> dict[NamedPartition, int]:
+    def positions_to_check(self) -> dict[NamedPartition, int]:
         """Returns the next fetch offset of each partition that has no buffered records."""
         return {at: self.position(at) for at in self.next if at not in self._kept}
 

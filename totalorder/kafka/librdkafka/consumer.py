@@ -46,7 +46,7 @@ class _Flow:
     """
 
     __slots__ = (
-        *("confirmed", "failure", "fetched", "first", "is_asked", "is_paused", "kept", "kept_bytes"),
+        *("confirmed", "failure", "fetched", "first", "is_requested", "is_paused", "kept", "kept_bytes"),
         *("after_record", "leader_epoch", "missed", "topic_id"),
     )
 
@@ -57,7 +57,7 @@ class _Flow:
         self.kept: list[Record] = []
         self.kept_bytes = 0
         self.is_paused = False
-        self.is_asked = False
+        self.is_requested = False
         """Whether the partition is assigned in librdkafka, or is about to be."""
         self.failure: KafkaError | None = None
         """The error that follows the buffered records."""
@@ -156,7 +156,7 @@ class LibrdkafkaConsumer:
         """Returns the next offset to read, past any trailing gap. Sends no request."""
         return self._flows[at].next
 
-    def positions_to_ask(self) -> dict[NamedPartition, int]:
+    def positions_to_check(self) -> dict[NamedPartition, int]:
         """Returns the next fetch offset of each partition that has no buffered records."""
         return {at: flow.fetched for at, flow in self._flows.items() if not flow.kept}
 
@@ -194,7 +194,7 @@ class LibrdkafkaConsumer:
     def replace(self, consumer: Any) -> None:
         """Continues with another librdkafka consumer after the buffered records, and closes the current one."""
         former, self._consumer = self._consumer, consumer
-        self._to_start = {at for at, flow in self._flows.items() if flow.is_asked}
+        self._to_start = {at for at, flow in self._flows.items() if flow.is_requested}
         self._assigned, self._to_stop, self._known = set(), set(), set()
         former.close()
         self._apply_assignment()
@@ -243,7 +243,7 @@ class LibrdkafkaConsumer:
         """Handles a run of messages from one partition, or a single error message."""
         topic, number, error = messages[0].topic(), messages[0].partition(), messages[0].error()
         flow = self._flows.get((topic, number))  # type: ignore[call-overload]
-        if flow is None or not flow.is_asked:
+        if flow is None or not flow.is_requested:
             if error is not None and topic is not None and number is None:
                 self._fail([at for at in self._flows if at.topic == topic], error)
             return
@@ -358,18 +358,18 @@ class LibrdkafkaConsumer:
         share = max(1, len(self._full))
         for at in places:
             flow = self._flows[at]
-            if flow.is_asked:
+            if flow.is_requested:
                 if flow.is_kept_beyond(share):
                     self._stop(at, flow)
             elif flow.failure is None and not flow.is_kept_beyond(2 * share):
                 self._start(at, flow)
 
     def _start(self, at: NamedPartition, flow: _Flow) -> None:
-        flow.is_asked = True
+        flow.is_requested = True
         self._to_start.add(at)
 
     def _stop(self, at: NamedPartition, flow: _Flow) -> None:
-        flow.is_asked = False
+        flow.is_requested = False
         self._to_start.discard(at)
         if at in self._assigned:
             self._to_stop.add(at)

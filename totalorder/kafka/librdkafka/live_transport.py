@@ -37,7 +37,7 @@ class LibrdkafkaLiveTransport(LibrdkafkaTransport):
         """True between the fetches of a steady flow, where a check of topic ids is usually made in advance."""
         return is_lively(self._received_at) and self._others.is_drained and not self._by_id.due
 
-    def _ask(self) -> None:
+    def _request_ids(self) -> None:
         """Confirms the records of recently checked topics, and repeats a check before it runs out.
 
         On a far link, a check stays valid for two more round trips. librdkafka fetches by topic id, so it needs those
@@ -55,7 +55,7 @@ class LibrdkafkaLiveTransport(LibrdkafkaTransport):
             return
         if self._others.doubtful and (round_trip_s > _FAR_S or self._are_many_active(now)):
             self._identify_at = 0.0
-        super()._ask()
+        super()._request_ids()
         self._time_request()
 
     def _are_many_active(self, now: float) -> bool:
@@ -64,9 +64,9 @@ class LibrdkafkaLiveTransport(LibrdkafkaTransport):
     def _time_request(self) -> None:
         """Times a new request in the thread that sends it, so that the pause and the application do not count."""
         if (request := self._id_request) is not None:
-            request.answer.add_done_callback(lambda _: self._pacer.responded(time.monotonic() - request.asked))
+            request.response.add_done_callback(lambda _: self._pacer.responded(time.monotonic() - request.sent_at))
 
-    def _compare(self, question: _IdRequest) -> dict[str, TopicDescription]:
-        described = super()._compare(question)
-        self._checks.note(question.by_id & self._by_id.names, question.asked)
+    def _compare(self, request: _IdRequest) -> dict[str, TopicDescription]:
+        described = super()._compare(request)
+        self._checks.note(request.by_id & self._by_id.names, request.sent_at)
         return described

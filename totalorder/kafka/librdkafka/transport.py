@@ -86,11 +86,11 @@ _STALE_S = 2 * ANSWER_S
 class _IdRequest(NamedTuple):
     """A topic id request in flight."""
 
-    asked: float
+    sent_at: float
     by_id: set[str]
     named: set[str]
     doubts: tuple[Doubts, Doubts]
-    answer: "Future[Descriptions]"
+    response: "Future[Descriptions]"
 
 
 class LibrdkafkaTransport(KafkaTransport):
@@ -132,7 +132,7 @@ class LibrdkafkaTransport(KafkaTransport):
         )
         self._id_request: _IdRequest | None = None
         self._has_backlog = False
-        self._ask_at = self._received_at = self._try_again_at = 0.0
+        self._request_at = self._received_at = self._try_again_at = 0.0
         self._closed = False
 
     def _connect(
@@ -195,7 +195,7 @@ class LibrdkafkaTransport(KafkaTransport):
             if any(came):
                 self._received_at, self._has_backlog = time.monotonic(), max(came) > self._most // 2
             self._handle_id_response()
-            self._ask()
+            self._request_ids()
             if found := [*self._first.take(self._most), *self._others.take(self._most)]:
                 return found
         return []
@@ -215,8 +215,8 @@ class LibrdkafkaTransport(KafkaTransport):
 
         Raises permanent errors, and retries as many of the other partitions as it can within _RETRY_S.
         """
-        begun_s, is_known = time.monotonic(), False
-        if begun_s < self._try_again_at:
+        started_s, is_known = time.monotonic(), False
+        if started_s < self._try_again_at:
             return
         for reader in (self._first, self._others):
             while (found := reader.failed()) is not None:
@@ -225,9 +225,9 @@ class LibrdkafkaTransport(KafkaTransport):
                     if is_known and found.at in reader.next:
                         self._check_failed(found)
                 reader.again(found.at)
-                if time.monotonic() - begun_s > _RETRY_S:
+                if time.monotonic() - started_s > _RETRY_S:
                     return
-                self._try_again_at = begun_s + _RETRY_S
+                self._try_again_at = started_s + _RETRY_S
 
     def _check_failed(self, failed: FailedPartition) -> None:
         error: KafkaError = failed.error
@@ -260,10 +260,10 @@ class LibrdkafkaTransport(KafkaTransport):
 
     # --- topic ids ----------------------------------------------------------------------------------------------------
 
-    def _ask(self) -> None:
+    def _request_ids(self) -> None:
         """Requests the ids of topics that have new records or are waiting to be read, and periodically of all."""
         now = time.monotonic()
-        if self._id_request is not None or now < self._ask_at:
+        if self._id_request is not None or now < self._request_at:
             return
         came, due = self._first.doubtful | self._others.doubtful, self._by_id.due
         if not came and not due:
@@ -278,36 +278,36 @@ class LibrdkafkaTransport(KafkaTransport):
 
     def _handle_id_response(self) -> None:
         """Handles the response if it has arrived."""
-        question = self._id_request
-        if question is None or not question.answer.done():
+        request = self._id_request
+        if request is None or not request.response.done():
             return
         self._id_request, now = None, time.monotonic()
         try:
-            described = self._compare(question)
+            described = self._compare(request)
         except KafkaError as error:
-            self._doubt(question)
-            if now - question.asked < _STALE_S:
-                self._record_failure(error, question.asked)
+            self._doubt(request)
+            if now - request.sent_at < _STALE_S:
+                self._record_failure(error, request.sent_at)
         except Error:
-            self._doubt(question)
+            self._doubt(request)
             raise
         else:
-            self._ask_at = now + _PAUSE_PER_PARTITION_S * sum(topic.partitions for topic in described.values())
+            self._request_at = now + _PAUSE_PER_PARTITION_S * sum(topic.partitions for topic in described.values())
             self._client_errors.failure = None
             self._outage.heard()
 
-    def _doubt(self, question: _IdRequest) -> None:
-        self._ask_at = time.monotonic() + _RETRY_S
-        for reader, doubts in zip((self._first, self._others), question.doubts, strict=True):
+    def _doubt(self, request: _IdRequest) -> None:
+        self._request_at = time.monotonic() + _RETRY_S
+        for reader, doubts in zip((self._first, self._others), request.doubts, strict=True):
             reader.doubt(doubts)
 
-    def _compare(self, question: _IdRequest) -> dict[str, TopicDescription]:
+    def _compare(self, request: _IdRequest) -> dict[str, TopicDescription]:
         """Confirms the records fetched before the request, and returns the topics that exist."""
-        described = question.answer.result()
+        described = request.response.result()
         present = {name: topic.topic_id for name, topic in described.items()}
-        self._by_id.compare(question.by_id, present)
-        self._compare_named({name: present[name] for name in question.named & present.keys()})
-        for reader, doubts in zip((self._first, self._others), question.doubts, strict=True):
+        self._by_id.compare(request.by_id, present)
+        self._compare_named({name: present[name] for name in request.named & present.keys()})
+        for reader, doubts in zip((self._first, self._others), request.doubts, strict=True):
             reader.confirm(doubts)
         return described
 
@@ -331,10 +331,10 @@ class LibrdkafkaTransport(KafkaTransport):
         waits: Iterable[float],
     ) -> int:
         """See KafkaTransport."""
-        told: list[tuple[Any, int]] = []
+        outcomes: list[tuple[Any, int]] = []
         try:
             self._producer.produce(
-                partition.topic, partition.number, key, value, headers, lambda *outcome: told.append(outcome)
+                partition.topic, partition.number, key, value, headers, lambda *outcome: outcomes.append(outcome)
             )
         except KafkaException as error:
             raise translated(error.args[0]) from error
@@ -342,8 +342,8 @@ class LibrdkafkaTransport(KafkaTransport):
             raise KafkaTimeoutError(str(error)) from error
         for wait_s in waits:
             self._producer.poll(min(wait_s, SLICE_S))
-            if told:
-                return self._delivered(partition, *told[0])
+            if outcomes:
+                return self._delivered(partition, *outcomes[0])
         raise KafkaTimeoutError
 
     def _delivered(self, partition: Partition, error: Any, offset: int) -> int:

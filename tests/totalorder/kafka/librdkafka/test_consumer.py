@@ -467,7 +467,7 @@ def test_columns_have_what_the_messages_have_one_by_one(calls: list[list[list[Me
             assert flow.kept == twin.records
             assert (flow.fetched, flow.kept_bytes, flow.leader_epoch) == (twin.fetched, twin.bytes, twin.leader_epoch)
             assert type(flow.failure).__name__ == (twin.failure or "NoneType")
-            assert flow.is_asked != twin.is_over
+            assert flow.is_requested != twin.is_over
 
 
 def test_a_backlog_stays_in_the_queue_while_enough_is_kept_that_is_not_paused() -> None:

@@ -15,7 +15,7 @@ from totalorder.relay.overlay.tuning import Tuning
 STAMP_DELAY_S = 1.0
 
 
-class World:
+class Simulation:
     """A mesh without faults. Tests add clients and faults themselves, or call `run_with_faults`."""
 
     def __init__(self, seed, relays, tuning=None, *, ring_bytes=10**9, one_tree=False, live_share=0):
@@ -69,12 +69,12 @@ class World:
 class Faults:
     """Each method without an underscore is a fault. A fault that lasts is undone after `seconds`."""
 
-    def __init__(self, world):
-        self._world, self._rng = world, world.rng
+    def __init__(self, sim):
+        self._sim, self._rng = sim, sim.rng
 
     def _set(self, target, name, value, normal, seconds):
         setattr(target, name, value)
-        self._world.clock.after(seconds, setattr, target, name, normal)
+        self._sim.clock.after(seconds, setattr, target, name, normal)
 
     def _kill(self, relay, *, vanish=False):
         # The first relay stays, as the seed that every relay knows. `restart` covers its death.
@@ -89,40 +89,40 @@ class Faults:
 
     def restart(self, relay, seconds):
         relay.kill(vanish=self._rng.random() < 0.3)
-        self._world.start_relay(address=relay.address, seeds=["relay-0"])
+        self._sim.start_relay(address=relay.address, seeds=["relay-0"])
 
     def join(self, relay, seconds):
-        self._world.start_relay()
+        self._sim.start_relay()
 
     def replace_dead(self, relay, seconds):
         if relay.address != "relay-0":
             relay.kill(vanish=self._rng.random() < 0.5)
-            self._world.start_relay(node_id=relay.peer.id)
+            self._sim.start_relay(node_id=relay.peer.id)
 
     def replace_slow(self, relay, seconds):
         if relay.address != "relay-0":
             self.slow_links(relay, seconds)
-            self._world.start_relay(node_id=relay.peer.id)
+            self._sim.start_relay(node_id=relay.peer.id)
 
     def stall(self, relay, seconds):
         relay.stall(seconds)
 
     def partition(self, relay, seconds, *, both_ways=True):
-        network = self._world.network
-        inside = {relay.address} | {other.address for other in self._world.live() if self._rng.random() < 0.3}
+        network = self._sim.network
+        inside = {relay.address} | {other.address for other in self._sim.live() if self._rng.random() < 0.3}
         outside = set(network.relays) - inside
         for cut in [(inside, outside), (outside, inside)][: 1 + both_ways]:
             network.cuts.append(cut)
-            self._world.clock.after(seconds, network.cuts.remove, cut)
+            self._sim.clock.after(seconds, network.cuts.remove, cut)
 
     def one_way_partition(self, relay, seconds):
         self.partition(relay, seconds, both_ways=False)
 
     def reset_links(self, relay, seconds):
-        self._world.network.close_links_to(relay.address)
+        self._sim.network.close_links_to(relay.address)
 
     def lose_messages(self, relay, seconds):
-        self._set(self._world.network, "loss", 0.15, 0.0, seconds)
+        self._set(self._sim.network, "loss", 0.15, 0.0, seconds)
 
     def slow_links(self, relay, seconds):
         self._set(relay, "send_delay", self._rng.uniform(0.5, 2.5), 0.0, seconds)
@@ -135,20 +135,20 @@ class Faults:
         self._set(self._a_root(relay), "kafka_delay", 6.0, 0.0, seconds)
 
     def kafka_outage(self, relay, seconds):
-        for each in self._world.live() if self._rng.random() < 0.3 else [self._a_root(relay)]:
+        for each in self._sim.live() if self._rng.random() < 0.3 else [self._a_root(relay)]:
             self._set(each, "kafka_up", False, True, seconds)
 
     def kill_root(self, relay, seconds):
         self._kill(self._a_root(relay))
 
     def slow_client(self, relay, seconds):
-        self._set(self._rng.choice(self._world.clients), "delay", 2.0, 0.0, seconds)
+        self._set(self._rng.choice(self._sim.clients), "delay", 2.0, 0.0, seconds)
 
     def change_subscription(self, relay, seconds):
-        self._rng.choice(self._world.clients).subscribe(*_subscription(self._rng))
+        self._rng.choice(self._sim.clients).subscribe(*_subscription(self._rng))
 
     def _a_root(self, default):
-        return self._rng.choice([relay for relay in self._world.live() if relay.cursors] or [default])
+        return self._rng.choice([relay for relay in self._sim.live() if relay.cursors] or [default])
 
 
 FAULTS = [name for name in vars(Faults) if not name.startswith("_")]
@@ -181,7 +181,7 @@ def _run_with_faults(seed, live):
         page_bytes=rng.choice((1000, 10**6)),
         history_bytes=rng.choice((3000, 10**6)),
     )
-    world = World(
+    sim = Simulation(
         seed,
         rng.randint(4, 14),
         tuning,
@@ -189,54 +189,54 @@ def _run_with_faults(seed, live):
         one_tree=rng.random() < 0.15,
         live_share=rng.choice((0.7, 1)) if live else 0,
     )
-    faults = Faults(world)
+    faults = Faults(sim)
     for _ in range(8):
-        world.add_client(*_subscription(rng))
+        sim.add_client(*_subscription(rng))
 
     def inject(name):
-        if len(world.live()) > 2:
-            world.count[name] += 1
-            getattr(faults, name)(rng.choice(world.live()), rng.uniform(0.5, LONGEST_FAULT_S))
+        if len(sim.live()) > 2:
+            sim.count[name] += 1
+            getattr(faults, name)(rng.choice(sim.live()), rng.uniform(0.5, LONGEST_FAULT_S))
 
     def run_one_second(*, impatient):
-        world.clock.run(1)
-        for client in world.clients:
-            if not client.session.relay.up or (impatient and world.clock.now - client.moved_at > 6):
-                world.count["resumes"] += 1
+        sim.clock.run(1)
+        for client in sim.clients:
+            if not client.session.relay.up or (impatient and sim.clock.now - client.moved_at > 6):
+                sim.count["resumes"] += 1
                 client.connect()
 
     for name in rng.choices(FAULTS, k=14):
-        world.clock.after(rng.uniform(0, FAULTS_S), inject, name)
+        sim.clock.after(rng.uniform(0, FAULTS_S), inject, name)
     for _ in range(int(FAULTS_S + LONGEST_FAULT_S)):
         run_one_second(impatient=True)
     # From here on a client stays with a live relay, so the mesh has to repair itself.
     for _ in range(SETTLE_S):
         run_one_second(impatient=False)
-        if _is_repaired(world):
+        if _is_repaired(sim):
             break
     else:
-        check_leaf_sets(world)
-        check_trees(world)
-    world.publishing = False
+        check_leaf_sets(sim)
+        check_trees(sim)
+    sim.publishing = False
     for _ in range(SETTLE_S):
         run_one_second(impatient=False)
-        if _is_repaired(world) and all(client.position == world.domain.g for client in world.clients):
+        if _is_repaired(sim) and all(client.position == sim.domain.g for client in sim.clients):
             break
-    check_clients(world)
-    check_leaf_sets(world)
-    check_trees(world)
-    if world.live_share == 1:
-        world.clock.run(3)  # A tail that was dropped is requested again within this time.
-        world.domain.add_batch(is_plain=True)
-        world.clock.run(0.9 * STAMP_DELAY_S)
-        check_live(world)
-    return world.count
+    check_clients(sim)
+    check_leaf_sets(sim)
+    check_trees(sim)
+    if sim.live_share == 1:
+        sim.clock.run(3)  # A tail that was dropped is requested again within this time.
+        sim.domain.add_batch(is_plain=True)
+        sim.clock.run(0.9 * STAMP_DELAY_S)
+        check_live(sim)
+    return sim.count
 
 
-def _is_repaired(world):
+def _is_repaired(sim):
     try:
-        check_leaf_sets(world)
-        check_trees(world)
+        check_leaf_sets(sim)
+        check_trees(sim)
     except Violation:
         return False
     return True

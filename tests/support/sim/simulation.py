@@ -110,7 +110,7 @@ FAULTS = {
 """
 
 
-class World:
+class Simulation:
     """One simulation run. Inside a `with` block, `run` takes random steps and `heal` lets all work finish."""
 
     def __init__(self, seed: int, *, without: Iterable[str] = ()) -> None:
@@ -229,7 +229,7 @@ class World:
         """Some of the pub/sub topics."""
         return self.rng.sample(self.topics, self.rng.randint(1, len(self.topics)))
 
-    def __enter__(self) -> "World":
+    def __enter__(self) -> "Simulation":
         """Lower the limits that a small simulation would otherwise never reach."""
         # Many processes decode the same records, which takes a third of the time without a cache.
         self._patches.enter_context(
