@@ -133,26 +133,26 @@ async def async_run(subscriber: AsyncSubscriber[Event], count: int) -> list[Even
     return events
 
 
-FACES = (iterator, async_for, poll, async_poll_batch, poll_batch, async_run, run)
+APIS = (iterator, async_for, poll, async_poll_batch, poll_batch, async_run, run)
 
 
-def life(take: Any, settings: dict[str, Any], count: int, begun: Callable[[], None] = lambda: None) -> list[Event]:
+def life(take: Any, settings: dict[str, Any], count: int, on_started: Callable[[], None] = lambda: None) -> list[Event]:
     topics = ["faces-a", "faces-b"]
     if not asyncio.iscoroutinefunction(take):
         with Subscriber(topics, **settings) as subscriber:
-            begun()
+            on_started()
             return take(subscriber, count)  # type: ignore[no-any-return]
 
     async def main() -> list[Event]:
         async with AsyncSubscriber(topics, **settings) as subscriber:
-            begun()
+            on_started()
             return await take(subscriber, count)  # type: ignore[no-any-return]
 
     return asyncio.run(asyncio.wait_for(main(), 2 * BOUND_S))
 
 
 @pytest.mark.broker
-def test_every_face_goes_on_with_the_one_order_where_another_one_was(
+def test_every_api_resumes_the_order_where_another_stopped(
     broker: LocalBroker, producer: KafkaProducer, domain: str, client: Client
 ) -> None:
     """Each process of one subscriber id uses a different API."""
@@ -168,8 +168,8 @@ def test_every_face_goes_on_with_the_one_order_where_another_one_was(
             producer.send(f"faces-{'ab'[number % 2]}", value=f"{client} {number}".encode())
         producer.flush(10)
 
-    events = life(FACES[0], settings, EACH, lambda: publish(0))
-    for take in FACES[1:]:
+    events = life(APIS[0], settings, EACH, lambda: publish(0))
+    for take in APIS[1:]:
         publish(len(events))
         before = len(events)
         events += life(take, settings, EACH)
@@ -226,8 +226,8 @@ def taken_over(take: Any, a: str, b: str, settings: Callable[[], dict[str, Any]]
     assert [event.g for event in events] == sorted({event.g for event in events})
 
 
-@pytest.mark.parametrize("take", FACES)
-def test_every_face_is_fenced_has_again_what_was_not_acknowledged_and_changes_topics_in_memory(take: Any) -> None:
+@pytest.mark.parametrize("take", APIS)
+def test_every_api_handles_fencing_redelivery_and_topic_changes_in_memory(take: Any) -> None:
     sim = Simulation()
 
     def send(topic: str, value: bytes) -> None:
@@ -239,9 +239,9 @@ def test_every_face_is_fenced_has_again_what_was_not_acknowledged_and_changes_to
 
 @pytest.mark.broker
 @pytest.mark.parametrize(  # a second and a half each
-    "take", [take if take in (poll_batch, async_for) else pytest.param(take, marks=pytest.mark.long) for take in FACES]
+    "take", [take if take in (poll_batch, async_for) else pytest.param(take, marks=pytest.mark.long) for take in APIS]
 )
-def test_every_face_is_fenced_has_again_what_was_not_acknowledged_and_changes_topics(
+def test_every_api_handles_fencing_redelivery_and_topic_changes(
     broker: LocalBroker, producer: KafkaProducer, domain: str, client: Client, take: Any
 ) -> None:
     def send(topic: str, value: bytes) -> None:
@@ -277,18 +277,18 @@ def of_page(page: str, word: str, domain: str, servers: str) -> subprocess.Popen
     return process
 
 
-def said_until(process: subprocess.Popen[str], number: signal.Signals, lines: int) -> list[str]:
+def output_until(process: subprocess.Popen[str], number: signal.Signals, lines: int) -> list[str]:
     """Read some lines of output, stop the process with a signal, and return what it printed."""
     assert process.stdout is not None
     with process.stdout as stdout:
         try:
-            said = [stdout.readline() for _ in range(lines)]
+            output = [stdout.readline() for _ in range(lines)]
             process.send_signal(number)
             process.wait(BOUND_S)
         finally:
             process.kill()
             process.wait(BOUND_S)
-    return said
+    return output
 
 
 @pytest.mark.broker
@@ -297,21 +297,21 @@ def test_the_first_example_of_the_readme(broker: LocalBroker, producer: KafkaPro
     for value in (b"one", b"two"):
         producer.send("faces-a", value=value, partition=0)
     producer.flush(10)
-    assert said_until(process, signal.SIGINT, 2) == ["faces-a b'one'\n", "faces-a b'two'\n"]
+    assert output_until(process, signal.SIGINT, 2) == ["faces-a b'one'\n", "faces-a b'two'\n"]
 
 
 @pytest.mark.broker
-def test_the_readme_s_asyncio_example(broker: LocalBroker, producer: KafkaProducer, domain: str) -> None:
+def test_readme_asyncio_example(broker: LocalBroker, producer: KafkaProducer, domain: str) -> None:
     process = of_page("docs/guides/subscribing.md", "AsyncSubscriber", domain, broker.bootstrap_servers)
     producer.send("faces-b", value=b"seen")
     producer.flush(10)
-    (said,) = said_until(process, signal.SIGINT, 1)
-    assert re.fullmatch(r"\d+ faces-b b'seen'\n", said)
+    (output,) = output_until(process, signal.SIGINT, 1)
+    assert re.fullmatch(r"\d+ faces-b b'seen'\n", output)
     assert process.returncode != 0  # KeyboardInterrupt, as in any program
 
 
 @pytest.mark.broker
-def test_the_readme_s_example_of_run(
+def test_readme_run_example(
     broker: LocalBroker,
     producer: KafkaProducer,
     domain: str,
@@ -324,9 +324,9 @@ def test_the_readme_s_example_of_run(
     for value in (b'{"amount": 7}', b"damaged", b'{"amount": 8}'):
         producer.send("faces-a", value=value, partition=0)
     producer.flush(10)
-    said = said_until(process, signal.SIGTERM, 2)
+    output = output_until(process, signal.SIGTERM, 2)
     assert process.returncode == 0
-    assert [line.split()[1:] for line in said] == [["faces-a", "7"], ["faces-a", "8"]]
+    assert [line.split()[1:] for line in output] == [["faces-a", "7"], ["faces-a", "8"]]
     with pytest.raises(SystemExit):
         main(["parked", "list", "mailer.parked", "--bootstrap-servers", broker.bootstrap_servers])
     assert re.search(r"faces-a#\d+ .*attempt 6: PayloadError: .*JSONDecodeError", capsys.readouterr().out)
@@ -348,8 +348,8 @@ def test_a_parked_event_comes_back(
         with pytest.raises(SystemExit) as done:
             main(["parked", words[0], parking, *words[1:], "--bootstrap-servers", servers])
         captured = capsys.readouterr()
-        said = f"nothing is parked on {parking}\n" if words == ("list",) and not captured.out else ""
-        assert (done.value.code or 0, captured.err) == (0, said)
+        output = f"nothing is parked on {parking}\n" if words == ("list",) and not captured.out else ""
+        assert (done.value.code or 0, captured.err) == (0, output)
         return captured.out
 
     parked("create")

@@ -72,7 +72,7 @@ def agreed(spark: SparkSession, tables: Mapping[str, pa.Table], names: Sequence[
 @pytest.mark.parametrize(
     ("seed", "names"), [(4, HARDEST), *(pytest.param(seed, (), marks=pytest.mark.long) for seed in (4, 2))]
 )
-def test_both_find_the_same_in_a_damaged_world(spark: SparkSession, seed: int, names: Sequence[str]) -> None:
+def test_both_engines_agree_on_damaged_tables(spark: SparkSession, seed: int, names: Sequence[str]) -> None:
     """Damage the tables, since agreeing on no rows proves little. Seed 4 retires a topic; 2 loses unstamped events."""
     rng = random.Random(seed)
     results = agreed(spark, {name: damaged(name, table, rng) for name, table in tables_of(seed).items()}, names)
@@ -80,5 +80,5 @@ def test_both_find_the_same_in_a_damaged_world(spark: SparkSession, seed: int, n
 
 
 @pytest.mark.long
-def test_neither_finds_anything_in_an_honest_world(spark: SparkSession) -> None:
+def test_neither_engine_finds_a_fault_in_correct_tables(spark: SparkSession) -> None:
     assert [result.audit.name for result in agreed(spark, tables_of(1)) if result.verdict == "violated"] == []

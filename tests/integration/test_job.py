@@ -71,7 +71,7 @@ def assert_by_engine(settings: Settings) -> None:
     }
 
 
-def test_stamps_and_grants_are_the_engines(
+def test_stamps_and_grants_match_the_engine(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:
     a, b = new_topic("a", partitions=2), new_topic("b")
@@ -105,7 +105,7 @@ def test_stamps_and_grants_are_the_engines(
 
 @pytest.mark.long
 @pytest.mark.long
-def test_settings_of_spark_that_the_first_run_fixed_stay_as_they_were(
+def test_spark_settings_fixed_by_the_first_run_are_kept(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:
     topic = new_topic("a")
@@ -164,8 +164,8 @@ def test_the_job_continues_after_a_broker_restart(spark: SparkSession, domain: s
                     producer.send(topic, value=b"after").get(60)
             until_processed(sequencer, events=2)
             wait_until(lambda: "the broker answers again" in [line["event"] for line in logs], "the recovery is logged")
-        said = [line["event"] for line in logs]
-        assert said.index("the broker does not answer") < said.index("the broker answers again")
+        messages = [line["event"] for line in logs]
+        assert messages.index("the broker does not answer") < messages.index("the broker answers again")
 
 
 def test_an_event_without_a_topic_can_stop_the_job(
@@ -202,7 +202,7 @@ def test_aborted_transactions_are_never_counted(
 
 
 @pytest.mark.long
-def test_begins_at_the_latest_offset_while_a_transaction_is_open(
+def test_starts_at_the_latest_offset_while_a_transaction_is_open(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:
     topic = new_topic("orders")
@@ -227,12 +227,12 @@ def test_begins_at_the_latest_offset_while_a_transaction_is_open(
     assert_by_engine(settings)
 
 
-def told(logs: Sequence[Mapping[str, Any]], what: str) -> list[str]:
+def logged_topics(logs: Sequence[Mapping[str, Any]], what: str) -> list[str]:
     """Return the topics of the log lines with this event."""
     return [line["topic"] for line in logs if line["event"] == what]
 
 
-def test_topics_and_partitions_come(
+def test_new_topics_and_partitions_are_discovered(
     broker: LocalBroker,
     kafka_admin: KafkaAdminClient,
     producer: KafkaProducer,
@@ -263,11 +263,11 @@ def test_topics_and_partitions_come(
         resource = ConfigResource("topic", second, {"cleanup.policy": "compact,delete"})
         kafka_admin.alter_configs([resource])
         wait_until(
-            lambda: told(logs, "topic compacted") == [second],
+            lambda: logged_topics(logs, "topic compacted") == [second],
             "the topic that became compacted is named",
             bound_s=BOUND_S,
         )
-    assert told(logs, "topic refused") == [refused], "logged once, not at every discovery"
+    assert logged_topics(logs, "topic refused") == [refused], "logged once, not at every discovery"
     kafka_admin.delete_topics([refused])
     assert_by_engine(settings)
 
@@ -292,7 +292,7 @@ def test_checkpoints_that_are_refused(
         Sequencer(lost, spark=spark).start()
 
 
-def test_a_deleted_topic_of_receipts_is_borne_and_made_again(
+def test_deleted_receipts_topic_is_tolerated_and_recreated(
     broker: LocalBroker,
     kafka_admin: KafkaAdminClient,
     producer: KafkaProducer,
@@ -360,7 +360,7 @@ def test_lost_state_is_refused_and_nothing_more_is_stamped(
     assert len(read_log(settings).events()) == 3
 
 
-def test_a_checkpoint_that_is_behind_is_refused_at_every_start_and_left_as_it_is(
+def test_outdated_checkpoint_is_refused_at_every_start_and_left_unchanged(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:
     topic = new_topic("a")
@@ -399,7 +399,7 @@ def forget_loaded_state(spark: SparkSession) -> None:
     jvm.org.apache.spark.sql.execution.streaming.state.StateStore.stop()
 
 
-def test_an_absent_broker_is_named_in_time(tmp_path: Path, domain: str) -> None:
+def test_unreachable_broker_is_reported_in_time(tmp_path: Path, domain: str) -> None:
     settings = settings_for(domain, "127.0.0.1:1", tmp_path, topics=("a",), broker_timeout_s=1)
     with pytest.raises(BrokerUnavailable, match=r"127\.0\.0\.1:1"):
         Sequencer(settings).start()

@@ -17,7 +17,7 @@ def ungated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Line, "_certain", lambda _self, rows, last: int((rows.g <= last).sum()))
 
 
-def test_a_broken_promise_is_found_made_smaller_and_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_violated_guarantee_is_found_shrunk_and_reproducible(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not run(Case(1, STEPS)).failure
     ungated(monkeypatch)
     found = next(outcome for outcome in (run(Case(seed, STEPS)) for seed in range(20)) if outcome.failure)
@@ -44,7 +44,7 @@ def command() -> ModuleType:
 
 
 @pytest.mark.parametrize("jobs", [1, 2])
-def test_the_command_runs_worlds_and_says_what_they_had(
+def test_command_runs_simulations_and_prints_a_summary(
     command: ModuleType, capsys: pytest.CaptureFixture[str], jobs: int
 ) -> None:
     assert command.main(["--seeds=2", "--steps=30", f"--jobs={jobs}"]) == 0
@@ -52,16 +52,16 @@ def test_the_command_runs_worlds_and_says_what_they_had(
 
 
 @pytest.mark.parametrize("wrong", ["--without=rain", "--seeds=0"])
-def test_the_command_refuses_what_it_does_not_know(command: ModuleType, wrong: str) -> None:
+def test_command_refuses_invalid_arguments(command: ModuleType, wrong: str) -> None:
     with pytest.raises(SystemExit) as ended:
         command.main([wrong])
     assert ended.value.code == 2
 
 
-def test_the_command_tells_what_failed_and_how_to_repeat_it(
+def test_command_reports_a_failure_and_how_to_reproduce_it(
     command: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(command, "shrink", lambda failed, tell: failed)
+    monkeypatch.setattr(command, "shrink", lambda failed, report: failed)
     ungated(monkeypatch)
     assert command.main(["--seeds=20", f"--steps={STEPS}", "--jobs=1"]) == 1
     assert "Repeat it: make simulate FROM=" in capsys.readouterr().out

@@ -79,7 +79,7 @@ def test_correct_tables_pass_in_windows_that_follow_the_receipts() -> None:
     assert [one.not_judged for one in outcomes] == [()] * 4
 
 
-def test_a_run_without_new_rows_does_not_say_holds() -> None:
+def test_a_run_without_new_rows_does_not_report_holds() -> None:
     outcome = run(MemoryEvidence(), through(honest(), 2), through(honest(), 2))
     assert (outcome.after_g, outcome.proven_g) == (40, 40)
     assert {result.verdict for result in outcome.results} == {"empty"}

@@ -32,7 +32,7 @@ def test_each_audit_that_judges_has_a_planted_fault() -> None:
     assert {name for _, name, _ in PLANTED} == {audit.name for audit in choose(()) if audit.judges != "never"}
 
 
-def test_all_hold_in_honest_tables() -> None:
+def test_all_audits_hold_on_correct_tables() -> None:
     with DuckAuditor(honest_world(history(1)).arrow()) as auditor:
         assert {result.verdict for result in ask_all(auditor) if result.audit.judges != "never"} == {"holds"}
 
@@ -44,11 +44,13 @@ def test_a_planted_fault_is_found_and_nothing_else(honest: Callable[[], World], 
     result = ask(world, name)
     assert result.verdict == "violated"
     found = rows_of(result)
-    assert [sum(told.items() <= row.items() for row in found) > 0 for told in expected] == [True] * len(found), found
+    assert [sum(fields.items() <= row.items() for row in found) > 0 for fields in expected] == [True] * len(found), (
+        found
+    )
 
 
 @pytest.mark.parametrize("first", [1, 4])
-def test_a_first_batch_that_takes_no_position_misses_none(first: int) -> None:
+def test_first_batch_without_positions_is_not_a_gap(first: int) -> None:
     """Its events name no topic, so it repeats the previous g: 0, or one from before the tables started."""
     world = honest_world(history(1))
     g = max((row["g"] for row in world["batches"] if row["batch"] < first), default=0)
@@ -62,25 +64,25 @@ def test_a_first_batch_that_takes_no_position_misses_none(first: int) -> None:
     assert ask(world, "positions").rows == ((last, "the last of a batch, and missing", None),)
 
 
-def test_of_gaps_only_those_are_excused_that_a_process_without_receipts_was_handed() -> None:
-    world, tables, gaps = next(filter(None, map(with_gaps, (86, *range(1000)))))
-    check_audits(world, tables)
-    for process in world.by_nonce.values():
-        process.handed = [handed for handed in process.handed if handed.event.g != gaps[0]["g"]]
+def test_gap_is_excused_only_if_a_process_without_receipts_delivered_the_event() -> None:
+    sim, tables, gaps = next(filter(None, map(with_gaps, (86, *range(1000)))))
+    check_audits(sim, tables)
+    for process in sim.by_nonce.values():
+        process.deliveries = [delivery for delivery in process.deliveries if delivery.event.g != gaps[0]["g"]]
     with pytest.raises(AssertionError, match="the audit gaps finds"):
-        check_audits(world, tables)
+        check_audits(sim, tables)
 
 
 def with_gaps(seed: int) -> tuple[Simulation, dict[str, pa.Table], list[dict[str, Any]]] | None:
     """Returns a simulation run, its tables and any rows from `gaps`. One seed in fifty has some, such as 86."""
-    with Simulation(seed, without=("live",)) as world:
-        world.run(STEPS)
-        world.heal()
-    lineage = lineage_of(world)
+    with Simulation(seed, without=("live",)) as sim:
+        sim.run(STEPS)
+        sim.heal()
+    lineage = lineage_of(sim)
     tables = {name: lineage.rows(name) for name in TABLES}
     with DuckAuditor(tables) as auditor:
         gaps = rows_of(ask_all(auditor, ["gaps"])[0])
-    return (world, tables, gaps) if gaps else None
+    return (sim, tables, gaps) if gaps else None
 
 
 def test_without_deliveries_there_is_no_latency() -> None:

@@ -27,7 +27,7 @@ def test_two_thousand_runs(first):
     assert sum(map(simulate, range(first, first + 100)), Counter())["delivered"]
 
 
-def test_a_process_that_was_away_while_its_sites_were_sealed_in_turn_stops():
+def test_a_process_that_missed_successive_seals_of_its_sites_stops():
     assert simulate(474)["Fenced"]
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka.serialization import Deserializer, MessageField, SerializationContext
-from harness.handler_apis import Face, rest, sim_with
+from harness.handler_apis import HandlerApi, rest, sim_with
 from sim.small_domain import Simulation, await_ready
 
 from totalorder.errors import HandlerFailed, PayloadError, SettingsError
@@ -38,7 +38,7 @@ def payload(value: bytes | None, deserializer: Callable[[Event], Any], topic: st
     return TypedEvent.of(event(value, topic), deserializer).payload
 
 
-def test_json_by_python() -> None:
+def test_untyped_json() -> None:
     assert payload(b'{"a": [1, "\xc3\xa4"]}', payloads.json) == {"a": [1, "ä"]}
     assert payload(None, payloads.json) is None
     for value in (b"", b"{", b"\xff"):
@@ -49,8 +49,8 @@ def test_json_by_python() -> None:
 def test_json_of_a_type() -> None:
     read = payloads.msgspec(Order)
     assert payload(b'{"amount": 7}', read) == Order(7)
-    for value, said in ((b'{"amount": "7"}', "Expected `int`"), (None, "got `null`"), (b"{", "truncated")):
-        with pytest.raises(PayloadError, match=said):
+    for value, message in ((b'{"amount": "7"}', "Expected `int`"), (None, "got `null`"), (b"{", "truncated")):
+        with pytest.raises(PayloadError, match=message):
             payload(value, read)
 
 
@@ -63,7 +63,7 @@ def test_json_of_a_type_for_each_topic() -> None:
         payload(b"{}", read, "stock")
 
 
-def test_deserializers_of_confluent_are_told_where_the_value_is_from() -> None:
+def test_confluent_deserializers_get_the_serialization_context() -> None:
     asked: list[object] = []
 
     class Own(Deserializer):
@@ -76,7 +76,7 @@ def test_deserializers_of_confluent_are_told_where_the_value_is_from() -> None:
     assert asked == [(b"v", "of-orders", MessageField.VALUE, [("h", b"1")])]
 
 
-def test_a_registry_that_does_not_answer_is_named() -> None:
+def test_unresponsive_registry_is_reported() -> None:
     """The HTTP client's error gives the cause and its request the address. No password may appear."""
 
     class Unanswered(Exception):
@@ -85,13 +85,13 @@ def test_a_registry_that_does_not_answer_is_named() -> None:
     def ask(value: bytes | None, context: SerializationContext) -> Any:
         raise Unanswered("timed out")
 
-    with pytest.raises(PayloadError, match=r"the schema registry at registry\.example:8081 did not answer") as told:
+    with pytest.raises(PayloadError, match=r"the schema registry at registry\.example:8081 did not answer") as raised:
         payload(b"v", payloads.confluent(ask))
-    assert "Unanswered: timed out" in str(told.value)
-    assert "secret" not in str(told.value)
+    assert "Unanswered: timed out" in str(raised.value)
+    assert "secret" not in str(raised.value)
 
 
-def test_without_msgspec_it_is_named() -> None:
+def test_missing_msgspec_is_reported() -> None:
     code = (
         "import sys; sys.modules['msgspec'] = sys.modules['msgspec.json'] = None\n"
         "import totalorder as to\n"
@@ -102,7 +102,7 @@ def test_without_msgspec_it_is_named() -> None:
     assert "pip install '.[msgspec]'" in done.stdout
 
 
-def test_a_payload_is_made_once_and_asked_for_again_when_it_failed() -> None:
+def test_payload_is_cached_and_retried_after_a_failure() -> None:
     asked = 0
 
     def read(_: Event) -> Order:
@@ -114,9 +114,9 @@ def test_a_payload_is_made_once_and_asked_for_again_when_it_failed() -> None:
 
     typed: TypedEvent[Order] = TypedEvent.of(event(b"v"), read)
     assert asked == 0
-    with pytest.raises(PayloadError, match="ConnectionError: no registry") as told:
+    with pytest.raises(PayloadError, match="ConnectionError: no registry") as raised:
         _ = typed.payload
-    assert isinstance(told.value.__cause__, ConnectionError)
+    assert isinstance(raised.value.__cause__, ConnectionError)
     assert typed.payload is typed.payload
     assert asked == 2
     assert typed == event(b"v")
@@ -146,7 +146,7 @@ def numbers() -> Simulation:
 
 
 @pytest.mark.parametrize("take", [poll, batches])
-def test_events_have_payloads_however_they_are_taken(take: Callable[..., list[TypedEvent[Any]]]) -> None:
+def test_events_have_payloads_in_every_api(take: Callable[..., list[TypedEvent[Any]]]) -> None:
     with numbers().subscriber("abc", deserializer=payloads.json) as subscriber:
         await_ready(subscriber, 4)
         events = take(subscriber)
@@ -174,14 +174,14 @@ def test_a_reader_has_payloads_too(take: Callable[..., list[TypedEvent[Any]]]) -
         assert [found.payload for found in take(reader)] == [0, 1, 2, 3]
 
 
-def test_what_a_reader_is_told_of_a_loss_has_no_payload() -> None:
+def test_loss_notice_of_a_reader_has_no_payload() -> None:
     sim = stamped()
     with reader_of(sim) as reader:
         beginning = next(reader).position.at(0)
     sim.kafka.trim(Partition("a", 1), 1)
     with reader_of(sim, deserializer=payloads.json, on_lost="skip", start=beginning) as reader:
-        told = [found.payload if isinstance(found, TypedEvent) else type(found) for found in reader]
-    assert told == [Lost, 1, 2, 3]
+        received = [found.payload if isinstance(found, TypedEvent) else type(found) for found in reader]
+    assert received == [Lost, 1, 2, 3]
 
 
 def test_an_async_subscriber_has_payloads_too() -> None:
@@ -199,15 +199,15 @@ def test_an_async_subscriber_has_payloads_too() -> None:
     asyncio.run(main())
 
 
-def test_without_a_deserializer_events_are_as_ever() -> None:
+def test_events_are_unchanged_without_a_deserializer() -> None:
     with numbers().subscriber("abc") as subscriber:
         await_ready(subscriber, 4)
         assert {type(found) for found in [subscriber.poll(), *subscriber.poll_batch()]} == {Event}
 
 
 @pytest.fixture(params=["run", "async run"])
-def face(request: pytest.FixtureRequest) -> Face:
-    return Face(request.param)
+def api(request: pytest.FixtureRequest) -> HandlerApi:
+    return HandlerApi(request.param)
 
 
 def damaged() -> Simulation:
@@ -217,15 +217,15 @@ def damaged() -> Simulation:
     return sim
 
 
-def test_one_that_cannot_be_read_ends_run_where_it_is(face: Face) -> None:
+def test_unreadable_payload_ends_run_at_its_event(api: HandlerApi) -> None:
     sim, seen = damaged(), list[Any]()
     with pytest.raises(HandlerFailed, match=r"a#2 .*PayloadError: the payload of a#2 .*JSONDecodeError"):
-        face.run(sim, lambda _, found: seen.append(found.payload), settings={"deserializer": payloads.json})
+        api.run(sim, lambda _, found: seen.append(found.payload), settings={"deserializer": payloads.json})
     assert seen == [0]
     assert [found.value for found in rest(sim)] == [b"damaged", b"2"]
 
 
-def test_one_that_cannot_be_read_is_parked_with_its_bytes(face: Face) -> None:
+def test_unreadable_payload_is_parked_with_its_bytes(api: HandlerApi) -> None:
     sim, seen = damaged(), list[Any]()
     sim.kafka.create("s.parked", 1)
     sim.kafka.policies["s.parked"] = "compact"
@@ -236,14 +236,14 @@ def test_one_that_cannot_be_read_is_parked_with_its_bytes(face: Face) -> None:
             subscriber.stop()
 
     settings = {"deserializer": payloads.json}
-    face.run(sim, handle, settings=settings, retry=Retry(times=1), park="s.parked")
+    api.run(sim, handle, settings=settings, retry=Retry(times=1), park="s.parked")
     assert seen == [0, 2]
     (record,) = sim.kafka.ever(Partition("s.parked", 0))
     parked = ParkedEvent.read(record)
     assert (parked.value, parked.about.attempts, parked.about.n) == (b"damaged", 2, 2)
 
 
-def test_what_is_no_function_is_refused() -> None:
+def test_non_callable_deserializer_is_refused() -> None:
     with pytest.raises(SettingsError, match=r"deserializer is not callable: 'json'.*takes an Event"):
         Simulation().subscriber("abc", deserializer="json")
     with pytest.raises(SettingsError, match=r"deserializer is not callable: 'json'.*takes an Event"):

@@ -21,7 +21,7 @@ positions = st.builds(
 
 
 @given(positions)
-def test_a_position_is_read_as_it_was_printed(position: Position) -> None:
+def test_position_round_trips_through_text(position: Position) -> None:
     assert Position.parse(str(position)) == position
     assert pickle.loads(pickle.dumps(position)) == position
 
@@ -32,7 +32,7 @@ def test_a_position_is_read_as_it_was_printed(position: Position) -> None:
      f"shop/{LOG}/٣", f"shop//{LOG}/1", f"/{LOG}/1", f"shop/{LOG}/{MAX_COUNT + 1}", f"shop/{LOG}/1/2", f"sh p/{LOG}/1",
      None, 12, b"shop/x/1"],
 )  # fmt: skip
-def test_what_was_not_printed_by_a_position_is_refused(text: object) -> None:
+def test_invalid_position_text_is_refused(text: object) -> None:
     with pytest.raises(SettingsError):
         Position.parse(text)  # type: ignore[arg-type]
 
@@ -61,7 +61,7 @@ def test_positions_of_two_orders_do_not_compare(other: Position, why: str) -> No
         mine < "5"  # noqa: B015
 
 
-def test_an_event_and_a_batch_say_where_to_go_on() -> None:
+def test_events_and_batches_have_a_resume_position() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab")
     for _ in range(3):
@@ -77,7 +77,7 @@ def test_an_event_and_a_batch_say_where_to_go_on() -> None:
         subscriber.poll_batch(10).position  # noqa: B018
 
 
-def test_where_subscribers_do_not_follow_one_order_there_is_no_position() -> None:
+def test_pairwise_mode_has_no_position() -> None:
     sim = Simulation(min_subscriptions=2)
     subscriber: Subscriber = sim.subscriber("ab")
     sim.publish("a")

@@ -3,7 +3,7 @@
 import pytest
 
 FAST_ON_SPARK = (
-    "integration/test_job.py::test_stamps_and_grants_are_the_engines",
+    "integration/test_job.py::test_stamps_and_grants_match_the_engine",
     "integration/test_end_to_end.py",
     "integration/test_recover.py",
     "integration/test_readme.py",

@@ -61,7 +61,7 @@ def impurities(source: str, packages: set[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("package", sorted(PACKAGES))
-def test_a_pure_package_has_no_clock_no_chance_and_no_io(package: str) -> None:
+def test_pure_package_uses_no_clock_randomness_or_io(package: str) -> None:
     files = sorted((ROOT / package).rglob("*.py"))
     assert len(files) > 4
     sources = {path.name: path.read_text(encoding="utf-8") for path in files}
@@ -84,11 +84,11 @@ def test_a_pure_package_has_no_clock_no_chance_and_no_io(package: str) -> None:
         "open('file')",
     ],
 )
-def test_the_rule_would_see_it(source: str) -> None:
+def test_purity_check_detects_a_violation(source: str) -> None:
     assert impurities(source, PACKAGES["sequencer"])
 
 
-def test_a_subscriber_has_of_the_sequencer_what_goes_over_the_wire() -> None:
+def test_subscriber_imports_only_the_wire_formats_of_the_sequencer() -> None:
     files = sorted((ROOT / "subscriber").rglob("*.py"))
     found = {name for path in files for name in imported(ast.parse(path.read_text(encoding="utf-8")))}
     of_it = {name for name in found if name.startswith("totalorder.sequencer")}

@@ -107,7 +107,7 @@ def test_clients_that_gave_up_on_a_frozen_relay_leave_no_traceback_and_no_sessio
 
 
 @pytest.mark.slow
-def test_a_client_that_says_goodbye_but_never_reads_does_not_keep_its_socket(order, start_relay):
+def test_a_client_that_closes_but_never_reads_does_not_keep_its_socket(order, start_relay):
     relay, request = start_relay(request_timeout_s=1_000), b'{"topics": ["orders"], "start": "shop/log1/0"}'
     order.add("orders", b"x" * 100_000, count=50)
     with relay.raw(UPGRADE, receive_buffer=4_096) as connection:

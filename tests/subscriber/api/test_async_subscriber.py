@@ -412,11 +412,11 @@ def test_cancelled_task_closes_its_subscriber() -> None:
                 published(sim, 1)
                 async for event in subscriber:
                     await subscriber.ack(event)
-                    begun.set()
+                    started.set()
 
-        transport, begun = sim.transport(), asyncio.Event()
+        transport, started = sim.transport(), asyncio.Event()
         task = asyncio.ensure_future(service())
-        await begun.wait()
+        await started.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
@@ -447,13 +447,13 @@ import asyncio, sys, threading
 from sim.small_domain import Simulation
 
 async def main():
-    world, polled = Simulation(), threading.Event()
-    transport = world.transport()
-    subscriber = await world.async_subscriber("abc", transport=transport).start()
+    sim, polled = Simulation(), threading.Event()
+    transport = sim.transport()
+    subscriber = await sim.async_subscriber("abc", transport=transport).start()
 
     def poll(timeout_s):
         polled.set()
-        world.tick(timeout_s)
+        sim.tick(timeout_s)
 
     transport.on_poll = poll
     waits = asyncio.ensure_future(subscriber.poll(1e9))
@@ -486,8 +486,8 @@ def test_process_exits_while_its_subscriber_waits(how: str) -> None:
 
 
 def test_closed_event_loop_causes_no_error_in_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[object] = []
-    monkeypatch.setattr(threading, "excepthook", told.append)
+    calls: list[object] = []
+    monkeypatch.setattr(threading, "excepthook", calls.append)
     owner, go_on = WorkerThread("totalorder-s"), threading.Event()
 
     async def main() -> None:
@@ -497,18 +497,18 @@ def test_closed_event_loop_causes_no_error_in_the_thread(monkeypatch: pytest.Mon
     go_on.set()
     owner.finish()
     wait_until(lambda: not threads(), "the thread ends")
-    assert told == []
+    assert calls == []
 
 
 @pytest.mark.parametrize("raised", [StopIteration(), asyncio.CancelledError(), ValueError()])
 def test_polling_continues_after_any_callback_error(raised: BaseException) -> None:
     sim = Simulation()
 
-    def tell(_: object) -> None:
+    def callback(_: object) -> None:
         raise raised
 
     async def main() -> None:
-        async with sim.async_subscriber("a", on_granted=tell) as subscriber:
+        async with sim.async_subscriber("a", on_granted=callback) as subscriber:
             published(sim, 1)
             with pytest.raises((RuntimeError, asyncio.CancelledError, ValueError)):
                 await asyncio.wait_for(subscriber.poll(30), 20)
@@ -519,23 +519,23 @@ def test_polling_continues_after_any_callback_error(raised: BaseException) -> No
 
 
 def test_callbacks_run_in_the_worker_thread_and_can_schedule_work_in_the_loop() -> None:
-    sim, told = Simulation(), list[Any]()
+    sim, calls = Simulation(), list[Any]()
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
         granted = loop.create_future()
 
-        def tell(news: Granted) -> None:
-            told.append(threading.current_thread().name)
+        def callback(news: Granted) -> None:
+            calls.append(threading.current_thread().name)
             loop.call_soon_threadsafe(granted.set_result, news)
 
-        async with sim.async_subscriber("a", on_granted=tell) as subscriber:
+        async with sim.async_subscriber("a", on_granted=callback) as subscriber:
             published(sim, 1)
             assert await asyncio.wait_for(subscriber.poll(30), 20) is not None
             assert (await granted).topics == ("a",)
 
     asyncio.run(main())
-    assert told == ["totalorder-s"]
+    assert calls == ["totalorder-s"]
 
 
 def test_another_event_loop_is_refused_and_loses_no_events() -> None:

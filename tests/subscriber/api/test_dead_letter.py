@@ -4,7 +4,7 @@ import json
 from typing import Any
 
 import pytest
-from harness.handler_apis import Face, rest, sim_with
+from harness.handler_apis import HandlerApi, rest, sim_with
 from harness.logs import by_us
 from sim.kafka import SimCrash
 from sim.receipts import receipts_of
@@ -20,8 +20,8 @@ AT = Partition(PARKING, 0)
 
 
 @pytest.fixture(params=["run", "async run"])
-def face(request: pytest.FixtureRequest) -> Face:
-    return Face(request.param)
+def api(request: pytest.FixtureRequest) -> HandlerApi:
+    return HandlerApi(request.param)
 
 
 def sim_to_park(count: int) -> Simulation:
@@ -47,12 +47,12 @@ def refuse(*values: bytes) -> Any:
     return handle
 
 
-def test_a_parked_event_has_its_place_and_all_that_it_had_and_the_rest_goes_on(face: Face) -> None:
+def test_parked_event_keeps_its_origin_and_content_and_delivery_continues(api: HandlerApi) -> None:
     sim = sim_to_park(1)
     headers = (("trace", b"7"), ("none", None), ("trace", b"8"))
     sim.kafka.append(Partition("b", 1), key=b"k", value=b"b2", headers=headers, timestamp_ms=2)
     sim.publish("c", "c3")
-    face.run(sim, refuse(b"b2"), retry=Retry(times=2), park=PARKING)
+    api.run(sim, refuse(b"b2"), retry=Retry(times=2), park=PARKING)
     (found,) = parked(sim)
     assert (found.key, found.value, found.headers) == (b"k", b"b2", headers)
     (g,) = (receipt.g for receipt in receipts_of(sim.kafka, "s") if receipt.topic == "b")
@@ -74,11 +74,11 @@ def test_a_parked_event_has_its_place_and_all_that_it_had_and_the_rest_goes_on(f
     assert found.about.parked_ms >= 1_000_000
     assert [receipt.topic for receipt in receipts_of(sim.kafka, "s")] == ["a", "b", "c"]
     assert rest(sim) == []
-    assert face.left is None
+    assert api.left is None
 
 
 @pytest.mark.parametrize("value", [None, b"", b"\x00" * 10])
-def test_values_of_every_kind_come_back(face: Face, value: bytes | None) -> None:
+def test_values_of_every_kind_round_trip(api: HandlerApi, value: bytes | None) -> None:
     """A record with a null value would be a tombstone."""
     sim = sim_to_park(0)
     sim.kafka.append(Partition("b", 0), value=value)
@@ -88,30 +88,30 @@ def test_values_of_every_kind_come_back(face: Face, value: bytes | None) -> None
         refuse(b"c3")(subscriber, event)
         raise ValueError("no")
 
-    face.run(sim, handle, park=PARKING)
+    api.run(sim, handle, park=PARKING)
     assert [found.value for found in parked(sim)] == [value, b"c3"]
     assert all(record.value is not None for record in sim.kafka.ever(AT))
 
 
-def test_it_is_there_before_it_is_acknowledged(face: Face) -> None:
+def test_event_is_parked_before_it_is_acknowledged(api: HandlerApi) -> None:
     sim = sim_to_park(3)
     transport = sim.transport()
-    face.run(sim, refuse(b"b2"), settings={"transport": transport, "receipts": False}, park=PARKING)
-    behind = transport.sent[transport.sent.index(PARKING) + 1 :]
-    assert "d.positions" in behind
+    api.run(sim, refuse(b"b2"), settings={"transport": transport, "receipts": False}, park=PARKING)
+    sent_after = transport.sent[transport.sent.index(PARKING) + 1 :]
+    assert "d.positions" in sent_after
 
 
 @pytest.mark.parametrize("error", [BrokerUnavailable("gone"), Error("too large")])
-def test_what_cannot_be_parked_is_not_acknowledged(face: Face, error: Error) -> None:
+def test_event_that_cannot_be_parked_is_not_acknowledged(api: HandlerApi, error: Error) -> None:
     sim = sim_to_park(3)
     transport = sim.transport()
     transport.refused = {PARKING: error}
     with pytest.raises(type(error), match="gone" if isinstance(error, BrokerUnavailable) else r"b#1 .*max\.message"):
-        face.run(sim, refuse(b"b2"), settings={"transport": transport}, park=PARKING)
+        api.run(sim, refuse(b"b2"), settings={"transport": transport}, park=PARKING)
     assert [event.value for event in rest(sim)] == [b"b2", b"c3"]
 
 
-def test_a_crash_before_it_is_acknowledged_parks_it_again_under_the_same_key() -> None:
+def test_crash_before_the_ack_parks_the_event_again_under_the_same_key() -> None:
     sim = sim_to_park(3)
     transport = sim.transport()
     subscriber = sim.subscriber("abc", transport=transport)
@@ -123,26 +123,26 @@ def test_a_crash_before_it_is_acknowledged_parks_it_again_under_the_same_key() -
 
     with pytest.raises(SimCrash):
         subscriber.run(handle, park=PARKING)
-    Face("run").run(sim, refuse(b"b2"), park=PARKING)
+    HandlerApi("run").run(sim, refuse(b"b2"), park=PARKING)
     keys = [record.key for record in sim.kafka.ever(AT)]
     assert keys == [b"s/b/%b/0/0" % sim.kafka.ids["b"].encode()] * 2
     assert rest(sim) == []
 
 
-def test_without_a_place_to_park_nothing_begins(face: Face) -> None:
+def test_run_refuses_an_invalid_dead_letter_topic(api: HandlerApi) -> None:
     sim = sim_to_park(3)
-    for park, said in (
+    for park, message in (
         ("nowhere", "Dead-letter topic does not exist: 'nowhere'.*totalorder parked create nowhere"),
         ("a", "which the subscriber reads"),
         ("d.control", "or the domain writes"),
         ("", "park is ''"),
     ):
-        with pytest.raises(SettingsError, match=said):
-            face.run(sim, refuse(), park=park)
+        with pytest.raises(SettingsError, match=message):
+            api.run(sim, refuse(), park=park)
     assert len(rest(sim)) == 3
 
 
-def test_after_a_wrong_place_to_park_the_subscriber_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+def test_subscriber_stays_usable_after_an_invalid_dead_letter_topic(caplog: pytest.LogCaptureFixture) -> None:
     sim = sim_to_park(3)
     subscriber = sim.subscriber("abc")
     for park in ("nowhere", "a", "d.control", ""):
@@ -159,34 +159,36 @@ def test_after_a_wrong_place_to_park_the_subscriber_goes_on(caplog: pytest.LogCa
 
 
 @pytest.mark.parametrize(
-    ("policy", "said"),
+    ("policy", "message"),
     [
         ("delete", "'s.parked', which is not compacted .cleanup.policy=delete.. It may .*totalorder parked create"),
         ("compact,delete", "cleanup.policy=compact,delete"),
     ],
 )
-def test_what_expires_or_has_events_of_its_own_is_not_parked_on(face: Face, policy: str, said: str) -> None:
+def test_dead_letter_topic_with_an_unsuitable_cleanup_policy_is_refused(
+    api: HandlerApi, policy: str, message: str
+) -> None:
     """A topic with another team's events must not be written to, whether or not the domain reads it."""
     sim = sim_to_park(3)
     sim.kafka.policies[PARKING] = policy
-    with pytest.raises(SettingsError, match=said):
-        face.run(sim, refuse(b"b2"), park=PARKING)
+    with pytest.raises(SettingsError, match=message):
+        api.run(sim, refuse(b"b2"), park=PARKING)
     assert parked(sim) == []
     assert len(rest(sim)) == 3
 
 
-def test_who_may_not_see_whether_it_expires_is_told_once(face: Face, caplog: pytest.LogCaptureFixture) -> None:
+def test_unreadable_cleanup_policy_causes_one_warning(api: HandlerApi, caplog: pytest.LogCaptureFixture) -> None:
     sim = sim_to_park(3)
     sim.kafka.policies[PARKING] = ""
-    face.run(sim, refuse(b"b2"), park=PARKING)
+    api.run(sim, refuse(b"b2"), park=PARKING)
     assert len(parked(sim)) == 1
-    said = [line for line in by_us(caplog) if "ACLs" in line]
-    assert said == [
+    warnings = [line for line in by_us(caplog) if "ACLs" in line]
+    assert warnings == [
         "ACLs hide the settings of Kafka topic 's.parked': if it is not compacted, parked events will expire"
     ]
 
 
-def test_a_notice_of_loss_is_not_parked(face: Face) -> None:
+def test_a_notice_of_loss_is_not_parked(api: HandlerApi) -> None:
     sim = sim_to_park(3)
     sim.tick(0)
     sim.kafka.trim(Partition("b", 0), 1)
@@ -196,29 +198,29 @@ def test_a_notice_of_loss_is_not_parked(face: Face) -> None:
             raise ValueError("lost")
 
     with pytest.raises(HandlerFailed, match="the loss notice for b"):
-        face.run(sim, handle, settings={"on_lost": "skip"}, park=PARKING)
+        api.run(sim, handle, settings={"on_lost": "skip"}, park=PARKING)
 
 
-def test_an_error_of_any_length_and_kind_of_text_is_kept_in_part(face: Face) -> None:
+def test_error_text_of_any_length_and_content_is_truncated_to_fit(api: HandlerApi) -> None:
     sim = sim_to_park(3)
 
     def handle(subscriber: Any, event: Event) -> None:
         refuse()(subscriber, event)
         raise ValueError("\ud800" + "x" * 1_000_000)
 
-    face.run(sim, handle, park=PARKING)
+    api.run(sim, handle, park=PARKING)
     errors = [found.about.error for found in parked(sim)]
     assert len(errors) == 3
     assert all(error.startswith("ValueError: ?xx") and len(error) == 1_000 for error in errors)
 
 
 @pytest.mark.parametrize("timestamp_ms", [-1, -(2**63)])
-def test_an_event_without_a_time_or_from_before_1970_comes_back(face: Face, timestamp_ms: int) -> None:
+def test_missing_or_negative_timestamp_round_trips(api: HandlerApi, timestamp_ms: int) -> None:
     sim = sim_to_park(1)
     sim.kafka.append(Partition("b", 1), value=b"b2", timestamp_ms=timestamp_ms)
     sim.tick(0)
     sim.publish("c", "c3")
-    face.run(sim, refuse(b"b2"), park=PARKING)
+    api.run(sim, refuse(b"b2"), park=PARKING)
     assert [found.about.timestamp_ms for found in parked(sim)] == [timestamp_ms]
 
 
@@ -231,13 +233,13 @@ def good() -> Record:
     return Record(PARKING, 0, 9, about.key, value, tuple(headers), 0)
 
 
-def test_the_bytes_are_those_of_the_page() -> None:
+def test_record_has_the_documented_format() -> None:
     record = good()
     assert (record.key, record.value) == (b"s/b/i/0/4", b"v")
     assert record.headers[:2] == (("h", b""), ("totalorder.key", b"k"))
-    name, told = record.headers[2]
+    name, header = record.headers[2]
     assert name == "totalorder.parked"
-    assert told == (
+    assert header == (
         b'{"v":1,"domain":"d","id":"s","g":3,"n":1,"topic":"b","kafka_topic":"b","topic_id":"i","partition":0,"offset":4,'
         b'"timestamp_ms":5,"attempts":1,"error":"ValueError","parked_ms":6,"null_value":false,"null_headers":[0]}'
     )
@@ -252,7 +254,7 @@ def with_head(**changes: Any) -> Record:
 
 
 @pytest.mark.parametrize(
-    ("record", "said"),
+    ("record", "message"),
     [
         (good()._replace(headers=()), "last headers"),
         (good()._replace(headers=((KEY_HEADER, b"k"), (HEADER, b"{}"), ("more", b""))), "last headers"),
@@ -278,10 +280,10 @@ def with_head(**changes: Any) -> Record:
         (with_head(null_headers=0), "has no valid null_value and null_headers"),
     ],
 )
-def test_what_is_none_of_ours_is_told_with_the_reason(record: Record, said: str) -> None:
-    with pytest.raises(WireError, match=said):
+def test_foreign_record_is_refused_with_the_reason(record: Record, message: str) -> None:
+    with pytest.raises(WireError, match=message):
         ParkedEvent.read(record)
 
 
-def test_what_says_more_is_read() -> None:
+def test_unknown_fields_are_ignored() -> None:
     assert ParkedEvent.read(with_head(more=1)) == ParkedEvent.read(good())

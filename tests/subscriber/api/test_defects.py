@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
-from harness.handler_apis import BOUND_S, Face, rest, sim_with
+from harness.handler_apis import BOUND_S, HandlerApi, rest, sim_with
 from sim.small_domain import Simulation, take
 
 from totalorder.cli import app
@@ -28,7 +28,7 @@ TAKES: dict[str, Take] = {
     "poll_batch": lambda subscriber: subscriber.poll_batch(5, 20),
     "iterator": next,
 }
-SAID = (
+MESSAGE_PARTS = (
     "an invariant of totalorder does not hold: d.stamps[",
     "] delivered more rows than it released (totalorder.subscriber.delivery.stamps, line ",
     "This is a bug in totalorder, not in your application. No more events are delivered and no position is ",
@@ -37,7 +37,7 @@ SAID = (
 
 
 @pytest.fixture(autouse=True)
-def only_what_is_always_looked_at() -> Iterator[None]:
+def only_default_invariants() -> Iterator[None]:
     with invariants.looking(0):
         yield
 
@@ -58,9 +58,9 @@ def call_of_ours(error: AssertionError) -> NoReturn:
     raise NotImplementedError
 
 
-def assert_reported(error: BaseException, *said: str) -> None:
+def assert_reported(error: BaseException, *parts: str) -> None:
     assert isinstance(error, Defect)
-    assert all(words in str(error) for words in said), str(error)
+    assert all(words in str(error) for words in parts), str(error)
     assert isinstance(error.__cause__, AssertionError)
 
 
@@ -76,7 +76,7 @@ def test_subscriber_repeats_the_defect_and_neither_delivers_nor_writes(name: str
     broken(sim, subscriber)
     with pytest.raises(Defect) as failed:
         TAKES[name](subscriber)
-    assert_reported(failed.value, *SAID)
+    assert_reported(failed.value, *MESSAGE_PARTS)
     calls: list[Take] = [*TAKES.values(), Subscriber.save, lambda subscriber: subscriber.subscribe(["a"])]
     for call in calls:
         with pytest.raises(Defect) as again:
@@ -101,12 +101,12 @@ def test_async_subscriber_raises_the_same_defect() -> None:
 
     with pytest.raises(Defect) as failed:
         asyncio.run(asyncio.wait_for(take_all(), BOUND_S))
-    assert_reported(failed.value, *SAID)
+    assert_reported(failed.value, *MESSAGE_PARTS)
 
 
 @pytest.mark.parametrize("name", ["run", "async run"])
 def test_run_ends_with_the_defect_and_the_next_process_continues(name: str) -> None:
-    sim, seen, face = sim_with(1), list[bytes | None](), Face(name)
+    sim, seen, api = sim_with(1), list[bytes | None](), HandlerApi(name)
 
     def handle(subscriber: Any, event: Event) -> None:
         seen.append(event.value)
@@ -114,9 +114,9 @@ def test_run_ends_with_the_defect_and_the_next_process_continues(name: str) -> N
         broken(sim, getattr(subscriber, "_started", subscriber))
 
     with pytest.raises(Defect) as failed:
-        face.run(sim, handle, retry=Retry(times=None))
-    assert_reported(failed.value, *SAID)
-    assert face.left is failed.value
+        api.run(sim, handle, retry=Retry(times=None))
+    assert_reported(failed.value, *MESSAGE_PARTS)
+    assert api.left is failed.value
     assert [*seen, *(event.value for event in rest(sim))] == [b"a1", b"a2", b"b3"]
 
 
@@ -213,11 +213,11 @@ def test_command_prints_a_defect_with_its_traceback(
     monkeypatch.setattr(domain_source, "transport_of", lambda _: lambda *_, **__: sim.transport())
     with pytest.raises(SystemExit) as end:
         main(["read", "a", "--domain", "d"])
-    told = capsys.readouterr().err
+    stderr = capsys.readouterr().err
     assert end.value.code == 1
-    assert "Traceback (most recent call last)" in told
-    assert 'in _pop\n    assert part.rows >= 0, f"stamps partition' in told
-    last = told.splitlines()[-1]
+    assert "Traceback (most recent call last)" in stderr
+    assert 'in _pop\n    assert part.rows >= 0, f"stamps partition' in stderr
+    last = stderr.splitlines()[-1]
     assert last.startswith("totalorder: an invariant of totalorder does not hold")
     assert all(words in last for words in READ)
 
@@ -228,10 +228,10 @@ def test_command_without_a_subscriber_prints_a_defect(
     monkeypatch.setattr(app, "build_app", lambda: call_of_ours(AssertionError("no such command")))
     with pytest.raises(SystemExit) as end:
         main(["topics"])
-    told = capsys.readouterr().err
+    stderr = capsys.readouterr().err
     assert end.value.code == 1
-    assert "Traceback (most recent call last)" in told
-    assert "totalorder: an invariant of totalorder does not hold: no such command (totalorder.told, line 2" in told
+    assert "Traceback (most recent call last)" in stderr
+    assert "totalorder: an invariant of totalorder does not hold: no such command (totalorder.told, line 2" in stderr
 
 
 # --- assertions in other code -----------------------------------------------------------------------------------------
@@ -280,14 +280,14 @@ def test_callback_assertion_propagates_unchanged() -> None:
 
 @pytest.mark.parametrize("name", ["run", "async run"])
 def test_a_handlers_assertion_is_the_handlers_failure(name: str) -> None:
-    sim, face = sim_with(2), Face(name)
+    sim, api = sim_with(2), HandlerApi(name)
 
     def handle(*_: Any) -> None:
         raise AssertionError("of theirs")
 
     with pytest.raises(HandlerFailed, match="AssertionError: of theirs"):
-        face.run(sim, handle)
-    assert isinstance(face.left, HandlerFailed)
+        api.run(sim, handle)
+    assert isinstance(api.left, HandlerFailed)
 
 
 def test_deserializer_assertion_is_a_payload_error() -> None:

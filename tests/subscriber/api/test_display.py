@@ -11,7 +11,7 @@ from totalorder.errors import Fenced, SettingsError
 from totalorder.subscriber import AsyncSubscriber, Reader, Subscriber
 
 
-def test_a_subscriber_tells_what_it_is_and_how_far() -> None:
+def test_subscriber_repr_shows_identity_and_progress() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", control_key=f"s:{'7a' * 32}")
     assert repr(subscriber) == "<Subscriber 's' of domain 'd', topics a, b: at g 1>"
@@ -26,7 +26,7 @@ def test_a_subscriber_tells_what_it_is_and_how_far() -> None:
     assert repr(subscriber) == "<Subscriber 's' of domain 'd', topics a, b: at g 2, stopped, closed>"
 
 
-def test_a_subscriber_tells_why_it_is_of_no_more_use() -> None:
+def test_subscriber_repr_shows_why_it_is_unusable() -> None:
     sim = Simulation()
     ends, old, torn = sim.subscriber("a", "e"), sim.subscriber("a"), sim.subscriber("a", "t")
     ends.unsubscribe(drain=False)
@@ -47,7 +47,7 @@ def test_a_subscriber_tells_why_it_is_of_no_more_use() -> None:
     assert repr(torn).endswith(", ended by Interrupted, closed>")
 
 
-def test_an_async_subscriber_tells_the_like() -> None:
+def test_async_subscriber_repr_shows_the_same_details() -> None:
     sim = Simulation()
 
     async def main() -> None:
@@ -61,7 +61,7 @@ def test_an_async_subscriber_tells_the_like() -> None:
     asyncio.run(main())
 
 
-def test_a_reader_tells_what_it_reads() -> None:
+def test_reader_repr_shows_what_it_reads() -> None:
     sim = Simulation()
     sim.publish("a")
     sim.tick(0)
@@ -77,7 +77,7 @@ def test_a_reader_tells_what_it_reads() -> None:
 
 
 @pytest.mark.parametrize("kind", [Subscriber, AsyncSubscriber, Reader])
-def test_what_was_never_made_can_be_shown(kind: Any) -> None:
+def test_repr_works_on_an_uninitialized_object(kind: Any) -> None:
     """A debugger does this with the objects in a traceback."""
     made: Any = object.__new__(kind)
     assert repr(made).startswith(f"<{kind.__name__}: not ")

@@ -53,39 +53,39 @@ def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[list[Record]
 
 @pytest.mark.parametrize("m", [1, 2])
 @pytest.mark.parametrize("seed", range(10))
-def test_it_is_as_though_each_was_looked_at(seed: int, m: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fast_path_matches_the_slow_path(seed: int, m: int, monkeypatch: pytest.MonkeyPatch) -> None:
     seen, receipts, saved = life(seed, m=m)
     monkeypatch.setattr(Session, "at_once", lambda _: None)
-    twin = life(seed, m=m)
-    assert (seen, saved) == (twin[0], twin[2])
+    reference = life(seed, m=m)
+    assert (seen, saved) == (reference[0], reference[2])
     assert [receipt._replace(delivered_ms=0) for receipt in receipts] == [
-        receipt._replace(delivered_ms=0) for receipt in twin[1]
+        receipt._replace(delivered_ms=0) for receipt in reference[1]
     ]
-    late_ms = [other.delivered_ms - receipt.delivered_ms for receipt, other in zip(receipts, twin[1], strict=True)]
+    late_ms = [other.delivered_ms - receipt.delivered_ms for receipt, other in zip(receipts, reference[1], strict=True)]
     assert set(late_ms) <= {0, 1}
     assert len(receipts) > 20
 
 
-def test_most_are_handed_out_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_most_events_take_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
     sim = Simulation()
     subscriber = sim.subscriber("abc")
     for at in range(30):
         sim.publish("abc"[at % 3])
     await_ready(subscriber, 30)
-    looked = list[object]()
-    hand_out = Session.deliver_next
+    slow_calls = list[object]()
+    deliver_next = Session.deliver_next
 
-    def look(session: Session) -> Any:
-        looked.append(session)
-        return hand_out(session)
+    def counting(session: Session) -> Any:
+        slow_calls.append(session)
+        return deliver_next(session)
 
-    monkeypatch.setattr(Session, "deliver_next", look)
+    monkeypatch.setattr(Session, "deliver_next", counting)
     events = take(subscriber, 30)
     assert [event.g for event in events] == sorted({event.g for event in events})
-    assert len(looked) < 15
+    assert len(slow_calls) < 15
 
 
-def test_a_loss_that_somebody_looked_at_still_stops_it() -> None:
+def test_loss_inspected_by_metrics_still_stops_the_subscriber() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a")
     for _ in range(4):
@@ -96,11 +96,11 @@ def test_a_loss_that_somebody_looked_at_still_stops_it() -> None:
     sim.tick(0)
     for number in range(2):
         sim.kafka.trim(Partition("a", number), 3)
-    handed = take(subscriber, 3)
+    delivered = take(subscriber, 3)
     while len(subscriber._session.ready) < 2:
         subscriber._session.pump(0)
-    handed += take(subscriber, 1)
+    delivered += take(subscriber, 1)
     assert subscriber.metrics().ready > 0  # this builds the first event to get its age
     with pytest.raises(EventsLost):
         subscriber.poll(60)
-    assert [event.value for event in handed] == [b"a1", b"a2", b"a3", b"a4"]
+    assert [event.value for event in delivered] == [b"a1", b"a2", b"a3", b"a4"]

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from harness.handler_apis import BOUND_S, Face, rest, sim_with
+from harness.handler_apis import BOUND_S, HandlerApi, rest, sim_with
 from harness.logs import by_us
 from sim.receipts import receipts_of
 from waiting import wait_until
@@ -20,11 +20,11 @@ from totalorder.subscriber import Event, Lost, Retry
 
 
 @pytest.fixture(params=["run", "async run"])
-def face(request: pytest.FixtureRequest) -> Face:
-    return Face(request.param)
+def api(request: pytest.FixtureRequest) -> HandlerApi:
+    return HandlerApi(request.param)
 
 
-def test_each_event_is_acknowledged_when_its_handler_returns(face: Face) -> None:
+def test_each_event_is_acknowledged_when_its_handler_returns(api: HandlerApi) -> None:
     sim, seen = sim_with(6), list[bytes | None]()
 
     def handle(subscriber: Any, event: Event) -> None:
@@ -33,13 +33,13 @@ def test_each_event_is_acknowledged_when_its_handler_returns(face: Face) -> None
         if len(seen) == 4:
             subscriber.stop()
 
-    face.run(sim, handle)
+    api.run(sim, handle)
     assert seen == [b"a1", b"b2", b"c3", b"a4"]
     assert [event.value for event in rest(sim)] == [b"b5", b"c6"]
-    assert face.left is None
+    assert api.left is None
 
 
-def test_without_a_choice_the_first_failure_ends_it_and_loses_nothing(face: Face) -> None:
+def test_first_failure_ends_run_by_default_and_loses_nothing(api: HandlerApi) -> None:
     sim, seen = sim_with(4), list[bytes | None]()
 
     def handle(_: Any, event: Event) -> None:
@@ -49,17 +49,17 @@ def test_without_a_choice_the_first_failure_ends_it_and_loses_nothing(face: Face
 
     with pytest.raises(
         HandlerFailed, match=r"failed on b#1 \(b\[0\]@0, g 3\) at attempt 1: ValueError: no such"
-    ) as told:
-        face.run(sim, handle)
-    assert isinstance(told.value.__cause__, ValueError)
+    ) as raised:
+        api.run(sim, handle)
+    assert isinstance(raised.value.__cause__, ValueError)
     assert seen == [b"a1", b"b2"]
     # Acknowledging a later event would acknowledge this one too.
-    assert isinstance(face.left, HandlerFailed)
-    assert "without acknowledging" in str(face.left)
+    assert isinstance(api.left, HandlerFailed)
+    assert "without acknowledging" in str(api.left)
     assert [event.value for event in rest(sim)] == [b"b2", b"c3", b"a4"]
 
 
-def test_retries_hold_the_order_and_wait_longer_each_time(face: Face, caplog: pytest.LogCaptureFixture) -> None:
+def test_retries_keep_the_order_and_back_off(api: HandlerApi, caplog: pytest.LogCaptureFixture) -> None:
     sim, seen = sim_with(3), list[tuple[bytes | None, float]]()
 
     def handle(subscriber: Any, event: Event) -> None:
@@ -70,7 +70,7 @@ def test_retries_hold_the_order_and_wait_longer_each_time(face: Face, caplog: py
             subscriber.stop()
 
     with caplog.at_level(logging.WARNING, "totalorder.subscriber"):
-        face.run(sim, handle, retry=Retry(first_s=1, most_s=5))
+        api.run(sim, handle, retry=Retry(first_s=1, most_s=5))
     assert [value for value, _ in seen] == [b"a1"] * 5 + [b"b2", b"c3"]
     times = [at for _, at in seen]
     waits = [round(after - before) for before, after in pairwise(times[:5])]
@@ -79,7 +79,7 @@ def test_retries_hold_the_order_and_wait_longer_each_time(face: Face, caplog: py
     assert [receipt.g for receipt in receipts_of(sim.kafka, "s")] == [2, 3, 4]
 
 
-def test_attempts_that_are_used_up_end_it(face: Face) -> None:
+def test_exhausted_attempts_end_run(api: HandlerApi) -> None:
     sim, seen = sim_with(2), list[bytes | None]()
 
     def handle(_: Any, event: Event) -> None:
@@ -87,12 +87,12 @@ def test_attempts_that_are_used_up_end_it(face: Face) -> None:
         raise ValueError("never")
 
     with pytest.raises(HandlerFailed, match="at attempt 3"):
-        face.run(sim, handle, retry=Retry(times=2))
+        api.run(sim, handle, retry=Retry(times=2))
     assert seen == [b"a1"] * 3
     assert [event.value for event in rest(sim)] == [b"a1", b"b2"]
 
 
-def test_the_lease_is_renewed_while_it_waits(face: Face) -> None:
+def test_lease_is_renewed_during_backoff(api: HandlerApi) -> None:
     sim, failures = sim_with(1), 0
 
     def handle(subscriber: Any, _: Event) -> None:
@@ -102,12 +102,12 @@ def test_the_lease_is_renewed_while_it_waits(face: Face) -> None:
             raise ValueError("not yet")
         subscriber.stop()
 
-    face.run(sim, handle, settings={"lease_s": 20}, retry=Retry(first_s=15, most_s=15))
+    api.run(sim, handle, settings={"lease_s": 20}, retry=Retry(first_s=15, most_s=15))
     assert sim.now > 300
     assert rest(sim) == []
 
 
-def test_stop_between_two_attempts_leaves_the_event_to_the_next_one(face: Face) -> None:
+def test_stop_between_attempts_leaves_the_event_to_the_next_process(api: HandlerApi) -> None:
     sim, seen = sim_with(2), list[bytes | None]()
 
     def handle(subscriber: Any, event: Event) -> None:
@@ -115,13 +115,13 @@ def test_stop_between_two_attempts_leaves_the_event_to_the_next_one(face: Face) 
         subscriber.stop()
         raise ValueError("no")
 
-    face.run(sim, handle, retry=Retry(first_s=1e6, most_s=1e6))
+    api.run(sim, handle, retry=Retry(first_s=1e6, most_s=1e6))
     assert seen == [b"a1"]
-    assert isinstance(face.left, HandlerFailed)
+    assert isinstance(api.left, HandlerFailed)
     assert [event.value for event in rest(sim)] == [b"a1", b"b2"]
 
 
-def test_another_process_that_takes_over_ends_the_attempts(face: Face) -> None:
+def test_another_process_that_takes_over_ends_the_attempts(api: HandlerApi) -> None:
     sim, seen = sim_with(2), list[bytes | None]()
 
     def handle(_: Any, event: Event) -> None:
@@ -130,12 +130,12 @@ def test_another_process_that_takes_over_ends_the_attempts(face: Face) -> None:
         raise ValueError("no")
 
     with pytest.raises(Fenced):
-        face.run(sim, handle, retry=Retry(first_s=5))
+        api.run(sim, handle, retry=Retry(first_s=5))
     assert seen == [b"a1"]
 
 
 @pytest.mark.parametrize("lapses", [True, False])
-def test_while_a_handler_does_not_return_another_process_goes_on_with_its_event(face: Face, lapses: bool) -> None:
+def test_another_process_takes_over_the_event_of_a_hung_handler(api: HandlerApi, lapses: bool) -> None:
     """The handler eventually returns so that the test can end. Its event is handled twice and tagged."""
     sim, others = sim_with(3), list[Event]()
 
@@ -147,13 +147,13 @@ def test_while_a_handler_does_not_return_another_process_goes_on_with_its_event(
         others.extend(rest(sim))
 
     with pytest.raises(Fenced):
-        face.run(sim, handle, settings={"lease_s": 30})
+        api.run(sim, handle, settings={"lease_s": 30})
     assert [event.value for event in others] == [b"a1", b"b2", b"c3", *([b"a4"] if lapses else [])]
     assert others[0].tag == "redelivered"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_it_after_the_event_at_hand(face: Face, number: signal.Signals) -> None:
+def test_signal_ends_run_after_the_current_event(api: HandlerApi, number: signal.Signals) -> None:
     sim, seen = sim_with(3), list[bytes | None]()
     before = signal.getsignal(number)
 
@@ -161,13 +161,13 @@ def test_a_signal_ends_it_after_the_event_at_hand(face: Face, number: signal.Sig
         os.kill(os.getpid(), number)
         seen.append(event.value)
 
-    face.run(sim, handle)
+    api.run(sim, handle)
     assert seen == [b"a1"]
     assert signal.getsignal(number) is before
     assert [event.value for event in rest(sim)] == [b"b2", b"c3"]
 
 
-def test_a_second_signal_does_what_it_did_before(face: Face) -> None:
+def test_second_signal_goes_to_the_previous_handler(api: HandlerApi) -> None:
     sim = sim_with(1)
 
     def handle(_: Any, event: Event) -> None:
@@ -176,11 +176,11 @@ def test_a_second_signal_does_what_it_did_before(face: Face) -> None:
         raise AssertionError("it is interrupted before")
 
     with pytest.raises((KeyboardInterrupt, asyncio.CancelledError)):
-        face.run(sim, handle, retry=Retry())
+        api.run(sim, handle, retry=Retry())
     assert [event.value for event in rest(sim)] == [b"a1"]
 
 
-def test_a_signal_says_what_is_waited_for(face: Face, caplog: pytest.LogCaptureFixture) -> None:
+def test_signal_logs_what_run_is_waiting_for(api: HandlerApi, caplog: pytest.LogCaptureFixture) -> None:
     """The signal arrives after the handler, as when an acknowledgement waits for an unreachable broker.
 
     It goes to the waiting thread, which need not be the main thread.
@@ -198,7 +198,7 @@ def test_a_signal_says_what_is_waited_for(face: Face, caplog: pytest.LogCaptureF
 
     transport.send = slow  # type: ignore[method-assign]
     seen: list[bytes | None] = []
-    face.run(sim, lambda _, event: seen.append(event.value), settings={"transport": transport})
+    api.run(sim, lambda _, event: seen.append(event.value), settings={"transport": transport})
     assert [line for line in by_us(caplog) if "run() will return" in line] == [
         (
             "SIGTERM: run() will return after a#1 (a[1]@0, g 2) is handled and acknowledged; "
@@ -208,7 +208,7 @@ def test_a_signal_says_what_is_waited_for(face: Face, caplog: pytest.LogCaptureF
     assert [event.value for event in rest(sim)] == [b"b2"]
 
 
-def test_signals_may_be_left_alone(face: Face) -> None:
+def test_signal_handling_can_be_disabled(api: HandlerApi) -> None:
     sim, handlers = sim_with(1), list[object]()
     before = signal.getsignal(signal.SIGTERM)
 
@@ -216,11 +216,11 @@ def test_signals_may_be_left_alone(face: Face) -> None:
         handlers.append(signal.getsignal(signal.SIGTERM))
         subscriber.stop()
 
-    face.run(sim, handle, signals=False)
+    api.run(sim, handle, signals=False)
     assert handlers == [before]
 
 
-def test_what_ignores_signals_goes_on_to(face: Face) -> None:
+def test_ignored_signal_stays_ignored(api: HandlerApi) -> None:
     sim, before = sim_with(1), signal.signal(signal.SIGINT, signal.SIG_IGN)
 
     def handle(subscriber: Any, _: Event) -> None:
@@ -228,13 +228,13 @@ def test_what_ignores_signals_goes_on_to(face: Face) -> None:
         subscriber.stop()
 
     try:
-        face.run(sim, handle)
+        api.run(sim, handle)
         assert signal.getsignal(signal.SIGINT) is signal.SIG_IGN
     finally:
         signal.signal(signal.SIGINT, before)
 
 
-def test_it_runs_in_other_threads_too(face: Face) -> None:
+def test_run_works_outside_the_main_thread(api: HandlerApi) -> None:
     sim, seen = sim_with(2), list[bytes | None]()
 
     def handle(subscriber: Any, event: Event) -> None:
@@ -242,13 +242,13 @@ def test_it_runs_in_other_threads_too(face: Face) -> None:
         if len(seen) == 2:
             subscriber.stop()
 
-    thread = threading.Thread(target=face.run, args=(sim, handle))
+    thread = threading.Thread(target=api.run, args=(sim, handle))
     thread.start()
     thread.join(BOUND_S)
     assert seen == [b"a1", b"b2"]
 
 
-def test_a_notice_of_loss_goes_to_the_handler(face: Face) -> None:
+def test_a_notice_of_loss_goes_to_the_handler(api: HandlerApi) -> None:
     sim = sim_with(3)
     sim.tick(0)
     sim.kafka.trim(Partition("b", 0), 1)
@@ -262,7 +262,7 @@ def test_a_notice_of_loss_goes_to_the_handler(face: Face) -> None:
             raise ValueError("lost")
 
     with pytest.raises(HandlerFailed, match=r"the loss notice for b\[0\]@0, g 3"):
-        face.run(sim, handle, settings={"on_lost": "skip"})
+        api.run(sim, handle, settings={"on_lost": "skip"})
     assert seen == [Event, Lost]
 
 
@@ -277,7 +277,7 @@ def test_a_coroutine_that_nobody_awaits_is_not_acknowledged() -> None:
     assert len(rest(sim)) == 1
 
 
-def test_a_handler_that_holds_up_the_loop_is_told_so() -> None:
+def test_handler_that_blocks_the_loop_is_reported() -> None:
     sim = sim_with(1)
 
     async def main() -> None:
@@ -289,19 +289,19 @@ def test_a_handler_that_holds_up_the_loop_is_told_so() -> None:
     assert len(rest(sim)) == 1
 
 
-def test_a_cancelled_run_leaves_the_event_at_hand() -> None:
+def test_cancelled_run_leaves_the_current_event_unacknowledged() -> None:
     sim = sim_with(2)
 
     async def main() -> None:
-        begun = asyncio.Event()
+        started = asyncio.Event()
 
         async def handler(event: Event) -> None:
-            begun.set()
+            started.set()
             await asyncio.Event().wait()
 
         async with sim.async_subscriber("abc") as subscriber:
             task = asyncio.ensure_future(subscriber.run(handler))
-            await begun.wait()
+            await started.wait()
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
@@ -313,7 +313,7 @@ def test_a_cancelled_run_leaves_the_event_at_hand() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "message"),
     [
         ({"times": 0}, "times = 0 must be at least 1"),
         ({"times": 1.5}, "times = 1.5 is not an integer"),
@@ -321,17 +321,17 @@ def test_a_cancelled_run_leaves_the_event_at_hand() -> None:
         ({"most_s": float("nan")}, "most_s = nan must be more than 0"),
     ],
 )
-def test_what_is_no_number_of_attempts_or_seconds_is_refused(given: dict[str, Any], said: str) -> None:
-    with pytest.raises(SettingsError, match=said):
+def test_invalid_attempts_or_durations_are_refused(given: dict[str, Any], message: str) -> None:
+    with pytest.raises(SettingsError, match=message):
         Retry(**given)
 
 
-def test_what_is_no_retry_is_refused(face: Face) -> None:
+def test_invalid_retry_argument_is_refused(api: HandlerApi) -> None:
     with pytest.raises(SettingsError, match="retry is not a Retry: 3"):
-        face.run(sim_with(0), lambda *_: None, retry=3)
+        api.run(sim_with(0), lambda *_: None, retry=3)
 
 
-def test_waits_grow_to_their_limit_however_often_it_failed() -> None:
+def test_backoff_is_capped_after_any_number_of_failures() -> None:
     retry = Retry(first_s=0.5, most_s=60)
     assert [retry.wait_s(failures) for failures in (1, 2, 3, 8, 9, 10_000_000)] == [0.5, 1, 2, 60, 60, 60]
     assert [Retry(times=2).wait_s(failures) for failures in (1, 2, 3)] == [0.1, 0.2, None]

@@ -36,45 +36,45 @@ def broken_off(error: type[BaseException], line: int) -> Iterator[list[str]]:
                 raise error
         return local
 
-    def begun(frame: FrameType, event: str, argument: Any) -> Any:
+    def on_call(frame: FrameType, event: str, argument: Any) -> Any:
         is_ours = "/subscriber/" in frame.f_code.co_filename and "/tests/" not in frame.f_code.co_filename
         # Do not interrupt the guard itself.
         return local if is_ours and frame.f_code.co_name not in ("__enter__", "__exit__") else None
 
     former = sys.gettrace()
-    sys.settrace(begun)
+    sys.settrace(on_call)
     try:
         yield places
     finally:
         sys.settrace(former)
 
 
-def take_some(subscriber: Subscriber[Event], handed: list[Event]) -> None:
+def take_some(subscriber: Subscriber[Event], delivered: list[Event]) -> None:
     batch = subscriber.poll_batch(7, 5)
-    handed += batch
+    delivered += batch
     subscriber.ack(batch)
 
 
-def take_one(subscriber: Subscriber[Event], handed: list[Event]) -> None:
+def take_one(subscriber: Subscriber[Event], delivered: list[Event]) -> None:
     event = subscriber.poll(5)
     assert event is not None
-    handed.append(event)
+    delivered.append(event)
     subscriber.ack(event)
 
 
 def life(sim: Simulation, call: Call, error: type[BaseException], line: int) -> tuple[list[Event], list[str]]:
     """Return the events delivered to a process whose third call is interrupted at a line, and that location."""
-    handed: list[Event] = []
+    delivered: list[Event] = []
     with suppress(error), sim.subscriber("abc") as subscriber:
         await_ready(subscriber, 20)
         for _ in range(2):
-            take_one(subscriber, handed)
+            take_one(subscriber, delivered)
         with broken_off(error, line) as places:
-            call(subscriber, handed)
-    return handed, places
+            call(subscriber, delivered)
+    return delivered, places
 
 
-def test_one_that_was_broken_off_writes_nothing_when_it_is_closed() -> None:
+def test_interrupted_subscriber_writes_nothing_on_close() -> None:
     """The state may be half updated, so the last saved position must stand."""
     sim = Simulation()
     transport = sim.transport()
@@ -94,7 +94,7 @@ def test_one_that_was_broken_off_writes_nothing_when_it_is_closed() -> None:
     assert not transport.sent
 
 
-def test_one_that_was_broken_off_says_so_and_hands_nothing_out() -> None:
+def test_interrupted_subscriber_raises_and_delivers_nothing() -> None:
     """Fetched records may have been dropped, and delivering later ones would hide that."""
     sim = Simulation()
     subscriber = sim.subscriber("abc")
@@ -109,14 +109,14 @@ def test_one_that_was_broken_off_says_so_and_hands_nothing_out() -> None:
 
 @pytest.mark.parametrize("call", [take_one, take_some])
 @pytest.mark.parametrize("error", [KeyboardInterrupt, TimeIsOver])
-def test_who_comes_next_goes_on_wherever_a_call_was_broken_off(call: Call, error: type[BaseException]) -> None:
+def test_next_process_resumes_after_an_interruption_at_any_line(call: Call, error: type[BaseException]) -> None:
     """No event is redelivered without a tag, and none is missing."""
     tried = 0
     for line in range(1, 10_000, 13):
         sim = Simulation()
         for at in range(COUNT):
             sim.publish("abc"[at % 3])
-        handed, places = life(sim, call, error, line)
+        delivered, places = life(sim, call, error, line)
         if not places:
             break
         tried += 1
@@ -125,11 +125,11 @@ def test_who_comes_next_goes_on_wherever_a_call_was_broken_off(call: Call, error
         while (event := following.poll(20)) is not None:
             rest.append(event)
             following.ack(event)
-        first = {place(event) for event in handed}
+        first = {place(event) for event in delivered}
         assert not [event for event in rest if place(event) in first and event.tag is None], places
         assert [event.g for event in rest] == sorted({event.g for event in rest}), places
         assert len(first | {place(event) for event in rest}) == COUNT, places
-        assert {place(event) for event in handed[:2]}.isdisjoint(map(place, rest)), places
+        assert {place(event) for event in delivered[:2]}.isdisjoint(map(place, rest)), places
     assert tried > 10
 
 

@@ -51,7 +51,7 @@ def at(sim: Simulation, topic: str, partition: int) -> Source:
     return Source(topic, sim.kafka.ids[topic], partition)
 
 
-def test_lost_events_stop_a_subscriber_that_was_not_told_to_go_on() -> None:
+def test_lost_events_stop_a_subscriber_by_default() -> None:
     sim, _ = backlog()
     subscriber = sim.subscriber("ab")
     with pytest.raises(
@@ -69,40 +69,40 @@ def several(subscriber: Subscriber[Event | Lost]) -> list[Event | Lost]:
     return list(subscriber.poll_batch(7, 20))
 
 
-def take_all(subscriber: Subscriber[Event | Lost], take: Take, handed: list[Event | Lost]) -> None:
+def take_all(subscriber: Subscriber[Event | Lost], take: Take, delivered: list[Event | Lost]) -> None:
     for _ in range(100):
-        handed += take(subscriber)
-        if handed:
-            subscriber.ack(handed[-1])
+        delivered += take(subscriber)
+        if delivered:
+            subscriber.ack(delivered[-1])
 
 
 @pytest.mark.parametrize("take", [one, several])
 @pytest.mark.parametrize("killed", [True, False])
 @pytest.mark.parametrize("most", [1, 4, 100])
 @pytest.mark.parametrize("offset", [0, 7, 18])
-def test_a_loss_stops_a_subscriber_at_its_turn_behind_all_that_stands_before_it(
+def test_loss_stops_a_subscriber_only_after_all_earlier_events(
     take: Take, killed: bool, most: int, offset: int
 ) -> None:
     """This holds for any batch size. A later process that skips starts with the loss, not tagged as redelivered."""
     sim, _ = backlog(gone=0)
     del sim.kafka.logs[Partition("a", 1)][offset]
-    handed: list[Event | Lost] = []
+    delivered: list[Event | Lost] = []
     subscriber = sim.subscriber("ab", transport=SimTransport(sim.kafka, sim.rng, sim.tick, most=most))
-    with pytest.raises(EventsLost, match=rf"a\[1\]@{offset} of topic 'a' is stamped") as told:
-        take_all(subscriber, take, handed)
+    with pytest.raises(EventsLost, match=rf"a\[1\]@{offset} of topic 'a' is stamped") as raised:
+        take_all(subscriber, take, delivered)
     with pytest.raises(EventsLost) as again:
         take(subscriber)
-    assert again.value is told.value
+    assert again.value is raised.value
     if not killed:
         subscriber.close()
     rest = everything(sim.subscriber("ab", on_lost="skip"))
-    assert [event.g for event in handed + rest] == sorted({event.g for event in handed + rest})
-    assert len(handed + rest) == 60
+    assert [event.g for event in delivered + rest] == sorted({event.g for event in delivered + rest})
+    assert len(delivered + rest) == 60
     assert (type(rest[0]), place(rest[0])) == (Lost, (at(sim, "a", 1), offset))
     assert {event.tag for event in rest} == {None}
 
 
-def test_what_is_gone_and_was_no_event_stops_nobody() -> None:
+def test_deleted_transaction_marker_is_not_a_loss() -> None:
     """A transaction marker has its own offset, so a log can start after it although all events were read."""
     sim = Simulation()
     sim.publish("a")
@@ -117,7 +117,7 @@ def test_what_is_gone_and_was_no_event_stops_nobody() -> None:
     assert [event.n for event in everything(subscriber)] == [3]
 
 
-def test_whoever_goes_on_without_what_is_lost_gets_all_else_in_order() -> None:
+def test_skipping_losses_delivers_all_other_events_in_order() -> None:
     sim, kept = backlog()
     events = everything(sim.subscriber("ab", on_lost="skip"))
     assert [event.g for event in events] == sorted(event.g for event in events)
@@ -131,14 +131,14 @@ def test_whoever_goes_on_without_what_is_lost_gets_all_else_in_order() -> None:
     assert [event.n for event in events if event.topic == "a"] == list(range(1, 41))
 
 
-def test_what_is_lost_has_a_receipt_as_all_else() -> None:
+def test_lost_events_have_receipts() -> None:
     sim, _ = backlog()
     events = everything(sim.subscriber("ab", on_lost="skip"))
-    told = [(receipt.source, receipt.offset, receipt.lost) for receipt in receipts_of(sim.kafka, "s")]
-    assert told == [(*place(event), isinstance(event, Lost)) for event in events]
+    reported = [(receipt.source, receipt.offset, receipt.lost) for receipt in receipts_of(sim.kafka, "s")]
+    assert reported == [(*place(event), isinstance(event, Lost)) for event in events]
 
 
-def test_what_was_told_to_be_lost_is_acknowledged_like_any_event() -> None:
+def test_loss_notice_is_acknowledged_like_any_event() -> None:
     sim, _ = backlog()
     first = sim.subscriber("ab", on_lost="skip")
     while (event := first.poll(20)) is not None:
@@ -151,17 +151,17 @@ def test_what_was_told_to_be_lost_is_acknowledged_like_any_event() -> None:
     assert {event.tag for event in events} == {None}
 
 
-def test_what_was_told_to_be_lost_and_not_acknowledged_is_told_again_and_says_so() -> None:
+def test_unacknowledged_loss_notice_is_redelivered_with_a_tag() -> None:
     sim, _ = backlog()
     first = sim.subscriber("ab", on_lost="skip", nonce="first")
     while not isinstance(first.poll(20), Lost):
         pass
-    told = losses(everything(sim.subscriber("ab", on_lost="skip")))
-    assert len(told) == 5
-    assert told[0].tag == "redelivered"
+    reported = losses(everything(sim.subscriber("ab", on_lost="skip")))
+    assert len(reported) == 5
+    assert reported[0].tag == "redelivered"
 
 
-def test_receipts_tell_what_is_lost() -> None:
+def test_receipts_mark_lost_events() -> None:
     sim, _ = backlog()
     events = everything(sim.subscriber("ab", on_lost="skip", nonce="n"))
     receipts = receipts_of(sim.kafka, "s")
@@ -170,7 +170,7 @@ def test_receipts_tell_what_is_lost() -> None:
     assert sum(receipt.lost for receipt in receipts) == 5
 
 
-def test_a_partition_of_which_nothing_is_left_keeps_nobody_waiting() -> None:
+def test_fully_deleted_partition_does_not_block_delivery() -> None:
     sim, _ = backlog()
     sim.kafka.trim(Partition("a", 0), sim.kafka.ends[Partition("a", 0)])
     events = everything(sim.subscriber("ab", on_lost="skip"))
@@ -180,7 +180,7 @@ def test_a_partition_of_which_nothing_is_left_keeps_nobody_waiting() -> None:
     sim.publish("a")
 
 
-def test_a_hole_within_a_partition_is_told_at_its_place() -> None:
+def test_gap_within_a_partition_is_reported_in_order() -> None:
     sim, _ = backlog()
     log = sim.kafka.logs[Partition("a", 1)]
     del log[7:9]
@@ -215,7 +215,7 @@ class AllAtOnce(SimTransport):
             raise EventsLost(error.what, gone=gone) from None
 
 
-def test_a_loss_that_completes_a_change_may_drop_what_is_lost_beside_it() -> None:
+def test_loss_that_completes_a_topic_change_drops_later_losses_of_removed_topics() -> None:
     sim = Simulation()
     a, b = Partition("a", 0), Partition("b", 0)
     for at in (a, b):

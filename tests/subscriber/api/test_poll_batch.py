@@ -28,7 +28,7 @@ def everything(subscriber: Subscriber[Event | Lost], most: int = 1_000) -> list[
 
 @pytest.mark.parametrize("m", [1, 2])
 @pytest.mark.parametrize("most", [1, 3, 1_000])
-def test_batches_have_what_single_polls_give(m: int, most: int) -> None:
+def test_batches_match_single_polls(m: int, most: int) -> None:
     sim = Simulation(min_subscriptions=m)
     one, other = sim.subscriber("abc"), sim.subscriber("abc", id="t")
     published(sim, 30)
@@ -38,7 +38,7 @@ def test_batches_have_what_single_polls_give(m: int, most: int) -> None:
     assert [event.sequence for event in batched] == list(range(1, 31))
 
 
-def test_single_polls_and_batches_may_take_turns() -> None:
+def test_single_polls_and_batches_can_alternate() -> None:
     sim, rng = Simulation(), random.Random(1)
     subscriber = sim.subscriber("abc")
     published(sim, 60)
@@ -84,7 +84,7 @@ def test_an_arrow_table_has_the_columns() -> None:
     assert table["timestamp"].cast(pa.int64()).to_pylist() == batch.timestamp_ms.tolist()
 
 
-def test_nothing_in_time_is_an_empty_batch() -> None:
+def test_timeout_returns_an_empty_batch() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("abc")
     batch = subscriber.poll_batch(5, 1)
@@ -95,7 +95,7 @@ def test_nothing_in_time_is_an_empty_batch() -> None:
     assert subscriber.position.g == subscriber.granted_g
 
 
-def test_no_more_than_was_asked_for_comes() -> None:
+def test_batch_does_not_exceed_the_requested_size() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("abc")
     published(sim, 10)
@@ -120,7 +120,7 @@ def test_a_batch_is_acknowledged_whole_or_through_one_of_its_events() -> None:
     assert everything(sim.subscriber("abc")) == []
 
 
-def test_another_ones_batch_is_not_acknowledged() -> None:
+def test_batch_of_another_subscriber_cannot_be_acknowledged() -> None:
     sim = Simulation()
     one, other = sim.subscriber("abc"), sim.subscriber("abc", id="t")
     published(sim, 3)
@@ -130,21 +130,21 @@ def test_another_ones_batch_is_not_acknowledged() -> None:
         other.ack(batch)
 
 
-def test_what_was_handed_out_and_not_acknowledged_comes_again_with_a_tag() -> None:
+def test_unacknowledged_events_are_redelivered_with_a_tag() -> None:
     """A batch ends at the delivery reservation, here the one written by the previous acknowledgement."""
     sim = Simulation()
     subscriber = sim.subscriber("abc")
     published(sim, 9)
     await_ready(subscriber, 9)
     subscriber.ack(subscriber.poll_batch(3))
-    handed = list(subscriber.poll_batch(9))
-    assert 1 <= len(handed) < 6
+    delivered = list(subscriber.poll_batch(9))
+    assert 1 <= len(delivered) < 6
     events = everything(sim.subscriber("abc"))
-    assert [event.g for event in events[: len(handed)]] == [event.g for event in handed]
-    assert [event.tag for event in events] == ["redelivered"] * len(handed) + [None] * (6 - len(handed))
+    assert [event.g for event in events[: len(delivered)]] == [event.g for event in delivered]
+    assert [event.tag for event in events] == ["redelivered"] * len(delivered) + [None] * (6 - len(delivered))
 
 
-def test_what_is_lost_comes_first_in_its_batch() -> None:
+def test_losses_come_first_in_their_batch() -> None:
     sim = Simulation()
     sim.subscriber("a").close()
     for _ in range(8):
@@ -166,7 +166,7 @@ def test_what_is_lost_comes_first_in_its_batch() -> None:
     ] * 8
 
 
-def test_while_kafka_is_silent_nothing_is_handed_out() -> None:
+def test_nothing_is_delivered_while_kafka_is_unreachable() -> None:
     sim = Simulation()
     transport = sim.transport()
     subscriber = sim.subscriber("abc", transport=transport)
@@ -178,7 +178,7 @@ def test_while_kafka_is_silent_nothing_is_handed_out() -> None:
     assert len(subscriber.poll_batch(5)) == 5
 
 
-def test_a_paused_one_and_one_that_is_over() -> None:
+def test_paused_or_ended_subscriber_returns_an_empty_batch() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("abc")
     published(sim, 4)
@@ -194,7 +194,7 @@ def test_a_paused_one_and_one_that_is_over() -> None:
         subscriber.poll_batch()
 
 
-def test_an_error_within_is_told_again() -> None:
+def test_fatal_error_is_raised_again_by_the_next_poll() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("abc")
     sim.subscriber("abc")
@@ -216,7 +216,7 @@ def test_columns_cannot_be_written_to(column: str) -> None:
         getattr(batch, column)[:] += 1
 
 
-def test_what_is_acknowledged_leaves_memory_though_no_position_is_saved(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledged_events_are_freed_without_a_saved_position(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("totalorder.subscriber.delivery.ack_tracker._MOST_UNSETTLED", 5)
     sim = Simulation()
     subscriber = sim.subscriber("a", save_interval_s=3_600)
@@ -226,7 +226,7 @@ def test_what_is_acknowledged_leaves_memory_though_no_position_is_saved(monkeypa
     assert len(subscriber._session.machine._acked.rows) <= 6
 
 
-def test_a_batch_that_is_put_in_line_in_pieces_comes_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_that_is_ordered_in_chunks_is_delivered_completely(monkeypatch: pytest.MonkeyPatch) -> None:
     """The batch is history, where no entries can order the remaining rows."""
     monkeypatch.setattr("totalorder.subscriber.delivery.order._MOST", 2)
     sim = Simulation(stamps_partitions=4)

@@ -56,7 +56,7 @@ def taken(reader: Reader[Any]) -> Any:
     return event
 
 
-def said(events: list[Any]) -> list[tuple[Any, ...]]:
+def summary(events: list[Any]) -> list[tuple[Any, ...]]:
     """Return the event fields that are the same for a subscriber and a reader."""
     return [
         (each.g, each.n, each.topic, each.kafka_topic, each.topic_id, each.partition, each.offset, each.key, each.value,
@@ -73,12 +73,12 @@ def test_reader_delivers_the_same_events_as_subscribers() -> None:
         sim.publish("abc"[each * each % 3])
         sim.tick(0.01)
     everything = take(subscribers[2], 60)
-    assert said(read(sim)) == said(everything)
+    assert summary(read(sim)) == summary(everything)
     for topics, subscriber in zip(sets, subscribers, strict=True):
         mine = [event for event in everything if event.topic in topics]
-        assert said(read(sim, topics)) == said(mine)
+        assert summary(read(sim, topics)) == summary(mine)
         if topics != "abc":
-            assert said(take(subscriber, len(mine))) == said(mine)
+            assert summary(take(subscriber, len(mine))) == summary(mine)
 
 
 def test_each_position_is_followed_by_exactly_the_remaining_events() -> None:
@@ -86,9 +86,9 @@ def test_each_position_is_followed_by_exactly_the_remaining_events() -> None:
     everything = read(sim)
     assert [event.n for event in everything if event.topic == "b"] == list(range(1, 13))
     for at, event in enumerate(everything):
-        assert said(read(sim, start=event.position)) == said(everything[at + 1 :])
-        assert said(read(sim, start="earliest", until=event.position)) == said(everything[: at + 1])
-    assert said(read(sim, start=everything[3].position.at(0))) == said(everything)
+        assert summary(read(sim, start=event.position)) == summary(everything[at + 1 :])
+        assert summary(read(sim, start="earliest", until=event.position)) == summary(everything[: at + 1])
+    assert summary(read(sim, start=everything[3].position.at(0))) == summary(everything)
 
 
 def test_snapshot_and_continuation_are_complete_for_any_topics_while_the_job_runs() -> None:
@@ -99,7 +99,7 @@ def test_snapshot_and_continuation_are_complete_for_any_topics_while_the_job_run
         sim.publish(topic)
     got = [taken(late) for _ in range(8 + 8 + 6 - sum(e.topic == "b" for e in seen[:8]))]
     rest = [event for event in read(sim, "bc") if event.g > seen[7].g]
-    assert said(got) == said(rest[: len(got)])
+    assert summary(got) == summary(rest[: len(got)])
     assert late.position == got[-1].position
 
 
@@ -126,7 +126,7 @@ def test_partly_written_batch_is_neither_delivered_nor_awaited() -> None:
     last = sim.kafka.logs[torn].pop()
     sim.kafka.ends[torn] -= 1
     sim.running = False
-    assert said(read(sim)) == said(whole)
+    assert summary(read(sim)) == summary(whole)
     follows = reader_of(sim, start=whole[-1].position)
     assert follows.poll(60) is None
     sim.kafka.logs[torn].append(last)
@@ -162,10 +162,10 @@ def test_start_time_selects_the_first_batch_stamped_then_or_later() -> None:
     for number, time in enumerate(times):
         rest = [event for batch in by_batch[number:] for event in batch]
         past = [event for batch in by_batch[:number] for event in batch]
-        assert said(read(sim, start=time)) == said(rest)
-        assert said(read(sim, start=time - timedelta(milliseconds=1))) == said(rest)
-        assert said(read(sim, until=time)) == said(past)
-        assert said(read(sim, start=time + timedelta(milliseconds=1))) == said(rest[6:])
+        assert summary(read(sim, start=time)) == summary(rest)
+        assert summary(read(sim, start=time - timedelta(milliseconds=1))) == summary(rest)
+        assert summary(read(sim, until=time)) == summary(past)
+        assert summary(read(sim, start=time + timedelta(milliseconds=1))) == summary(rest[6:])
 
 
 def test_until_a_past_time_ends_without_a_later_batch() -> None:
@@ -267,9 +267,9 @@ def test_earliest_is_one_point_after_all_deleted_events() -> None:
     gone(sim, "b", 0, 3)
     last = max(event.g for event in everything if (event.topic, event.partition) == ("b", 0) and event.offset < 3)
     rest = [event for event in everything if event.g > last]
-    assert said(read(sim)) == said(rest)
-    assert said(read(sim, on_lost="skip")) == said(rest)
-    assert said(read(sim, "ac")) == said([event for event in everything if event.topic in "ac"])
+    assert summary(read(sim)) == summary(rest)
+    assert summary(read(sim, on_lost="skip")) == summary(rest)
+    assert summary(read(sim, "ac")) == summary([event for event in everything if event.topic in "ac"])
 
 
 def test_deleted_event_stops_a_reader_or_is_reported_in_its_place() -> None:
@@ -282,12 +282,12 @@ def test_deleted_event_stops_a_reader_or_is_reported_in_its_place() -> None:
         read(sim, start=beginning)
     got = read(sim, start=beginning, on_lost="skip")
     assert [event.g for event in got] == [event.g for event in everything]
-    told = [event for event in got if isinstance(event, Lost)]
-    assert [(each.g, each.n, each.first_offset, each.last_offset) for each in told] == [
+    notices = [event for event in got if isinstance(event, Lost)]
+    assert [(each.g, each.n, each.first_offset, each.last_offset) for each in notices] == [
         (event.g, event.n, event.offset, event.offset) for event in lost
     ]
     assert [event.sequence for event in got] == list(range(1, 37))
-    assert told[0].position == lost[0].position
+    assert notices[0].position == lost[0].position
 
 
 def take_all(reader: Reader[Any], size: int, got: list[Any]) -> None:
@@ -310,7 +310,7 @@ def test_loss_stops_a_reader_only_after_all_earlier_events(most: int, size: int)
             EventsLost, match=r"a\[1\]@3 of topic 'a' is stamped .* start=.earliest. starts after the loss"
         ):
             take_all(reader, size, got)
-    assert said(got) == said([event for event in everything if event.g < lost.g])
+    assert summary(got) == summary([event for event in everything if event.g < lost.g])
     assert reader.position == got[-1].position
     assert not reader.finished
     rest = read(sim, start=reader.position, on_lost="skip")
@@ -323,7 +323,7 @@ def test_a_topic_that_was_deleted_is_lost_and_the_new_one_of_its_name_is_read() 
     sim.kafka.delete("a")
     assert {type(event) for event in read(sim, "a", start=everything[0].position, on_lost="skip")} == {Lost}
     assert read(sim, "a") == []
-    assert said(read(sim, "bc")) == said([event for event in everything if event.topic != "a"])
+    assert summary(read(sim, "bc")) == summary([event for event in everything if event.topic != "a"])
 
 
 class LastRecords(SimTransport):
@@ -342,7 +342,7 @@ def test_events_fetched_before_their_topic_was_deleted_are_delivered() -> None:
     sim = backlog()
     everything = read(sim, "a")
     transport = LastRecords(sim.kafka, sim.rng, sim.tick, most=100, fair=True)
-    assert said(read(sim, "a", transport=transport)) == said(everything)
+    assert summary(read(sim, "a", transport=transport)) == summary(everything)
 
 
 def test_deleted_stamps_are_never_skipped() -> None:
@@ -353,12 +353,12 @@ def test_deleted_stamps_are_never_skipped() -> None:
     for start in (everything[0].position, everything[11].position, datetime.fromtimestamp(1, UTC)):
         with pytest.raises(EventsLost, match=r"d.stamps\[\d\] reaches back to batch 4"):
             read(sim, start=start)
-    assert said(read(sim)) == said(everything[18:])
+    assert summary(read(sim)) == summary(everything[18:])
     # One partition reaches further back and shows where the third batch ends.
     sim = backlog()
     sim.kafka.trim(Partition("d.stamps", 0), 3)
     sim.kafka.trim(Partition("d.stamps", 1), 2)
-    assert said(read(sim, start=everything[17].position)) == said(everything[18:])
+    assert summary(read(sim, start=everything[17].position)) == summary(everything[18:])
     with pytest.raises(EventsLost, match="reaches back"):
         read(sim, start=everything[16].position)
 
@@ -402,8 +402,8 @@ def test_stale_duplicate_does_not_mislead_a_start_after_deleted_stamps(
     rest = read(sim)[-6:]
     start = rest[0].position.at(18)
     assert [event.g for event in rest] == [*range(19, 25)]
-    assert said(read(sim, start=start)) == said(rest)
-    assert said(read(sim, None, pattern=".*", start=start)) == said(rest)
+    assert summary(read(sim, start=start)) == summary(rest)
+    assert summary(read(sim, None, pattern=".*", start=start)) == summary(rest)
     subscriber = sim.subscriber("ab", id="late", start=start)
     assert [event.g for event in take(subscriber, 4)] == [event.g for event in rest if event.topic in "ab"]
     with pytest.raises(EventsLost):
@@ -436,7 +436,7 @@ def test_retention_during_the_search_for_earliest_is_no_loss(poll: int) -> None:
 
     transport.most, transport.fair, transport.on_poll = 1, True, trim
     with Reader(list("abc"), domain="d", transport=transport, until="now", clock=lambda: sim.now) as reader:
-        assert said(list(reader)) == said(everything[6:])
+        assert summary(list(reader)) == summary(everything[6:])
 
 
 def test_stamps_deleted_while_they_are_read_are_reported() -> None:
@@ -473,13 +473,13 @@ def test_reader_has_a_total_order_where_subscribers_share_none() -> None:
     assert read(sim)[3].position.g == 4
 
 
-def test_many_at_once() -> None:
+def test_batches_match_single_reads() -> None:
     sim = backlog()
     reader = reader_of(sim, until="now")
     batches = []
     while not reader.finished:
         batches.append(reader.poll_batch(10, 60))
-    assert said([event for batch in batches for event in batch]) == said(read(sim))
+    assert summary([event for batch in batches for event in batch]) == summary(read(sim))
     assert [event.entries for batch in batches for event in batch] == [{}] * 36
     assert reader.position == batches[-1].position if batches[-1] else batches[-2].position
     assert not reader.poll_batch(10, 60)
@@ -737,7 +737,7 @@ def test_scan_ends_when_a_paused_partition_waits_for_a_finished_one(
     transport = sim.transport()
     transport.most, transport.fair = 1, True
     reader = reader_of(sim, None, pattern=".*", transport=transport, until="now")
-    assert said(list(reader)) == said(everything[:-6])
+    assert summary(list(reader)) == summary(everything[:-6])
 
 
 def test_reread_after_a_misled_search_starts_at_the_current_log_start() -> None:
@@ -751,4 +751,4 @@ def test_reread_after_a_misled_search_starts_at_the_current_log_start() -> None:
     reader = reader_of(sim, start=rest[0].position.at(18))
     assert reader._session.machine._batches._marks[0].offset > 0, "otherwise it reads everything from the start"
     sim.kafka.trim(Partition("d.stamps", 0), 1)
-    assert said(list(itertools.islice(reader, 9))) == said(rest)
+    assert summary(list(itertools.islice(reader, 9))) == summary(rest)

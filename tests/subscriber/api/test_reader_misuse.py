@@ -21,7 +21,7 @@ CALLS: list[Callable[[Reader[Any]], object]] = [
 ]
 
 
-def begun() -> tuple[Simulation, SimTransport, Reader[Any]]:
+def started_reader() -> tuple[Simulation, SimTransport, Reader[Any]]:
     """Return a Reader that is about to read the only event."""
     sim = Simulation()
     sim.tick(0)
@@ -45,8 +45,8 @@ def is_whole(sim: Simulation, transport: SimTransport, reader: Reader[Any]) -> N
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_second_thread_is_told_which_rule_it_breaks(call: Callable[[Reader[Any]], object]) -> None:
-    sim, transport, reader = begun()
+def test_call_from_a_second_thread_raises_a_clear_error(call: Callable[[Reader[Any]], object]) -> None:
+    sim, transport, reader = started_reader()
     with (
         within(reader.poll, transport),
         pytest.raises(Error, match=r"two threads called one Reader at the same time.*Only stop"),
@@ -56,8 +56,8 @@ def test_a_second_thread_is_told_which_rule_it_breaks(call: Callable[[Reader[Any
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_signal_handler_is_told_which_rule_it_breaks(call: Callable[[Reader[Any]], object]) -> None:
-    sim, transport, reader = begun()
+def test_call_from_a_signal_handler_raises_a_clear_error(call: Callable[[Reader[Any]], object]) -> None:
+    sim, transport, reader = started_reader()
 
     def break_in(_: float) -> None:
         call(reader)
@@ -69,27 +69,27 @@ def test_a_signal_handler_is_told_which_rule_it_breaks(call: Callable[[Reader[An
 
 
 def test_in_a_fork_of_its_process_a_reader_is_refused_and_close_leaves_kafka_alone() -> None:
-    sim, transport, reader = begun()
+    sim, transport, reader = started_reader()
 
     def tried() -> str:
-        said = []
+        messages = []
         calls: list[Callable[[], object]] = [reader.poll, reader.poll_batch, lambda: next(reader)]
         for call in calls:
             try:
                 call()
             except Error as error:
-                said.append(error.what)
+                messages.append(error.what)
         reader.close()
         assert not transport.closed
-        return " ".join(said)
+        return " ".join(messages)
 
-    said = in_a_fork(tried)
-    assert said.count(f"this Reader belongs to process {os.getpid()}, not process ") == 3
+    message = in_a_fork(tried)
+    assert message.count(f"this Reader belongs to process {os.getpid()}, not process ") == 3
     is_whole(sim, transport, reader)
 
 
-def test_what_ends_a_with_block_is_not_hidden_by_its_close() -> None:
-    _, transport, reader = begun()
+def test_close_does_not_hide_the_error_of_a_with_block() -> None:
+    _, transport, reader = started_reader()
 
     def leave(_: float) -> None:
         with reader:

@@ -37,7 +37,7 @@ def small_sim() -> Simulation:
     return sim
 
 
-def test_goes_on_with_the_topic_that_has_the_name_now() -> None:
+def test_subscriber_continues_with_the_recreated_topic() -> None:
     sim = small_sim()
     subscriber = sim.subscriber("ab")
     for topic in "aab":
@@ -56,7 +56,7 @@ def test_goes_on_with_the_topic_that_has_the_name_now() -> None:
     }
 
 
-def test_receipts_tell_which_topic_of_a_name() -> None:
+def test_receipts_distinguish_topics_of_the_same_name() -> None:
     sim = small_sim()
     subscriber = sim.subscriber("a")
     sim.publish("a")
@@ -71,8 +71,8 @@ def test_receipts_tell_which_topic_of_a_name() -> None:
     assert len({receipt.source.topic_id for receipt in receipts}) == 2
 
 
-@pytest.mark.parametrize("away", [True, False])
-def test_what_was_stamped_and_not_read_stops_a_subscriber(away: bool) -> None:
+@pytest.mark.parametrize("offline", [True, False])
+def test_unread_stamped_events_of_a_deleted_topic_stop_a_subscriber(offline: bool) -> None:
     sim = small_sim()
     subscriber = sim.subscriber("ab", max_buffered=1)
     former = sim.kafka.ids["a"]
@@ -81,18 +81,18 @@ def test_what_was_stamped_and_not_read_stops_a_subscriber(away: bool) -> None:
     take(subscriber, 1)
     while sim.sequencer.run():
         pass
-    if away:
+    if offline:
         subscriber.close()
     recreate(sim, "a")
     sim.publish("a")
-    if away:
+    if offline:
         subscriber = sim.subscriber("ab")
-    with pytest.raises(EventsLost, match=f"Kafka topic a with id {former} was deleted or recreated") as told:
+    with pytest.raises(EventsLost, match=f"Kafka topic a with id {former} was deleted or recreated") as raised:
         everything(subscriber)
-    assert "--on-lost skip" in told.value.remedy
+    assert "--on-lost skip" in raised.value.remedy
 
 
-def test_with_skip_it_is_marked_and_the_order_goes_on() -> None:
+def test_skip_marks_the_loss_and_delivery_continues() -> None:
     sim = small_sim()
     first = sim.subscriber("ab")
     other = sim.subscriber("ab", id="other")
@@ -113,7 +113,7 @@ def test_with_skip_it_is_marked_and_the_order_goes_on() -> None:
     assert {event.tag for event in events if event.topic == "b"} == {None}
 
 
-def test_a_later_process_knows_of_topics_that_were_retired_while_nobody_ran() -> None:
+def test_later_process_learns_of_topics_retired_while_no_process_ran() -> None:
     """The Retired response is older than the latest responses and is not addressed to this id."""
     sim = small_sim()
     first = sim.subscriber("ab")
@@ -131,7 +131,7 @@ def test_a_later_process_knows_of_topics_that_were_retired_while_nobody_ran() ->
     assert former not in {source.topic_id for source in second._session._feed.event_partitions}
 
 
-def test_events_that_the_job_never_saw_hold_nobody_up() -> None:
+def test_events_that_the_job_never_saw_do_not_block_delivery() -> None:
     """The events were fetched, but their topic was deleted before the job stamped them."""
     sim = small_sim()
     subscriber = sim.subscriber("ab", max_buffered=2)
@@ -154,7 +154,7 @@ def test_events_that_the_job_never_saw_hold_nobody_up() -> None:
     assert subscriber.metrics().buffered_events == 0
 
 
-def test_a_topic_that_is_deleted_and_owes_nothing_is_no_news() -> None:
+def test_deleted_topic_without_pending_events_is_not_a_loss() -> None:
     sim = small_sim()
     subscriber = sim.subscriber("ab")
     sim.publish("a")
@@ -166,7 +166,7 @@ def test_a_topic_that_is_deleted_and_owes_nothing_is_no_news() -> None:
     assert not [source for source in subscriber._session._feed.event_partitions if source.topic == "a"]
 
 
-def test_what_is_ready_when_its_topic_goes_is_still_handed_out() -> None:
+def test_ready_events_are_delivered_after_their_topic_is_deleted() -> None:
     sim = small_sim()
     subscriber = sim.subscriber("a")
     for _ in range(3):
@@ -176,7 +176,7 @@ def test_what_is_ready_when_its_topic_goes_is_still_handed_out() -> None:
     assert [event.tag for event in take(subscriber, 3)] == [None] * 3
 
 
-def test_another_topic_of_the_name_before_the_job_knows_of_it() -> None:
+def test_topic_recreated_before_the_job_notices_is_a_loss() -> None:
     """The stamps name the old topic. Records of the new one at the same offsets must never be used for them."""
     sim = small_sim()
     subscriber = sim.subscriber("a")

@@ -26,7 +26,7 @@ from totalorder.subscriber import Event, Position, Subscriber
 
 
 @pytest.mark.parametrize("m", [1, 2])
-def test_delivers_in_order_and_goes_on_after_a_restart(m: int) -> None:
+def test_delivers_in_order_and_resumes_after_a_restart(m: int) -> None:
     sim = Simulation(min_subscriptions=m)
     first = sim.subscriber("ab", save_interval_s=0)
     for topic in "aabbcab":
@@ -55,7 +55,7 @@ def drained(subscriber: Subscriber) -> list[Event]:
 # --- positions --------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_not_acknowledged_comes_again_with_a_tag() -> None:
+def test_unacknowledged_events_are_redelivered_with_a_tag() -> None:
     sim = Simulation()
     first = sim.subscriber("a", save_interval_s=0)
     for _ in range(3):
@@ -72,7 +72,7 @@ def test_what_was_not_acknowledged_comes_again_with_a_tag() -> None:
     ]
 
 
-def test_a_with_block_that_fails_saves_what_was_acknowledged_and_nothing_more() -> None:
+def test_failed_with_block_saves_only_acknowledged_progress() -> None:
     sim = Simulation()
 
     def work() -> None:
@@ -110,8 +110,10 @@ def test_an_event_of_another_subscriber_cannot_be_acknowledged() -> None:
     sim.publish("a")
     event = first.poll(60)
     assert event is not None
-    said = r"ack.. was given a#1 .a.1.@0, g \d+., which subscriber 'other' has not delivered. Acknowledge an event with"
-    with pytest.raises(Error, match=said):
+    message = (
+        r"ack.. was given a#1 .a.1.@0, g \d+., which subscriber 'other' has not delivered. Acknowledge an event with"
+    )
+    with pytest.raises(Error, match=message):
         second.ack(event)
     assert second.poll(60) is not None, "it is still usable"
     elsewhere = event._replace(origin=Position("elsewhere", "id", 0))
@@ -120,7 +122,7 @@ def test_an_event_of_another_subscriber_cannot_be_acknowledged() -> None:
     assert second.metrics().unacknowledged == 1
 
 
-def test_start_new_begins_at_the_present() -> None:
+def test_new_start_skips_to_the_present() -> None:
     sim = Simulation()
     sim.subscriber("a").close()
     sim.publish("a")
@@ -129,7 +131,7 @@ def test_start_new_begins_at_the_present() -> None:
     assert values(take(second, 1)) == ["a2"]
 
 
-def test_positions_are_saved_from_time_to_time_and_old_ones_deleted() -> None:
+def test_positions_are_saved_periodically_and_old_ones_deleted() -> None:
     sim = Simulation()
     partitions = [Partition("d.positions", number) for number in range(2)]
 
@@ -148,7 +150,7 @@ def test_positions_are_saved_from_time_to_time_and_old_ones_deleted() -> None:
     assert keys()[3:] == [(b"s/2", False), (b"s/1", True)]
 
 
-def test_a_subscriber_without_events_keeps_its_offsets_from_ageing() -> None:
+def test_idle_subscriber_advances_its_saved_offsets() -> None:
     """With topics by key, other events fill the partition. Their expiry must not look like a loss."""
     sim = Simulation(topic_by="key")
 
@@ -169,7 +171,7 @@ def test_a_subscriber_without_events_keeps_its_offsets_from_ageing() -> None:
     assert [(event.offset, event.tag) for event in take(second, 1)] == [(11, None)]
 
 
-def test_what_could_not_be_saved_in_time_is_tried_again_soon() -> None:
+def test_failed_save_is_retried_soon() -> None:
     """The save interval must not delay the retry, or the end of an outage would go unnoticed for long."""
     sim = Simulation()
     transport = sim.transport()
@@ -181,17 +183,17 @@ def test_what_could_not_be_saved_in_time_is_tried_again_soon() -> None:
     sim.publish("b")
     while sim.now < 70:
         assert subscriber.poll(0.5) is None
-    transport.refused, begun = {}, sim.now
+    transport.refused, started = {}, sim.now
     while "d.positions" not in transport.sent:
-        assert sim.now < begun + 3
+        assert sim.now < started + 3
         assert subscriber.poll(0.5) is None
     transport.sent.clear()
-    while sim.now < begun + 50:
+    while sim.now < started + 50:
         assert subscriber.poll(0.5) is None
     assert "d.positions" not in transport.sent
 
 
-def test_a_batch_that_came_in_parts_is_read_again_from_its_first_one() -> None:
+def test_multipart_batch_is_reread_from_its_first_part() -> None:
     sim = Simulation(stamps_partitions=1, max_part_bytes=1)
     first = sim.subscriber("a")
     for _ in range(3):
@@ -203,7 +205,7 @@ def test_a_batch_that_came_in_parts_is_read_again_from_its_first_one() -> None:
     assert values(take(sim.subscriber("a"), 2)) == ["a2", "a3"]
 
 
-def test_a_damaged_position_is_refused_with_a_way_out() -> None:
+def test_damaged_position_is_refused_with_a_remedy() -> None:
     sim = Simulation()
     sim.subscriber("a").close()
     for number in range(2):
@@ -229,7 +231,7 @@ def test_the_newer_process_wins_and_the_older_stops() -> None:
     assert values(drained(new)) == []
 
 
-def test_unsubscribing_by_someone_else_ends_it_after_what_is_owed() -> None:
+def test_external_unsubscribe_takes_effect_after_pending_events() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a")
     sim.publish("a")
@@ -245,7 +247,7 @@ def test_unsubscribing_by_someone_else_ends_it_after_what_is_owed() -> None:
 # --- ending the subscription ------------------------------------------------------------------------------------------
 
 
-def test_topics_can_be_left_one_after_the_other() -> None:
+def test_topics_can_be_unsubscribed_one_by_one() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("abc", max_buffered=1)
     for number in range(3):
@@ -272,7 +274,7 @@ def test_topics_can_be_left_one_after_the_other() -> None:
         ([], True, "number of topics: got 0"),
     ],
 )
-def test_what_cannot_be_left_changes_nothing(given: Any, drain: bool, why: str) -> None:
+def test_invalid_unsubscribe_changes_nothing(given: Any, drain: bool, why: str) -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab")
     with pytest.raises(SettingsError, match=why):
@@ -296,7 +298,7 @@ def test_unsubscribe_drains_or_drops() -> None:
         subscriber.close()
 
 
-def test_after_its_end_a_subscription_begins_anew() -> None:
+def test_ended_subscription_can_be_started_again() -> None:
     sim = Simulation()
     first = sim.subscriber("a")
     sim.publish("a")
@@ -310,7 +312,7 @@ def test_after_its_end_a_subscription_begins_anew() -> None:
     assert [(e.value, e.tag) for e in take(second, 1)] == [(b"a3", None)]
 
 
-def test_a_lapse_stops_a_process_and_the_next_one_loses_nothing() -> None:
+def test_lease_expiry_stops_a_process_and_the_next_one_loses_nothing() -> None:
     sim = Simulation()
     first = sim.subscriber("ab", lease_s=10)
     sim.publish("a")
@@ -332,7 +334,7 @@ def test_a_lapse_stops_a_process_and_the_next_one_loses_nothing() -> None:
 def test_the_lease_is_renewed_in_time() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a", lease_s=9)
-    began = sim.now
+    started = sim.now
     for _ in range(20):
         sim.publish("a")
         subscriber.poll(2)
@@ -340,13 +342,13 @@ def test_the_lease_is_renewed_in_time() -> None:
     kinds = [
         encoded for r in sim.kafka.logs[Partition("d.grants", 0)] if (encoded := r.value) and b"renewed" in encoded
     ]
-    assert (sim.now - began) / 6 <= len(kinds) <= (sim.now - began) / 3 + 1
+    assert (sim.now - started) / 6 <= len(kinds) <= (sim.now - started) / 3 + 1
 
 
 @pytest.mark.parametrize(
     ("setting", "sent"), [({"lease_s": 1}, "d.control"), ({"save_interval_s": 0.4}, "d.positions")]
 )
-def test_what_is_due_soon_is_done_however_many_events_are_ready(setting: dict[str, object], sent: str) -> None:
+def test_periodic_work_runs_although_events_are_ready(setting: dict[str, object], sent: str) -> None:
     sim = Simulation()
     transport = sim.transport()
     settings: dict[str, object] = {"save_interval_s": 1000} | setting
@@ -400,7 +402,7 @@ class GrantsFirst(SimTransport):
         return sorted(super().poll(timeout_s), key=lambda record: record.topic != "d.grants")
 
 
-def test_what_was_fetched_before_a_partition_is_read_again_counts_for_nothing() -> None:
+def test_records_fetched_before_a_seek_are_discarded() -> None:
     """The new topic's events were discarded, and a later one arrives together with the grant."""
     sim = Simulation(topic_by="key")
 
@@ -421,7 +423,7 @@ def test_what_was_fetched_before_a_partition_is_read_again_counts_for_nothing() 
     assert values(take(subscriber, 2)) == ["y2", "y3"]
 
 
-def test_little_is_read_while_the_application_takes_nothing() -> None:
+def test_fetching_is_bounded_while_the_application_takes_no_events() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a", max_buffered=2)
     for _ in range(60):
@@ -433,7 +435,7 @@ def test_little_is_read_while_the_application_takes_nothing() -> None:
     assert values(take(subscriber, 60)) == [f"a{number}" for number in range(1, 61)]
 
 
-def test_pause_holds_everything_back_and_resume_lets_it_come() -> None:
+def test_pause_stops_delivery_and_resume_continues_it() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a", lease_s=30)
     subscriber.pause()
@@ -465,7 +467,7 @@ def test_wrong_settings_are_refused_before_anything_is_sent() -> None:
     assert Partition("d.control", 0) not in sim.kafka.logs
 
 
-def test_says_when_the_sequencer_does_not_answer() -> None:
+def test_unresponsive_sequencer_is_reported() -> None:
     sim = Simulation()
     sim.running = False
     with pytest.raises(SequencerUnavailable, match=r"within 60 s.*totalorder sequence"):
@@ -483,7 +485,7 @@ def test_a_rejection_carries_the_reason(monkeypatch: pytest.MonkeyPatch) -> None
         sim.subscriber(["a", "x" * 256])
 
 
-def test_a_closed_subscriber_says_so_and_its_iterator_ends() -> None:
+def test_closed_subscriber_raises_and_its_iterator_ends() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a")
     subscriber.close()
@@ -505,7 +507,7 @@ def test_stop_ends_the_iterator() -> None:
     assert len(seen) == 1
 
 
-def test_foreign_records_in_the_domains_topics_stop_it_by_name() -> None:
+def test_foreign_records_in_domain_topics_raise_a_specific_error() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a")
     sim.kafka.append(Partition("d.grants", 0), value=b"hello")
@@ -519,7 +521,7 @@ def test_foreign_records_in_the_domains_topics_stop_it_by_name() -> None:
         subscriber.poll(60)
 
 
-def test_trimmed_partitions_stop_it_by_name() -> None:
+def test_trimmed_partitions_raise_a_specific_error() -> None:
     sim = Simulation()
     first = sim.subscriber("a")
     for _ in range(4):
@@ -532,7 +534,7 @@ def test_trimmed_partitions_stop_it_by_name() -> None:
         sim.subscriber("a").poll(60)
 
 
-def test_a_broker_that_is_gone_does_not_hide_what_went_wrong_before(caplog: pytest.LogCaptureFixture) -> None:
+def test_broker_outage_does_not_hide_an_earlier_error(caplog: pytest.LogCaptureFixture) -> None:
     """If the save on close fails, the previous position stands and the block's own error propagates."""
     sim = Simulation()
 

@@ -19,7 +19,7 @@ NAN = float("nan")
 
 
 @pytest.mark.parametrize(
-    ("settings", "said"),
+    ("settings", "message"),
     [
         ({"lease_s": 1.5}, "lease_s = 1.5 is not an integer"),
         ({"lease_s": True}, "lease_s = True is not an integer"),
@@ -55,18 +55,18 @@ NAN = float("nan")
     ],
 )
 @pytest.mark.parametrize("client", CLIENTS)
-def test_settings_are_refused_by_name_before_anything_is_asked(
-    settings: dict[str, Any], said: str, client: Client
+def test_invalid_settings_are_refused_by_name_before_any_request(
+    settings: dict[str, Any], message: str, client: Client
 ) -> None:
     given: dict[str, Any] = {"topics": ["a"], "id": "s", "domain": "d", "bootstrap_servers": "127.0.0.1:1"}
     given["client"] = client
-    with pytest.raises(SettingsError) as told:
+    with pytest.raises(SettingsError) as raised:
         Subscriber(**given | settings)
-    assert said in str(told.value)
+    assert message in str(raised.value)
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_a_start_without_a_broker_takes_no_longer_than_told(client: Client) -> None:
+def test_start_without_a_broker_respects_its_timeout(client: Client) -> None:
     times: dict[str, Any] = {"start_timeout_s": 0.2, "outage_timeout_s": 3}
     with pytest.raises(BrokerUnavailable, match=r"could be used within 0\.2 s"):
         Subscriber(["a"], id="s", domain="d", bootstrap_servers="127.0.0.1:1", client=client, **times)
@@ -93,7 +93,7 @@ def test_only_events_are_acknowledged(given: Any) -> None:
         lambda subscriber: subscriber.close(),
     ],
 )
-def test_a_second_thread_is_told_which_rule_it_breaks(call: Callable[[Subscriber], object]) -> None:
+def test_call_from_a_second_thread_raises_a_clear_error(call: Callable[[Subscriber], object]) -> None:
     sim = Simulation()
     transport = sim.transport()
     subscriber = sim.subscriber("a", transport=transport)
@@ -106,7 +106,7 @@ def test_a_second_thread_is_told_which_rule_it_breaks(call: Callable[[Subscriber
     assert transport.closed
 
 
-def test_a_signal_handler_is_told_which_rule_it_breaks() -> None:
+def test_call_from_a_signal_handler_raises_a_clear_error() -> None:
     """The handler runs in the polling thread, in the middle of a poll."""
     sim = Simulation()
     transport = sim.transport()
@@ -119,7 +119,7 @@ def test_a_signal_handler_is_told_which_rule_it_breaks() -> None:
     take(subscriber, 1)
 
 
-def test_a_setting_that_cannot_be_ends_a_subscriber_only_where_something_was_touched() -> None:
+def test_settings_error_is_fatal_only_if_state_may_have_changed() -> None:
     guard, error = CallGuard("Subscriber", goes_on=""), SettingsError("it cannot be", remedy="")
     with pytest.raises(SettingsError), guard, guard.sparing():
         raise error
@@ -130,7 +130,7 @@ def test_a_setting_that_cannot_be_ends_a_subscriber_only_where_something_was_tou
 
 
 @pytest.mark.parametrize("timeout_s", [NAN, None, "1"])
-def test_a_time_to_wait_is_a_number(timeout_s: Any) -> None:
+def test_timeout_must_be_a_number(timeout_s: Any) -> None:
     subscriber = Simulation().subscriber("a")
     for call in (subscriber.poll, lambda given: subscriber.poll_batch(1, given)):
         with pytest.raises(SettingsError, match=r"timeout_s = .* is not a number"):
@@ -147,25 +147,25 @@ def test_in_a_fork_of_its_process_a_subscriber_is_refused_and_close_leaves_kafka
     assert isinstance(transport, SimTransport)
 
     def tried() -> str:
-        before, said = list(transport.sent), []
+        before, messages = list(transport.sent), []
         for call in (subscriber.poll, subscriber.save, lambda: subscriber.subscribe(["b"]), subscriber.unsubscribe):
             try:
                 call()
             except Error as error:
-                said.append(error.what)
+                messages.append(error.what)
         subscriber.close()
         assert not transport.closed
         assert transport.sent == before
-        return " ".join(said)
+        return " ".join(messages)
 
-    said = in_a_fork(tried)
-    assert said.count(f"this Subscriber belongs to process {os.getpid()}, not process ") == 4
+    message = in_a_fork(tried)
+    assert message.count(f"this Subscriber belongs to process {os.getpid()}, not process ") == 4
     assert [event.value for event in take(subscriber, 1)] == [b"a1"]
     subscriber.close()
     assert transport.closed
 
 
-def test_the_position_is_not_told_amid_another_call() -> None:
+def test_position_cannot_be_read_during_another_call() -> None:
     """Reading the position mutates state that the other thread's call is using."""
     subscriber = Simulation().subscriber("a")
     with subscriber._guard, pytest.raises(Error, match="during another call"):
@@ -191,7 +191,7 @@ def test_close_in_a_callback_ends_the_iterator() -> None:
     assert list(subscriber) == []
 
 
-def test_a_callback_that_nobody_would_await_is_refused() -> None:
+def test_async_callback_is_refused() -> None:
     async def on_change(_: object) -> None:
         """An async callback would never run."""
 

@@ -25,14 +25,14 @@ losses = st.builds(Loss, st.integers(0, KAFKA_PARTITIONS - 1), st.integers(1, 3)
 events = st.builds(Event, st.sampled_from(TOPICS))
 
 
-def _worlds(*kinds: st.SearchStrategy[Item]) -> st.SearchStrategy[list[Item]]:
+def _histories(*kinds: st.SearchStrategy[Item]) -> st.SearchStrategy[list[Item]]:
     """Generate mostly runs in which the subscriber gets events. A late or absent one gives little to compare."""
     first = st.lists(st.builds(Change, st.just(ME), sets), max_size=1)
     some, many = (st.lists(st.one_of(events, events, *kinds), min_size=least, max_size=40) for least in (1, 15))
     return st.builds(list.__add__, first, st.one_of(some, many))
 
 
-whole_worlds, worlds = _worlds(changes), _worlds(changes, losses)
+lossless_histories, all_histories = _histories(changes), _histories(changes, losses)
 
 
 class Logs:
@@ -112,7 +112,7 @@ class Logs:
 
 
 @settings(max_examples=150, deadline=None)
-@given(worlds, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
+@given(all_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
 def test_delivers_exactly_what_pi_says(items: list[Item], cuts: list[int], shards: int, seed: int) -> None:
     rng = random.Random(seed)
     logs = Logs(items, [min(cut, len(items)) for cut in cuts], shards=shards, m=1, ghosts=rng)
@@ -129,7 +129,7 @@ def test_delivers_exactly_what_pi_says(items: list[Item], cuts: list[int], shard
 
 
 @settings(max_examples=100, deadline=None)
-@given(whole_worlds, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
+@given(lossless_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
 def test_with_m_2_each_topic_is_whole_and_common_pairs_agree(
     items: list[Item], cuts: list[int], shards: int, seed: int
 ) -> None:
@@ -147,7 +147,7 @@ def test_with_m_2_each_topic_is_whole_and_common_pairs_agree(
 
 
 @settings(max_examples=100, deadline=None)
-@given(worlds, st.lists(st.integers(0, 40), max_size=5), st.data())
+@given(all_histories, st.lists(st.integers(0, 40), max_size=5), st.data())
 def test_goes_on_from_any_acknowledged_place(items: list[Item], cuts: list[int], data: st.DataObject) -> None:
     """A second machine that starts from a position of the first delivers exactly the rest.
 

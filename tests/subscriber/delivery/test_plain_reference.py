@@ -41,7 +41,7 @@ from totalorder.subscriber.delivery.machine import DeliveryMachine
 TOPICS = [next(c for c in ascii_lowercase if stamps_partition(c, 4) == number) for number in range(4)]
 """Each topic has its stamps in a different partition."""
 ME = "me"
-TOLD = Deliver | DeliverLost | Switched | Finished | Granted
+OUTPUTS = Deliver | DeliverLost | Switched | Finished | Granted
 
 changes = st.builds(Change, st.sampled_from([ME, ME, "r", "q"]), st.frozensets(st.sampled_from(TOPICS), min_size=1))
 ends = st.just(Change(ME, frozenset()))
@@ -50,14 +50,14 @@ losses = st.builds(Loss, st.integers(0, 2), st.integers(1, 3))
 begins = st.builds(Change, st.just(ME), st.frozensets(st.sampled_from(TOPICS), min_size=2))
 
 
-def worlds(*kinds: st.SearchStrategy[Item]) -> st.SearchStrategy[list[Item]]:
+def histories(*kinds: st.SearchStrategy[Item]) -> st.SearchStrategy[list[Item]]:
     """Generate an order that starts with our subscription. Half of the later items are events."""
     rest = st.lists(st.one_of(*[events] * len(kinds), *kinds), min_size=1, max_size=60)
     return st.builds(lambda first, items: [first, *items], begins, rest)
 
 
-many_worlds = worlds(changes, losses, ends)
-whole_worlds = worlds(changes)
+all_histories = histories(changes, losses, ends)
+lossless_histories = histories(changes)
 
 
 class Simulation:
@@ -85,7 +85,7 @@ class Simulation:
         if forgotten:
             self._forget_links()
         if retired:
-            who_says: dict[str, Any] = {
+            sender: dict[str, Any] = {
                 "id": "job",
                 "nonce": "n",
                 "batch": 1,
@@ -93,7 +93,7 @@ class Simulation:
                 "offset": 7,
                 "lost": {},
             }
-            self.answers.append(Retired(**who_says, g=len(records), topic="all", topic_id="i"))
+            self.answers.append(Retired(**sender, g=len(records), topic="all", topic_id="i"))
         self.stamps: dict[int, list[StampedBatch]] = {}
         for effect in effects:
             for stamped in effect.stamps:
@@ -104,7 +104,7 @@ class Simulation:
                 self.events.setdefault(Source(row.kafka_topic, row.topic_id, row.partition), []).append(row)
         who: dict[str, Any] = {"id": ME, "nonce": "n", "domain": DOMAIN, "position": position}
         self.machines = DeliveryMachine(**who, **settings), PlainDelivery(**who, **settings)
-        self.told: tuple[list[Any], list[Any]] = [], []
+        self.outputs: tuple[list[Any], list[Any]] = [], []
         self.failed: Error | None = None
         self.reading: dict[object, int] = {"grants": 0}
         self.paused: set[object] = set()
@@ -148,10 +148,10 @@ class Simulation:
         ]
 
     def _compare(self, ours: list[Any], theirs: list[Any]) -> None:
-        for told, effects in zip(self.told, (ours, theirs), strict=True):
-            told += [_told(effect) for effect in effects if isinstance(effect, TOLD)]
+        for outputs, effects in zip(self.outputs, (ours, theirs), strict=True):
+            outputs += [_normalized(effect) for effect in effects if isinstance(effect, OUTPUTS)]
         if self.m == 1:
-            assert self.told[0] == self.told[1]
+            assert self.outputs[0] == self.outputs[1]
         else:
             self._compare_unordered()
         for kinds in ((ReadEvents, StopEvents), (ReadStamps, StopStamps)):
@@ -166,7 +166,7 @@ class Simulation:
 
     def _compare_unordered(self) -> None:
         """With m = 2 the machines may order independent events differently, but not within a topic or partition."""
-        one, other = ([each for each in told if isinstance(each, Deliver)] for told in self.told)
+        one, other = ([each for each in outputs if isinstance(each, Deliver)] for outputs in self.outputs)
         assert sorted(each[:-1] for each in map(_bare, one)) == sorted(each[:-1] for each in map(_bare, other))
         for key in ("topic", "source"):
             for value in {getattr(each, key) for each in one}:
@@ -200,7 +200,7 @@ class Simulation:
         if faults and chance < 0.1:
             self._repeat()
         elif faults and chance < 0.2:
-            self.both("acknowledge", self.rng.randint(0, len(self.told[0])))
+            self.both("acknowledge", self.rng.randint(0, len(self.outputs[0])))
         else:
             self._read(key, self.rng.randint(1, most))
         return True
@@ -262,7 +262,7 @@ def block_of(log: Sequence[Row]) -> EventBlock:
     )
 
 
-def _told(effect: Any) -> Any:
+def _normalized(effect: Any) -> Any:
     """Normalize an effect: the offset at which reading resumed after a loss depends on the size of each input."""
     return effect._replace(found=0) if isinstance(effect, DeliverLost) else effect
 
@@ -276,7 +276,7 @@ def _bare(deliver: Deliver) -> tuple[Any, ...]:
 
 
 @pytest.fixture(autouse=True, params=["narrow", "as it is"])
-def looks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def block_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Vary the block sizes for examining, merging and counting, down to the minimum."""
     if request.param == "narrow":
         for module, name, value in (
@@ -299,20 +299,20 @@ tiny = st.fixed_dictionaries(
 
 
 @settings(max_examples=150, deadline=None)
-@given(many_worlds, st.integers(1, 4), tiny, seeds)
-def test_the_same_comes_out_in_every_step(items: list[Item], shards: int, limits: dict[str, Any], seed: int) -> None:
+@given(all_histories, st.integers(1, 4), tiny, seeds)
+def test_matches_the_reference_at_every_step(items: list[Item], shards: int, limits: dict[str, Any], seed: int) -> None:
     sim = Simulation(items, random.Random(seed), shards=shards, m=1, **limits)
     sim.live()
     assert sim.failed is None
     expected = reference_deliveries(items, reference_intervals(items, ME))
-    told = [each.g for each in sim.told[0] if isinstance(each, Deliver | DeliverLost)]
-    over = any(isinstance(each, Finished) for each in sim.told[0])
-    assert told == (expected[: len(told)] if over else expected)
+    outputs = [each.g for each in sim.outputs[0] if isinstance(each, Deliver | DeliverLost)]
+    over = any(isinstance(each, Finished) for each in sim.outputs[0])
+    assert outputs == (expected[: len(outputs)] if over else expected)
 
 
 @settings(max_examples=100, deadline=None)
-@given(many_worlds, st.integers(1, 4), tiny, seeds)
-def test_the_same_of_what_kafka_has_no_longer(
+@given(all_histories, st.integers(1, 4), tiny, seeds)
+def test_matches_the_reference_with_deleted_events(
     items: list[Item], shards: int, limits: dict[str, Any], seed: int
 ) -> None:
     sim = Simulation(items, random.Random(seed), shards=shards, m=1, retired=True, **limits)
@@ -320,8 +320,8 @@ def test_the_same_of_what_kafka_has_no_longer(
 
 
 @settings(max_examples=100, deadline=None)
-@given(many_worlds, st.integers(1, 4), tiny, seeds)
-def test_the_same_by_frontiers_where_links_are_missing(
+@given(all_histories, st.integers(1, 4), tiny, seeds)
+def test_matches_the_reference_with_missing_grants(
     items: list[Item], shards: int, limits: dict[str, Any], seed: int
 ) -> None:
     sim = Simulation(items, random.Random(seed), shards=shards, m=1, forgotten=True, **limits)
@@ -329,26 +329,26 @@ def test_the_same_by_frontiers_where_links_are_missing(
 
 
 @settings(max_examples=100, deadline=None)
-@given(whole_worlds, st.integers(1, 4), tiny, seeds)
-def test_with_m_2_the_same_events_come_in_every_step(
-    items: list[Item], shards: int, limits: dict[str, Any], seed: int
-) -> None:
+@given(lossless_histories, st.integers(1, 4), tiny, seeds)
+def test_matches_the_reference_with_m_2(items: list[Item], shards: int, limits: dict[str, Any], seed: int) -> None:
     sim = Simulation(items, random.Random(seed), shards=shards, m=2, **limits)
     sim.live()
 
 
 @settings(max_examples=100, deadline=None)
-@given(many_worlds, st.integers(1, 4), tiny, seeds)
-def test_both_go_on_alike_from_any_position(items: list[Item], shards: int, limits: dict[str, Any], seed: int) -> None:
+@given(all_histories, st.integers(1, 4), tiny, seeds)
+def test_resumes_like_the_reference_from_any_position(
+    items: list[Item], shards: int, limits: dict[str, Any], seed: int
+) -> None:
     rng = random.Random(seed)
     first = Simulation(items, rng, shards=shards, m=1, **limits)
     for _ in range(rng.randrange(60)):
         if not first.read_on():
             break
-    first.both("acknowledge", rng.randint(0, len(first.told[0])))
+    first.both("acknowledge", rng.randint(0, len(first.outputs[0])))
     if not first.machines[0].position().generation:
         return
-    last = max(each.g for each in [*first.told[0], Granted(generation=0, g=0, lease_s=0)])
+    last = max(each.g for each in [*first.outputs[0], Granted(generation=0, g=0, lease_s=0)])
     again = [*items, Change(ME, frozenset(TOPICS[:2]))]
     second = Simulation(
         again,
@@ -364,7 +364,7 @@ def test_both_go_on_alike_from_any_position(items: list[Item], shards: int, limi
     assert second.failed is None
 
 
-def test_it_would_see_a_difference() -> None:
+def test_comparison_detects_a_difference() -> None:
     """A machine that drops one event of a block must fail the comparison."""
 
     class Careless(DeliveryMachine):

@@ -75,7 +75,7 @@ class Taker:
         return len(parts)
 
 
-def test_events_that_are_on_their_way_when_the_machine_turns_are_not_given() -> None:
+def test_events_in_flight_during_a_seek_are_discarded() -> None:
     """They are not from the requested offset, and are fetched again in their proper place."""
     taker = Taker()
     taker.publish(3)
@@ -90,7 +90,7 @@ def test_events_that_are_on_their_way_when_the_machine_turns_are_not_given() -> 
     assert taker.given == [1, [0, 1, 2]]
 
 
-def test_stamps_that_are_on_their_way_when_the_machine_turns_are_not_given() -> None:
+def test_stamps_in_flight_during_a_seek_are_discarded() -> None:
     taker = Taker()
     for number in (2, 3, 4):
         taker.write_stamps(stamped([], partition=0, batch=number))
@@ -102,7 +102,7 @@ def test_stamps_that_are_on_their_way_when_the_machine_turns_are_not_given() -> 
     assert taker.given == [(3, range(1, 2)), (2, range(1)), (3, range(1, 2)), (4, range(2, 3))]
 
 
-def test_a_batch_lies_where_all_its_parts_lie() -> None:
+def test_batch_offsets_cover_all_its_parts() -> None:
     """A process that rereads the batch must start at its first part."""
     taker = Taker()
     taker.write_stamps(stamped([], partition=0, batch=2))
@@ -114,7 +114,7 @@ def test_a_batch_lies_where_all_its_parts_lie() -> None:
 
 
 @pytest.mark.parametrize("paused", [False, True])
-def test_what_the_machine_has_paused_stays_paused_when_the_application_takes_again(paused: bool) -> None:
+def test_partition_paused_by_the_machine_stays_paused_when_the_application_resumes(paused: bool) -> None:
     taker = Taker()
     taker.publish(1)
     taker.read()
@@ -132,7 +132,7 @@ def test_what_the_machine_has_paused_stays_paused_when_the_application_takes_aga
 
 
 @pytest.mark.parametrize("holding", [False, True])
-def test_what_kafka_has_removed_is_told_and_reading_goes_on_behind_it(holding: bool) -> None:
+def test_deleted_records_are_reported_and_reading_continues_after_them(holding: bool) -> None:
     taker = Taker()
     taker.publish(5)
     taker.read()
@@ -143,7 +143,7 @@ def test_what_kafka_has_removed_is_told_and_reading_goes_on_behind_it(holding: b
     assert taker.given == [(taker.source, 3), *([] if holding else [[3, 4]])]
 
 
-def test_a_topic_that_has_vanished_is_told_behind_its_last_records() -> None:
+def test_deleted_topic_is_reported_after_its_last_records() -> None:
     taker = Taker()
     taker.publish(2)
     taker.read()
@@ -156,7 +156,7 @@ def test_a_topic_that_has_vanished_is_told_behind_its_last_records() -> None:
     assert taker.feed.event_partitions == {}
 
 
-def test_records_of_the_domains_own_are_counted_one_by_one() -> None:
+def test_domain_records_are_counted_individually() -> None:
     """A reader that reads to the end uses the count to detect missing records."""
     taker = Taker()
     taker.publish(2)
@@ -168,7 +168,7 @@ def test_records_of_the_domains_own_are_counted_one_by_one() -> None:
     assert taker.feed.given == {CUTS: 2, GRANTS: 1}
 
 
-def test_cuts_that_kafka_has_removed_are_passed_over_and_stamps_are_not() -> None:
+def test_deleted_cuts_are_skipped_and_deleted_stamps_are_not() -> None:
     taker = Taker()
     for at in (CUTS, CUTS, STAMPS, STAMPS):
         taker.kafka.append(at, value=b"")

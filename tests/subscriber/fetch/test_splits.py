@@ -90,11 +90,11 @@ def test_stopped_subscriber_resumes_with_other_topics(ended: bool) -> None:
         if ended:
             first.unsubscribe()
             assert rest(first) == []
-    owed = published(sim, "a")
+    pending = published(sim, "a")
     split(sim)
-    owed += published(sim, "abc")[:1]
+    pending += published(sim, "abc")[:1]
     second = sim.subscriber("bc")
-    expected = ([] if ended else owed) + published(sim, "abc")[1:]
+    expected = ([] if ended else pending) + published(sim, "abc")[1:]
     assert rest(second) == expected
 
 

@@ -11,7 +11,7 @@ from totalorder.kafka.transport import Partition
 
 
 class CutTransport(SimTransport):
-    """Returns no records of the world's unavailable partitions."""
+    """Returns no records of the simulation's unavailable partitions."""
 
     def __init__(self, sim):
         super().__init__(sim.kafka, sim.rng, sim.tick, most=50, fair=True)
@@ -97,7 +97,7 @@ def test_the_position_never_passes_an_unacknowledged_late_event(sim):
     assert tagged(drain(sim.subscriber("ab"))) == [("2", "redelivered"), ("3", "redelivered")]
 
 
-def test_nothing_comes_again_once_the_late_event_is_acknowledged(sim):
+def test_nothing_is_redelivered_once_the_late_event_is_acknowledged(sim):
     with sim.live(max_wait_ms=200) as subscriber:
         sim.running = False
         write_around_an_outage(sim)

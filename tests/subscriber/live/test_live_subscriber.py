@@ -35,7 +35,7 @@ def test_events_arrive_in_the_stamped_order_while_the_job_is_down(sim):
     assert (subscriber.metrics().delivered, subscriber.metrics().unconfirmed) == (4, 0)
 
 
-def test_live_event_says_that_it_has_no_stamp(sim):
+def test_live_event_reports_that_it_has_no_stamp(sim):
     subscriber = sim.live(deserializer=lambda event: json.loads(event.value))
     sim.write("a", "[1]")
     (event,) = drain(subscriber)
@@ -64,7 +64,7 @@ def test_acknowledgement_is_saved_with_receipts_once_the_stamp_arrives(sim):
 
 
 @pytest.mark.parametrize("successor_is_live", [False, True])
-def test_unconfirmed_events_come_again_tagged_after_a_crash(sim, successor_is_live):
+def test_unconfirmed_events_are_redelivered_with_a_tag_after_a_crash(sim, successor_is_live):
     subscriber = sim.live()
     sim.running = False
     for number in range(100):
@@ -80,7 +80,7 @@ def test_unconfirmed_events_come_again_tagged_after_a_crash(sim, successor_is_li
     assert drain(successor)[-1].tag is None
 
 
-def test_close_waits_for_the_stamps_so_that_nothing_comes_again(sim):
+def test_close_waits_for_the_stamps_so_that_nothing_is_redelivered(sim):
     with sim.live() as subscriber:
         sim.running = False
         sim.write("a", "x")
@@ -175,7 +175,7 @@ def test_backlog_waits_for_its_stamps_and_then_delivery_is_live_again(sim):
     assert values(events) == sim.stamped_values()
 
 
-def test_delivery_waits_at_the_bound_and_says_why(sim, caplog):
+def test_delivery_waits_at_the_bound_and_reports_why(sim, caplog):
     subscriber = sim.live(max_unconfirmed=3)
     sim.running = False
     for value in "12345":

@@ -16,7 +16,7 @@ from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.subscriber import Changed, Event, Granted, Lost, Stalled, Subscriber, Wait
 
 
-class Told:
+class Recorder:
     """Records callback notifications and delivered events, in order."""
 
     def __init__(self, sim: Simulation, **settings: Any) -> None:
@@ -37,24 +37,24 @@ class Told:
                 self.all.append(event)
 
 
-def short(told: list[Any]) -> list[Any]:
-    return [each.g if isinstance(each, Event) else each for each in told]
+def short(items: list[Any]) -> list[Any]:
+    return [each.g if isinstance(each, Event) else each for each in items]
 
 
-def test_events_that_come_while_no_sequencer_runs_are_a_stall_and_silence_is_none() -> None:
+def test_unstamped_events_are_a_stall_and_idle_topics_are_not() -> None:
     sim = Simulation()
-    told = Told(sim)
+    recorder = Recorder(sim)
     sim.publish("a")
     sim.publish("a")
-    told.poll(10)
+    recorder.poll(10)
     sim.running = False
-    told.poll(100)
-    assert short(told.all) == [Granted(g=1, topics=("a",), generation=1), 2, 3]
+    recorder.poll(100)
+    assert short(recorder.all) == [Granted(g=1, topics=("a",), generation=1), 2, 3]
     sim.publish("a")
-    told.poll(25)
-    stalls = told.all[3:]
+    recorder.poll(25)
+    stalls = recorder.all[3:]
     assert [(stall.wait.kind, stall.wait.topic, stall.over) for stall in stalls] == [("stamps", "a", False)] * 2
-    metrics, home = told.subscriber.metrics(), stamps_partition("a", Domain().stamps_partitions)
+    metrics, home = recorder.subscriber.metrics(), stamps_partition("a", Domain().stamps_partitions)
     assert metrics.stalled
     assert metrics.hold is not None
     assert metrics.hold.wait == stalls[0].wait
@@ -63,30 +63,30 @@ def test_events_that_come_while_no_sequencer_runs_are_a_stall_and_silence_is_non
     assert metrics.lag_events == metrics.buffered_events == 1
     assert metrics.lag_s > 1_000  # the record's timestamp is in 1970
     sim.running = True
-    told.poll(5)
-    over, event = told.all[5:]
+    recorder.poll(5)
+    over, event = recorder.all[5:]
     assert isinstance(over, Stalled), "reported before the event that ended the stall is delivered"
     assert over.over
     assert event.g == 4
-    metrics = told.subscriber.metrics()
+    metrics = recorder.subscriber.metrics()
     assert (metrics.hold, metrics.stalled, metrics.lag_events, metrics.lag_s) == (None, False, 0, 0.0)
 
 
 @pytest.mark.parametrize("batch", [0, 100])
-def test_a_change_is_told_between_the_last_event_before_it_and_the_first_one_behind(batch: int) -> None:
+def test_change_is_reported_between_the_events_that_it_separates(batch: int) -> None:
     sim = Simulation()
-    told = Told(sim, topics="ab")
+    recorder = Recorder(sim, topics="ab")
     for _ in range(3):
         sim.publish("a")
         sim.publish("b")
     sim.tick(0)
-    told.subscriber.subscribe(["b", "c"])
+    recorder.subscriber.subscribe(["b", "c"])
     for _ in range(3):
         sim.publish("b")
         sim.publish("c")
-    await_ready(told.subscriber, 12)
-    told.poll(20, batch)
-    assert short(told.all) == [
+    await_ready(recorder.subscriber, 12)
+    recorder.poll(20, batch)
+    assert short(recorder.all) == [
         Granted(g=1, topics=("a", "b"), generation=1),
         Granted(g=8, topics=("b", "c"), generation=2),
         *range(2, 8),
@@ -97,28 +97,28 @@ def test_a_change_is_told_between_the_last_event_before_it_and_the_first_one_beh
 
 def test_the_end_of_a_subscription_is_a_change_to_no_topics() -> None:
     sim = Simulation()
-    told = Told(sim)
+    recorder = Recorder(sim)
     sim.publish("a")
     sim.tick(0)
-    told.subscriber.unsubscribe()
-    for event in told.subscriber:
-        told.all.append(event)
-    assert short(told.all)[1:] == [2, Changed(g=3, topics=())]
+    recorder.subscriber.unsubscribe()
+    for event in recorder.subscriber:
+        recorder.all.append(event)
+    assert short(recorder.all)[1:] == [2, Changed(g=3, topics=())]
 
 
-def test_a_process_that_goes_on_with_the_same_topics_tells_no_change(caplog: pytest.LogCaptureFixture) -> None:
+def test_restart_with_the_same_topics_reports_no_change(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     sim = Simulation()
     sim.subscriber("a").close()
-    told = Told(sim)
+    recorder = Recorder(sim)
     sim.publish("a")
-    told.poll(10)
-    assert short(told.all) == [Granted(g=2, topics=("a",), generation=2), 3]
+    recorder.poll(10)
+    assert short(recorder.all) == [Granted(g=2, topics=("a",), generation=2), 3]
     assert by_us(caplog)[-1].endswith("at g 2: topics a (generation 2, after generation 1 of another process)")
 
 
 @pytest.mark.parametrize("batch", [0, 100])
-def test_what_a_callback_raises_comes_out_of_the_poll_and_loses_nothing(batch: int) -> None:
+def test_callback_error_propagates_from_poll_and_loses_nothing(batch: int) -> None:
     sim = Simulation()
     failing = [ZeroDivisionError("granted"), ZeroDivisionError("changed")]
 
@@ -139,8 +139,8 @@ def test_what_a_callback_raises_comes_out_of_the_poll_and_loses_nothing(batch: i
     failing.insert(0, ZeroDivisionError("granted again"))
     subscriber.subscribe(["b"])
     sim.publish("b")
-    for said in ("granted again", "changed"):
-        with pytest.raises(ZeroDivisionError, match=said):
+    for message in ("granted again", "changed"):
+        with pytest.raises(ZeroDivisionError, match=message):
             poll()
     poll()
     assert seen == [2, 4]
@@ -170,37 +170,37 @@ def test_a_callback_that_closes_the_subscriber_ends_the_iterator() -> None:
     assert list(subscriber) == []
 
 
-def test_a_renewal_that_nobody_answers_is_a_stall_though_nothing_is_published() -> None:
+def test_unanswered_renewal_is_a_stall_even_without_events() -> None:
     sim = Simulation()
-    told = Told(sim, lease_s=30)
-    told.poll(15)
-    assert told.all[1:] == []
+    recorder = Recorder(sim, lease_s=30)
+    recorder.poll(15)
+    assert recorder.all[1:] == []
     sim.running = False
-    told.poll(20)
-    assert [each.wait for each in told.all[1:]] == [Wait(kind="renewal")]
+    recorder.poll(20)
+    assert [each.wait for each in recorder.all[1:]] == [Wait(kind="renewal")]
     sim.running = True
-    told.poll(5)
-    assert [each.over for each in told.all[1:]] == [False, True]
+    recorder.poll(5)
+    assert [each.over for each in recorder.all[1:]] == [False, True]
 
 
-def test_a_silent_broker_is_told_instead_of_what_it_holds_up() -> None:
+def test_unreachable_broker_is_reported_instead_of_the_waits_it_causes() -> None:
     sim = Simulation()
     transport = sim.transport()
-    told = Told(sim, transport=transport)
+    recorder = Recorder(sim, transport=transport)
     sim.publish("a")
-    told.poll(10)
+    recorder.poll(10)
     sim.running = False
     sim.publish("a")
     sim.publish("a")
-    told.poll(3)
+    recorder.poll(3)
     transport.silent_s = 1.0
-    told.poll(15)
-    assert [each.wait for each in told.all[2:]] == [Wait(kind="broker")]
-    assert told.subscriber.metrics().silent_s == 1.0
+    recorder.poll(15)
+    assert [each.wait for each in recorder.all[2:]] == [Wait(kind="broker")]
+    assert recorder.subscriber.metrics().silent_s == 1.0
 
 
 @pytest.mark.parametrize("absent", [False, True])
-def test_of_a_topic_that_nobody_stamped_yet_a_dead_sequencer_is_seen_too(absent: bool) -> None:
+def test_dead_sequencer_is_detected_on_a_never_stamped_topic(absent: bool) -> None:
     sim = Simulation()
     if absent:
         sim.kafka.delete("a")
@@ -208,104 +208,104 @@ def test_of_a_topic_that_nobody_stamped_yet_a_dead_sequencer_is_seen_too(absent:
         sim.kafka.append(Partition("a", 0), value=b"from before", timestamp_ms=0)
     sim.running = True
     sim.sequencer.event_topics = ["b", "c"]
-    told = Told(sim)
-    told.poll(100)
-    assert told.all[1:] == []  # a warning was logged: the domain may start after existing records
+    recorder = Recorder(sim)
+    recorder.poll(100)
+    assert recorder.all[1:] == []  # a warning was logged: the domain may start after existing records
     if absent:
         sim.kafka.create("a", 2)
     sim.kafka.append(Partition("a", 0), value=b"new", timestamp_ms=0)
-    told.poll(45)
-    (stall, *_) = told.all[1:]
+    recorder.poll(45)
+    (stall, *_) = recorder.all[1:]
     assert (stall.wait.kind, stall.wait.topic, stall.wait.offset) == ("stamps", "a", 0 if absent else 1)
 
 
 @pytest.mark.parametrize("seen", [True, False])
-def test_a_topic_that_nobody_stamps_any_more_is_told_while_events_of_others_come(seen: bool) -> None:
+def test_topic_that_is_no_longer_stamped_is_reported_while_others_deliver(seen: bool) -> None:
     """The job may have restarted with fewer topics. With `seen`, the domain had stamped the topic before."""
     sim = Simulation()
-    told = Told(sim, topics="ab")
+    recorder = Recorder(sim, topics="ab")
     if seen:
         sim.publish("b")
-        told.poll(5)
+        recorder.poll(5)
     sim.sequencer.event_topics = ["a"]
     sim.kafka.append(Partition("b", 1), value=b"nobody's", timestamp_ms=0)
     for _ in range(150):
         sim.publish("a")
         sim.publish("a")
         sim.tick(0.5)
-        told.poll(2)
+        recorder.poll(2)
         sim.kafka.append(Partition("b", 1), value=b"nobody's", timestamp_ms=0)
-    stalls = [each.wait for each in told.all if isinstance(each, Stalled)]
+    stalls = [each.wait for each in recorder.all if isinstance(each, Stalled)]
     assert {(wait.kind, wait.topic) for wait in stalls} == {("stamps", "b")}
-    assert sum(isinstance(each, Event) for each in told.all) > 250
+    assert sum(isinstance(each, Event) for each in recorder.all) > 250
 
 
 @pytest.mark.parametrize("is_read", [False, True])
-def test_a_partition_that_was_never_stamped_is_seen_though_others_of_its_topic_were(is_read: bool) -> None:
+def test_never_stamped_partition_of_a_stamped_topic_is_reported(is_read: bool) -> None:
     """The job is dead or has too few partitions. With `is_read`, it is alive but slow."""
     sim = Simulation()
     first, second = Partition("a", 0), Partition("a", 1)
-    told = Told(sim, topics="a")
+    recorder = Recorder(sim, topics="a")
     sim.kafka.append(first, value=b"stamped", timestamp_ms=0)
-    told.poll(100)
-    assert [type(each) for each in told.all] == [Granted, Event]
+    recorder.poll(100)
+    assert [type(each) for each in recorder.all] == [Granted, Event]
     sim.running = is_read
     sim.kafka.append(second, value=b"nobody's", timestamp_ms=0)
-    told.poll(45)
+    recorder.poll(45)
     if is_read:
-        assert [type(each) for each in told.all] == [Granted, Event, Event]
+        assert [type(each) for each in recorder.all] == [Granted, Event, Event]
         return
-    (stall, *_) = told.all[2:]
+    (stall, *_) = recorder.all[2:]
     assert str(stall.wait).startswith("the stamps of event a[1]@0 of topic 'a'")
     sim.running = True
-    told.poll(5)
-    assert [each.over for each in told.all if isinstance(each, Stalled)][-1]
-    assert [each.value for each in told.all if isinstance(each, Event)] == [b"stamped", b"nobody's"]
+    recorder.poll(5)
+    assert [each.over for each in recorder.all if isinstance(each, Stalled)][-1]
+    assert [each.value for each in recorder.all if isinstance(each, Event)] == [b"stamped", b"nobody's"]
 
 
-def test_what_lay_in_a_partition_before_the_subscription_and_was_never_stamped_is_not_waited_for() -> None:
+def test_unstamped_records_from_before_the_subscription_are_not_awaited() -> None:
     sim = Simulation()
     sim.kafka.append(Partition("a", 1), value=b"from before", timestamp_ms=0)
     sim.sequencer.event_topics = ["b", "c"]
-    told = Told(sim, topics="ab")
+    recorder = Recorder(sim, topics="ab")
     for name in "bb":
         sim.publish(name)
-    told.poll(100)
-    assert not [each for each in told.all if isinstance(each, Stalled)]
+    recorder.poll(100)
+    assert not [each for each in recorder.all if isinstance(each, Stalled)]
 
 
-def test_an_application_that_takes_its_time_is_no_stall() -> None:
+def test_slow_application_is_not_a_stall() -> None:
     """Missing records arrive when the application takes more events, because nothing was fetched meanwhile."""
     sim = Simulation()
-    told = Told(sim, topics="ab", max_buffered=20, transport=SimTransport(sim.kafka, sim.rng, sim.tick, most=2))
+    recorder = Recorder(sim, topics="ab", max_buffered=20, transport=SimTransport(sim.kafka, sim.rng, sim.tick, most=2))
     for _ in range(100):
         sim.publish("a")
         sim.publish("b")
         sim.tick(0)
-    while len(told.all) < 201:
+    while len(recorder.all) < 201:
         sim.now += 5
-        told.poll(1)
-    assert [each for each in told.all if isinstance(each, Stalled)] == []
+        recorder.poll(1)
+    assert [each for each in recorder.all if isinstance(each, Stalled)] == []
 
 
-def test_while_it_is_paused_or_events_are_ready_nothing_is_waited_for() -> None:
+def test_no_stall_is_reported_while_paused_or_events_are_ready() -> None:
     sim = Simulation()
-    told = Told(sim)
+    recorder = Recorder(sim)
     sim.publish("a")
-    told.poll(10)
+    recorder.poll(10)
     sim.running = False
     sim.publish("a")
     sim.publish("a")
-    told.poll(1)
-    told.subscriber.pause()
-    told.poll(30)
-    assert told.all[2:] == []
-    told.subscriber.resume()
-    told.poll(30)
-    assert told.all[2].wait.kind == "stamps"
+    recorder.poll(1)
+    recorder.subscriber.pause()
+    recorder.poll(30)
+    assert recorder.all[2:] == []
+    recorder.subscriber.resume()
+    recorder.poll(30)
+    assert recorder.all[2].wait.kind == "stamps"
 
 
-def test_a_start_without_a_sequencer_says_what_it_waits_for(caplog: pytest.LogCaptureFixture) -> None:
+def test_start_without_a_sequencer_logs_what_it_waits_for(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     sim = Simulation()
     sim.subscriber("a").close()
@@ -319,7 +319,7 @@ def test_a_start_without_a_sequencer_says_what_it_waits_for(caplog: pytest.LogCa
     assert "has waited 2" in again
 
 
-def test_who_is_fenced_says_so_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_fencing_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     sim = Simulation()
     old = sim.subscriber("a")
     sim.subscriber("a")
@@ -332,7 +332,7 @@ def test_who_is_fenced_says_so_in_the_log(caplog: pytest.LogCaptureFixture) -> N
     assert len(by_us(caplog, logging.ERROR)) == 1
 
 
-def test_what_ends_it_is_not_printed_beside_the_error_where_no_log_is_set_up(
+def test_fatal_error_is_not_also_printed_when_logging_is_unconfigured(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(logging.getLogger(), "handlers", [])
@@ -376,11 +376,11 @@ def test_a_kafka_topic_that_is_replaced_is_in_the_log(caplog: pytest.LogCaptureF
     sim.running = False
     sim.kafka.delete("a")
     subscriber.poll(1)
-    said = "Kafka topic 'a' with id id1 was deleted or recreated"
-    assert [line for line in by_us(caplog) if line.startswith("Kafka topic")] == [said]
+    message = "Kafka topic 'a' with id id1 was deleted or recreated"
+    assert [line for line in by_us(caplog) if line.startswith("Kafka topic")] == [message]
 
 
-def test_time_that_is_not_positive_is_no_stall() -> None:
+def test_stall_threshold_must_be_positive() -> None:
     with pytest.raises(Exception, match="stalled_after_s = 0 must be more than 0"):
         Simulation().subscriber("a", stalled_after_s=0)
 
@@ -389,10 +389,10 @@ def test_a_callback_cannot_end_the_iteration() -> None:
     """StopIteration from `__next__` would look like the end of the subscription."""
     sim = Simulation()
 
-    def tell(_: Granted) -> None:
+    def callback(_: Granted) -> None:
         raise StopIteration
 
-    subscriber = sim.subscriber("a", on_granted=tell)
+    subscriber = sim.subscriber("a", on_granted=callback)
     sim.publish("a", "a1")
     with pytest.raises(RuntimeError, match="a callback raised StopIteration"):
         next(subscriber)
@@ -410,7 +410,7 @@ class Deaf(SimTransport):
         return super().end_offsets(partitions, once=once)
 
 
-def test_events_that_are_kept_back_since_grants_cannot_be_read_to_their_end_are_told(
+def test_delivery_blocked_by_unreadable_grants_is_reported(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     sim, stalls = Simulation(), list[Stalled]()
@@ -429,7 +429,7 @@ def test_events_that_are_kept_back_since_grants_cannot_be_read_to_their_end_are_
     subscriber.close()
 
 
-def test_a_record_without_a_time_is_not_as_old_as_1970() -> None:
+def test_missing_timestamp_is_not_treated_as_1970() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a")
     sim.kafka.append(Partition("a", 0), value=b"", timestamp_ms=-1)

@@ -15,12 +15,12 @@ from totalorder.sequencer.wire.control import Retire, encode_request
 from totalorder.subscriber import Reader
 from totalorder.subscriber.monitoring.topic_checks import warn_of_unread
 
-Said = Callable[[], list[str]]
+Logged = Callable[[], list[str]]
 EXACT = "(names match exactly; use pattern= or --pattern for a regular expression)"
 
 
 @pytest.fixture
-def said(caplog: pytest.LogCaptureFixture) -> Said:
+def logged(caplog: pytest.LogCaptureFixture) -> Logged:
     """Return the library's warnings since the last call."""
 
     def take() -> list[str]:
@@ -31,50 +31,50 @@ def said(caplog: pytest.LogCaptureFixture) -> Said:
     return take
 
 
-def test_a_kafka_topic_that_is_not_there_is_warned_of_once(said: Said) -> None:
+def test_missing_kafka_topic_causes_one_warning(logged: Logged) -> None:
     subscriber = Simulation().subscriber(["a", "ordres", "ord.*"])
     absent = [
         f'no Kafka topic "{name}" on this broker: waiting for it to be created {EXACT}' for name in ("ord.*", "ordres")
     ]
-    assert said() == absent
+    assert logged() == absent
     subscriber.subscribe(["b", "ordres", "paymnets"])
-    assert said() == [absent[0].replace("ord.*", "paymnets")]
+    assert logged() == [absent[0].replace("ord.*", "paymnets")]
 
 
-def test_topics_that_are_quiet_or_read_are_not_spoken_of(said: Said) -> None:
+def test_idle_or_stamped_topics_cause_no_warning(logged: Logged) -> None:
     sim = Simulation()
     sim.publish("a")
     sim.subscriber("ab")
-    assert said() == []
+    assert logged() == []
 
 
-def test_events_that_the_sequencer_does_not_read_are_told(said: Said) -> None:
+def test_events_that_the_sequencer_does_not_read_cause_a_warning(logged: Logged) -> None:
     sim = Simulation()
     sim.kafka.create("other", 2)
     sim.kafka.append(Partition("other", 1), value=b"", timestamp_ms=0)
     sim.subscriber(["other"])
-    assert said() == [
+    assert logged() == [
         'Kafka topic "other" has events, but domain d has stamped none: check that its sequencer reads the topic'
     ]
 
 
-def test_the_domains_list_shows_every_topic_that_it_does_not_read(said: Said) -> None:
+def test_the_domains_list_shows_every_topic_that_it_does_not_read(logged: Logged) -> None:
     sim, names = Simulation(), [f"x{number:02}" for number in range(13)]
     for name in names[1:]:
         sim.kafka.create(name, 1)
     listed = SimpleNamespace(domain="d", look_up=lambda _: TopicList(frozenset("abc")))
     assert warn_of_unread(["a", *names], listed, sim.transport())
-    absent, unread, *_, rest = lines = said()
+    absent, unread, *_, rest = lines = logged()
     assert absent.startswith('no Kafka topic "x00"')
     assert unread.startswith('domain d does not read Kafka topic "x01"')
     assert rest.endswith('"x10", "x11", "x12"')
     assert re.findall(r'"(\w+)"', "".join(lines)) == names
     listed.look_up = lambda _: TopicList(frozenset("abc"), "key")
     assert warn_of_unread(names, listed, sim.transport())
-    assert said() == []
+    assert logged() == []
 
 
-def test_a_retired_topic_causes_a_warning_now_and_in_a_later_process(said: Said) -> None:
+def test_a_retired_topic_causes_a_warning_now_and_in_a_later_process(logged: Logged) -> None:
     sim = Simulation()
     sim.publish("a")
     subscriber = sim.subscriber("ab")
@@ -83,26 +83,26 @@ def test_a_retired_topic_causes_a_warning_now_and_in_a_later_process(said: Said)
     sim.kafka.append(Partition("d.control", 0), value=encode_request(request))
     for consumer in (subscriber, reader):
         consumer.poll(3)
-        assert [line.split(" (")[0] for line in said()] == ['domain d retired Kafka topic "a"']
+        assert [line.split(" (")[0] for line in logged()] == ['domain d retired Kafka topic "a"']
     sim.subscriber("ab", id="later")
-    assert [line.split(",")[0] for line in said()] == ['domain d does not read Kafka topic "a"']
+    assert [line.split(",")[0] for line in logged()] == ['domain d does not read Kafka topic "a"']
 
 
-def test_by_key_a_topic_without_an_event_is_doubtful(said: Said) -> None:
+def test_topic_by_key_without_events_causes_a_warning(logged: Logged) -> None:
     sim = Simulation(topic_by="key")
     sim.kafka.append(Partition("a", 0), key=b"JFK", value=b"", timestamp_ms=0)
     sim.sequencer.run()
     first = sim.subscriber(["JFK", "a"])
-    assert said() == [f'no event of topic "a" in domain d so far: waiting for the first one {EXACT}']
+    assert logged() == [f'no event of topic "a" in domain d so far: waiting for the first one {EXACT}']
     assert first.granted_g == 2
 
 
-def test_of_many_a_few_are_named(said: Said) -> None:
+def test_warnings_about_many_topics_are_limited(logged: Logged) -> None:
     Simulation().subscriber([f"x{number}" for number in range(50)])
-    assert len(said()) == 10
+    assert len(logged()) == 10
 
 
-def test_asking_about_topics_that_nobody_stamps_holds_no_poll_for_longer_than_one_of_them_takes() -> None:
+def test_unstamped_topics_are_checked_one_per_poll() -> None:
     """Each broker response may take seconds and blocks the poll, so topics are checked one at a time."""
     sim = Simulation()
     transport = SlowTransport(sim)
@@ -122,7 +122,7 @@ def test_asking_about_topics_that_nobody_stamps_holds_no_poll_for_longer_than_on
     assert all(once for _, once in transport.asked), "retries last a minute, which is too long for poll()"
 
 
-def test_of_many_topics_that_nobody_stamps_each_has_its_turn() -> None:
+def test_every_unstamped_topic_is_eventually_checked() -> None:
     sim, names = Simulation(), [f"t{at}" for at in range(23)]
     transport = SlowTransport(sim)
     subscriber = sim.subscriber(names, transport=transport)

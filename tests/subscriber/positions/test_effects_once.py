@@ -150,13 +150,13 @@ def by_sqlalchemy(database: Path, kind: type[sqlite3.Connection]) -> tuple[Posit
     return SqlAlchemyPositions(engine), handling
 
 
-def live(store: Store, world_path: Path, database: Path, killed_at: int) -> None:
+def live(store: Store, sim_path: Path, database: Path, killed_at: int) -> None:
     """Run one application process, which handles events until all are done."""
-    sim: Simulation = pickle.loads(world_path.read_bytes())
+    sim: Simulation = pickle.loads(sim_path.read_bytes())
     step = Steps(killed_at)
     positions, handling = store(database, stepping(step))
     transport = KilledTransport(sim.kafka, sim.rng, sim.tick)
-    transport.step, transport.save = step, lambda: save(sim, world_path)
+    transport.step, transport.save = step, lambda: save(sim, sim_path)
     nonce = f"process-{os.getpid()}"
     settings: dict[str, Any] = {"positions": positions, "save_interval_s": 0.001, "nonce": nonce}
     with sim.subscriber("ab", transport=transport, **settings) as subscriber:
@@ -167,7 +167,7 @@ def live(store: Store, world_path: Path, database: Path, killed_at: int) -> None
             for event in subscriber.poll_batch(2 if done else 1, 1):
                 with handling(event) as connection:
                     subscriber.ack(event, within=connection)
-    save(sim, world_path)
+    save(sim, sim_path)
     os._exit(7)
 
 

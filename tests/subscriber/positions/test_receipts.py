@@ -48,7 +48,7 @@ def test_each_acknowledged_delivery_has_a_receipt_before_its_position(m: int) ->
     assert {(receipt.nonce, receipt.generation) for receipt in receipts} == {("mine", 1)}
 
 
-def test_a_receipt_tells_the_time_of_delivery() -> None:
+def test_receipt_has_the_delivery_time() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a")
     sim.publish("a")
@@ -61,7 +61,7 @@ def test_a_receipt_tells_the_time_of_delivery() -> None:
     assert [receipt.delivered_ms for receipt in receipts_of(sim.kafka, "s")] == times
 
 
-def test_what_is_not_acknowledged_is_sent_within_a_second() -> None:
+def test_receipts_of_unacknowledged_events_are_sent_within_a_second() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a", save_interval_s=1000)
     sim.publish("a")
@@ -73,7 +73,7 @@ def test_what_is_not_acknowledged_is_sent_within_a_second() -> None:
     assert saved_g(sim) < events[0].g
 
 
-def test_no_more_than_a_limit_wait_while_events_are_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsent_receipts_are_bounded_while_events_are_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receipt_log, "_MOST", 5)
     sim = Simulation()
     transport = sim.transport()
@@ -87,7 +87,7 @@ def test_no_more_than_a_limit_wait_while_events_are_ready(monkeypatch: pytest.Mo
     assert_receipts(receipts_of(sim.kafka, "s"), events[:10])
 
 
-def test_a_promise_of_what_may_be_handed_out_saves_nothing_that_has_no_receipt() -> None:
+def test_reservation_saves_no_position_beyond_the_sent_receipts() -> None:
     sim = Simulation()
     transport = sim.transport()
     subscriber = sim.subscriber("a", transport=transport, save_interval_s=1000)
@@ -99,7 +99,7 @@ def test_a_promise_of_what_may_be_handed_out_saves_nothing_that_has_no_receipt()
     assert saved_g(sim) < events[0].g
 
 
-def test_a_subscription_that_is_over_still_sends_what_waits() -> None:
+def test_ended_subscription_still_sends_pending_receipts() -> None:
     sim = Simulation()
     transport = sim.transport()
     subscriber = sim.subscriber("a", transport=transport, save_interval_s=1000)
@@ -139,7 +139,7 @@ def test_a_position_waits_for_receipts_that_could_not_be_sent() -> None:
     assert saved_g(sim) == events[0].g > before
 
 
-def test_an_acknowledgement_fails_with_its_receipt_and_closing_makes_up_for_both() -> None:
+def test_ack_fails_if_its_receipt_fails_and_close_retries_both() -> None:
     sim = Simulation()
     transport = sim.transport()
     subscriber = sim.subscriber("a", transport=transport)
@@ -155,7 +155,7 @@ def test_an_acknowledgement_fails_with_its_receipt_and_closing_makes_up_for_both
     assert saved_g(sim) == events[0].g
 
 
-def test_a_broker_that_does_not_come_back_for_receipts_is_named_before_too_many_wait(
+def test_broker_outage_is_raised_before_too_many_receipts_are_pending(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(receipt_log, "_MOST", 10)
@@ -192,7 +192,7 @@ def test_a_failed_attempt_is_not_repeated_at_each_event() -> None:
     assert len(receipts_of(sim.kafka, "s")) == 5
 
 
-def test_a_fenced_process_still_tells_what_it_delivered() -> None:
+def test_fenced_process_still_sends_its_receipts() -> None:
     sim = Simulation()
     transport = sim.transport()
     old = sim.subscriber("a", transport=transport, nonce="old")
@@ -210,10 +210,10 @@ def test_a_fenced_process_still_tells_what_it_delivered() -> None:
     assert_receipts(receipts, events[::-1])
 
 
-def test_receipts_that_are_refused_do_not_hide_what_went_wrong_before() -> None:
+def test_refused_receipts_do_not_hide_an_earlier_error() -> None:
     sim = Simulation()
 
-    def close_in_vain(mine: Exception | None) -> None:
+    def failing_close(mine: Exception | None) -> None:
         transport = sim.transport()
         with sim.subscriber("a", transport=transport) as subscriber:
             sim.publish("a")
@@ -223,15 +223,15 @@ def test_receipts_that_are_refused_do_not_hide_what_went_wrong_before() -> None:
                 raise mine
 
     with pytest.raises(RuntimeError, match="mine"):
-        close_in_vain(RuntimeError("mine"))
+        failing_close(RuntimeError("mine"))
     with pytest.raises(Error, match="no permission"):
-        close_in_vain(None)
+        failing_close(None)
 
 
 # --- restarts and changes ---------------------------------------------------------------------------------------------
 
 
-def test_after_a_crash_what_comes_again_is_told_again_as_redelivered() -> None:
+def test_redeliveries_after_a_crash_get_flagged_receipts() -> None:
     sim = Simulation()
     first = sim.subscriber("a", nonce="n1")
     for _ in range(3):
@@ -251,7 +251,7 @@ def test_after_a_crash_what_comes_again_is_told_again_as_redelivered() -> None:
     assert receipts[1].g == lost[0].g
 
 
-def test_a_change_of_the_set_raises_the_generation_and_not_the_count() -> None:
+def test_topic_change_increments_the_generation_and_continues_the_sequence() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", nonce="n1")
     sim.publish("a")
@@ -265,7 +265,7 @@ def test_a_change_of_the_set_raises_the_generation_and_not_the_count() -> None:
     assert [(r.nonce, r.generation, r.sequence) for r in receipts] == [("n1", 1, 1), ("n1", 2, 2), ("n1", 2, 3)]
 
 
-def test_what_a_dropped_subscription_did_not_hand_out_has_no_receipt() -> None:
+def test_undelivered_events_of_a_dropped_subscription_have_no_receipts() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a")
     for _ in range(3):
@@ -291,7 +291,7 @@ def test_without_receipts_nothing_is_sent_and_no_topic_is_needed() -> None:
     assert not [at for at in sim.kafka.logs if at.topic == "d.receipts"]
 
 
-def test_a_sequencer_without_receipts_is_named_with_the_way_out() -> None:
+def test_sequencer_without_receipts_is_reported_with_a_remedy() -> None:
     sim = Simulation()
     del sim.kafka.topics["d.receipts"]
     with pytest.raises(SequencerUnavailable, match=r"no topic d\.receipts.*receipts=False \(--no-receipts\)"):
@@ -299,7 +299,7 @@ def test_a_sequencer_without_receipts_is_named_with_the_way_out() -> None:
     assert 60 <= sim.now < 70
 
 
-def test_a_topic_that_comes_late_is_waited_for() -> None:
+def test_late_receipts_topic_is_awaited() -> None:
     sim = Simulation()
     del sim.kafka.topics["d.receipts"]
     tick = sim.tick

@@ -49,8 +49,8 @@ class Shop:
             with closing(sqlite3.connect(self.path)) as connection, connection:
                 yield connection
         else:
-            with self.engine.begin() as begun:
-                yield begun
+            with self.engine.begin() as engine_connection:
+                yield engine_connection
 
     def work(self, connection: Any, *events: Any) -> None:
         """Apply the effects of events."""
@@ -185,9 +185,11 @@ def test_process_resumes_after_the_commit_although_kafka_lags(shop: Shop) -> Non
     metrics = second.metrics()
     assert (metrics.delivered, metrics.already_done) == (2, 4)
     second.close()
-    told = [(receipt.n, receipt.redelivered) for receipt in receipts_of(sim.kafka, "s") if receipt.nonce == "second"]
-    assert [n for n, _ in told] == [1, 2, 3, 4, 5, 6]
-    assert all(redelivered for _, redelivered in told[:4])
+    receipts = [
+        (receipt.n, receipt.redelivered) for receipt in receipts_of(sim.kafka, "s") if receipt.nonce == "second"
+    ]
+    assert [n for n, _ in receipts] == [1, 2, 3, 4, 5, 6]
+    assert all(redelivered for _, redelivered in receipts[:4])
 
 
 def test_kafka_follows_commits_and_never_runs_ahead(shop: Shop) -> None:
@@ -510,10 +512,10 @@ def test_restored_database_is_refused_and_the_missing_range_is_named(file: Shop,
     _, three = handle(file, mine, 2)
     mine.close()
     shutil.copy(tmp_path / "backup.db", file.path)
-    with pytest.raises(StateError) as told:
+    with pytest.raises(StateError) as raised:
         subscriber(sim, file)
-    assert f"{one.position}, but Kafka has {three.position}. The database may have been restored" in str(told.value)
-    assert "Reader" in told.value.remedy
+    assert f"{one.position}, but Kafka has {three.position}. The database may have been restored" in str(raised.value)
+    assert "Reader" in raised.value.remedy
     store = file.store()
     with file.transaction() as connection:  # as a replay with a Reader would
         file.work(connection, *[three._replace(value=value) for value in (b"2", b"3")])
@@ -630,18 +632,18 @@ def test_takeover_during_a_new_start_leaves_the_row_to_the_successor(
     """The other process read the positions before the reset was recorded, and resumes with the pending events."""
     sim = half_done(shop)
     save, claim = KafkaPositionLog.save, PositionStore.claim
-    has_looked, may_claim = threading.Event(), threading.Event()
+    has_read, may_claim = threading.Event(), threading.Event()
     others: list[Subscriber[Any]] = []
     other = threading.Thread(target=lambda: others.append(subscriber(sim, shop)))
 
     def overtaken(positions: KafkaPositionLog, *given: Any, resets_store: bool = False, **named: Any) -> None:
         if resets_store:
             other.start()
-            assert has_looked.wait(BOUND_S)
+            assert has_read.wait(BOUND_S)
         save(positions, *given, resets_store=resets_store, **named)
 
     def claims(store: PositionStore, holder: Holder, order: Position) -> Any:
-        has_looked.set()
+        has_read.set()
         assert may_claim.wait(BOUND_S)
         return claim(store, holder, order)
 
@@ -665,9 +667,9 @@ def test_position_of_a_recreated_or_other_domain_is_refused(shop: Shop) -> None:
     ((place, _),) = shop.rows()
     for other in (place.replace("/id", "/other"), place.replace("d/", "e/"), f"{place.rpartition('/')[0]}/99"):
         shop.change(f"UPDATE {TABLE} SET place = :other", other=other)
-        with pytest.raises(StateError, match=r"does not match the domain|order ends at g") as told:
+        with pytest.raises(StateError, match=r"does not match the domain|order ends at g") as raised:
             subscriber(sim, shop)
-        assert 'start="now"' in told.value.remedy
+        assert 'start="now"' in raised.value.remedy
     shop.change(f"UPDATE {TABLE} SET place = 'x'")
     with pytest.raises(SettingsError, match="Invalid position"):
         subscriber(sim, shop)
@@ -686,9 +688,9 @@ def test_locked_or_failing_store_raises_and_stays_consistent(file: Shop) -> None
                 mine.ack(event, within=connection)
         other.execute("DROP TABLE totalorder_positions")
         other.commit()
-    with pytest.raises(StoreUnavailable, match="no such table") as told, file.transaction() as connection:
+    with pytest.raises(StoreUnavailable, match="no such table") as raised, file.transaction() as connection:
         mine.ack(event, within=connection)
-    assert "another database" in told.value.remedy
+    assert "another database" in raised.value.remedy
     assert mine.poll(60) is not None
 
 
@@ -739,24 +741,24 @@ def test_a_row_that_is_locked_is_waited_for_with_a_bound(
     held = stored(shop, 1)
     with shop.transaction() as connection:
         held.write(connection, 1, ORDER.at(1))
-        with pytest.raises(StoreUnavailable, match=r"cannot be claimed: .*lock timeout") as told:
+        with pytest.raises(StoreUnavailable, match=r"cannot be claimed: .*lock timeout") as raised:
             stored(shop, 2, "later")
-    assert "If the database is locked, another transaction is open" in told.value.remedy
+    assert "If the database is locked, another transaction is open" in raised.value.remedy
     stored(shop, 2, "later")
     assert shop.rows() == [("d/log/1", 2)]
 
 
 def test_two_processes_that_create_the_table_at_once_both_start(server: Callable[[], str], tmp_path: Path) -> None:
     shop = Shop(tmp_path, "postgresql", server())
-    begun: list[StoreSync] = []
-    thread = threading.Thread(target=lambda: begun.append(stored(shop, 1)))
+    started: list[StoreSync] = []
+    thread = threading.Thread(target=lambda: started.append(stored(shop, 1)))
     with shop.engine.begin() as connection:
         sqlalchemy_positions.METADATA.create_all(connection)
         thread.start()
         waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
         wait_until(lambda: shop._found(waiting)[0][0] == 1, "the other one waits for this one's table")
     thread.join(BOUND_S)
-    assert begun[0].done == ORDER
+    assert started[0].done == ORDER
 
 
 def test_an_id_that_has_a_store_is_not_opened_without_it(shop: Shop) -> None:
@@ -768,9 +770,9 @@ def test_an_id_that_has_a_store_is_not_opened_without_it(shop: Shop) -> None:
     kill(first)
     with pytest.raises(
         SettingsError, match=r"keeps its position in a store .*Pass the store, or use another id"
-    ) as told:
+    ) as raised:
         sim.subscriber("a")
-    assert 'start="now"' in told.value.remedy
+    assert 'start="now"' in raised.value.remedy
     with subscriber(sim, shop) as again:
         assert [event.value for event in handle(shop, again, 1)] == [b"3"]
     ((place, _),) = shop.rows()
@@ -845,8 +847,8 @@ def test_misuse_is_reported(file: Shop, tmp_path: Path) -> None:
         (mine, event, "x", "is not a sqlite3.Connection|is not a sqlalchemy.Connection"),
         (plain, other, "x", "Pass a position store"),
     ]
-    for which, what, within, said in wrong:
-        with pytest.raises(SettingsError, match=said):
+    for which, what, within, message in wrong:
+        with pytest.raises(SettingsError, match=message):
             which.ack(what, within=within)
     with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as connection:
         if file.kind == "sqlite":

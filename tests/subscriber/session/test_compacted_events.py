@@ -170,7 +170,7 @@ def test_without_compaction_a_fetched_event_that_gets_no_stamp_is_a_contradictio
 
 
 def fetched_before_the_job(policy):
-    """Return a subscriber that has buffered offsets 1 to 3, of which the job finds only the last, and its world."""
+    """Return a subscriber that has buffered offsets 1 to 3, of which the job finds only the last, and its sim."""
     sim = backlog("y", policy=policy)
     subscriber = sim.subscriber("ab")
     take(subscriber, 1)

@@ -71,7 +71,7 @@ def read(kafka: SimKafka, between: Callable[[], None], rng: random.Random) -> di
     return {record.key: record.offset for record in records}
 
 
-def test_what_others_write_all_the_time_does_not_put_it_off() -> None:
+def test_continuous_writes_do_not_prolong_the_read() -> None:
     kafka, polls = SimKafka(), 0
     kafka.create(AT.topic, 1)
     kafka.append(AT, key=b"mine")
@@ -87,7 +87,7 @@ def test_what_others_write_all_the_time_does_not_put_it_off() -> None:
     assert read(kafka, between, random.Random(1))[b"mine"] == 0
 
 
-def test_what_is_missing_is_looked_for_behind_the_end_as_it_was() -> None:
+def test_read_continues_past_the_original_end_for_compacted_records() -> None:
     """Each time the end is reached, compaction has replaced the earlier record with a newer one.
 
     Records of other keys beyond the end do not make up for it.
@@ -142,7 +142,7 @@ class Silent(SimTransport):
         raise BrokerUnavailable("no broker answers", remedy="")
 
 
-def test_who_must_not_wait_for_a_broker_does_not() -> None:
+def test_single_attempt_read_does_not_wait_for_a_broker() -> None:
     transport = Silent(SimKafka(), random.Random(1), lambda _: None)
     transport.read(AT, 0)
     with pytest.raises(BrokerUnavailable):
@@ -150,7 +150,7 @@ def test_who_must_not_wait_for_a_broker_does_not() -> None:
 
 
 @pytest.mark.parametrize("topic", ["d.positions", "d.grants"])
-def test_a_subscriber_begins_and_goes_on_while_others_save_and_are_answered_all_the_time(topic: str) -> None:
+def test_subscriber_starts_and_runs_during_continuous_saves_and_grants(topic: str) -> None:
     sim = Simulation(stamps_partitions=1)
     sim.publish("a")
     other = sim.subscriber("a", id="other")
@@ -172,7 +172,7 @@ def test_a_subscriber_begins_and_goes_on_while_others_save_and_are_answered_all_
         one.close()
 
 
-def test_what_is_there_may_take_longer_to_be_read_than_a_start_may_wait() -> None:
+def test_start_may_exceed_its_timeout_while_reading_progresses() -> None:
     """A domain may have many subscriptions. Only a lack of progress is a timeout."""
     sim = Simulation(stamps_partitions=1)
     other = sim.subscriber("b", id="other")
@@ -181,8 +181,8 @@ def test_what_is_there_may_take_longer_to_be_read_than_a_start_may_wait() -> Non
         sim.tick(0.01)
     slow = sim.transport()
     slow.most = 1
-    begun, subscriber = sim.now, sim.subscriber("a", transport=slow, start_timeout_s=5)
-    assert sim.now - begun > 10
+    started, subscriber = sim.now, sim.subscriber("a", transport=slow, start_timeout_s=5)
+    assert sim.now - started > 10
     subscriber.close()
     silent = Late(sim, "d.grants", lambda: None)
     silent.late_s = 1e6
@@ -192,7 +192,7 @@ def test_what_is_there_may_take_longer_to_be_read_than_a_start_may_wait() -> Non
 
 
 @pytest.mark.parametrize("topic", ["d.grants", "d.stamps"])
-def test_a_reader_waits_for_its_beginning_while_something_comes_and_not_for_ever(topic: str) -> None:
+def test_reader_start_times_out_only_without_progress(topic: str) -> None:
     sim = Simulation(stamps_partitions=1)
     sim.publish("a")
     other = sim.subscriber("a", id="other")
@@ -202,17 +202,17 @@ def test_a_reader_waits_for_its_beginning_while_something_comes_and_not_for_ever
         sim.tick(0.01)
     other.close()
     settings: dict[str, Any] = {"domain": "d", "outage_timeout_s": 5, "clock": lambda: sim.now}
-    slow, begun = sim.transport(), sim.now
+    slow, started = sim.transport(), sim.now
     slow.most = 1
     Reader(["a", "b"], transport=slow, **settings).close()
-    assert sim.now - begun > 10
+    assert sim.now - started > 10
     silent = Late(sim, topic, lambda: None)
     silent.late_s = 1e6
     with pytest.raises(BrokerUnavailable, match=rf"{topic} could not be read to its end within 5 s.*outage_timeout_s"):
         Reader(["a", "b"], transport=silent, **settings)
 
 
-def test_a_subscriber_whom_answers_reach_late_begins_and_goes_on_while_others_are_answered_all_the_time() -> None:
+def test_subscriber_with_delayed_responses_starts_and_runs_during_continuous_grants() -> None:
     """An ownership check times out before the responses arrive, and there are more by the next check."""
     sim = Simulation(stamps_partitions=1)
     other = sim.subscriber("b", id="other")
@@ -229,7 +229,7 @@ def test_a_subscriber_whom_answers_reach_late_begins_and_goes_on_while_others_ar
         one.close()
 
 
-def test_a_look_that_goes_on_covers_nothing_that_was_promised_since() -> None:
+def test_resumed_ownership_check_does_not_cover_later_reservations() -> None:
     """A process that was granted the id between the start of the check and the reservation has not seen it."""
     sim = Simulation(stamps_partitions=1)
     other = sim.subscriber("b", id="other")

@@ -37,7 +37,7 @@ def numbers(events: list[Event]) -> list[int]:
 
 @pytest.mark.parametrize("min_subscriptions", [1, 2])
 @pytest.mark.parametrize("max_buffered", [1, 1_000])
-def test_all_that_is_stamped_comes_and_then_the_end(min_subscriptions: int, max_buffered: int) -> None:
+def test_drain_delivers_all_stamped_events_and_ends(min_subscriptions: int, max_buffered: int) -> None:
     sim = Simulation(min_subscriptions=min_subscriptions)
     subscriber = sim.subscriber("ab", max_buffered=max_buffered)
     for _ in range(4):
@@ -47,7 +47,7 @@ def test_all_that_is_stamped_comes_and_then_the_end(min_subscriptions: int, max_
 
 
 @pytest.mark.parametrize("min_subscriptions", [1, 2])
-def test_it_ends_though_more_comes_all_the_time(min_subscriptions: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drain_ends_although_events_keep_arriving(min_subscriptions: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The subscriber polls before each event, so that some event is always ready."""
     monkeypatch.setattr("totalorder.subscriber.session.session._NEWS_S", 0.0)
     sim = Simulation(min_subscriptions=min_subscriptions)
@@ -64,7 +64,7 @@ def test_it_ends_though_more_comes_all_the_time(min_subscriptions: int, monkeypa
     assert numbers(found) == list(range(1, len(found) + 1))
 
 
-def test_who_takes_slowly_is_not_kept_by_what_has_come_since() -> None:
+def test_later_events_do_not_prolong_a_slow_drain() -> None:
     """With one ack per event, events arrive faster than they are taken, and many are always ready."""
     sim = Simulation()
     transport = SimTransport(sim.kafka, sim.rng, sim.tick, most=1_000, fair=True)
@@ -84,17 +84,17 @@ def test_who_takes_slowly_is_not_kept_by_what_has_come_since() -> None:
     assert there <= len(found) < there + 10
 
 
-def test_where_nothing_is_there_it_ends_at_once() -> None:
+def test_drain_without_events_ends_at_once() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab")
     published(sim, 3)
     take(subscriber, 3)
-    began = sim.now
+    started = sim.now
     assert drained(subscriber) == []
-    assert sim.now - began < 3
+    assert sim.now - started < 3
 
 
-def test_no_sequencer_needs_to_run() -> None:
+def test_drain_needs_no_sequencer() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab")
     published(sim, 6)
@@ -104,7 +104,7 @@ def test_no_sequencer_needs_to_run() -> None:
     assert numbers(drained(subscriber)) == [1, 2, 3, 4, 5, 6]
 
 
-def test_events_that_nobody_stamps_are_not_waited_for() -> None:
+def test_drain_does_not_wait_for_unstamped_events() -> None:
     """This holds for any number of them, even if their partition is paused."""
     sim = Simulation()
     subscriber = sim.subscriber("ab", max_buffered=3)
@@ -116,7 +116,7 @@ def test_events_that_nobody_stamps_are_not_waited_for() -> None:
 
 
 @pytest.mark.parametrize("writes", range(1, 5))
-def test_a_batch_that_is_stamped_by_half_is_not_waited_for(writes: int) -> None:
+def test_drain_does_not_wait_for_a_partly_stamped_batch(writes: int) -> None:
     sim = Simulation(stamps_partitions=3)
     subscriber = sim.subscriber("abc")
     published(sim, 6, "abc")
@@ -131,7 +131,7 @@ def test_a_batch_that_is_stamped_by_half_is_not_waited_for(writes: int) -> None:
     assert sorted(found + numbers(drained(sim.subscriber("abc")))) == list(range(1, 13))
 
 
-def test_a_change_on_the_way_is_gone_through() -> None:
+def test_drain_continues_through_a_topic_change() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a")
     published(sim, 4, "a")
@@ -142,7 +142,7 @@ def test_a_change_on_the_way_is_gone_through() -> None:
     assert [event.topic for event in drained(subscriber)] == ["a"] * 4 + ["b"] * 4
 
 
-def test_what_is_not_acknowledged_comes_again() -> None:
+def test_unacknowledged_events_are_redelivered() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab")
     published(sim, 4)
@@ -154,7 +154,7 @@ def test_what_is_not_acknowledged_comes_again() -> None:
     assert numbers(drained(sim.subscriber("ab"))) == [3, 4]
 
 
-def test_a_plain_stop_ends_it_too() -> None:
+def test_plain_stop_ends_a_drain() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab")
     published(sim, 4)
@@ -165,7 +165,7 @@ def test_a_plain_stop_ends_it_too() -> None:
     assert list(subscriber) == []
 
 
-def test_batches_end_too() -> None:
+def test_drain_ends_batch_polling() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab")
     published(sim, 20)
@@ -195,7 +195,7 @@ class GrantsLast(SimTransport):
         return super().poll(timeout_s)
 
 
-def test_answers_that_stamps_wait_for_are_read_first() -> None:
+def test_drain_reads_the_responses_that_stamps_depend_on() -> None:
     sim = Simulation()
     transport = GrantsLast(sim, 20)
     subscriber = sim.subscriber("a", transport=transport)
@@ -215,7 +215,7 @@ def test_answers_that_stamps_wait_for_are_read_first() -> None:
     assert numbers(found) == [1, 3, 5, 7]
 
 
-def test_an_outage_is_borne(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drain_tolerates_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     sim = Simulation()
     transport = sim.transport()
     subscriber = sim.subscriber("ab", transport=transport)
@@ -235,7 +235,7 @@ def test_an_outage_is_borne(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(15))
-def test_whatever_was_stamped_before_comes(seed: int) -> None:
+def test_drain_delivers_every_event_stamped_before_it(seed: int) -> None:
     rng = random.Random(seed)
     sim = Simulation(stamps_partitions=rng.choice([1, 2, 4]), min_subscriptions=rng.choice([1, 2]))
     sim.rng.seed(seed)
@@ -246,7 +246,7 @@ def test_whatever_was_stamped_before_comes(seed: int) -> None:
         sim.tick(0)
         if rng.random() < 0.4 and (event := subscriber.poll(0)) is not None:
             got.append(event)
-    owed = {event for event in range(1, sim.count + 1) if event}
+    expected = {event for event in range(1, sim.count + 1) if event}
     subscriber.stop(drain=True)
     for event in itertools.islice(subscriber, 500):
         got.append(event)
@@ -254,11 +254,11 @@ def test_whatever_was_stamped_before_comes(seed: int) -> None:
     assert subscriber.stopped
     read = {record.value for at in (0, 1) for record in sim.kafka.logs.get(Partition("c", at), [])}
     others = {int((value or b"")[1:]) for value in read}
-    assert owed - others <= set(numbers(got))
+    assert expected - others <= set(numbers(got))
     assert len(set(numbers(got))) == len(got)
 
 
-def test_an_async_subscriber_ends_alike() -> None:
+def test_async_subscriber_drains_too() -> None:
     sim = Simulation()
 
     async def main() -> None:

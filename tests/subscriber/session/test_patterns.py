@@ -24,7 +24,7 @@ def subscriber_of(
     return Subscriber(pattern=pattern, **sim.settings(settings.pop("id", "s"), transport), **settings)
 
 
-def begun(**domain: object) -> Simulation:
+def started_sim(**domain: object) -> Simulation:
     """Return a domain that has run one batch."""
     sim = Simulation(**domain)
     sim.publish("c")
@@ -52,7 +52,7 @@ def until(subscriber: Subscriber[Any], met: Callable[[], bool]) -> list[Any]:
     raise AssertionError("the condition was never met")
 
 
-def owed(sim: Simulation) -> list[tuple[int, str, int]]:
+def expected_events(sim: Simulation) -> list[tuple[int, str, int]]:
     """Return the events that the id must receive: those of a Reader whose topic was granted at their g."""
     everything: Reader[Any] = Reader(
         pattern=".*",
@@ -71,7 +71,7 @@ def owed(sim: Simulation) -> list[tuple[int, str, int]]:
     return found
 
 
-def told(events: list[Event]) -> list[tuple[int, str, int]]:
+def summary(events: list[Event]) -> list[tuple[int, str, int]]:
     return [(event.g, event.topic, event.n) for event in events]
 
 
@@ -95,8 +95,8 @@ def rest(subscriber: Subscriber[Any]) -> list[Any]:
 # --- delivered events -------------------------------------------------------------------------------------------------
 
 
-def test_it_has_what_fits_now_and_what_comes() -> None:
-    sim = begun()
+def test_pattern_matches_existing_and_new_topics() -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     assert subscriber.topics == ("a", "b")
     for topic in "abc":
@@ -113,8 +113,8 @@ def test_it_has_what_fits_now_and_what_comes() -> None:
     assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1")]
 
 
-def test_what_a_topic_had_before_it_joined_is_told_and_not_delivered(caplog: pytest.LogCaptureFixture) -> None:
-    sim = begun()
+def test_events_before_a_topic_joined_are_logged_and_not_delivered(caplog: pytest.LogCaptureFixture) -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     admit(sim, "d1")
     sim.publish("d1")
@@ -122,13 +122,13 @@ def test_what_a_topic_had_before_it_joined_is_told_and_not_delivered(caplog: pyt
     until(subscriber, lambda: "d1" in subscriber.topics)
     sim.publish("d1")
     assert [event.n for event in take(subscriber, 1)] == [3]
-    said = [line for line in by_us(caplog) if "joined" in line]
-    assert len(said) == 1
-    assert "2 earlier events are not delivered" in said[0]
+    lines = [line for line in by_us(caplog) if "joined" in line]
+    assert len(lines) == 1
+    assert "2 earlier events are not delivered" in lines[0]
 
 
-def test_callbacks_tell_of_the_new_set_before_its_first_event() -> None:
-    sim = begun()
+def test_callbacks_report_the_new_set_before_its_first_event() -> None:
+    sim = started_sim()
     changes: list[Any] = []
     subscriber = subscriber_of(sim, on_change=changes.append)
     admit(sim, "d1")
@@ -137,9 +137,9 @@ def test_callbacks_tell_of_the_new_set_before_its_first_event() -> None:
     assert [change.topics for change in changes] == [("a", "b", "d1")]
 
 
-def test_events_go_on_while_the_answer_is_awaited() -> None:
+def test_delivery_continues_while_the_response_is_pending() -> None:
     """An unreachable sequencer must not delay the existing topics, however long it is down."""
-    sim = begun()
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     admit(sim, "d1")
     for _ in range(5):
@@ -149,7 +149,7 @@ def test_events_go_on_while_the_answer_is_awaited() -> None:
     got = until(subscriber, lambda: subscriber._session.subscription._requests.is_open)
     control = sim.kafka.end(Partition("d.control", 0))
     got += iter(lambda: subscriber.poll(1), None)
-    assert told(got) == [(event.g, "a", number) for number, event in enumerate(got, 1)]
+    assert summary(got) == [(event.g, "a", number) for number, event in enumerate(got, 1)]
     assert len(got) == 5
     for _ in range(20):
         subscriber.poll(1)
@@ -158,8 +158,8 @@ def test_events_go_on_while_the_answer_is_awaited() -> None:
     until(subscriber, lambda: "d1" in subscriber.topics)
 
 
-def test_many_topics_come_with_few_changes() -> None:
-    sim = begun()
+def test_many_new_topics_need_few_changes() -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     for number in range(30):
         admit(sim, f"d{number}")
@@ -170,10 +170,10 @@ def test_many_topics_come_with_few_changes() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_each_event_is_delivered_whose_topic_is_of_the_set_at_its_place(seed: int) -> None:
+def test_each_event_is_delivered_if_its_topic_is_subscribed_at_its_position(seed: int) -> None:
     """Topics appear while events flow and processes restart. Grants and a Reader give the expected events."""
     rng = random.Random(seed)
-    sim = begun(stamps_partitions=rng.choice([1, 3]))
+    sim = started_sim(stamps_partitions=rng.choice([1, 3]))
     sim.rng.seed(seed)
     names = ["a", "b", "c"]
     subscriber = subscriber_of(sim, max_buffered=rng.choice([2, 1_000]), lease_s=0)
@@ -201,15 +201,15 @@ def test_each_event_is_delivered_whose_topic_is_of_the_set_at_its_place(seed: in
     for name in sorted(fitting):
         sim.publish(name)
     got += rest(subscriber)
-    assert told(got) == owed(sim)
+    assert summary(got) == expected_events(sim)
     assert fitting == {event.topic for event in got}
 
 
 # --- restarts ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_topic_that_came_while_nobody_ran_joins_when_somebody_does(caplog: pytest.LogCaptureFixture) -> None:
-    sim = begun()
+def test_topic_created_while_no_process_ran_joins_at_the_next_start(caplog: pytest.LogCaptureFixture) -> None:
+    sim = started_sim()
     first = subscriber_of(sim)
     first.close()
     admit(sim, "d1")
@@ -222,16 +222,16 @@ def test_a_topic_that_came_while_nobody_ran_joins_when_somebody_does(caplog: pyt
     assert "1 earlier events are not delivered" in caplog.text
 
 
-def test_a_topic_that_is_held_and_that_no_cut_names_stays() -> None:
-    sim = begun()
+def test_subscribed_topic_stays_although_no_cut_lists_it() -> None:
+    sim = started_sim()
     subscriber_of(sim, None, topics=["a", "d9"]).close()
     second = subscriber_of(sim)
     assert own(sim)[-1].topics == ("a", "b", "d9")
     assert second.granted_g == own(sim)[-1].g
 
 
-def test_what_was_held_counts_no_longer_for_who_begins_anew() -> None:
-    sim = begun()
+def test_new_start_discards_previously_subscribed_topics() -> None:
+    sim = started_sim()
     subscriber_of(sim, None, topics=["a", "d9"]).close()
     subscriber_of(sim, start="now").close()
     assert own(sim)[-1].topics == ("a", "b")
@@ -240,8 +240,8 @@ def test_what_was_held_counts_no_longer_for_who_begins_anew() -> None:
     assert own(sim)[-1].topics == ("a", "b")
 
 
-def test_a_topic_that_is_gone_leaves_with_the_next_change() -> None:
-    sim = begun()
+def test_deleted_topic_is_removed_with_the_next_change() -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     for name in ("d1", "d2"):
         admit(sim, name)
@@ -256,8 +256,8 @@ def test_a_topic_that_is_gone_leaves_with_the_next_change() -> None:
     assert subscriber.topics == ("a", "b", "d2")
 
 
-def test_a_topic_that_came_and_went_leaves_little_behind() -> None:
-    sim = begun()
+def test_state_of_a_deleted_topic_is_freed() -> None:
+    sim = started_sim()
     subscriber, other = subscriber_of(sim), subscriber_of(sim, None, topics=["a", "b"], id="other")
     for number in range(3):
         name = f"d{number}"
@@ -277,12 +277,12 @@ def test_a_topic_that_came_and_went_leaves_little_behind() -> None:
         assert {source.topic for frontier in frontiers for source in frontier} == {"a", "c"}
     machine = subscriber._session.machine
     assert machine._sets._joins == {}
-    assert sum(owed._table.nbytes for owed in machine._events.owed) == 0
+    assert sum(pending._table.nbytes for pending in machine._events.owed) == 0
     named = subscriber._session.subscription.selector._matcher._named
     assert {topic.name for topic in named} == {"a", "b", "c", "d.control"}
 
 
-def test_it_may_begin_in_the_past() -> None:
+def test_pattern_subscriber_can_start_in_the_past() -> None:
     """Every matching topic is delivered from that point, whenever it appeared, and cuts are still read meanwhile."""
     sim = Simulation()
     for topic in "abcab":
@@ -316,8 +316,8 @@ class Growing(SimTransport):
 
 @pytest.mark.parametrize("at", ["d.grants", "d.cuts", "d.positions", "d.stamps", "d.receipts"])
 @pytest.mark.parametrize("start", ["saved", "earliest"])
-def test_no_topic_is_overlooked_that_comes_while_a_process_begins(at: str, start: str) -> None:
-    sim = begun()
+def test_topic_created_during_startup_is_not_missed(at: str, start: str) -> None:
+    sim = started_sim()
     for number in range(20):
         sim.publish("a")
         sim.tick(0)
@@ -329,7 +329,7 @@ def test_no_topic_is_overlooked_that_comes_while_a_process_begins(at: str, start
 
 
 def test_only_the_end_of_cuts_is_read() -> None:
-    sim = begun()
+    sim = started_sim()
     for _ in range(300):
         sim.publish("c")
         sim.tick(0)
@@ -347,7 +347,7 @@ def test_only_the_end_of_cuts_is_read() -> None:
 
 
 def test_cuts_are_read_from_further_back_until_one_names_the_topics() -> None:
-    sim = begun()
+    sim = started_sim()
     for _ in range(300):
         sim.publish("c")
         sim.tick(0)
@@ -357,9 +357,9 @@ def test_cuts_are_read_from_further_back_until_one_names_the_topics() -> None:
     assert subscriber.topics == ("a", "b")
 
 
-def test_cuts_that_are_gone_before_they_were_read_stop_nobody() -> None:
+def test_cuts_deleted_before_they_are_read_cause_no_error() -> None:
     """Later cuts also list all topics."""
-    sim = begun()
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     admit(sim, "d1")
     for _ in range(20):
@@ -373,8 +373,8 @@ def test_cuts_that_are_gone_before_they_were_read_stop_nobody() -> None:
     assert [event.topic for event in until(subscriber, lambda: "d1" in subscriber.topics)] == ["a"]
 
 
-def test_cuts_that_are_gone_while_a_process_begins_stop_nobody() -> None:
-    sim = begun()
+def test_cuts_deleted_during_startup_cause_no_error() -> None:
+    sim = started_sim()
     subscriber_of(sim).close()
 
     class Trimming(SimTransport):
@@ -395,8 +395,8 @@ def test_cuts_that_are_gone_while_a_process_begins_stop_nobody() -> None:
 # --- changes ----------------------------------------------------------------------------------------------------------
 
 
-def test_names_take_the_place_of_a_pattern_and_a_pattern_that_of_names() -> None:
-    sim = begun()
+def test_topic_names_and_a_pattern_can_replace_each_other() -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim, None, topics=["c"])
     subscriber.subscribe(pattern="[ab]|d.*")
     admit(sim, "d1")
@@ -418,17 +418,17 @@ def test_names_take_the_place_of_a_pattern_and_a_pattern_that_of_names() -> None
     assert own(sim)[-1].topics == ("a",)
 
 
-def test_a_change_to_a_pattern_that_nothing_fits_is_refused() -> None:
-    sim = begun()
+def test_change_to_a_pattern_without_matches_is_refused() -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     with pytest.raises(SettingsError, match="No topic matches the pattern 'x'"):
         subscriber.subscribe(pattern="x")
     assert [grant.topics for grant in own(sim)] == [("a", "b")]
 
 
-def test_a_change_waits_for_the_answer_to_what_was_asked_before() -> None:
+def test_change_waits_for_the_pending_response() -> None:
     """The sequencer would treat two requests with the same generation as one."""
-    sim = begun()
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     admit(sim, "d1")
     sim.publish("c")
@@ -441,8 +441,8 @@ def test_a_change_waits_for_the_answer_to_what_was_asked_before() -> None:
     until(subscriber, lambda: subscriber.topics == ("c",))
 
 
-def test_an_end_waits_for_it_too() -> None:
-    sim = begun()
+def test_unsubscribe_waits_for_the_pending_response() -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     admit(sim, "d1")
     sim.publish("c")
@@ -457,8 +457,8 @@ def test_an_end_waits_for_it_too() -> None:
     assert isinstance(sim.sequencer.answers[-1], Ended)
 
 
-def test_some_topics_of_a_pattern_cannot_be_left() -> None:
-    subscriber = subscriber_of(begun())
+def test_partial_unsubscribe_from_a_pattern_is_refused() -> None:
+    subscriber = subscriber_of(started_sim())
     with pytest.raises(SettingsError, match=r"uses the pattern '\[ab\]\|d\.\*'"):
         subscriber.unsubscribe(["a"])
     assert subscriber.topics == ("a", "b")
@@ -469,7 +469,7 @@ def test_some_topics_of_a_pattern_cannot_be_left() -> None:
 
 @pytest.mark.parametrize("written", [True, False])
 def test_a_request_that_kafka_does_not_acknowledge_is_sent_again(written: bool) -> None:
-    sim = begun()
+    sim = started_sim()
     transport = sim.transport()
     subscriber = subscriber_of(sim, transport=transport)
     admit(sim, "d1")
@@ -493,8 +493,8 @@ def test_a_request_that_kafka_does_not_acknowledge_is_sent_again(written: bool) 
     assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1")]
 
 
-def test_a_change_after_a_request_that_may_have_been_written_asks_for_it_again() -> None:
-    sim = begun()
+def test_change_resends_a_request_that_may_have_been_written() -> None:
+    sim = started_sim()
     transport = sim.transport()
     subscriber = subscriber_of(sim, transport=transport)
     admit(sim, "d1")
@@ -506,8 +506,8 @@ def test_a_change_after_a_request_that_may_have_been_written_asks_for_it_again()
     assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1"), ("c",)]
 
 
-def test_a_change_that_the_sequencer_refuses_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    sim = begun()
+def test_rejected_change_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     admit(sim, "d1")
     sim.publish("c")
@@ -517,8 +517,8 @@ def test_a_change_that_the_sequencer_refuses_is_told(monkeypatch: pytest.MonkeyP
         until(subscriber, lambda: False)
 
 
-def test_after_its_lease_ran_out_nothing_more_is_asked() -> None:
-    sim = begun()
+def test_no_request_is_sent_after_the_lease_expires() -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim, lease_s=15)
     subscriber.pause()
     subscriber._session._throttle()
@@ -539,9 +539,9 @@ def test_after_its_lease_ran_out_nothing_more_is_asked() -> None:
     assert len([record for record in control if b'"subscribe"' in (record.value or b"")]) == 1
 
 
-def test_who_slept_asks_for_nothing_before_he_knows_that_he_holds_the_id() -> None:
+def test_suspended_process_confirms_ownership_before_any_request() -> None:
     """Another process has taken over, and compaction has removed its grant but not its position."""
-    sim = begun()
+    sim = started_sim()
     first = subscriber_of(sim, lease_s=0)
     subscriber_of(sim, lease_s=0)
     grants = Partition("d.grants", 0)
@@ -558,8 +558,8 @@ def test_who_slept_asks_for_nothing_before_he_knows_that_he_holds_the_id() -> No
     assert sim.kafka.end(Partition("d.control", 0)) == control
 
 
-def test_a_pattern_that_nothing_fits_is_refused_before_anything_is_asked() -> None:
-    sim = begun()
+def test_pattern_without_matches_is_refused_before_any_request() -> None:
+    sim = started_sim()
     with pytest.raises(SettingsError, match="No topic matches the pattern 'x' among those that domain 'd'"):
         subscriber_of(sim, "x")
     assert own(sim) == []
@@ -567,8 +567,8 @@ def test_a_pattern_that_nothing_fits_is_refused_before_anything_is_asked() -> No
 
 
 @pytest.mark.parametrize("before", [{"pattern": None, "topics": ["a"]}, {"pattern": "a|d.*"}])
-def test_a_later_pattern_that_nothing_fits_leaves_the_subscription_as_it_was(before: dict[str, Any]) -> None:
-    sim = begun()
+def test_later_pattern_without_matches_leaves_the_subscription_unchanged(before: dict[str, Any]) -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim, **before)
     with pytest.raises(SettingsError, match="No topic matches the pattern 'x' among those that domain 'd'"):
         subscriber.subscribe(pattern="x")
@@ -587,7 +587,7 @@ def test_a_later_pattern_that_nothing_fits_leaves_the_subscription_as_it_was(bef
     assert own(sim)[-1].topics == ("a", "x")
 
 
-def test_a_domain_that_has_made_no_batch_makes_its_first() -> None:
+def test_pattern_triggers_the_first_batch_of_a_new_domain() -> None:
     sim = Simulation()
     sim.running = False
     with pytest.raises(SequencerUnavailable, match=r"d\.cuts has no record that lists all topics; the domain's next"):
@@ -603,8 +603,8 @@ def test_a_domain_that_has_made_no_batch_makes_its_first() -> None:
     assert subscriber_of(sim, transport=transport).topics == ("a", "b")
 
 
-def test_who_holds_topics_begins_also_where_retention_has_taken_the_cut_that_names_all() -> None:
-    sim = begun()
+def test_existing_subscription_starts_although_the_full_topic_list_expired() -> None:
+    sim = started_sim()
     subscriber_of(sim).close()
     cuts = Partition("d.cuts", 0)
     sim.kafka.trim(cuts, sim.kafka.end(cuts))
@@ -623,11 +623,9 @@ def test_who_holds_topics_begins_also_where_retention_has_taken_the_cut_that_nam
 
 
 @pytest.mark.parametrize("id_", ["new", "had-another", "holds-another"])
-def test_a_batch_is_asked_for_where_retention_has_taken_the_cut_that_names_all(
-    id_: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_batch_is_requested_if_the_full_topic_list_expired(id_: str, caplog: pytest.LogCaptureFixture) -> None:
     """Nothing was published during the retention of cuts, so nothing else would trigger a batch."""
-    sim = begun()
+    sim = started_sim()
     if id_ != "new":
         other = subscriber_of(sim, None, topics=["c"], id=id_)
         if id_ == "had-another":
@@ -651,8 +649,8 @@ def test_a_batch_is_asked_for_where_retention_has_taken_the_cut_that_names_all(
     assert "s for a record on d.cuts that lists all topics, which the domain's next batch writes" in caplog.text
 
 
-def test_a_topic_that_was_retired_before_the_pattern_came_is_not_of_it() -> None:
-    sim = begun()
+def test_pattern_excludes_a_previously_retired_topic() -> None:
+    sim = started_sim()
     sim.publish("b")
     sim.tick(0)
     subscriber = subscriber_of(sim, None, topics=["a"])
@@ -667,7 +665,7 @@ def test_a_topic_that_was_retired_before_the_pattern_came_is_not_of_it() -> None
     assert own(sim)[-1].topics == ("a", "c")
 
 
-def test_topics_that_keys_name_have_no_pattern() -> None:
+def test_pattern_is_refused_with_topics_by_key() -> None:
     sim = Simulation(topic_by="key")
     sim.kafka.append(Partition("a", 0), key=b"JFK", value=b"", timestamp_ms=0)
     sim.tick(0)
@@ -682,7 +680,7 @@ def test_topics_that_keys_name_have_no_pattern() -> None:
     assert sim.kafka.end(Partition("d.control", 0)) == asked
 
 
-def test_a_subscriber_of_topics_that_keys_name_takes_no_pattern_later() -> None:
+def test_change_to_a_pattern_is_refused_with_topics_by_key() -> None:
     sim = Simulation(topic_by="key")
     sim.kafka.append(Partition("a", 0), key=b"JFK", value=b"", timestamp_ms=0)
     sim.tick(0)
@@ -693,8 +691,8 @@ def test_a_subscriber_of_topics_that_keys_name_takes_no_pattern_later() -> None:
     assert sim.kafka.end(Partition("d.control", 0)) == asked
 
 
-def test_what_was_read_of_cuts_for_a_former_pattern_is_not_all_for_a_later_one() -> None:
-    sim = begun()
+def test_later_pattern_rereads_cuts() -> None:
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     subscriber.subscribe(["c"])
     admit(sim, "d1")
@@ -717,15 +715,15 @@ def test_what_was_read_of_cuts_for_a_former_pattern_is_not_all_for_a_later_one()
         ({"positions": SqlitePositions("nowhere.db")}, "so it would wait for the application's own open transaction"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(given: dict[str, Any], why: str) -> None:
-    sim = begun()
+def test_invalid_pattern_arguments_are_refused(given: dict[str, Any], why: str) -> None:
+    sim = started_sim()
     with pytest.raises(SettingsError, match=why):
         subscriber_of(sim, **given)
     assert own(sim) == []
 
 
-def test_no_topic_that_fits_can_be_parked_on() -> None:
-    sim = begun()
+def test_dead_letter_topic_must_not_match_the_pattern() -> None:
+    sim = started_sim()
     sim.kafka.create("d.parked.x", 1)
     with pytest.raises(SettingsError, match="the subscriber reads"):
         subscriber_of(sim).run(print, park="d.parked.x")
@@ -736,7 +734,7 @@ def test_no_topic_that_fits_can_be_parked_on() -> None:
 
 def test_topics_join_while_a_handler_is_retried() -> None:
     """Nothing is delivered during the retries. The events afterwards include the new topic."""
-    sim = begun()
+    sim = started_sim()
     subscriber = subscriber_of(sim)
     got: list[str] = []
 
@@ -758,7 +756,7 @@ def test_topics_join_while_a_handler_is_retried() -> None:
 
 
 def test_an_async_subscriber_has_a_pattern_too() -> None:
-    sim = begun()
+    sim = started_sim()
 
     async def main() -> None:
         async with AsyncSubscriber[Event](pattern="[ab]|d.*", **sim.settings("s", None)) as subscriber:
@@ -777,7 +775,7 @@ def test_an_async_subscriber_has_a_pattern_too() -> None:
     assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1"), ("b", "c"), ("a",)]
 
 
-def test_batches_are_asked_for_until_a_cut_names_all_topics() -> None:
+def test_batches_are_requested_until_a_cut_lists_all_topics() -> None:
     """The job writes a key cut immediately only if its last one is old, and retention may be shorter than that."""
     sim, cuts = Simulation(), Partition("d.cuts", 0)
     sim.publish("a")

@@ -53,7 +53,7 @@ def test_a_distant_broker_takes_no_more_trips_than_a_near_one(trip_s: float, sav
     assert transport.sent.count("d.positions") <= 80
 
 
-def test_a_promise_that_is_tried_again_says_nothing_of_the_pace() -> None:
+def test_retried_reservation_does_not_affect_the_rate_estimate() -> None:
     pace = ReservationSizer()
     pace.suit(0.0, 0, 100)
     pace.reserved(2.0, 0)

@@ -24,7 +24,7 @@ def signed_sim() -> Simulation:
 
 
 @pytest.mark.parametrize("key", [KEY, OWN, PAIR.line, f"{PAIR.line}\n# as in its file\n"])
-def test_who_has_a_key_lives_as_ever(key: str) -> None:
+def test_subscriber_with_a_key_works_normally(key: str) -> None:
     """The subscriber subscribes, renews, changes topics, is taken over and unsubscribes."""
     sim = signed_sim()
     first = sim.subscriber("a", control_key=key, lease_s=60)
@@ -42,7 +42,7 @@ def test_who_has_a_key_lives_as_ever(key: str) -> None:
     assert second.poll(1) is None
 
 
-def test_who_has_none_or_another_s_is_told() -> None:
+def test_missing_or_wrong_key_is_reported() -> None:
     sim = signed_sim()
     with pytest.raises(Rejected, match=r"not signed with the control key of this id \(control_key\)"):
         sim.subscriber("a")
@@ -54,7 +54,7 @@ def test_who_has_none_or_another_s_is_told() -> None:
         sim.subscriber("a", control_key="s:7")
 
 
-def test_another_tenant_cannot_end_it() -> None:
+def test_another_tenant_cannot_end_the_subscription() -> None:
     sim = signed_sim()
     first = sim.subscriber("a", control_key=OWN)
     end = Unsubscribe(id="s", generation=2, nonce="evil")
@@ -77,7 +77,7 @@ def another_tenant_asks(sim: Simulation, request: Request) -> None:
     sim.kafka.append(Partition("d.control", 0), value=encode_request(request, theirs), timestamp_ms=0)
 
 
-def test_another_tenant_with_its_nonce_does_not_choose_what_is_left_of_its_topics() -> None:
+def test_another_tenant_with_the_same_nonce_cannot_choose_the_remaining_topics() -> None:
     sim = signed_sim()
     one = sim.subscriber("ab", control_key=OWN)
     another_tenant_holds(sim, "a", "c")
@@ -88,7 +88,7 @@ def test_another_tenant_with_its_nonce_does_not_choose_what_is_left_of_its_topic
     assert [event.value for event in take(one, 1)] == [b"b2"]
 
 
-def test_another_tenant_with_its_nonce_keeps_no_topic_from_its_pattern() -> None:
+def test_another_tenant_with_the_same_nonce_cannot_keep_a_topic_out_of_a_pattern() -> None:
     sim = signed_sim()
     sim.publish("c")
     one = Subscriber(pattern="a.*", control_key=OWN, **sim.settings("s", None))
@@ -101,7 +101,7 @@ def test_another_tenant_with_its_nonce_keeps_no_topic_from_its_pattern() -> None
     assert one.topics == ("a", "a2")
 
 
-def test_another_tenant_with_its_nonce_does_not_renew_for_it() -> None:
+def test_another_tenant_with_the_same_nonce_cannot_renew_the_lease() -> None:
     sim = signed_sim()
     one = sim.subscriber("a", control_key=PAIR.line, lease_s=60)
     nonce = another_tenant_holds(sim, "a")
@@ -120,7 +120,7 @@ def test_no_key_is_shown() -> None:
     assert OWN.rpartition(":")[2] not in repr(settings) + repr(settings.signer())
 
 
-def test_whose_key_is_taken_back_is_told_why_its_lease_is_not_renewed(caplog: pytest.LogCaptureFixture) -> None:
+def test_renewal_with_a_revoked_key_reports_the_reason(caplog: pytest.LogCaptureFixture) -> None:
     """The sequencer is running and responding, and poll() is called continuously."""
     sim = signed_sim()
     one = sim.subscriber("a", control_key=PAIR.line, lease_s=60)
@@ -131,7 +131,7 @@ def test_whose_key_is_taken_back_is_told_why_its_lease_is_not_renewed(caplog: py
     assert "Check that `totalorder sequence` is running" not in caplog.text
 
 
-def test_a_renewal_that_another_has_forged_frightens_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_forged_renewal_causes_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     sim = signed_sim()
     one = sim.subscriber("a", control_key=PAIR.line, lease_s=60)
     one.poll(30)

@@ -79,7 +79,7 @@ def test_the_next_process_has_the_events_of_a_topic_that_a_late_grant_added(save
 
 
 @pytest.mark.parametrize("change", ["subscribe", "unsubscribe", "expire"])
-def test_a_loss_that_comes_late_behind_a_change_of_the_subscription_is_told(change: str) -> None:
+def test_late_loss_after_a_subscription_change_is_reported(change: str) -> None:
     sim, found = Simulation(), list[str]()
     transport = sleeping(sim, most=100)
     first = sim.subscriber("a", transport=transport, lease_s=600, on_lost="skip")
@@ -117,7 +117,7 @@ def reader(sim: Simulation, transport: SimTransport, **settings: Any) -> Reader[
     return Reader(["a", "b"], domain="d", transport=transport, clock=lambda: sim.now, on_lost="skip", **settings)
 
 
-def test_a_reader_has_a_late_loss_in_its_place() -> None:
+def test_reader_reports_a_late_loss_in_order() -> None:
     sim = Simulation()
     one = reader(sim, sleeping(sim))
     late_loss_between_events(sim)
@@ -144,7 +144,7 @@ def test_a_drain_does_not_end_within_a_gap() -> None:
     assert [named(event) for event in one] == ["a1"]
 
 
-def test_a_gap_stays_open_while_nobody_tells_the_end_of_grants(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gap_stays_open_while_the_end_of_grants_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     sim, found = Simulation(), list[str]()
     transport = sleeping(sim)
     one = sim.subscriber("ab", transport=transport, lease_s=0, on_lost="skip")
@@ -162,7 +162,7 @@ def test_a_gap_stays_open_while_nobody_tells_the_end_of_grants(monkeypatch: pyte
 
 
 @pytest.mark.parametrize("who", ["reader", "subscriber"])
-def test_who_is_held_by_a_gap_says_that_it_waits_for_grants(who: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_subscriber_blocked_by_a_gap_reports_waiting_for_grants(who: str, caplog: pytest.LogCaptureFixture) -> None:
     sim = Simulation()
     transport = sleeping(sim)
     one = reader(sim, transport) if who == "reader" else sim.subscriber("a", transport=transport, lease_s=0)
@@ -174,7 +174,7 @@ def test_who_is_held_by_a_gap_says_that_it_waits_for_grants(who: str, caplog: py
     assert "d.grants" in caplog.text
 
 
-def test_a_copy_of_a_change_that_comes_when_the_gap_is_closed_is_refused() -> None:
+def test_duplicate_of_a_change_is_refused_after_the_gap_closes() -> None:
     """An older duplicate had replaced the change, so it was missing from the log for a while."""
     sim = Simulation()
     one = sim.subscriber("a", lease_s=600)
@@ -190,7 +190,7 @@ def test_a_copy_of_a_change_that_comes_when_the_gap_is_closed_is_refused() -> No
         one.poll(20)
 
 
-def test_a_late_copy_during_a_start_does_not_hide_how_far_answers_go() -> None:
+def test_stale_duplicate_during_startup_does_not_hide_the_latest_response() -> None:
     """This case involves no compaction and no suspended process."""
     sim, found = Simulation(), list[str]()
     sim.subscriber("c", id="former").close()
@@ -208,7 +208,7 @@ def test_a_late_copy_during_a_start_does_not_hide_how_far_answers_go() -> None:
 
 
 @pytest.mark.parametrize("most", [1, 100])
-def test_a_late_loss_is_told_where_its_gap_was_closed_before_there_was_a_machine(most: int) -> None:
+def test_late_loss_is_reported_if_its_gap_closed_during_startup(most: int) -> None:
     sim, found = Simulation(), list[str]()
     sim.subscriber("a", lease_s=0).close()
 
@@ -241,7 +241,7 @@ def test_a_start_does_not_end_within_a_gap(is_compacted: bool) -> None:
     assert (one.topics, one.position.g) == (("b",), one.granted_g)
 
 
-def test_a_rejection_does_not_hide_the_late_copy_of_a_grant_that_nobody_could_save() -> None:
+def test_rejection_does_not_hide_the_stale_duplicate_of_an_unsaved_grant() -> None:
     """Anyone who can write to the control topic can cause a rejection for the id, as can a process that lost a race."""
     sim, found = Simulation(), list[str]()
     transport = sleeping(sim)

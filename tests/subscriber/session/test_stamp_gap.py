@@ -43,7 +43,7 @@ def rest(subscriber: Subscriber[Any], *, acks: bool = True) -> list[Any]:
     return found
 
 
-def told(events: list[Event | Lost]) -> list[Any]:
+def summary(events: list[Event | Lost]) -> list[Any]:
     """Return the values of events and the topics of notices."""
     return [
         (one.passed_over and one.passed_over.topics) if isinstance(one, Lost) else (one.value or b"").decode()
@@ -51,7 +51,7 @@ def told(events: list[Event | Lost]) -> list[Any]:
     ]
 
 
-def away(**domain: object) -> Simulation:
+def sim_with_gap(**domain: object) -> Simulation:
     """Set up a subscriber of a and b that has received a1.
 
     The stamps of a2, b3, c4 and a5 are deleted, and those of b6 and a7 remain.
@@ -70,20 +70,20 @@ def source(sim: Simulation, topic: str, partition: int) -> Source:
     return Source(topic, sim.kafka.ids[topic], partition)
 
 
-def test_stamps_that_are_gone_stop_who_was_not_told_to_go_on() -> None:
+def test_expired_stamps_stop_a_subscriber_by_default() -> None:
     with pytest.raises(EventsLost, match=r"d\.stamps") as raised:
-        rest(away().subscriber("ab"))
+        rest(sim_with_gap().subscriber("ab"))
     assert "order of events of topics a, b after g 2 is unknown" in raised.value.what
     assert 'on_lost="skip"' in raised.value.remedy
 
 
-def test_without_one_order_for_all_they_are_never_skipped() -> None:
+def test_expired_stamps_are_never_skipped_in_pairwise_mode() -> None:
     with pytest.raises(EventsLost, match=r"d\.stamps"):
-        rest(away(min_subscriptions=2).subscriber("ab", on_lost="skip"))
+        rest(sim_with_gap(min_subscriptions=2).subscriber("ab", on_lost="skip"))
 
 
-def test_one_notice_stands_for_all_until_stamps_are_whole_again(caplog: pytest.LogCaptureFixture) -> None:
-    sim = away()
+def test_one_notice_covers_the_whole_gap(caplog: pytest.LogCaptureFixture) -> None:
+    sim = sim_with_gap()
     with sim.subscriber("ab", on_lost="skip") as subscriber:
         lost, *events = rest(subscriber)
         publish(sim, "b")
@@ -98,8 +98,8 @@ def test_one_notice_stands_for_all_until_stamps_are_whole_again(caplog: pytest.L
     assert rest(sim.subscriber("ab")) == []
 
 
-def test_the_notice_is_printed_with_what_it_stands_for() -> None:
-    lost = rest(away().subscriber("ab", on_lost="skip"))[0]
+def test_printed_notice_describes_the_gap() -> None:
+    lost = rest(sim_with_gap().subscriber("ab", on_lost="skip"))[0]
     assert event_line(lost, as_json=False).endswith(
         "@2 to 5  (lost)  events of a, b after g 2 through g 6 have no order, and are left out; Kafka may still have "
         "them, within a[0]@0 to 0, a[1]@1 to 1, b[1]@0 to 0"
@@ -109,7 +109,7 @@ def test_the_notice_is_printed_with_what_it_stands_for() -> None:
     assert (passed["after_g"], passed["topics"], passed["offsets"][0]) == (2, ["a", "b"], first)
 
 
-def test_the_partition_that_has_least_decides() -> None:
+def test_most_trimmed_partition_determines_the_gap() -> None:
     sim = Simulation(stamps_partitions=8)
     sim.subscriber("abc").close()
     publish(sim, "abcabc")
@@ -117,39 +117,39 @@ def test_the_partition_that_has_least_decides() -> None:
         at = Partition("d.stamps", number)
         has_c = number == stamps_partition("c", 8)
         sim.kafka.trim(at, next(one.offset for one in sim.kafka.logs[at] if batch_of(one) > (5 if has_c else 2)))
-    assert told(rest(sim.subscriber("abc", on_lost="skip"))) == [("a", "b", "c"), "b5", "c6"]
+    assert summary(rest(sim.subscriber("abc", on_lost="skip"))) == [("a", "b", "c"), "b5", "c6"]
 
 
-def test_a_notice_that_was_not_acknowledged_comes_again() -> None:
-    sim = away()
+def test_unacknowledged_notice_is_redelivered() -> None:
+    sim = sim_with_gap()
     with sim.subscriber("ab", on_lost="skip") as subscriber:
-        assert told(rest(subscriber, acks=False)) == [("a", "b"), "b6", "a7"]
+        assert summary(rest(subscriber, acks=False)) == [("a", "b"), "b6", "a7"]
         assert (subscriber.position.g, subscriber.metrics().unacknowledged) == (2, 3)
     again = rest(sim.subscriber("ab", on_lost="skip"))
-    assert told(again) == [("a", "b"), "b6", "a7"]
+    assert summary(again) == [("a", "b"), "b6", "a7"]
     assert {one.tag for one in again} == {"redelivered"}
 
 
-def test_where_nothing_was_owed_nothing_is_told() -> None:
+def test_gap_without_pending_events_has_no_notice() -> None:
     sim = Simulation()
     sim.subscriber("ab").close()
     publish(sim, "ccc")
     expire(sim)
     publish(sim, "a")
-    assert told(rest(sim.subscriber("ab", on_lost="skip"))) == ["a4"]
+    assert summary(rest(sim.subscriber("ab", on_lost="skip"))) == ["a4"]
 
 
-def test_a_topic_that_had_no_event_is_not_named_and_goes_on() -> None:
+def test_topic_without_skipped_events_is_not_listed_and_continues() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", on_lost="skip")
     publish(sim, "aa")
     expire(sim)
-    assert told(rest(subscriber)) == [("a",)]
+    assert summary(rest(subscriber)) == [("a",)]
     publish(sim, "ba")
     assert [(event.topic, event.n) for event in rest(subscriber)] == [("b", 1), ("a", 3)]
 
 
-def test_what_was_handed_out_before_is_acknowledged_by_itself() -> None:
+def test_events_before_the_gap_are_acknowledged_separately() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", on_lost="skip")
     publish(sim, "ab")
@@ -164,7 +164,7 @@ def test_what_was_handed_out_before_is_acknowledged_by_itself() -> None:
         assert subscriber.position == one.position
 
 
-def test_changes_of_the_set_within_what_is_gone_are_passed_too() -> None:
+def test_topic_changes_within_the_gap_are_applied() -> None:
     sim = Simulation()
     sim.subscriber("a").close()
     publish(sim, "ab")
@@ -176,14 +176,14 @@ def test_changes_of_the_set_within_what_is_gone_are_passed_too() -> None:
     subscriber = sim.subscriber("c", on_lost="skip", on_change=changes.append)
     publish(sim, "bc")
     lost, *events = rest(subscriber)
-    assert (lost.passed_over.topics, told(events)) == (("a", "b"), ["b7", "c9"])
+    assert (lost.passed_over.topics, summary(events)) == (("a", "b"), ["b7", "c9"])
     assert {source: ends for source, ends in lost.passed_over.offsets.items() if source.topic == "b"} == {
         source(sim, "b", 0): (1, 1)
     }
     assert [change.topics for change in changes] == [("b",), ("c",)]
 
 
-def test_what_was_lost_before_it_was_stamped_is_told_with_the_rest() -> None:
+def test_notice_includes_events_lost_before_stamping() -> None:
     sim = Simulation()
     sim.sequencer.minds_losses = sim.sequencer.records_losses = True
     sim.subscriber("ab").close()
@@ -196,10 +196,10 @@ def test_what_was_lost_before_it_was_stamped_is_told_with_the_rest() -> None:
         if not kept:
             expire(sim)
             publish(sim, "b")
-    assert told(rest(sim.subscriber("ab", on_lost="skip"))) == [("a",), "b2", None]
+    assert summary(rest(sim.subscriber("ab", on_lost="skip"))) == [("a",), "b2", None]
 
 
-def test_such_a_loss_is_named_though_its_partition_was_to_be_read_behind_it() -> None:
+def test_notice_includes_an_unstamped_loss_before_the_resume_offset() -> None:
     sim = Simulation()
     sim.sequencer.minds_losses = sim.sequencer.records_losses = True
     with sim.subscriber("a", on_lost="skip") as subscriber:
@@ -207,7 +207,7 @@ def test_such_a_loss_is_named_though_its_partition_was_to_be_read_behind_it() ->
         take(subscriber, 2)
         sim.publish("a")
         sim.kafka.trim(Partition("a", 1), 2)
-        assert told(rest(subscriber, acks=False)) == [None]
+        assert summary(rest(subscriber, acks=False)) == [None]
     publish(sim, "c")
     expire(sim)
     (lost,) = rest(sim.subscriber("a", on_lost="skip"))
@@ -215,7 +215,7 @@ def test_such_a_loss_is_named_though_its_partition_was_to_be_read_behind_it() ->
 
 
 @pytest.mark.parametrize("left", ["", "a"])
-def test_a_subscription_that_drains_comes_to_its_end(left: str) -> None:
+def test_draining_subscription_ends_across_a_gap(left: str) -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", on_lost="skip")
     publish(sim, "ab")
@@ -224,17 +224,17 @@ def test_a_subscription_that_drains_comes_to_its_end(left: str) -> None:
     subscriber.unsubscribe()
     if not left:
         expire(sim)
-    assert told(rest(subscriber)) == [("a", "b"), *(["a3"] if left else [])]
+    assert summary(rest(subscriber)) == [("a", "b"), *(["a3"] if left else [])]
     assert subscriber.finished
 
 
-def test_a_stop_that_drains_waits_for_the_leap() -> None:
-    subscriber = away().subscriber("ab", on_lost="skip")
+def test_draining_stop_waits_for_the_gap_to_be_skipped() -> None:
+    subscriber = sim_with_gap().subscriber("ab", on_lost="skip")
     subscriber.stop(drain=True)
-    assert told(list(subscriber)) == [("a", "b"), "b6", "a7"]
+    assert summary(list(subscriber)) == [("a", "b"), "b6", "a7"]
 
 
-def test_a_subscription_that_somebody_ends_meanwhile_is_not_begun_again() -> None:
+def test_subscription_ended_meanwhile_is_not_restarted() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", on_lost="skip")
     publish(sim, "ab")
@@ -247,7 +247,7 @@ def test_a_subscription_that_somebody_ends_meanwhile_is_not_begun_again() -> Non
     assert sum(isinstance(answer, Grant) for answer in sim.sequencer.answers) == 1
 
 
-def test_a_lease_that_has_run_out_leaves_the_leap_to_the_next_process() -> None:
+def test_expired_lease_leaves_the_gap_to_the_next_process() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", on_lost="skip", lease_s=10)
     publish(sim, "a")
@@ -258,10 +258,10 @@ def test_a_lease_that_has_run_out_leaves_the_leap_to_the_next_process() -> None:
         subscriber._session.pump(0)
     with pytest.raises(EventsLost, match="its lease has expired"):
         rest(subscriber)
-    assert told(rest(sim.subscriber("ab", on_lost="skip"))) == [("a", "b")]
+    assert summary(rest(sim.subscriber("ab", on_lost="skip"))) == [("a", "b")]
 
 
-def test_an_open_transaction_leaves_the_leap_to_the_next_process(tmp_path: Path) -> None:
+def test_open_transaction_leaves_the_gap_to_the_next_process(tmp_path: Path) -> None:
     sim, path = Simulation(), tmp_path / "app.db"
     subscriber = sim.subscriber("ab", on_lost="skip", positions=SqlitePositions(path))
     publish(sim, "a")
@@ -276,13 +276,13 @@ def test_an_open_transaction_leaves_the_leap_to_the_next_process(tmp_path: Path)
         for expected in ([("b",)], []):
             with sim.subscriber("ab", on_lost="skip", positions=SqlitePositions(path)) as subscriber:
                 found = rest(subscriber, acks=False)
-                assert told(found) == expected
+                assert summary(found) == expected
                 for one in found:
                     with connection:
                         subscriber.ack(one, within=connection)
 
 
-def test_a_grant_whose_stamps_are_gone_too_is_followed_by_another() -> None:
+def test_grant_whose_stamps_also_expired_is_followed_by_another() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", on_lost="skip")
     outrun(sim)
@@ -291,11 +291,11 @@ def test_a_grant_whose_stamps_are_gone_too_is_followed_by_another() -> None:
     publish(sim, "b")
     expire(sim)
     publish(sim, "a")
-    assert told(rest(subscriber)) == [("a", "b"), "a5"]
+    assert summary(rest(subscriber)) == [("a", "b"), "a5"]
 
 
 def test_retention_that_is_always_quicker_ends_with_an_error() -> None:
-    sim = away()
+    sim = sim_with_gap()
     transport = sim.transport()
     subscriber = sim.subscriber("ab", on_lost="skip", transport=transport)
 
@@ -328,7 +328,7 @@ def test_a_notice_has_its_effect_once_in_a_store(tmp_path: Path) -> None:
     assert rest(sim.subscriber("ab", on_lost="skip", positions=SqlitePositions(path))) == []
 
 
-def test_a_job_that_is_down_for_a_while_is_waited_for() -> None:
+def test_temporary_job_outage_is_tolerated() -> None:
     sim = Simulation()
     stalls: list[Stalled] = []
     subscriber = sim.subscriber("ab", on_lost="skip", on_stalled=stalls.append)
@@ -340,7 +340,7 @@ def test_a_job_that_is_down_for_a_while_is_waited_for() -> None:
     assert len(rest(subscriber)) == 2
 
 
-def test_a_stop_that_drains_waits_for_no_job_for_ever() -> None:
+def test_draining_stop_does_not_wait_forever_for_the_job() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", on_lost="skip")
     outrun(sim)
@@ -350,21 +350,21 @@ def test_a_stop_that_drains_waits_for_no_job_for_ever() -> None:
         subscriber.poll(3_600)
 
 
-def test_a_stop_is_heard_while_the_grant_is_waited_for() -> None:
+def test_stop_interrupts_the_wait_for_the_grant() -> None:
     sim = Simulation()
     transport = sim.transport()
     subscriber = sim.subscriber("ab", on_lost="skip", transport=transport)
     outrun(sim)
-    sim.running, begun = False, sim.now
+    sim.running, started = False, sim.now
 
     def tick(timeout_s: float) -> None:
         sim.tick(timeout_s)
-        if sim.now > begun + 1:
+        if sim.now > started + 1:
             subscriber.stop()
 
     transport.on_poll = tick
     assert list(subscriber) == []
-    assert sim.now < begun + 5
+    assert sim.now < started + 5
 
 
 def with_pattern(sim: Simulation, transport: Any = None) -> Subscriber[Any]:
@@ -377,7 +377,7 @@ def with_pattern(sim: Simulation, transport: Any = None) -> Subscriber[Any]:
     return subscriber
 
 
-def test_the_new_grant_takes_no_topic_from_a_pattern() -> None:
+def test_new_grant_keeps_all_topics_of_a_pattern() -> None:
     sim = Simulation()
     transport = sim.transport()
     subscriber = with_pattern(sim, transport)
@@ -397,7 +397,7 @@ def test_the_new_grant_takes_no_topic_from_a_pattern() -> None:
     assert numbers == list(range(numbers[0], numbers[-1] + 1)), sets
 
 
-def test_counts_do_not_go_back() -> None:
+def test_counters_do_not_decrease() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", on_lost="skip")
     publish(sim, "ab")
@@ -413,7 +413,7 @@ def test_counts_do_not_go_back() -> None:
     assert subscriber.metrics().repeated_batches >= before
 
 
-def test_no_stall_is_told_of_a_grant_that_nobody_has_asked_for() -> None:
+def test_no_stall_is_reported_before_the_grant_is_requested() -> None:
     """The gap is found while run() waits between two attempts."""
     sim, stalls = Simulation(), list[Stalled]()
     subscriber = sim.subscriber("ab", on_lost="skip", on_stalled=stalls.append)
@@ -423,7 +423,7 @@ def test_no_stall_is_told_of_a_grant_that_nobody_has_asked_for() -> None:
     assert stalls == []
 
 
-def test_a_grant_whose_stamps_are_gone_too_is_not_waited_for_in_a_quiet_domain() -> None:
+def test_grant_whose_stamps_also_expired_is_not_awaited_in_an_idle_domain() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("ab", on_lost="skip")
     publish(sim, "a")
@@ -434,4 +434,4 @@ def test_a_grant_whose_stamps_are_gone_too_is_not_waited_for_in_a_quiet_domain()
             subscriber._session.pump(0)
     assert subscriber.metrics().generation == 2
     expire(sim)
-    assert told(rest(subscriber)) == [("a",)]
+    assert summary(rest(subscriber)) == [("a",)]

@@ -38,7 +38,7 @@ def everything(sim: Simulation, topics: str = "abc") -> list[Any]:
     return list(reader)
 
 
-def said(events: list[Any]) -> list[tuple[Any, ...]]:
+def summary(events: list[Any]) -> list[tuple[Any, ...]]:
     return [event[:11] for event in events]
 
 
@@ -51,7 +51,7 @@ def taken(subscriber: Subscriber[Any]) -> list[Any]:
     return events
 
 
-def test_a_late_subscriber_has_exactly_what_follows_each_position_and_then_goes_on() -> None:
+def test_late_subscriber_gets_exactly_the_events_after_each_position_and_continues() -> None:
     sim = history(stamps_partitions=4)
     known = everything(sim)
     for at in (0, 7, 15, 29):
@@ -60,7 +60,7 @@ def test_a_late_subscriber_has_exactly_what_follows_each_position_and_then_goes_
             sim.publish(topic)
         got = taken(late)
         expected = [event for event in everything(sim, "ab") if event.g > known[at].g]
-        assert said(got) == said(expected)
+        assert summary(got) == summary(expected)
         assert [event.tag for event in got] == [None] * len(got)
         assert late.position.g == max([late.granted_g, *(event.g for event in got)])
         late.close()
@@ -72,8 +72,8 @@ def test_earliest_and_a_time_and_now() -> None:
     time = datetime.fromtimestamp(sim.sequencer.batches[4].time_ms / 1000, UTC)
     sim.kafka.trim(Partition("c", 1), 2)
     gone = max(event.g for event in known if (event.topic, event.partition) == ("c", 1) and event.offset < 2)
-    behind = [event for event in known if event.g > gone]
-    assert said(taken(sim.subscriber("ac", id="earliest", start="earliest"))) == said(behind)
+    remaining = [event for event in known if event.g > gone]
+    assert summary(taken(sim.subscriber("ac", id="earliest", start="earliest"))) == summary(remaining)
     reader: Reader[Any] = Reader(
         ["a"], domain="d", transport=sim.transport(), until="now", start=time, clock=lambda: sim.now,
         wall_clock=lambda: 2e9,
@@ -84,7 +84,7 @@ def test_earliest_and_a_time_and_now() -> None:
         ["a"], id="time", domain="d", transport=sim.transport(), start=time, clock=lambda: sim.now,
         wall_clock=lambda: 2e9,
     )  # fmt: skip
-    assert said(taken(late)) == said(since)
+    assert summary(taken(late)) == summary(since)
     new = sim.subscriber("ab", id="now", start="now")
     assert new.poll(30) is None
     sim.publish("a")
@@ -92,7 +92,7 @@ def test_earliest_and_a_time_and_now() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 5, 14, 16, 18])
-def test_it_is_killed_and_goes_on_with_the_rest_by_what_it_saved(count: int) -> None:
+def test_killed_subscriber_resumes_from_its_saved_position(count: int) -> None:
     """It is killed within the history, at its end, and after it."""
     sim = history()
     known = everything(sim)
@@ -102,17 +102,17 @@ def test_it_is_killed_and_goes_on_with_the_rest_by_what_it_saved(count: int) -> 
     got = take(first, count)  # then it is killed
     second = sim.subscriber("ab")
     rest = taken(second)
-    assert said(got + rest) == said([event for event in everything(sim, "ab") if event.g > known[8].g])
+    assert summary(got + rest) == summary([event for event in everything(sim, "ab") if event.g > known[8].g])
     granted = first.granted_g
     second.close()
-    told = sorted(receipt.g for receipt in receipts_of(sim.kafka, "s"))
-    assert told == [event.g for event in got + rest if event.g > granted]
+    receipted = sorted(receipt.g for receipt in receipts_of(sim.kafka, "s"))
+    assert receipted == [event.g for event in got + rest if event.g > granted]
 
 
-def test_it_is_killed_at_any_call_before_it_began_and_begins_again() -> None:
+def test_subscriber_killed_at_any_startup_call_starts_again() -> None:
     sim = history()
     known = everything(sim)
-    expected = said([event for event in everything(sim, "ab") if event.g > known[8].g])
+    expected = summary([event for event in everything(sim, "ab") if event.g > known[8].g])
     crashes = 0
     for calls in range(1, 200, 7):
         transport = sim.transport()
@@ -124,12 +124,12 @@ def test_it_is_killed_at_any_call_before_it_began_and_begins_again() -> None:
         else:
             break
         again = sim.subscriber("ab", id=f"s{calls}", start=known[8].position)
-        assert said(taken(again)) == expected
+        assert summary(taken(again)) == expected
         again.close()
     assert crashes > 3
 
 
-def test_an_application_that_stores_positions_begins_where_its_data_are_whatever_was_saved() -> None:
+def test_explicit_start_position_overrides_the_saved_one() -> None:
     sim = history()
     known = everything(sim)
     first = sim.subscriber("ab", start=known[2].position)
@@ -137,7 +137,7 @@ def test_an_application_that_stores_positions_begins_where_its_data_are_whatever
     stored = got[3].position  # its database was restored to this position
     second = sim.subscriber("abc", start=Position.parse(str(stored)))
     rest = taken(second)
-    assert said(rest) == said([event for event in known if event.g > stored.g])
+    assert summary(rest) == summary([event for event in known if event.g > stored.g])
     assert {event.g for event in rest if event.tag} >= {event.g for event in got[4:]}
     with pytest.raises(Fenced):
         taken(first)
@@ -154,10 +154,10 @@ def test_former_sets_of_the_id_do_not_count() -> None:
     first.unsubscribe(drain=False)
     first.close()
     second = sim.subscriber("bc", start=everything(sim)[0].position.at(1))
-    assert said(taken(second)) == said([event for event in everything(sim, "bc") if event.g > 1])
+    assert summary(taken(second)) == summary([event for event in everything(sim, "bc") if event.g > 1])
 
 
-def test_a_change_of_topics_within_the_history_comes_behind_it() -> None:
+def test_topic_change_during_replay_takes_effect_after_the_history() -> None:
     sim = history()
     known = everything(sim)
     late = sim.subscriber("ab", start=known[8].position)
@@ -168,10 +168,10 @@ def test_a_change_of_topics_within_the_history_comes_behind_it() -> None:
     got = taken(late)
     total = everything(sim)
     expected = [e for e in total if known[8].g < e.g and (e.topic in "ab" if e.g < changed else e.topic in "bc")]
-    assert said(got) == said(expected)
+    assert summary(got) == summary(expected)
 
 
-def test_what_is_gone_of_the_history_is_told() -> None:
+def test_deleted_history_is_reported() -> None:
     sim = history()
     known = everything(sim, "ab")
     sim.kafka.trim(Partition("a", 0), 3)
@@ -186,7 +186,7 @@ def test_what_is_gone_of_the_history_is_told() -> None:
         sim.subscriber("ab", id="z", start=known[0].position)
 
 
-def test_places_that_cannot_be_are_refused_and_nothing_is_asked() -> None:
+def test_invalid_start_positions_are_refused_before_any_request() -> None:
     sim = history()
     before = sim.kafka.end(Partition("d.control", 0))
     for start, why in (
@@ -204,7 +204,7 @@ def test_places_that_cannot_be_are_refused_and_nothing_is_asked() -> None:
 
 
 @pytest.mark.parametrize("is_time", [False, True])
-def test_a_place_that_is_the_present_has_no_history(is_time: bool) -> None:
+def test_start_at_the_present_has_no_history(is_time: bool) -> None:
     """A time that a lagging job clock has not reached yet also counts as now."""
     sim = history()
     log = everything(sim)[0].position.log
@@ -223,13 +223,13 @@ def test_a_place_that_is_the_present_has_no_history(is_time: bool) -> None:
     assert taken(again) == []
 
 
-def test_where_there_is_no_common_order_history_is_refused() -> None:
+def test_history_is_refused_in_pairwise_mode() -> None:
     sim = history(min_subscriptions=2)
     with pytest.raises(SettingsError, match="needs min_subscriptions = 1"):
         sim.subscriber("ab", start="earliest")
 
 
-def test_stamps_of_the_grant_that_do_not_come_are_waited_for_no_longer_than_the_sequencer() -> None:
+def test_wait_for_the_stamps_of_the_grant_times_out() -> None:
     sim = history()
     known = everything(sim)
     transport, kafka = sim.transport(), sim.kafka
@@ -244,7 +244,7 @@ def test_stamps_of_the_grant_that_do_not_come_are_waited_for_no_longer_than_the_
         sim.subscriber("abc", transport=transport, start=known[3].position)
 
 
-def test_keys_name_topics_and_old_and_new_events_of_one_partition_are_told_apart() -> None:
+def test_topics_by_key_separate_old_and_new_events_of_one_partition() -> None:
     sim = Simulation(topic_by="key")
     sim.tick(0)
     for number in range(40):
@@ -254,7 +254,7 @@ def test_keys_name_topics_and_old_and_new_events_of_one_partition_are_told_apart
     sim.tick(1)
     known = everything(sim, "xyz")
     late = sim.subscriber("yz", start=known[10].position)
-    assert said(taken(late)) == said([event for event in known[11:] if event.topic in "yz"])
+    assert summary(taken(late)) == summary([event for event in known[11:] if event.topic in "yz"])
     assert all(one.g < other.g for one, other in pairwise(known))
 
 
@@ -271,7 +271,7 @@ class SlowLine(SimTransport):
         return super().poll(timeout_s)
 
 
-def test_a_long_history_over_a_slow_line_is_begun(caplog: pytest.LogCaptureFixture) -> None:
+def test_start_succeeds_with_a_long_history_over_a_slow_link(caplog: pytest.LogCaptureFixture) -> None:
     """Any progress prevents a timeout, however many polls are empty. The wait is logged, but not as a stall."""
     caplog.set_level(logging.INFO)
     sim = Simulation(stamps_partitions=1)
@@ -286,7 +286,7 @@ def test_a_long_history_over_a_slow_line_is_begun(caplog: pytest.LogCaptureFixtu
 
 
 @pytest.mark.parametrize("most", [1, 2, 50])
-def test_old_batches_that_a_replaced_job_wrote_once_more_are_no_loss(most: int) -> None:
+def test_stale_duplicate_batches_are_not_a_loss(most: int) -> None:
     """They mislead the search. Records fetched with the one after the gap are dropped and read again later."""
     sim = Simulation(stamps_partitions=1)
     stamps = Partition("d.stamps", 0)
@@ -294,8 +294,8 @@ def test_old_batches_that_a_replaced_job_wrote_once_more_are_no_loss(most: int) 
         sim.publish("a")
         sim.tick(1)
     for record in list(sim.kafka.logs[stamps])[2:5] * 6:
-        told: dict[str, Any] = {"headers": record.headers, "timestamp_ms": record.timestamp_ms}
-        sim.kafka.append(stamps, key=record.key, value=record.value, **told)
+        metadata: dict[str, Any] = {"headers": record.headers, "timestamp_ms": record.timestamp_ms}
+        sim.kafka.append(stamps, key=record.key, value=record.value, **metadata)
     for _ in range(20):
         sim.publish("a")
         sim.tick(1)
@@ -306,7 +306,7 @@ def test_old_batches_that_a_replaced_job_wrote_once_more_are_no_loss(most: int) 
 
 
 @pytest.mark.parametrize("is_killed_at_once", [False, True])
-def test_stamps_of_the_grant_that_come_behind_it_where_all_others_expired_are_the_beginning(
+def test_earliest_starts_at_the_delayed_stamps_of_the_grant_if_all_others_expired(
     is_killed_at_once: bool,
 ) -> None:
     """A subscriber that starts this way continues, and saves a position that a later process can read."""

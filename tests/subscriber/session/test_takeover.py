@@ -39,7 +39,7 @@ def publish(sim: Simulation, count: int) -> None:
         sim.publish("a")
 
 
-def told(events: list[Event]) -> list[tuple[str, str | None]]:
+def summary(events: list[Event]) -> list[tuple[str, str | None]]:
     return [((event.value or b"").decode(), event.tag) for event in events]
 
 
@@ -49,7 +49,7 @@ def everything(subscriber: Subscriber) -> list[tuple[str, str | None]]:
     while (event := subscriber.poll(20)) is not None:
         subscriber.ack(event)
         events.append(event)
-    return told(events)
+    return summary(events)
 
 
 def last_answer(sim: Simulation) -> object:
@@ -60,7 +60,7 @@ def last_answer(sim: Simulation) -> object:
 # --- no untagged redelivery -------------------------------------------------------------------------------------------
 
 
-def test_who_was_granted_and_stalls_before_it_saves_stops_when_another_has_begun() -> None:
+def test_process_that_stalls_before_its_first_save_stops_after_a_takeover() -> None:
     sim = Simulation()
     found = []
 
@@ -73,7 +73,7 @@ def test_who_was_granted_and_stalls_before_it_saves_stops_when_another_has_begun
     assert found == [[("a1", None), ("a2", None), ("a3", None)]]
 
 
-def test_what_was_acknowledged_while_a_process_stalled_before_its_request_does_not_come_to_it() -> None:
+def test_events_acknowledged_while_a_process_stalls_before_its_request_are_not_redelivered() -> None:
     sim = Simulation()
     first = sim.subscriber("a")
     publish(sim, 2)
@@ -90,7 +90,7 @@ def test_what_was_acknowledged_while_a_process_stalled_before_its_request_does_n
     assert everything(second) == [("a5", None)]
 
 
-def test_who_was_granted_and_stalls_while_a_later_process_lives_and_ends_is_told_so() -> None:
+def test_stalled_process_detects_a_successor_that_already_ended() -> None:
     sim = Simulation()
 
     def another_lives_and_ends() -> None:
@@ -103,7 +103,7 @@ def test_who_was_granted_and_stalls_while_a_later_process_lives_and_ends_is_told
         sim.subscriber("a", transport=Stalling(sim, "d.control", another_lives_and_ends, after=True))
 
 
-def test_a_promise_that_nobody_saw_is_not_used() -> None:
+def test_reservation_written_after_a_takeover_is_not_used() -> None:
     """The process stalls before writing its reservation, so one that takes over meanwhile cannot see it."""
     sim = Simulation()
     found = []
@@ -121,7 +121,7 @@ def test_a_promise_that_nobody_saw_is_not_used() -> None:
     assert found == [[("a1", None), ("a2", None)]]
 
 
-def test_a_promise_holds_for_all_who_follow() -> None:
+def test_reservation_applies_to_all_later_processes() -> None:
     """The second process dies before delivering anything. The third tags the events that the first delivered."""
     sim = Simulation()
     first = sim.subscriber("a")
@@ -132,7 +132,7 @@ def test_a_promise_holds_for_all_who_follow() -> None:
     assert everything(sim.subscriber("a")) == [("a1", "redelivered"), ("a2", None), ("a3", None)]
 
 
-def test_every_promise_is_believed() -> None:
+def test_reservation_of_a_replaced_process_counts_too() -> None:
     """This includes a process that has not noticed the takeover, and still saves and reserves events."""
     sim = Simulation()
     first = sim.subscriber("a")
@@ -145,7 +145,7 @@ def test_every_promise_is_believed() -> None:
     assert everything(sim.subscriber("a")) == [("a1", "redelivered"), ("a2", "redelivered"), ("a3", None)]
 
 
-def test_a_promise_covers_what_the_application_takes_in_a_tenth_of_a_second() -> None:
+def test_reservation_covers_a_tenth_of_a_second_of_deliveries() -> None:
     """The number of ready events must not matter, because every reserved event is tagged after a crash."""
     sim = Simulation()
     transport = sim.transport()
@@ -161,7 +161,7 @@ def test_a_promise_covers_what_the_application_takes_in_a_tenth_of_a_second() ->
     assert 150 <= len(flagged) <= 165
 
 
-def test_an_application_that_waits_for_events_gets_a_batch_by_one_promise() -> None:
+def test_waiting_application_gets_a_batch_with_one_reservation() -> None:
     """Batch sizes may vary: only the application's own processing time counts."""
     sim = Simulation()
     transport = sim.transport()
@@ -178,7 +178,7 @@ def test_an_application_that_waits_for_events_gets_a_batch_by_one_promise() -> N
     assert transport.sent.count("d.positions") == 1
 
 
-def test_flagged_is_what_may_have_been_delivered_and_not_what_came_since() -> None:
+def test_only_possibly_delivered_events_are_flagged() -> None:
     sim = Simulation()
     first = sim.subscriber("a", save_interval_s=1_000)
     for _ in range(10):
@@ -195,7 +195,7 @@ def test_flagged_is_what_may_have_been_delivered_and_not_what_came_since() -> No
     assert len(found) == 1_001
 
 
-def test_a_save_keeps_the_promise_of_what_is_not_acknowledged() -> None:
+def test_save_keeps_the_reservation_of_unacknowledged_events() -> None:
     sim = Simulation()
     first = sim.subscriber("a")
     publish(sim, 2)
@@ -206,7 +206,7 @@ def test_a_save_keeps_the_promise_of_what_is_not_acknowledged() -> None:
     assert everything(sim.subscriber("a")) == [("a2", "redelivered")]
 
 
-def test_after_a_close_only_what_was_handed_out_is_flagged() -> None:
+def test_only_delivered_events_are_flagged_after_a_close() -> None:
     """While the clock is frozen, each reservation covers twice as many events as the last: 1, 2, 4."""
     sim = Simulation()
     with sim.subscriber("a", save_interval_s=1_000) as first:
@@ -218,7 +218,7 @@ def test_after_a_close_only_what_was_handed_out_is_flagged() -> None:
     assert everything(sim.subscriber("a")) == [(f"a{number}", tag) for number, tag in enumerate(flags, 1)]
 
 
-def test_one_that_was_replaced_saves_nothing_when_it_is_closed() -> None:
+def test_replaced_process_saves_nothing_on_close() -> None:
     """Its last reservation exceeds its deliveries, but only the new owner may change that now."""
     sim = Simulation()
     transport = sim.transport()
@@ -236,7 +236,7 @@ def test_one_that_was_replaced_saves_nothing_when_it_is_closed() -> None:
 
 
 @pytest.mark.parametrize("how", ["drained", "expired"])
-def test_one_that_is_over_hands_nothing_out_when_another_has_begun(how: str) -> None:
+def test_ended_subscriber_delivers_nothing_after_a_takeover(how: str) -> None:
     sim = Simulation()
     first = sim.subscriber("a", lease_s=15)
     publish(sim, 4)
@@ -286,7 +286,7 @@ def test_unsubscribing_twice_is_unsubscribing_once() -> None:
     assert list(subscriber) == []
 
 
-def test_a_request_that_comes_after_somebody_elses_end_leaves_nothing_behind() -> None:
+def test_request_after_an_external_unsubscribe_leaves_no_subscription() -> None:
     sim = Simulation()
 
     def somebody_ends_it() -> None:
@@ -303,7 +303,7 @@ def test_a_request_that_comes_after_somebody_elses_end_leaves_nothing_behind() -
     assert isinstance(last_answer(sim), Ended)
 
 
-def test_a_request_that_timed_out_is_taken_back() -> None:
+def test_timed_out_request_is_revoked() -> None:
     sim = Simulation()
     sim.running = False
     with pytest.raises(SequencerUnavailable):
@@ -357,7 +357,7 @@ class Failing(Stalling):
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, BrokerUnavailable, SystemExit])
-def test_a_request_whose_sending_ended_in_an_error_is_taken_back(error: type[BaseException]) -> None:
+def test_request_whose_send_failed_is_revoked(error: type[BaseException]) -> None:
     sim = Simulation()
     with pytest.raises(error):
         sim.subscriber("a", transport=Failing(sim, error, lambda: None, at=1))
@@ -367,7 +367,7 @@ def test_a_request_whose_sending_ended_in_an_error_is_taken_back(error: type[Bas
 
 
 @pytest.mark.parametrize("written", [True, False])
-def test_what_is_taken_back_is_never_the_subscription_of_somebody_else(written: bool) -> None:
+def test_revocation_never_ends_the_subscription_of_another_process(written: bool) -> None:
     """Another process got the requested generation, and the next request fails."""
     sim = Simulation()
     others = []
@@ -386,7 +386,7 @@ def test_what_is_taken_back_is_never_the_subscription_of_somebody_else(written: 
     assert [value for value, _ in everything(sim.subscriber("a"))] == ["a2", "a3", "a4", "a5"]
 
 
-def test_who_lost_the_race_for_a_new_id_unawares_takes_nothing_from_the_winner() -> None:
+def test_loser_of_a_race_for_a_new_id_does_not_revoke_the_winner() -> None:
     """Both request the first generation while the job is down, and the second one gives up."""
     sim = Simulation()
 
@@ -401,7 +401,7 @@ def test_who_lost_the_race_for_a_new_id_unawares_takes_nothing_from_the_winner()
     assert everything(first) == [("a1", None)]
 
 
-def test_a_change_that_a_lapse_overtakes_takes_nothing_back() -> None:
+def test_change_overtaken_by_lease_expiry_revokes_nothing() -> None:
     """The lease expiry is read when `subscribe` is called, and takes effect before the response arrives."""
     sim = Simulation()
     transport = sim.transport()
@@ -435,7 +435,7 @@ def test_a_change_that_a_lapse_overtakes_takes_nothing_back() -> None:
     assert not isinstance(last_answer(sim), Ended)
 
 
-def test_an_old_end_that_is_repeated_gives_up_nothing() -> None:
+def test_stale_duplicate_of_an_end_discards_no_events() -> None:
     sim = Simulation()
     answers = Partition("d.grants", 0)
     first = sim.subscriber("a")
@@ -456,7 +456,7 @@ def test_an_old_end_that_is_repeated_gives_up_nothing() -> None:
     assert everything(sim.subscriber("a")) == [("a1", None), ("a2", None)]
 
 
-def test_what_nobody_could_save_is_owed_though_its_lease_ran_out() -> None:
+def test_events_of_an_unsaved_grant_stay_pending_after_lease_expiry() -> None:
     sim = Simulation()
 
     def dies() -> None:
@@ -473,7 +473,7 @@ def test_what_nobody_could_save_is_owed_though_its_lease_ran_out() -> None:
     assert everything(sim.subscriber("a")) == [("a1", None), ("a2", None), ("a3", None)]
 
 
-def test_the_last_answer_before_a_process_begins_counts_whosever_it_is() -> None:
+def test_last_response_before_startup_counts_whatever_its_id() -> None:
     """Stamps name the last response that they depend on, and that one is read before the machine exists."""
     sim = Simulation()
 
@@ -494,7 +494,7 @@ def compacted(sim: Simulation) -> None:
     sim.kafka.compact(Partition("d.grants", 0))
 
 
-def test_a_grant_of_which_only_the_expiry_is_left_is_asked_for_again() -> None:
+def test_grant_is_requested_again_if_only_its_expiry_remains() -> None:
     sim = Simulation()
 
     def granted_and_expired() -> None:
@@ -510,7 +510,7 @@ def test_a_grant_of_which_only_the_expiry_is_left_is_asked_for_again() -> None:
     assert everything(subscriber) == [("a2", None)]
 
 
-def test_a_grant_of_which_only_another_processs_is_left_is_none() -> None:
+def test_process_is_fenced_if_only_the_grant_of_its_successor_remains() -> None:
     sim = Simulation()
 
     def granted_and_taken_over() -> None:
@@ -524,14 +524,14 @@ def test_a_grant_of_which_only_another_processs_is_left_is_none() -> None:
         sim.subscriber("a", transport=Stalling(sim, "d.control", granted_and_taken_over, after=True))
 
 
-def test_an_old_grant_that_came_late_and_is_the_last_one_left_hides_no_newer_one() -> None:
+def test_stale_grant_left_by_compaction_does_not_hide_a_newer_one() -> None:
     """A replaced job wrote the duplicate. Compaction keeps the last record and drops the newer grant."""
     sim = Simulation()
     sim.subscriber("a")
     old = sim.kafka.logs[Partition("d.grants", 0)][-1]
     publish(sim, 1)
     second = sim.subscriber("ab")
-    assert told(take(second, 1)) == [("a1", None)]
+    assert summary(take(second, 1)) == [("a1", None)]
     second.close()
     sim.kafka.append(Partition("d.grants", 0), key=old.key, value=old.value)
     compacted(sim)
@@ -542,7 +542,7 @@ def test_an_old_grant_that_came_late_and_is_the_last_one_left_hides_no_newer_one
     assert everything(third) == [("a2", None), ("a3", None)]
 
 
-def test_an_old_grant_that_is_repeated_is_not_the_last_one() -> None:
+def test_stale_duplicate_of_a_grant_is_not_taken_as_the_latest() -> None:
     """A replaced job writes such duplicates."""
     sim = Simulation()
     first = sim.subscriber("a")
@@ -557,7 +557,7 @@ def test_an_old_grant_that_is_repeated_is_not_the_last_one() -> None:
 
 
 @pytest.mark.parametrize("reason", ["expired", "unsubscribed"])
-def test_one_that_was_replaced_is_told_by_the_end_of_what_replaced_it(reason: str) -> None:
+def test_takeover_is_detected_from_the_end_of_the_successor(reason: str) -> None:
     """Nothing else is left of the other process. Both delivered the same events, and only one tagged them."""
     sim = Simulation()
     first = sim.subscriber("a", lease_s=15)
@@ -579,7 +579,7 @@ def test_one_that_was_replaced_is_told_by_the_end_of_what_replaced_it(reason: st
         first.poll(60)
 
 
-def test_one_that_was_replaced_is_told_by_a_renewal_where_only_its_own_grant_is_left() -> None:
+def test_takeover_is_detected_by_a_renewal_if_only_the_old_grant_remains() -> None:
     """The process was suspended for longer than the compaction lag.
 
     A replaced job wrote its grant again after the newer one, so that duplicate is the id's last record.
@@ -630,7 +630,7 @@ DOINGS: dict[str, Callable[[Subscriber], object]] = {
 
 
 @pytest.mark.parametrize("doing", DOINGS)
-def test_one_that_was_replaced_in_its_sleep_is_told_by_what_the_other_saved(doing: str) -> None:
+def test_takeover_during_suspension_is_detected_from_the_saved_position(doing: str) -> None:
     sim = Simulation()
     first = asleep(sim)
     with pytest.raises(Fenced, match="another process took over subscriber id 's' with generation 2"):
@@ -638,7 +638,7 @@ def test_one_that_was_replaced_in_its_sleep_is_told_by_what_the_other_saved(doin
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_who_meets_its_own_grant_only_as_a_late_copy_has_all_in_order(seed: int) -> None:
+def test_own_grant_seen_only_as_a_stale_duplicate_keeps_the_order(seed: int) -> None:
     """The process is suspended after requesting a and b.
 
     The responses that it reads first omit the change, and would make a3 ready without b2.
@@ -664,7 +664,7 @@ def test_who_meets_its_own_grant_only_as_a_late_copy_has_all_in_order(seed: int)
     assert [value for value, _ in everything(subscriber)] == ["a1", "b2", "a3"]
 
 
-def test_who_is_told_only_that_it_repeats_itself_asks_for_the_next_generation() -> None:
+def test_repeated_response_causes_a_request_for_the_next_generation() -> None:
     """A stale duplicate of an earlier grant replaced its own. It sends one more request, and no other process does."""
     sim, grants = Simulation(), Partition("d.grants", 0)
     sim.subscriber("a", lease_s=0).close()
@@ -681,7 +681,7 @@ def test_who_is_told_only_that_it_repeats_itself_asks_for_the_next_generation() 
     assert everything(second) == [("a1", None)]
 
 
-def test_a_key_that_somebody_else_wrote_is_no_generation() -> None:
+def test_foreign_key_is_not_taken_as_a_generation() -> None:
     sim = Simulation()
     first = asleep(sim)
     saved = Partition("d.positions", stamps_partition("s", 2))
@@ -694,13 +694,13 @@ def test_a_key_that_somebody_else_wrote_is_no_generation() -> None:
         first.poll(60)
 
 
-def test_a_machine_that_was_suspended_slept() -> None:
+def test_host_suspension_is_detected() -> None:
     sim = Simulation()
     with pytest.raises(Fenced, match="generation 2"):
         asleep(sim, suspended=True).poll(60)
 
 
-def test_who_slept_reads_positions_as_long_as_it_takes_before_it_hands_anything_out() -> None:
+def test_suspended_process_reads_all_positions_before_delivering() -> None:
     """Kafka is too slow for one ownership check to read everything, so the next check continues."""
     sim = Simulation()
     first = sim.subscriber("a", lease_s=0, save_interval_s=1e6)
@@ -714,14 +714,14 @@ def test_who_slept_reads_positions_as_long_as_it_takes_before_it_hands_anything_
     transport.most, transport.fair = 2, True
     transport.on_poll = lambda _: sim.tick(0.7)
     sim.now += 400
-    looks = 1
+    checks = 1
     while first.poll(0) is None:
-        looks += 1
-    assert 2 < looks < 30
+        checks += 1
+    assert 2 < checks < 30
     assert positions not in transport.positions
 
 
-def test_who_waits_for_events_did_not_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_events_is_not_a_suspension(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each event of a quiet topic would cause a read of all positions."""
     sim = Simulation()
     first = sim.subscriber("a", lease_s=0)
@@ -731,7 +731,7 @@ def test_who_waits_for_events_did_not_sleep(monkeypatch: pytest.MonkeyPatch) -> 
     assert isinstance(transport, SimTransport)
     monkeypatch.setattr(transport, "beginning_offsets", lambda _: pytest.fail("the positions topic was read"))
     publish(sim, 1)
-    assert told(take(first, 1)) == [("a1", None)]
+    assert summary(take(first, 1)) == [("a1", None)]
 
 
 def test_renewals_of_former_processes_fence_nobody() -> None:
@@ -739,7 +739,7 @@ def test_renewals_of_former_processes_fence_nobody() -> None:
     first = sim.subscriber("a", lease_s=15)
     publish(sim, 1)
     for _ in range(3):
-        assert told([event for event in [first.poll(20)] if event is not None]) in ([("a1", None)], [])
+        assert summary([event for event in [first.poll(20)] if event is not None]) in ([("a1", None)], [])
     first.close()
     grants = Partition("d.grants", 0)
     renewed = next(record for record in sim.kafka.logs[grants] if (record.key or b"").startswith(b"renew/"))
@@ -786,16 +786,16 @@ def test_a_position_that_is_saved_and_compacted_while_positions_are_read_is_foun
     assert everything(second) == [("a3", "redelivered"), ("a4", None)]
 
 
-def test_a_grant_that_is_compacted_while_grants_are_read_still_tells_that_another_has_begun() -> None:
+def test_grant_compacted_during_the_read_still_reveals_a_takeover() -> None:
     """Another id's record is in its place, and the newer grant lies after the fetched end offset."""
     sim = Simulation()
     found: list[list[tuple[str, str | None]]] = []
 
     def a_third_begins() -> None:
-        began = sim.now
+        started = sim.now
         found.append(everything(sim.subscriber("a")))
         compacted(sim)
-        sim.now = began  # otherwise the check would time out and nothing would be delivered
+        sim.now = started  # otherwise the check would time out and nothing would be delivered
 
     transport = AtEnds(sim, "d.grants", a_third_begins)
     a_third, transport.meanwhile = transport.meanwhile, []
@@ -811,7 +811,7 @@ def test_a_grant_that_is_compacted_while_grants_are_read_still_tells_that_anothe
     assert found == [[("a1", "redelivered"), ("a2", None)]]
 
 
-def test_while_no_broker_says_where_grants_end_nothing_is_handed_out_and_nobody_waits(
+def test_unknown_end_of_grants_stops_delivery_without_blocking(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     sim = Simulation()
@@ -829,13 +829,13 @@ def test_while_no_broker_says_where_grants_end_nothing_is_handed_out_and_nobody_
     monkeypatch.setattr(transport, "end_offsets", asked)
     assert first.poll(0) is None
     monkeypatch.undo()
-    assert told(take(first, 1)) == [("a1", None)]
+    assert summary(take(first, 1)) == [("a1", None)]
 
 
 # --- duplicate stamps -------------------------------------------------------------------------------------------------
 
 
-def test_an_old_batch_that_is_repeated_behind_the_noted_ends_is_passed_over() -> None:
+def test_stale_duplicate_batch_after_the_recorded_ends_is_skipped() -> None:
     sim = Simulation(stamps_partitions=1)
     at = Partition("d.stamps", 0)
     for _ in range(3):
@@ -848,14 +848,14 @@ def test_an_old_batch_that_is_repeated_behind_the_noted_ends_is_passed_over() ->
 
     first = sim.subscriber("a", transport=Stalling(sim, "d.control", repeated))
     publish(sim, 1)
-    assert told(take(first, 1)) == [("a4", None)]
+    assert summary(take(first, 1)) == [("a4", None)]
     second = sim.subscriber("a")
     publish(sim, 1)
     assert everything(second) == [("a5", None)]
 
 
 @pytest.mark.parametrize("key", [b"s/1", b"s/none"])
-def test_beginning_anew_once_is_enough_behind_a_position_that_cannot_be_read(key: bytes) -> None:
+def test_one_new_start_recovers_from_an_unreadable_position(key: bytes) -> None:
     sim = Simulation()
     sim.subscriber("a").close()
     at = Partition("d.positions", stamps_partition("s", sim.transport().partitions("d.positions")))
@@ -869,7 +869,7 @@ def test_beginning_anew_once_is_enough_behind_a_position_that_cannot_be_read(key
         assert [event.value for event in take(subscriber, 1)] == [b"owed"]
 
 
-def test_a_position_that_cannot_be_read_is_not_passed_over_for_an_older_one() -> None:
+def test_unreadable_position_is_not_skipped_for_an_older_one() -> None:
     sim = Simulation()
     sim.subscriber("a").close()
     at = Partition("d.positions", stamps_partition("s", sim.transport().partitions("d.positions")))

@@ -110,21 +110,21 @@ def _uncollected() -> Iterator[None]:
 
 def _slowness() -> float:
     """Return how many times slower than a typical machine this one is now, at least 1."""
-    begun_s, total = time.process_time(), 0
+    started_s, total = time.process_time(), 0
     for number in range(1_000_000):
         total += number
-    return max(1.0, (time.process_time() - begun_s) / _USUAL_S)
+    return max(1.0, (time.process_time() - started_s) / _USUAL_S)
 
 
 def _tried(target: Target, data: bytes) -> tuple[bool, float]:
     """Return whether the input was decoded, and the CPU time that it took."""
-    begun_s = time.process_time()
+    started_s = time.process_time()
     try:
         target.decode(data)
         decoded = True
     except REFUSALS:
         decoded = False
-    return decoded, time.process_time() - begun_s
+    return decoded, time.process_time() - started_s
 
 
 def mutated(target: Target, rng: random.Random) -> bytes:
@@ -248,10 +248,10 @@ def _headers(name: str, headers: Mapping[str, bytes], decode: Callable[[dict[str
 
     def decode_text(data: bytes) -> None:
         try:
-            told = dict(parse_json(data, 1_000_000).items())
+            header_values = dict(parse_json(data, 1_000_000).items())
         except (ValueError, AttributeError):
             raise WireError("these are no headers") from None
-        decode({key: str(value).encode(errors="replace") for key, value in told.items()})
+        decode({key: str(value).encode(errors="replace") for key, value in header_values.items()})
 
     sample = json.dumps({key: value.decode() for key, value in headers.items()})
     return Target(f"{name}: headers", (sample.encode(),), decode_text, is_json=True)
@@ -334,9 +334,12 @@ def _stamps() -> Iterator[Target]:
         list(part.rows.plain(np.arange(len(part.rows))))
         StampsAssembler(domain=_STAMPS.domain, partition=_STAMPS.partition).add(value, headers)
 
-    def decode_headers(told: dict[str, bytes]) -> None:
-        probe_of(Record("d.stamps", _STAMPS.partition, 0, None, record.value, tuple(told.items()), 0), _STAMPS.domain)
-        StampsAssembler(domain=_STAMPS.domain, partition=_STAMPS.partition).add(record.value, told)
+    def decode_headers(header_values: dict[str, bytes]) -> None:
+        probe_of(
+            Record("d.stamps", _STAMPS.partition, 0, None, record.value, tuple(header_values.items()), 0),
+            _STAMPS.domain,
+        )
+        StampsAssembler(domain=_STAMPS.domain, partition=_STAMPS.partition).add(record.value, header_values)
 
     yield _headers("stamps", headers, decode_headers)
     yield Target("stamps", (record.value,), decode)
@@ -354,7 +357,7 @@ def _cuts() -> Iterator[Target]:
             assert cut.digest
             assert len(cut.looks) < 1 << 17
 
-    yield _headers("cuts", headers, lambda told: CutsAssembler(domain="d").add(record.value, told))
+    yield _headers("cuts", headers, lambda header_values: CutsAssembler(domain="d").add(record.value, header_values))
     yield Target("cuts", (record.value,), decode)
     yield Target("cuts: head", (head,), lambda data: decode(_framed(data, columns)), is_json=True)
     yield Target("cuts: columns", (columns,), lambda data: decode(_framed(head, data)))
@@ -395,7 +398,7 @@ def _receipts() -> Iterator[Target]:
             writer.write_batch(pa.record_batch(batch.columns, schema=schema))
         return zstd(sink.getvalue().to_pybytes())
 
-    yield _headers("receipts", dict(HEADERS), lambda told: decode_receipts(record.value, told))
+    yield _headers("receipts", dict(HEADERS), lambda header_values: decode_receipts(record.value, header_values))
     yield Target("receipts", (record.value,), decode)
     yield Target("receipts: stream", (raw,), lambda data: decode(zstd(data)))
     yield Target("receipts: directory", (head,), lambda data: decode(around(data)), is_json=True)
@@ -457,7 +460,11 @@ def _snapshots() -> Iterator[Target]:
         digest = blake2b(content, digest_size=16).hexdigest()
         decode(zstd(content), dict(part.headers) | {"digest": digest.encode()})
 
-    yield _headers("snapshot", dict(part.headers), lambda told: SnapshotAssembler(mark=mark).add(part.value, told))
+    yield _headers(
+        "snapshot",
+        dict(part.headers),
+        lambda header_values: SnapshotAssembler(mark=mark).add(part.value, header_values),
+    )
     yield Target("snapshot: mark", (record.value,), decode_as_mark, is_json=True)
     yield Target("snapshot", (part.value,), lambda data: decode(data, dict(part.headers)))
     yield from _state_layers("snapshot: hot", hot, lambda data: whole(data, cold))
@@ -471,10 +478,10 @@ def _record() -> Target:
 
     def decode(data: bytes) -> None:
         try:
-            told = data.decode()
+            decoded = data.decode()
         except UnicodeDecodeError:
             return  # the code that reads the file reports this
-        record = DomainRecord.decode(told, "here")
+        record = DomainRecord.decode(decoded, "here")
         assert DomainRecord.decode(record.encode(), "here") == record
         record.numbered()
 

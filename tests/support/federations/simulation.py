@@ -108,7 +108,7 @@ class Application:
         self._attempt(process, lambda _: self._start(process, is_calm))
 
     def _start(self, process, is_calm):
-        topics, begun = self.topics, self.network.next_moment()
+        topics, started = self.topics, self.network.next_moment()
         if not is_calm and self.rng.random() < 0.3:
             topics = self._choose(keep=self.rng.choice(sorted(topics)))
         timeouts = {"start_timeout_s": 60 if is_calm else 4, "outage_timeout_s": 3}
@@ -118,7 +118,7 @@ class Application:
             topics, lambda names: FederationSubscriber(names, **common, **timeouts, **self.settings)
         )
         process.generation = process.subscriber._source.subscription.ownership.process
-        self.history.starts[process.generation] = begun
+        self.history.starts[process.generation] = started
         self.run.seen["overlap"] += len(self.processes) > 1
 
     def act(self):

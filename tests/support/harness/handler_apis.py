@@ -14,7 +14,7 @@ Handle = Callable[[Any, Any], None]
 BOUND_S = 60
 
 
-class Face:
+class HandlerApi:
     """Runs a handler for the lifetime of one subscriber."""
 
     def __init__(self, name: str) -> None:

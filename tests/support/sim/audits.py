@@ -28,7 +28,7 @@ def check_audits(sim: Simulation, tables: Mapping[str, pa.Table]) -> None:
         assert not found, f"the audit {name} finds {len(found)} rows, first {found[0]}"
 
 
-def _is_untold(sim: Simulation, row: Mapping[str, Any]) -> bool:
+def _has_no_receipt(sim: Simulation, row: Mapping[str, Any]) -> bool:
     """Whether a process without receipts delivered the event, which looks like a gap once later ones have receipts."""
     mute = [process for process in sim.by_nonce.values() if process.id == row["subscriber"] and not process.receipts]
     place = Source(row["kafka_topic"], row["topic_id"], row["partition"]), row["offset"]
@@ -42,7 +42,7 @@ def _is_forgotten(sim: Simulation, row: Mapping[str, Any]) -> bool:
     return not is_fenced and row["g"] in Checker(sim).forgotten(row["subscriber"])
 
 
-_EXCUSES = {"gaps": (_is_untold, _is_forgotten), "subscribed": (_is_forgotten,)}
+_EXCUSES = {"gaps": (_has_no_receipt, _is_forgotten), "subscribed": (_is_forgotten,)}
 """For each audit, the rows that a correct run may produce. See "Limits" in docs/operations/audits.md."""
 
 

@@ -13,7 +13,7 @@ from sim.lifecycles import Slot
 from sim.process import Handed, Process, passed_over
 from sim.receipts import Receipt, carried_sequences, receipts_of
 from sim.simulation import Simulation
-from sim.truth import Item, Told, Truth
+from sim.truth import Item, Response, Truth
 
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
@@ -45,7 +45,7 @@ class Stream:
     def of(cls, items: list[tuple[Item, bool]]) -> "Stream":
         return cls(items, {item.place: at for at, (item, _) in enumerate(items)})
 
-    def behind(self, g: int) -> int:
+    def index_after(self, g: int) -> int:
         """Return the index of the first item after position `g`."""
         return next((at for at, (item, _) in enumerate(self.items) if item.g > g), len(self.items))
 
@@ -54,7 +54,7 @@ class Stream:
         found: list[int] = []
         for event in events:
             if passed := passed_over(event):
-                found += range(self.behind(passed.after_g), self.behind(event.g))
+                found += range(self.index_after(passed.after_g), self.index_after(event.g))
             elif place(event) in self.index:
                 found.append(self.index[place(event)])
         return found
@@ -84,7 +84,7 @@ class Checker:
         self._check_pairs()
         if self.sim.domain.min_subscriptions == 1:
             self._check_circles()
-        return sum(len(process.handed) for process in self.processes)
+        return sum(len(process.deliveries) for process in self.processes)
 
     # --- one process --------------------------------------------------------------------------------------------------
 
@@ -116,22 +116,30 @@ class Checker:
         assert is_gone, f"{lost} is not lost"
         by_topic = self.sim.domain.topic_by == "topic"
         topic = true.topic if true.topic else lost.kafka_topic if by_topic else None
-        said = (true.g, true.n or None, topic, true.lost_to - 1 if true.lost_to else true.offset)
-        assert (lost.g, lost.n, lost.topic, lost.last_offset) == said, f"{lost} is {true}"
+        expected = (true.g, true.n or None, topic, true.lost_to - 1 if true.lost_to else true.offset)
+        assert (lost.g, lost.n, lost.topic, lost.last_offset) == expected, f"{lost} is {true}"
 
     def _check_end(self, process: Process) -> None:
         """Check that no process is wrongly notified of a takeover or an expired lease."""
         chain = self.truth.chain(process.id)
-        own = max((told.generation for told in chain if told.nonce == process.nonce), default=0)
+        own = max((response.generation for response in chain if response.nonce == process.nonce), default=0)
         if process.ended == "Fenced":
-            assert any(told.generation > own and told.nonce != process.nonce for told in chain), f"{process}: fenced"
+            assert any(response.generation > own and response.nonce != process.nonce for response in chain), (
+                f"{process}: fenced"
+            )
         if process.ended == "SubscriptionEnded":
-            assert any(told.kind == "Ended" for told in chain), f"{process}: ended"
+            assert any(response.kind == "Ended" for response in chain), f"{process}: ended"
         if process.ended == "Rejected":
-            of = [told for told in self.truth.told if (told.kind, told.nonce) == ("Rejection", process.nonce)]
-            assert any(told.offset not in self.sim.keys.forged for told in of), f"{process}: rejected for a forgery"
+            of = [
+                response
+                for response in self.truth.responses
+                if (response.kind, response.nonce) == ("Rejection", process.nonce)
+            ]
+            assert any(response.offset not in self.sim.keys.forged for response in of), (
+                f"{process}: rejected for a forgery"
+            )
         if process.ended == "unordered":
-            vague = self.sim.compacts_grants or any(told.said == "expired" for told in chain)
+            vague = self.sim.compacts_grants or any(response.detail == "expired" for response in chain)
             assert vague, f"{process}: no order"
             assert self.sim.domain.min_subscriptions == 2, f"{process}: with m = 1 there is always an order"
 
@@ -139,18 +147,18 @@ class Checker:
 
     def _check_slot(self, slot: Slot) -> None:
         chain, forgets = self.truth.chain(slot.id), self.sim.compacts_grants
-        owed = self._unless_removed(self.truth.owed(chain, self._is_vague, forgets=forgets))
+        expected = self._unless_removed(self.truth.expected_items(chain, self._is_vague, forgets=forgets))
         if self.sim.domain.min_subscriptions == 1:
-            streams = [Stream.of(owed)]
+            streams = [Stream.of(expected)]
         else:
-            streams = [Stream.of([each for each in owed if each[0].topic == topic]) for topic in self.sim.topics]
+            streams = [Stream.of([each for each in expected if each[0].topic == topic]) for topic in self.sim.topics]
         known = {at for stream in streams for at in stream.index}
         for process in slot.processes:
             strange = [event for event in single(process.events) if place(event) not in known]
             assert not strange, f"{process.nonce} must not receive {strange[0]}"
-            for handed in process.handed:
-                if passed_over(handed.event):
-                    self._check_passed_over(handed, streams[0], chain)
+            for delivery in process.deliveries:
+                if passed_over(delivery.event):
+                    self._check_passed_over(delivery, streams[0], chain)
         for stream in streams:
             self._check_stream(slot, stream)
         self._check_tags(slot, streams[0])
@@ -158,28 +166,28 @@ class Checker:
         if slot.stores:
             self._check_effects(slot, streams[0])
 
-    def _unless_removed(self, owed: list[tuple[Item, bool]]) -> list[tuple[Item, bool]]:
+    def _unless_removed(self, expected: list[tuple[Item, bool]]) -> list[tuple[Item, bool]]:
         """Make the events that compaction removed optional."""
-        return [(item, is_certain and item.place not in self._removed) for item, is_certain in owed]
+        return [(item, is_certain and item.place not in self._removed) for item, is_certain in expected]
 
-    def _check_passed_over(self, handed: Handed, stream: Stream, chain: Sequence[Told]) -> None:
+    def _check_passed_over(self, delivery: Handed, stream: Stream, chain: Sequence[Response]) -> None:
         """Check that a stamp-gap notice covers only items with expired stamps, and names all of them."""
-        lost, kafka = handed.event, self.sim.kafka
+        lost, kafka = delivery.event, self.sim.kafka
         assert isinstance(lost, Lost)
         assert lost.passed_over is not None
         assert (lost.kafka_topic, lost.topic, lost.n) == (self.sim.names.stamps, None, None), lost
         assert lost.first_offset <= lost.last_offset < kafka.begin(Partition(lost.kafka_topic, lost.partition)), lost
         items = [stream.items[at] for at in stream.run([lost])]
-        is_vague = self.sim.compacts_grants or any(told.said == "expired" for told in chain)
+        is_vague = self.sim.compacts_grants or any(response.detail == "expired" for response in chain)
         assert items or is_vague, f"{lost} covers no item"
         for item in (item for item, is_certain in items if is_certain):
             # An emptied partition does not show whether it contained the newest batch.
-            assert item.batch <= handed.trimmed + 1, f"{lost} skips {item}, whose stamps still existed"
+            assert item.batch <= delivery.trimmed + 1, f"{lost} skips {item}, whose stamps still existed"
             assert item.lost_to or item.topic in lost.passed_over.topics, f"{lost} does not name {item}"
             first, last = lost.passed_over.offsets.get(item.partition.source, (None, None))
             if first is None:
                 topic = item.topic or item.partition.topic
-                has_left = any(told.g > item.g and topic not in told.topics for told in chain)
+                has_left = any(response.g > item.g and topic not in response.topics for response in chain)
                 assert has_left or not kafka.has(item.partition), f"{lost} does not name the partition of {item}"
             else:
                 assert first <= item.offset, f"{lost} does not name {item}"
@@ -230,21 +238,21 @@ class Checker:
         """Return the g of events that are optional for an id because compaction may remove a response it never saw."""
         if not self.sim.compacts_grants:
             return set()
-        perhaps = self.truth.owed(self.truth.chain(id), self._is_vague, forgets=True)
+        perhaps = self.truth.expected_items(self.truth.chain(id), self._is_vague, forgets=True)
         return {item.g for item, is_certain in perhaps if not is_certain}
 
-    def _is_vague(self, told: Told) -> bool:
+    def _is_vague(self, response: Response) -> bool:
         """Whether the process may have missed the response and saved nothing, so that successors may not know it."""
-        process = self.sim.by_nonce.get(told.nonce)
+        process = self.sim.by_nonce.get(response.nonce)
         if process is None or not process.started_at:
             return True
         if not self.sim.compacts_grants:
             return False
-        return not process.has_ended if told.kind == "Ended" else told.generation not in process.known
+        return not process.has_ended if response.kind == "Ended" else response.generation not in process.known
 
     def _allowed(self, slot: Slot, stream: Stream, process: Process, runs: dict[str, list[int]]) -> tuple[int, int]:
         """Return the smallest and largest index at which a process may start."""
-        if process.anew:
+        if process.fresh_start:
             bases = self._own_bases(stream, process)
             high = max(bases, default=0)
             while high < len(stream.items) and stream.items[high][0].place in self._removed:
@@ -261,9 +269,9 @@ class Checker:
             until = min(until, process.asked_at)
             for at, index in self._marks(stream, other, runs.get(other.nonce, []), certain=True):
                 low = max(low, index) if at < until else low
-            begun = process.handed[0].at if process.handed else self.sim.moment
+            started = process.deliveries[0].at if process.deliveries else self.sim.moment
             for at, index in self._marks(stream, other, runs.get(other.nonce, []), certain=False):
-                high = max(high, index) if at <= begun else high
+                high = max(high, index) if at <= started else high
         high = max(low, high)
         while high < len(stream.items) and not stream.items[high][1]:
             high += 1
@@ -274,12 +282,16 @@ class Checker:
 
         A process requests a grant again if the grant ended and was compacted before the process saw it.
         """
-        grants = [told for told in self.truth.chain(process.id) if told.nonce == process.nonce and told.kind == "Grant"]
+        grants = [
+            response
+            for response in self.truth.chain(process.id)
+            if response.nonce == process.nonce and response.kind == "Grant"
+        ]
         if not self.sim.compacts_grants:
             grants = grants[:1]
         elif process.known:
-            grants = [told for told in grants if told.generation == min(process.known)]
-        return [stream.behind(told.g) for told in grants]
+            grants = [response for response in grants if response.generation == min(process.known)]
+        return [stream.index_after(response.g) for response in grants]
 
     def _marks(
         self, stream: Stream, process: Process, run: Sequence[int], *, certain: bool
@@ -289,23 +301,23 @@ class Checker:
             done = stream.run(process.events[:count])
             if done:
                 yield at, done[-1] + 1
-        own = [told for told in self.truth.chain(process.id) if told.nonce == process.nonce]
-        if process.anew and own and (process.started_at or not certain):
+        own = [response for response in self.truth.chain(process.id) if response.nonce == process.nonce]
+        if process.fresh_start and own and (process.started_at or not certain):
             for base in self._own_bases(stream, process):
                 yield (process.started_at if certain else 0), base
         at = process.dropped_at if certain else process.dropping_at
         if at and own and own[-1].kind == "Ended":
             # Events after an expired lease are discarded too, until the id subscribes again.
-            later = [told.g for told in self.truth.chain(process.id) if told.g > own[-1].g]
-            lapsed = own[-1].said == "expired" and not certain
-            yield at, stream.behind(own[-1].g if not lapsed else min(later, default=10**9))
+            later = [response.g for response in self.truth.chain(process.id) if response.g > own[-1].g]
+            lapsed = own[-1].detail == "expired" and not certain
+            yield at, stream.index_after(own[-1].g if not lapsed else min(later, default=10**9))
 
     def _check_tags(self, slot: Slot, stream: Stream) -> None:
         """Check that every redelivery is tagged, and that only events that another process had ready are tagged."""
         untagged: dict[Place, str] = {}
         for process in slot.processes:
             held = max((other.seen_g for other in slot.processes if other is not process), default=0)
-            grants = {told.batch for told in self.truth.chain(slot.id) if told.nonce == process.nonce}
+            grants = {response.batch for response in self.truth.chain(slot.id) if response.nonce == process.nonce}
             if process.is_live and any(loss.batch in grants for loss in self.truth.losses):
                 # Its grant was ahead of the slice log, so it tags events until it knows their positions.
                 held = self.truth.items[-1].g
@@ -331,7 +343,7 @@ class Checker:
         events = [self.sim.by_nonce[effect.nonce].events[effect.delivery] for effect in effects]
         for event, where in zip(events, done, strict=True):
             assert (*place(event), event.g) == where, f"{where} of {event}"
-        if any(process.anew or process.dropping_at for process in slot.processes):
+        if any(process.fresh_start or process.dropping_at for process in slot.processes):
             return
         had = set(stream.run(events))
         missing = [item for at, (item, is_certain) in enumerate(stream.items) if is_certain and at not in had]
@@ -343,14 +355,14 @@ class Checker:
         by_process: dict[str, list[Receipt]] = {}
         for receipt in receipts:
             by_process.setdefault(receipt.nonce, []).append(receipt)
-        told = {(receipt.source, receipt.offset) for receipt in receipts}
+        receipted = {(receipt.source, receipt.offset) for receipt in receipts}
         for process in slot.processes:
             mine = self._check_compacted(by_process.pop(process.nonce, []), process)
-            handed = process.events
+            deliveries = process.events
             if slot.stores:
                 # A process writes receipts for, but does not deliver, events that were finished before it started or
                 # were delivered and then discarded.
-                own = [receipt for receipt in mine if handed and receipt.sequence >= handed[0].sequence]
+                own = [receipt for receipt in mine if deliveries and receipt.sequence >= deliveries[0].sequence]
                 known = {effect[2:4] for effect in self.sim.stores.effects(slot.id)}
                 known |= {place(event) for other in slot.processes if other.dropping_at for event in other.events}
                 others = [r for r in mine if r not in own and r.source.topic != self.sim.names.stamps]
@@ -358,8 +370,8 @@ class Checker:
                 assert not strange, f"{process.nonce}: {strange[0]} has no delivery"
                 mine = own
             assert process.receipts or not mine, f"{process.nonce}: receipts although they are disabled"
-            assert len(mine) <= len(handed), f"{process.nonce}: more receipts than deliveries"
-            for receipt, event in zip(mine, handed, strict=False):
+            assert len(mine) <= len(deliveries), f"{process.nonce}: more receipts than deliveries"
+            for receipt, event in zip(mine, deliveries, strict=False):
                 assert receipt.is_of(event), f"{process.nonce}: {receipt} of {event}"
             generations = [receipt.generation for receipt in mine]
             assert generations == sorted(generations), f"{process.nonce}: generations decrease"
@@ -370,12 +382,12 @@ class Checker:
                 carried = carried_sequences(self.sim.kafka, self.sim.positions_of(slot.id), process.nonce)
                 assert {event.sequence for event in process.events[len(mine) : done]} <= carried, process.nonce
                 done = len(mine)
-            unsaid = [event for event in process.events[:done] if place(event) not in told]
-            assert not unsaid, f"{process.nonce}: no receipt of {unsaid[0]}"
+            unreceipted = [event for event in process.events[:done] if place(event) not in receipted]
+            assert not unreceipted, f"{process.nonce}: no receipt of {unreceipted[0]}"
             if process.receipts and not slot.stores:
                 assert done <= len(mine), f"{process.nonce}: {len(mine)} receipts, and {done} deliveries were saved"
         assert not by_process, f"receipts of unknown processes: {by_process}"
-        self._check_told(slot, told)
+        self._check_receipted(slot, receipted)
 
     def _is_replaced(self, process: Process) -> bool:
         """Whether another process of the id sent its request before this one's last save."""
@@ -394,25 +406,25 @@ class Checker:
             assert (receipt.topic, receipt.n, receipt.g) == (true.topic, true.n, true.g), f"{receipt} is {true}"
         return [receipt for receipt in receipts if not receipt.compacted]
 
-    def _check_told(self, slot: Slot, told: set[Place]) -> None:
+    def _check_receipted(self, slot: Slot, receipted: set[Place]) -> None:
         """Check that every delivered event that was not discarded has a receipt, wherever processes crashed.
 
         An event without a receipt would have been redelivered, unless a stamp-gap notice with a receipt covers it.
         """
-        if any(process.anew or process.dropping_at or not process.receipts for process in slot.processes):
+        if any(process.fresh_start or process.dropping_at or not process.receipts for process in slot.processes):
             return
         events = [event for process in slot.processes for event in process.events]
-        leaps = [(passed.after_g, one.g) for one in events if (passed := passed_over(one)) and place(one) in told]
+        leaps = [(passed.after_g, one.g) for one in events if (passed := passed_over(one)) and place(one) in receipted]
         for event in events:
             is_passed = any(after < event.g <= through for after, through in leaps)
-            assert place(event) in told or is_passed, f"{slot.id}: no receipt for {event}"
+            assert place(event) in receipted or is_passed, f"{slot.id}: no receipt for {event}"
 
     # --- Readers that follow ------------------------------------------------------------------------------------------
 
     def _check_life(self, life: Life) -> None:
         """Check that a Reader returned its topics' events in order without gaps, and all of them if it still runs."""
-        owed = self._owed_to(life)
-        due = iter(owed)
+        expected = self._expected_for(life)
+        due = iter(expected)
         for number, event in enumerate(life.given, 1):
             item, is_certain = next(due, (None, True))
             while not is_certain and item is not None and place(event) != item.place:
@@ -432,7 +444,7 @@ class Checker:
             missing = [item for item, is_certain in rest if is_certain]
             assert not missing, f"{life} never returned {missing[0]}"
 
-    def _owed_to(self, life: Life) -> list[tuple[Item, bool]]:
+    def _expected_for(self, life: Life) -> list[tuple[Item, bool]]:
         """Return the items after the Reader's start, and whether each is required.
 
         Until the Reader knows that pub/sub topics are named by Kafka topic, it reports losses of every topic.
@@ -455,13 +467,13 @@ class Checker:
         else:
             assert begin == life.start.g, f"{life} starts at the wrong position"
         by_topic = self.sim.domain.topic_by == "topic"
-        owed = []
+        expected = []
         for item in sorted([*self.truth.items, *self.truth.losses], key=lambda item: item.g):
             name = item.partition.topic if item.lost_to else item.topic
             is_certain = life.reads(name) if by_topic or not item.lost_to else True
             if item.g > begin and (is_certain or item.lost_to):
-                owed.append((item, is_certain and item.g > present))
-        return self._unless_removed(owed)
+                expected.append((item, is_certain and item.g > present))
+        return self._unless_removed(expected)
 
     # --- all subscribers ----------------------------------------------------------------------------------------------
 

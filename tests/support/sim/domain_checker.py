@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from sim.cuts import read_cuts, taken
 from sim.sequencer import SimSequencer
-from sim.truth import Item, Told, Truth, skipped_by
+from sim.truth import Item, Response, Truth, skipped_by
 
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.order_check import BatchRecords, misplaced, ranked
@@ -49,13 +49,13 @@ class DomainChecker:
 
     def _check_answers(self) -> None:
         """Check that the grants topic has exactly the expected responses."""
-        told = {each.g: each for each in self.truth.told}
-        found = [_told(answer) for answer in self.sequencer.answered]
-        assert found == self.truth.told, _first_difference(found, self.truth.told)
+        expected_by_g = {each.g: each for each in self.truth.responses}
+        found = [_as_response(answer) for answer in self.sequencer.answered]
+        assert found == self.truth.responses, _first_difference(found, self.truth.responses)
         for record in self.kafka.ever(Partition(self.names.grants, 0)):
             assert record.value is not None
             answer = decode_answer(record.value)
-            assert _told(answer) == told[answer.g], f"{answer} is not {told[answer.g]}"
+            assert _as_response(answer) == expected_by_g[answer.g], f"{answer} is not {expected_by_g[answer.g]}"
             if isinstance(answer, Grant):
                 self._check_bounds(answer)
                 self._check_settings(answer)
@@ -71,8 +71,8 @@ class DomainChecker:
 
     def _check_settings(self, grant: Grant) -> None:
         """Check the domain settings and topic numbers in a grant, which is where subscribers learn them."""
-        domain, told = self.domain, (grant.stamps_partitions, grant.min_subscriptions, grant.topic_by)
-        assert told == (domain.partitions_at(grant.batch), domain.min_subscriptions, domain.topic_by), (
+        domain, reported = self.domain, (grant.stamps_partitions, grant.min_subscriptions, grant.topic_by)
+        assert reported == (domain.partitions_at(grant.batch), domain.min_subscriptions, domain.topic_by), (
             f"{grant}: {domain}"
         )
         assert grant.ids.keys() == {*grant.topics, *grant.former}, f"{grant} lacks a topic number"
@@ -92,7 +92,7 @@ class DomainChecker:
                 rows.setdefault((item.batch, self.truth.partition_of(item.topic, item.batch)), []).append(item)
         for number in range(self.domain.stamps_partitions):
             assembler = StampsAssembler(domain=self.domain.name, partition=number)
-            through = self.domain.made_behind(number)
+            through = self.domain.created_after(number)
             for record in self.kafka.ever(Partition(self.names.stamps, number)):
                 headers = {name: value for name, value in record.headers if value is not None}
                 batch = assembler.add(record.value, headers, offset=record.offset)
@@ -197,12 +197,12 @@ def _is_claim(record: Record) -> bool:
     return record.topic.endswith(".control") and claim_in(record.value or b"") is not None
 
 
-def _told(answer: Answer) -> Told:
+def _as_response(answer: Answer) -> Response:
     """Convert a response to the form that sim/truth.py uses."""
-    said: object = None
+    detail: object = None
     if isinstance(answer, Grant):
         clock = tuple(sorted(answer.clock.items()))
-        return Told(
+        return Response(
             "Grant",
             answer.id,
             answer.generation,
@@ -216,22 +216,30 @@ def _told(answer: Answer) -> Told:
             (answer.continuous, answer.lease_s, tuple(sorted(answer.stamps_ends.items()))),
         )
     if isinstance(answer, Retired):
-        said = (KafkaTopic(answer.topic, answer.topic_id), tuple(answer.lost.items()))
-        return Told("Retired", answer.id, 0, answer.nonce, answer.g, answer.offset, answer.batch, said=said)
+        detail = (KafkaTopic(answer.topic, answer.topic_id), tuple(answer.lost.items()))
+        return Response("Retired", answer.id, 0, answer.nonce, answer.g, answer.offset, answer.batch, detail=detail)
     if isinstance(answer, Skipped):
-        said = (answer.topic, answer.topic_id, tuple(answer.lost.items()))
-        return Told("Skipped", answer.id, 0, answer.nonce, answer.g, answer.offset, answer.batch, said=said)
+        detail = (answer.topic, answer.topic_id, tuple(answer.lost.items()))
+        return Response("Skipped", answer.id, 0, answer.nonce, answer.g, answer.offset, answer.batch, detail=detail)
     if isinstance(answer, Renewed):
-        said = answer.expires_ms
+        detail = answer.expires_ms
     elif isinstance(answer, Repeated):
-        said = answer.answered_g
+        detail = answer.answered_g
     elif isinstance(answer, Ended):
-        said = answer.reason
+        detail = answer.reason
     assert isinstance(answer, Renewed | Repeated | Ended | Rejection)
     clock = tuple(sorted(answer.clock.items())) if isinstance(answer, Ended) else ()
     kind = type(answer).__name__
-    return Told(
-        kind, answer.id, answer.generation, answer.nonce, answer.g, answer.offset, answer.batch, clock=clock, said=said
+    return Response(
+        kind,
+        answer.id,
+        answer.generation,
+        answer.nonce,
+        answer.g,
+        answer.offset,
+        answer.batch,
+        clock=clock,
+        detail=detail,
     )
 
 

@@ -117,7 +117,9 @@ class Follower:
         """Whether the last batch on all stamps partitions is in the range where a Reader seeks the current end."""
         kafka, count = self._sim.kafka, self._sim.domain.stamps_partitions
         stamps = [Partition(self._sim.names.stamps, number) for number in range(count)]
-        over = min(max(map(batch_of, kafka.ever(at)), default=self._sim.domain.made_behind(at.number)) for at in stamps)
+        over = min(
+            max(map(batch_of, kafka.ever(at)), default=self._sim.domain.created_after(at.number)) for at in stamps
+        )
         choice = TopicFilter(tuple(self._chosen.get("topics", ())), self._chosen.get("pattern"))
         read = [kafka.logs.get(stamps[number], []) for number in choice.partitions(count)]
         return over <= max((batch_of(record) for log in read for record in log[-LAST_RECORDS:]), default=0)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from greenlet import GreenletExit
 from sim.kafka import SimCrash
-from sim.process import Handed, Process, StormTransport, passed_over, polled
+from sim.process import FaultyTransport, Handed, Process, passed_over, polled
 from sim.stores import end
 
 from totalorder.errors import (
@@ -39,7 +39,7 @@ class Slot:
         self.processes: list[Process] = []
         self.stores = False
         """Whether the application keeps the position in its own database."""
-        self.must_begin_anew = False
+        self.needs_fresh_start = False
         """Set after a lease expiry from which the subscriber cannot resume."""
         self.must_skip = False
         """Set after a loss has stopped a process."""
@@ -95,9 +95,9 @@ class Lives:
             transport = process.transport
             transport.crash_in, transport.fair, transport.most = None, True, 50
             process.subscriber.resume()
-            before = len(process.handed)
+            before = len(process.deliveries)
             self._guarded(slot, process, lambda process=process: self._take_all(slot, process))  # type: ignore[misc]
-            quiet = quiet + 1 if len(process.handed) == before and transport.at_ends() else 0
+            quiet = quiet + 1 if len(process.deliveries) == before and transport.at_ends() else 0
             if quiet > 3 and not process.ended:
                 return
         raise AssertionError(f"{slot.id} never becomes idle")
@@ -106,17 +106,17 @@ class Lives:
 
     def _new(self, slot: Slot) -> Process:
         rng, sim = self._rng, self._sim
-        anew = sim.has("anew") and bool(slot.processes) and not sim.healing and rng.random() < 0.2
-        transport = StormTransport(sim)
+        fresh_start = sim.has("anew") and bool(slot.processes) and not sim.healing and rng.random() < 0.2
+        transport = FaultyTransport(sim)
         process = transport.process = Process(
             id=slot.id,
             nonce=f"n{len(self.by_nonce)}",
-            anew=anew or slot.must_begin_anew,
+            fresh_start=fresh_start or slot.needs_fresh_start,
             save_interval_s=rng.choice([0, 0, 3]),
             receipts=rng.random() < 0.9,
             transport=transport,
         )
-        slot.must_begin_anew = False
+        slot.needs_fresh_start = False
         may_be_live = "live" in sim.faults and not sim.has("two")
         process.is_live = may_be_live and random.Random(f"{sim.seed} {process.nonce}").random() < 0.7
         if sim.loses_events:
@@ -147,16 +147,16 @@ class Lives:
             if "Live delivery differs" not in str(error):
                 raise
             process.ended = "Contradiction"  # sim/live.py checks the cause
-            slot.must_begin_anew |= not process.started_at  # as an operator would, after the stored position failed
+            slot.needs_fresh_start |= not process.started_at  # as an operator would, after the stored position failed
         except SettingsError as error:
             if "No topic matches the pattern" not in str(error):
                 raise
             process.ended = "SettingsError"
         except EventsLost as error:
             if "have no order that all subscribers share" in str(error):
-                process.ended, slot.must_begin_anew = "unordered", True
+                process.ended, slot.needs_fresh_start = "unordered", True
             elif self._sim.has("trims") and not process.started_at and self._sim.stores.is_live(slot):
-                process.ended, slot.must_begin_anew = "unverified", True  # the stamps of its window have expired
+                process.ended, slot.needs_fresh_start = "unverified", True  # the stamps of its window have expired
             elif self._sim.has("outruns") and self._sim.names.stamps in error.what:
                 if process.skips and "cannot skip the gap" not in error.what:
                     raise
@@ -198,7 +198,7 @@ class Lives:
             **self._chosen(slot, sim.some_topics() if sim.has("changes") else slot.topics),
             id=slot.id,
             domain=sim.domain.name,
-            start="now" if process.anew else "saved",
+            start="now" if process.fresh_start else "saved",
             on_lost="skip" if process.skips else "fail",
             lease_s=sim.lease_s,
             start_timeout_s=rng.choice([2, 30, 1e6]) if sim.has("timeouts") and not sim.healing else 1e6,
@@ -219,7 +219,7 @@ class Lives:
     def _live_arguments(self, process: Process) -> dict[str, Any]:
         if not process.is_live:
             return {}
-        transport = StormTransport(self._sim)
+        transport = FaultyTransport(self._sim)
         transport.process, transport.fair, transport.most = process, self._rng.random() < 0.7, 10
         bound = self._rng.choice([2, 10, 1_000]) if self._sim.has("tiny") else 1_000
         return {"live": True, "live_transport": transport, "max_unconfirmed": bound}
@@ -239,9 +239,9 @@ class Lives:
         rng, sim, subscriber = self._rng, self._sim, process.subscriber
         assert subscriber is not None
         if process.drained and subscriber.finished:
-            if process.handed:
-                self._acknowledge(slot, process, len(process.handed))
-            if not slot.stores or process.committed == len(process.handed):
+            if process.deliveries:
+                self._acknowledge(slot, process, len(process.deliveries))
+            if not slot.stores or process.committed == len(process.deliveries):
                 self.close(process)
             return
         draw = rng.random()
@@ -252,8 +252,8 @@ class Lives:
                 if not self._take(process):
                     break
         elif draw < 0.85:
-            if process.handed:
-                upto = len(process.handed) if rng.random() < 0.7 else rng.randint(1, len(process.handed))
+            if process.deliveries:
+                upto = len(process.deliveries) if rng.random() < 0.7 else rng.randint(1, len(process.deliveries))
                 self._acknowledge(slot, process, upto)
         elif draw < 0.90 and sim.has("changes") and not process.drained and not process.undone:
             for _ in range(rng.choice([1, 1, 2, 3])):  # back to back
@@ -277,7 +277,7 @@ class Lives:
         for event in events:
             process.seen_g = max(process.seen_g, 0 if isinstance(event, LiveEvent) else event.g)
             trimmed = self._sim.retention.last_trimmed() if passed_over(event) else 0
-            process.handed.append(Handed(self._sim.moment, event, trimmed))
+            process.deliveries.append(Handed(self._sim.moment, event, trimmed))
         return bool(events)
 
     def _take_fresh(self, process: Process) -> None:
@@ -292,8 +292,8 @@ class Lives:
         for _ in range(100):
             if not self._take(process):
                 break
-        if process.handed:
-            self._acknowledge(slot, process, len(process.handed))
+        if process.deliveries:
+            self._acknowledge(slot, process, len(process.deliveries))
 
     def _acked(self, process: Process) -> int:
         return max((count for _, count in process.acking), default=0)
@@ -305,7 +305,7 @@ class Lives:
             self._sim.stores.work(process, count)
             return
         process.acking.append((self._sim.moment, count))
-        process.subscriber.ack(process.handed[count - 1].event)
+        process.subscriber.ack(process.deliveries[count - 1].event)
         if process.is_live:
             if process.subscriber.metrics().unconfirmed or self._rng.random() < 0.7:
                 return

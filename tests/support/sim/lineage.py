@@ -110,7 +110,7 @@ def check_lineage(sim: Simulation, truth: Truth) -> None:
     _check_subscriptions(tables, truth)
     _check_cuts(tables, sim)
     _require_equal("groups", sorted(tables.intervals.items()), sorted(truth.members.items()))
-    delivered = [row for slot in sim.slots for row in _told_by(sim.kafka, slot.id)]
+    delivered = [row for slot in sim.slots for row in _receipt_rows(sim.kafka, slot.id)]
     columns = ("subscriber", "nonce", "generation", "delivery_index", "topic", *PLACE, "n", "g", "tag")
     _require_equal("deliveries", sorted(_rows(tables, "deliveries", *columns)), sorted(delivered))
     check_audits(sim, {name: tables.rows(name) for name in SCHEMAS})
@@ -168,15 +168,15 @@ def _check_subscriptions(tables: MemoryTables, truth: Truth) -> None:
     columns = ("g", "kind", "subscriber", "generation", "nonce", "control_offset", "batch")
     true = [
         (
-            told.g,
-            _KINDS[told.kind],
-            told.id,
-            told.generation if told.kind not in ("Retired", "Skipped") else None,
-            told.nonce,
-            told.offset,
-            told.batch,
+            response.g,
+            _KINDS[response.kind],
+            response.id,
+            response.generation if response.kind not in ("Retired", "Skipped") else None,
+            response.nonce,
+            response.offset,
+            response.batch,
         )
-        for told in truth.told
+        for response in truth.responses
     ]
     _require_equal("subscriptions", sorted(_rows(tables, "subscriptions", *columns)), true)
 
@@ -193,7 +193,7 @@ def _check_cuts(tables: MemoryTables, sim: Simulation) -> None:
     _require_equal("cuts", sorted(counting.items()), true)
 
 
-def _told_by(kafka: SimKafka, id: str) -> Iterator[tuple[Any, ...]]:  # noqa: A002
+def _receipt_rows(kafka: SimKafka, id: str) -> Iterator[tuple[Any, ...]]:  # noqa: A002
     for one in receipts_of(kafka, id):
         tag = "compacted" if one.compacted else _TAGS[one.redelivered, one.lost]
         yield (id, one.nonce, one.generation, one.sequence, one.topic, *one.source, one.offset, one.n, one.g, tag)

@@ -50,8 +50,8 @@ def _stamped(sim, truth, events):
     return sorted(found, key=lambda pair: pair[1].g)
 
 
-def _agreeing(found, owed):
-    """Return how many of the first items were delivered in the owed order, without a gap.
+def _agreeing(found, due):
+    """Return how many of the first items were delivered in the expected order, without a gap.
 
     Only a notice of unstamped offsets or of a stamp gap may come late.
     """
@@ -59,9 +59,9 @@ def _agreeing(found, owed):
     for count, (index, event) in enumerate(found):
         passed = passed_over(event)
         begin = passed.after_g + 1 if passed else event.g
-        if reached is not None and any(is_certain and reached < item.g < begin for item, is_certain in owed):
+        if reached is not None and any(is_certain and reached < item.g < begin for item, is_certain in due):
             return count
-        if not passed and all(item.g != event.g for item, _ in owed):
+        if not passed and all(item.g != event.g for item, _ in due):
             return count
         if event.n is not None:
             if last is not None and index < last:
@@ -96,15 +96,15 @@ def restate(checker):
         if any(process.is_live for process in slot.processes):
             _check_tags(slot, checker.truth)
             chain = checker.truth.chain(slot.id)
-            owed = checker.truth.owed(chain, checker._is_vague, forgets=checker.sim.compacts_grants)
-            owed = checker._unless_removed(owed)
+            due = checker.truth.expected_items(chain, checker._is_vague, forgets=checker.sim.compacts_grants)
+            due = checker._unless_removed(due)
             if slot.stores:
                 _check_contradictions(checker.sim, checker.truth, slot)
             kept = {}
             for process in (process for process in slot.processes if process.is_live):
-                granted_g = min((told.g for told in chain if told.nonce == process.nonce), default=0)
+                granted_g = min((response.g for response in chain if response.nonce == process.nonce), default=0)
                 _check_order(checker.sim, checker.truth, [process.events])
-                kept[process.nonce] = _restate(checker.sim, checker.truth, process, owed, granted_g, slot.stores)
+                kept[process.nonce] = _restate(checker.sim, checker.truth, process, due, granted_g, slot.stores)
             if slot.stores:
                 _restate_effects(checker.sim, slot, kept)
 
@@ -144,7 +144,7 @@ def _restate_effects(sim, slot, kept):
 
 
 def _has_new_start(slot, process):
-    return any(other.anew and other is not process for other in slot.processes)
+    return any(other.fresh_start and other is not process for other in slot.processes)
 
 
 def _check_order(sim, truth, streams):
@@ -168,7 +168,7 @@ def _check_tags(slot, truth):
     """
     untagged = set()
     for process in slot.processes:
-        granted_g = min((told.g for told in truth.chain(slot.id) if told.nonce == process.nonce), default=0)
+        granted_g = min((response.g for response in truth.chain(slot.id) if response.nonce == process.nonce), default=0)
         for index, event in enumerate(process.events):
             if event.tag is None and not passed_over(event):
                 assert _place(event) not in untagged, f"{slot.id}: {event} came twice without a tag"
@@ -176,11 +176,11 @@ def _check_tags(slot, truth):
                     untagged.add(_place(event))
 
 
-def _restate(sim, truth, process, owed, granted_g, stores):
+def _restate(sim, truth, process, due, granted_g, stores):
     events = process.events
     assert all(isinstance(event, LiveEvent | Lost) for event in events)
     found = _stamped(sim, truth, events)
-    count = _agreeing(found, owed)
+    count = _agreeing(found, due)
     if count < len(found) and not _compacted_unread(sim):
         first = min(index for index, _ in found[max(0, count - 1) :])
         assert any(_was_overtaken(truth, events, index, granted_g) for index in (first, found[count][0])), (
@@ -192,17 +192,17 @@ def _restate(sim, truth, process, owed, granted_g, stores):
     compacted = {one.g for one in own if one.compacted}
     found = [(index, event) for index, event in found[:count] if event.g not in compacted]
     done = [one for one in own if stores and found and one.g < found[0][1].g]  # committed by earlier processes
-    receipts, handed = iter(one for one in own[len(done) :] if not one.compacted), []
+    receipts, deliveries = iter(one for one in own[len(done) :] if not one.compacted), []
     sequence = max((one.sequence for one in done), default=0)
     for index, event in found:
-        was, receipt = process.handed[index], next(receipts, None)
+        was, receipt = process.deliveries[index], next(receipts, None)
         sequence = receipt.sequence if receipt and compacted else sequence + 1
-        handed.append(Handed(was.at, _as_receipt(sim, event, sequence, receipt), was.trimmed))
+        deliveries.append(Handed(was.at, _as_receipt(sim, event, sequence, receipt), was.trimmed))
 
     def covered(count):
         return len(list(takewhile(lambda pair: pair[0] < count, found)))
 
-    process.handed = handed
+    process.deliveries = deliveries
     process.acking = [(moment, covered(count)) for moment, count in process.acking]
     process.durable = [(moment, covered(count)) for moment, count in process.durable]
     saves = (decode_saved(record.value) for record in sim.kafka.ever(sim.positions_of(process.id)) if record.value)
@@ -275,8 +275,8 @@ class _Reading:
         found = _stamped(sim, truth, self.given)
         selected = (item for item in truth.items if item.topic in self.topics and item.g > self.begin_g)
         events = [(item, item.place not in sim.cleaner.removed) for item in selected]
-        owed = [*events, *((loss, False) for loss in truth.losses)]
-        count, is_overtaken = _agreeing(found, owed), any(loss.g > self.begin_g for loss in truth.losses)
+        due = [*events, *((loss, False) for loss in truth.losses)]
+        count, is_overtaken = _agreeing(found, due), any(loss.g > self.begin_g for loss in truth.losses)
         is_overtaken |= _compacted_unread(sim)
         assert count == len(found) or (is_overtaken and self.ended), f"a Reader: {found[count][1]} is not next"
         assert self.ended != "Contradiction" or is_overtaken, "a Reader: a contradiction without a loss"
@@ -320,8 +320,8 @@ class _Reading:
             else:
                 after = self._after(truth, position, self.given[:count], topics, times)
                 got = [_place(event) for event in got if event.n is not None] if after is not None else []
-                owed = [item for item in truth.items if after is not None and item.topic in topics and item.g > after]
-                expected = [item.place for item in owed if item.place in got or item.place not in sim.cleaner.removed]
+                due = [item for item in truth.items if after is not None and item.topic in topics and item.g > after]
+                expected = [item.place for item in due if item.place in got or item.place not in sim.cleaner.removed]
                 assert got == expected, f"from {text}"
 
     def _after(self, truth, position, before, topics, times):

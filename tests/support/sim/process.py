@@ -51,7 +51,7 @@ class Process:
 
     id: str
     nonce: str
-    anew: bool
+    fresh_start: bool
     save_interval_s: float
     receipts: bool
     skips: bool = field(default=False, init=False)
@@ -59,7 +59,7 @@ class Process:
     is_live: bool = field(default=False, init=False)
     delivered_live: int = field(default=0, init=False)
     """How many events it had delivered before their stamps, when it last polled."""
-    transport: "StormTransport" = field(repr=False)
+    transport: "FaultyTransport" = field(repr=False)
     making: Subscriber[Event | Lost] | None = field(default=None, repr=False)
     """Its subscriber, which is also set during start-up and after it has ended."""
     subscriber: Subscriber[Event | Lost] | None = field(default=None, repr=False)
@@ -84,14 +84,14 @@ class Process:
     connection: sqlite3.Connection | None = field(default=None, repr=False)
     """The connection to the application's database, if that stores the position."""
     committed: int = 0
-    """The number of items of `handed` whose effects are certainly committed."""
+    """The number of items of `deliveries` whose effects are certainly committed."""
     undone: bool = False
     """Whether its last transaction was rolled back. The topics do not change until the work is redone."""
-    handed: list[Handed] = field(default_factory=list, repr=False)
+    deliveries: list[Handed] = field(default_factory=list, repr=False)
     acking: list[tuple[int, int]] = field(default_factory=list)
-    """(moment, count): from that moment, this many items of `handed` may be acknowledged."""
+    """(moment, count): from that moment, this many items of `deliveries` may be acknowledged."""
     durable: list[tuple[int, int]] = field(default_factory=list)
-    """(moment, count): by that moment, this many items of `handed` were certainly acknowledged and saved."""
+    """(moment, count): by that moment, this many items of `deliveries` were certainly acknowledged and saved."""
     dropping_at: int = 0
     """When it started to discard pending events, or 0 if it never did."""
     dropped_at: int = 0
@@ -104,7 +104,7 @@ class Process:
     @property
     def events(self) -> list[Event | Lost]:
         """The events that the application received."""
-        return [handed.event for handed in self.handed]
+        return [delivery.event for delivery in self.deliveries]
 
     def note_ready(self) -> None:
         """Update `seen_g` from the events that are ready for the application."""
@@ -124,7 +124,7 @@ class Late:
     headers: tuple[tuple[str, bytes], ...]
 
 
-class StormTransport(SimTransport):
+class FaultyTransport(SimTransport):
     """A transport at whose network calls other processes run, the process can be killed, or Kafka can be unreachable.
 
     `crash_in` = k kills the process at the k-th next call.

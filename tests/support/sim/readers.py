@@ -35,7 +35,7 @@ def check_readers(sim: Simulation, truth: Truth) -> int:
         return given + (_LateCheck(sim, truth, rng).check_late() if sim.domain.min_subscriptions == 1 else 0)
 
 
-class _Owed(NamedTuple):
+class _Expected(NamedTuple):
     items: list[Item]
     stops: bool
     """Whether a loss follows the items and stops the Reader."""
@@ -66,14 +66,14 @@ class _ReaderCheck:
             return 0
         assert reader.position.g in afters, f"from {start} begins at {reader.position}, and not at one of {afters}"
         after = max(after, reader.position.g)
-        expected = self._owed([item for item in self.items if after < item.g <= through])
+        expected = self._expected([item for item in self.items if after < item.g <= through])
         got: list[Any] = []
         try:
             assert self._is_stopped(got, reader) == expected.stops, f"from {start} to {until}"
         except BatchesMissing:  # stale duplicates at the log's start suggested an earlier first batch
             assert not certain, f"from {start} no stamps are missing"
             return 0
-        assert [_said(event) for event in got] == [self._true(item) for item in expected.items], (
+        assert [_summary(event) for event in got] == [self._true(item) for item in expected.items], (
             f"from {start} to {until}"
         )
         for event, item in zip(got, expected.items, strict=True):
@@ -82,10 +82,10 @@ class _ReaderCheck:
         assert [event.sequence for event in got] == list(range(1, len(got) + 1))
         return len(got)
 
-    def _owed(self, items: list[Item]) -> "_Owed":
+    def _expected(self, items: list[Item]) -> "_Expected":
         """Return the expected items. Without skipping, they end before the first deleted one."""
         before = list(items) if self.skips else list(takewhile(lambda item: not self._is_gone(item), items))
-        return _Owed(before, len(before) < len(items))
+        return _Expected(before, len(before) < len(items))
 
     def _is_stopped(self, got: list[Any], events: Iterable[Any]) -> bool:
         """Collect the events and return whether a loss stopped them. Raises BatchesMissing if stamps are missing."""
@@ -194,7 +194,7 @@ class _ReaderCheck:
         return (item.g, *item.place, self._is_gone(item))
 
 
-def _said(event: Event | Lost) -> tuple[int, Source, int, bool]:
+def _summary(event: Event | Lost) -> tuple[int, Source, int, bool]:
     source = Source(event.kafka_topic, event.topic_id, event.partition)
     is_lost = isinstance(event, Lost)
     return event.g, source, event.first_offset if isinstance(event, Lost) else event.offset, is_lost
@@ -212,7 +212,7 @@ class _LateCheck(_ReaderCheck):
         after = self.rng.randint(0, last)
         whole = [one.number for one in self.truth.batches if one.g <= after]
         certain = self.first_batch <= max(whole, default=0) or self.first_batch == 1
-        expected = self._owed([item for item in self.items if item.g > after])
+        expected = self._expected([item for item in self.items if item.g > after])
         first = self.rng.randint(0, len(expected.items))
         try:
             subscriber = self._subscriber(self._position(after))
@@ -223,7 +223,9 @@ class _LateCheck(_ReaderCheck):
         assert not self._is_stopped(got, self._taken(subscriber, first)), f"late, from {after}"
         rest = self._taken(self._subscriber("saved"), len(expected.items) + 1)
         assert self._is_stopped(got, rest) == expected.stops, f"late, from {after}"
-        assert [_said(event) for event in got] == [self._true(item) for item in expected.items], f"late, from {after}"
+        assert [_summary(event) for event in got] == [self._true(item) for item in expected.items], (
+            f"late, from {after}"
+        )
         return len(got)
 
     def _subscriber(self, start: Any) -> Subscriber[Any]:

@@ -61,7 +61,7 @@ def recover(lost: SimSequencer, shards: int, *, split_by: int = 1) -> bool:
     last = _last(lost, past) if past is not None and past.newest else None
     if past is None or last is None:
         return False
-    lost.begun_behind += past.snapshot is not None
+    lost.snapshot_recoveries += past.snapshot is not None
     claim = Claim(incarnation=lost.incarnation + 1, owner=identity_of(lost.incarnation + 1))
     claimed_at = lost.kafka.append(Partition(lost.names.control, 0), value=encode_claim(claim))
     if last.batch is not None:

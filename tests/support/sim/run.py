@@ -91,17 +91,17 @@ def run(case: Case) -> Outcome:
         else 0
     )
     live = sum(process.delivered_live for process in sim.by_nonce.values())
-    return Outcome(case, delivered, lost, redelivered, leaps, sim.sequencer.begun_behind, compacted, live)
+    return Outcome(case, delivered, lost, redelivered, leaps, sim.sequencer.snapshot_recoveries, compacted, live)
 
 
-def shrink(failed: Outcome, tell: Callable[[str], None] = lambda _: None) -> Outcome:
+def shrink(failed: Outcome, report: Callable[[str], None] = lambda _: None) -> Outcome:
     """Find the fewest steps and faults that still fail. Any failure counts, as one bug can have several symptoms."""
     while True:
         before = failed
         for smaller in _smaller(failed.case):
             outcome = run(smaller)
             if outcome.failure:
-                tell(f"still fails: {smaller.command}")
+                report(f"still fails: {smaller.command}")
                 failed = outcome
                 break
         if failed is before:

@@ -69,7 +69,7 @@ class Domain:
         """How many stamps partitions a batch has."""
         return next((count for last, count in self.splits if batch <= last), self.stamps_partitions)
 
-    def made_behind(self, partition: int) -> int:
+    def created_after(self, partition: int) -> int:
         """Return the last batch before a stamps partition was created."""
         return max((last for last, count in self.splits if partition >= count), default=0)
 
@@ -132,7 +132,7 @@ class SimSequencer:
     """Whether the job records such a loss and continues. Otherwise it stalls."""
     former: list[list[list[Write]]] = field(default_factory=list)
     """The output streams of recent batches, from which a replaced job writes stale duplicates."""
-    begun_behind: int = 0
+    snapshot_recoveries: int = 0
     """The number of recoveries that started from a snapshot."""
     published: dict[int, dict[Source, int]] = field(default_factory=dict)
     """The end offsets of the last published version of each cut, by cut number."""

@@ -112,7 +112,7 @@ class Stores:
         assert process.subscriber is not None
         with suppress(StoreUnavailable, sqlite3.OperationalError):
             for at in range(process.committed, upto):
-                event = process.handed[at].event
+                event = process.deliveries[at].event
                 g = 0 if isinstance(event, LiveEvent) else event.g
                 connection.execute(_INSERT, (process.nonce, at, *_place(event), g))
                 # After a rollback, each event is acknowledged again, in order.

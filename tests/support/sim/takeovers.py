@@ -43,7 +43,7 @@ class Delivery:
 
 
 @dataclass(eq=False)
-class Twin:
+class Contender:
     """One process and its history. Moments are counted in simulation steps."""
 
     nonce: str
@@ -62,14 +62,14 @@ class Twin:
 class YieldingTransport(SimTransport):
     """Yields to other processes before and after each network call."""
 
-    def __init__(self, sim: "TakeoverSimulation", twin: Twin) -> None:
+    def __init__(self, sim: "TakeoverSimulation", contender: Contender) -> None:
         super().__init__(sim.kafka, sim.rng, sim.pass_time, most=3)
-        self.sim, self.twin = sim, twin
+        self.sim, self.contender = sim, contender
 
     def _others(self) -> None:
-        if self.twin.subscriber is not None:
-            ready = self.twin.subscriber._session.ready
-            self.twin.seen_g = max(self.twin.seen_g, ready.max_g(len(ready)))
+        if self.contender.subscriber is not None:
+            ready = self.contender.subscriber._session.ready
+            self.contender.seen_g = max(self.contender.seen_g, ready.max_g(len(ready)))
         self.sim.let_others()
 
     def end_offsets(self, partitions: Iterable[Partition], *, once: bool = False) -> dict[Partition, int]:
@@ -86,8 +86,8 @@ class YieldingTransport(SimTransport):
 
     def send(self, partition: Partition, key: bytes | None, value: bytes | None, **rest: Any) -> int:
         self._others()
-        if partition.topic == "d.control" and not self.twin.started:
-            self.twin.asked_at = self.sim.moment
+        if partition.topic == "d.control" and not self.contender.started:
+            self.contender.asked_at = self.sim.moment
         offset = super().send(partition, key, value, **rest)
         self._others()
         return offset
@@ -111,10 +111,10 @@ class TakeoverSimulation:
         self.compacts = not self.changes and rng.random() < 0.2
         """Whether grants are compacted at once."""
         self.sleeps = not self.changes and random.Random(f"{seed} sleeps").random() < 0.3
-        self.asleep: Twin | None = None
+        self.asleep: Contender | None = None
         self.topics = rng.sample(TOPICS, rng.randint(1, 3))
-        self.twins: list[Twin] = []
-        self.turns: Turns[Twin] = Turns(rng)
+        self.contenders: list[Contender] = []
+        self.turns: Turns[Contender] = Turns(rng)
 
     @property
     def forgets(self) -> bool:
@@ -138,14 +138,14 @@ class TakeoverSimulation:
         for _ in range(steps):
             self.moment += 1
             if self.rng.random() < 0.15:
-                self._world_moves()
+                self._step_environment()
             if len(alive) < 3 and self.rng.random() < (0.3 if not alive else 0.015):
                 self._begin()
-            twin = self.turns.go_on(0.07)
-            if twin is not None and self.rng.random() < 0.004:
-                self.turns.end(twin)
+            contender = self.turns.go_on(0.07)
+            if contender is not None and self.rng.random() < 0.004:
+                self.turns.end(contender)
 
-    def _world_moves(self) -> None:
+    def _step_environment(self) -> None:
         rng = self.rng
         if rng.random() < 0.5:
             self.publish(rng.choice(TOPICS))
@@ -167,10 +167,10 @@ class TakeoverSimulation:
         """
         alive, grants = self.turns.alive, Partition("d.grants", 0)
         if self.asleep is None and alive:
-            self.asleep = self.rng.choice([twin for twin in alive if twin.started] or [None])
+            self.asleep = self.rng.choice([contender for contender in alive if contender.started] or [None])
             if self.asleep is not None:
                 alive.remove(self.asleep)
-        elif self.asleep is not None and all(twin.started for twin in alive):
+        elif self.asleep is not None and all(contender.started for contender in alive):
             self.now += 400
             old = self.rng.choice([each for each in self.kafka.ever(grants) if self._is_of(self.asleep, each)])
             self.kafka.append(grants, key=old.key, value=old.value)
@@ -178,8 +178,8 @@ class TakeoverSimulation:
             alive.append(self.asleep)
             self.asleep = None
 
-    def _is_of(self, twin: Twin, record: Record) -> bool:
-        return twin.nonce == decode_answer(record.value or b"").nonce
+    def _is_of(self, contender: Contender, record: Record) -> bool:
+        return contender.nonce == decode_answer(record.value or b"").nonce
 
     def publish(self, topic: str) -> None:
         self.count += 1
@@ -189,24 +189,24 @@ class TakeoverSimulation:
     # --- a process ----------------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        twin = Twin(nonce=f"n{len(self.twins)}")
-        self.twins.append(twin)
-        self.turns.begin(twin, lambda: self._live(twin))
+        contender = Contender(nonce=f"n{len(self.contenders)}")
+        self.contenders.append(contender)
+        self.turns.begin(contender, lambda: self._live(contender))
 
-    def _live(self, twin: Twin) -> None:
+    def _live(self, contender: Contender) -> None:
         try:
-            self.make(twin)
+            self.make(contender)
             for _ in range(self.rng.randint(1, 40)):
-                self._act(twin)
+                self._act(contender)
             if self.rng.random() < 0.7:
-                assert twin.subscriber is not None
-                twin.subscriber.close()
+                assert contender.subscriber is not None
+                contender.subscriber.close()
         except (Fenced, Rejected, GreenletExit):
             pass
 
-    def make(self, twin: Twin) -> None:
+    def make(self, contender: Contender) -> None:
         topics = self.rng.sample(TOPICS, self.rng.randint(1, 3)) if self.changes else self.topics
-        twin.subscriber = Subscriber(
+        contender.subscriber = Subscriber(
             topics,
             id=ID,
             domain="d",
@@ -214,36 +214,36 @@ class TakeoverSimulation:
             start_timeout_s=1e9,
             max_buffered=self.rng.choice([1, 3, 100]),
             receipts=self.rng.random() < 0.5,
-            transport=YieldingTransport(self, twin),
+            transport=YieldingTransport(self, contender),
             clock=lambda: self.now,
             wall_clock=lambda: 1_000 + self.now,
-            nonce=twin.nonce,
+            nonce=contender.nonce,
         )
-        twin.started = True
+        contender.started = True
 
-    def _act(self, twin: Twin) -> None:
-        subscriber = twin.subscriber
+    def _act(self, contender: Contender) -> None:
+        subscriber = contender.subscriber
         assert subscriber is not None
         draw = self.rng.random()
         if draw < 0.1 and self.changes:
             subscriber.subscribe(self.rng.sample(TOPICS, self.rng.randint(1, 3)))
         elif draw < 0.7:
-            self.take(twin)
-        elif twin.deliveries:
-            self.acknowledge(twin, self.rng.randint(1, len(twin.deliveries)))
+            self.take(contender)
+        elif contender.deliveries:
+            self.acknowledge(contender, self.rng.randint(1, len(contender.deliveries)))
 
-    def take(self, twin: Twin) -> bool:
-        assert twin.subscriber is not None
-        events = polled(twin.subscriber, self.rng)
+    def take(self, contender: Contender) -> bool:
+        assert contender.subscriber is not None
+        events = polled(contender.subscriber, self.rng)
         for event in events:
-            twin.seen_g = max(twin.seen_g, event.g)
-            twin.deliveries.append(Delivery(self.moment, event))
+            contender.seen_g = max(contender.seen_g, event.g)
+            contender.deliveries.append(Delivery(self.moment, event))
         return bool(events)
 
-    def acknowledge(self, twin: Twin, count: int) -> None:
-        assert twin.subscriber is not None
-        twin.subscriber.ack(twin.deliveries[count - 1].event)
-        twin.acked.append((self.moment, count))
+    def acknowledge(self, contender: Contender, count: int) -> None:
+        assert contender.subscriber is not None
+        contender.subscriber.ack(contender.deliveries[count - 1].event)
+        contender.acked.append((self.moment, count))
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
@@ -251,57 +251,57 @@ class TakeoverSimulation:
         """Let one last process, running alone, receive all pending events."""
         self.turns.alive.clear()
         self.turns.are_over = True
-        twin = Twin(nonce="last")
-        self.twins.append(twin)
-        self.make(twin)
+        contender = Contender(nonce="last")
+        self.contenders.append(contender)
+        self.make(contender)
         quiet = 0
         while quiet < 60:
-            quiet = 0 if self.take(twin) else quiet + 1
-        if twin.deliveries:
-            self.acknowledge(twin, len(twin.deliveries))
+            quiet = 0 if self.take(contender) else quiet + 1
+        if contender.deliveries:
+            self.acknowledge(contender, len(contender.deliveries))
 
     def check(self) -> int:
         """Raise AssertionError if a guarantee was violated. Return the number of deliveries."""
-        owed = self._owed()
-        index = {where: at for at, where in enumerate(owed)}
+        due = self._expected()
+        index = {where: at for at, where in enumerate(due)}
         untagged: dict[Place, str] = {}
         delivered: set[Place] = set()
-        for twin in self.twins:
-            places = [place(delivery.event) for delivery in twin.deliveries]
+        for contender in self.contenders:
+            places = [place(delivery.event) for delivery in contender.deliveries]
             delivered |= set(places)
             indices = [index[where] for where in places]
             first = min(indices, default=0)
             expected = sorted(indices) if self.forgets else list(range(first, first + len(indices)))
-            assert indices == expected, f"{twin.nonce} is out of order or has a gap: {indices}"
-            for delivery in twin.deliveries:
+            assert indices == expected, f"{contender.nonce} is out of order or has a gap: {indices}"
+            for delivery in contender.deliveries:
                 where = place(delivery.event)
                 if delivery.event.tag is None:
-                    assert where not in untagged, f"{where} came untagged to {untagged[where]} and to {twin.nonce}"
-                    untagged[where] = twin.nonce
-            self._check_against_others(twin)
-        missing = set(self._owed(begun=True) if self.forgets else owed) - delivered
+                    assert where not in untagged, f"{where} came untagged to {untagged[where]} and to {contender.nonce}"
+                    untagged[where] = contender.nonce
+            self._check_against_others(contender)
+        missing = set(self._expected(started_only=True) if self.forgets else due) - delivered
         assert not missing, f"never delivered: {sorted(missing)}"
-        return sum(len(twin.deliveries) for twin in self.twins)
+        return sum(len(contender.deliveries) for contender in self.contenders)
 
-    def _check_against_others(self, twin: Twin) -> None:
-        others = [other for other in self.twins if other is not twin]
+    def _check_against_others(self, contender: Contender) -> None:
+        others = [other for other in self.contenders if other is not contender]
         done: set[Place] = set()
         for other in others:
             # A replaced process may keep acknowledging after its successors have read the positions.
             until = min(
-                (later.asked_at for later in self.twins if later.asked_at > other.asked_at), default=self.moment
+                (later.asked_at for later in self.contenders if later.asked_at > other.asked_at), default=self.moment
             )
-            counts = [count for moment, count in other.acked if moment < min(until, twin.asked_at)]
+            counts = [count for moment, count in other.acked if moment < min(until, contender.asked_at)]
             done |= {place(delivery.event) for delivery in other.deliveries[: max(counts, default=0)]}
         held = max((other.seen_g for other in others), default=0)
-        for delivery in twin.deliveries:
+        for delivery in contender.deliveries:
             where = place(delivery.event)
-            assert where not in done, f"{where} came to {twin.nonce}, but was acknowledged before its request"
+            assert where not in done, f"{where} came to {contender.nonce}, but was acknowledged before its request"
             assert delivery.event.tag is None or delivery.event.g <= held, f"{where} is tagged but no process had it"
 
-    def _owed(self, *, begun: bool = False) -> list[Place]:
-        """Return the total order restricted to the granted topic sets. With `begun`, only started processes count."""
+    def _expected(self, *, started_only: bool = False) -> list[Place]:
+        """Return the total order restricted to the granted topic sets. `started_only` ignores unstarted processes."""
         truth = Truth(self.sequencer.batches, self.domain, self.sequencer.names.control)
-        started = {twin.nonce for twin in self.twins if twin.started}
-        links = [link for link in truth.chain(ID) if link.nonce in started or not begun]
-        return [item.place for item, _ in truth.owed(links)]
+        started = {contender.nonce for contender in self.contenders if contender.started}
+        links = [link for link in truth.chain(ID) if link.nonce in started or not started_only]
+        return [item.place for item, _ in truth.expected_items(links)]

@@ -88,9 +88,11 @@ class Tenants:
 
     def check(self, truth: Truth) -> None:
         """Check that no process mistook a response to a tenant that used its nonce for its own."""
-        strange = self._ownership - {(told.id, told.nonce, told.g) for told in truth.told if told.kind == "Grant"}
+        strange = self._ownership - {
+            (response.id, response.nonce, response.g) for response in truth.responses if response.kind == "Grant"
+        }
         assert not strange, f"(id, nonce, g) {min(strange)} holds a grant that is not its own"
-        refused = {(told.id, told.nonce) for told in truth.told if told.kind == "Rejection"}
+        refused = {(response.id, response.nonce) for response in truth.responses if response.kind == "Rejection"}
         for process in self._sim.by_nonce.values():
             is_true = process.ended != "Rejected" or (process.id, process.nonce) in refused
             assert is_true, f"{process}: rejected for a tenant's request"

@@ -56,7 +56,7 @@ class Item:
         return self.partition.source, self.offset
 
 
-class Told(NamedTuple):
+class Response(NamedTuple):
     """The expected response to a request or a lease expiry."""
 
     kind: str
@@ -69,7 +69,7 @@ class Told(NamedTuple):
     topics: tuple[str, ...] = ()
     former: tuple[str, ...] = ()
     clock: tuple[tuple[str, int], ...] = ()
-    said: object = None
+    detail: object = None
     """The details, which depend on the kind of response.
 
     Grant: whether it is continuous, its lease, and the stamps end offsets from the request. End: the reason. Renewal:
@@ -114,7 +114,7 @@ class Truth:
     ) -> None:
         self.domain, self.control = domain, control
         self.items: list[Item] = []
-        self.told: list[Told] = []
+        self.responses: list[Response] = []
         self.batches: list[Numbered] = []
         self.losses: list[Item] = []
         self.by_place: dict[tuple[Source, int], Item] = {}
@@ -249,7 +249,7 @@ class Truth:
             topic = KafkaTopic(request["topic"], request["topic_id"])
             self.retired.setdefault(topic, self._number)
             lost = self._lost.setdefault(topic, self._lost_of(topic, request["seen"]))
-            self._tell("Retired", id_, 0, nonce, record.offset, said=(topic, tuple(lost.items())))
+            self._respond("Retired", id_, 0, nonce, record.offset, detail=(topic, tuple(lost.items())))
             return
         generation = request.get("generation", 0)
         present = whole and (generation, nonce) == (held.generation, held.nonce)
@@ -257,15 +257,15 @@ class Truth:
         if present and kind == "renew" and held.live:
             if held.lease_ms:
                 held.expires_ms = self._time_ms + held.lease_ms
-            self._tell("Renewed", id_, generation, nonce, record.offset, said=self._time_ms + held.lease_ms)
+            self._respond("Renewed", id_, generation, nonce, record.offset, detail=self._time_ms + held.lease_ms)
         elif present and kind != "renew":
-            self._tell("Repeated", id_, generation, nonce, record.offset, said=held.g)
+            self._respond("Repeated", id_, generation, nonce, record.offset, detail=held.g)
         elif whole and kind == "subscribe" and generation == held.generation + 1:
             self._subscribe(id_, held, request, record.offset)
         elif whole and ends and generation == held.generation + 1 and held.live:
             self._end(id_, held, generation, nonce, record.offset, "unsubscribed", position=False)
         else:
-            self._tell("Rejection", id_, held.generation, nonce, record.offset)
+            self._respond("Rejection", id_, held.generation, nonce, record.offset)
 
     def _is_good(self, request: dict[str, Any]) -> bool:
         return is_good(request, self._keys, self.domain.name)
@@ -285,7 +285,7 @@ class Truth:
             self.losses.append(loss)
             self.by_place[loss.place] = loss
         lost = ((partition.number, (first, end)),) if end > first else ()
-        self._tell("Skipped", id_, 0, nonce, offset, said=(partition.topic, partition.topic_id, lost))
+        self._respond("Skipped", id_, 0, nonce, offset, detail=(partition.topic, partition.topic_id, lost))
 
     def _subscribe(self, id_: str, held: _Held, request: dict[str, Any], offset: int) -> None:
         topics, ends = tuple(sorted(request["topics"])), request["stamps_ends"]
@@ -294,7 +294,7 @@ class Truth:
             request["generation"], request["nonce"], topics, lease_ms, self._time_ms + lease_ms, self._g, live=True
         )
         self._change(id_, new)
-        self._tell(
+        self._respond(
             "Grant",
             id_,
             new.generation,
@@ -303,7 +303,7 @@ class Truth:
             topics=topics,
             former=held.topics,
             of={*topics, *held.topics},
-            said=(held.live, request["lease_s"], tuple(sorted((int(at), end) for at, end in ends.items()))),
+            detail=(held.live, request["lease_s"], tuple(sorted((int(at), end) for at, end in ends.items()))),
         )
 
     def _end(
@@ -313,9 +313,9 @@ class Truth:
             self._g += 1
         self._control_g = self._g
         self._change(id_, _Held(generation, nonce, (), held.lease_ms, 0, self._g))
-        self._tell("Ended", id_, generation, nonce, offset, of=held.topics, said=reason)
+        self._respond("Ended", id_, generation, nonce, offset, of=held.topics, detail=reason)
 
-    def _tell(
+    def _respond(
         self,
         kind: str,
         id_: str,
@@ -326,10 +326,12 @@ class Truth:
         topics: tuple[str, ...] = (),
         former: tuple[str, ...] = (),
         of: Iterable[str] = (),
-        said: object = None,
+        detail: object = None,
     ) -> None:
         clock = tuple((topic, self._clock.get(topic, 0)) for topic in sorted(of))
-        self.told.append(Told(kind, id_, generation, nonce, self._g, offset, self._number, topics, former, clock, said))
+        self.responses.append(
+            Response(kind, id_, generation, nonce, self._g, offset, self._number, topics, former, clock, detail)
+        )
 
     def _change(self, id_: str, new: _Held) -> None:
         """Replace the id's subscription with `new` from the current position on."""
@@ -360,12 +362,16 @@ class Truth:
 
     # --- derived results ----------------------------------------------------------------------------------------------
 
-    def chain(self, id_: str) -> list[Told]:
+    def chain(self, id_: str) -> list[Response]:
         """Return the responses that changed an id's subscription."""
-        return [told for told in self.told if told.id == id_ and told.kind in ("Grant", "Ended")]
+        return [response for response in self.responses if response.id == id_ and response.kind in ("Grant", "Ended")]
 
-    def owed(
-        self, links: Sequence[Told], is_vague: Callable[[Told], bool] = lambda _: False, *, forgets: bool = False
+    def expected_items(
+        self,
+        links: Sequence[Response],
+        is_vague: Callable[[Response], bool] = lambda _: False,
+        *,
+        forgets: bool = False,
     ) -> list[tuple[Item, bool]]:
         """Return the total order restricted to the chain's topic set at each position, and whether each item is
         required.
@@ -374,12 +380,12 @@ class Truth:
         who may have lost an event. A vague link may have been withdrawn. If compaction can remove such links
         (`forgets`), the previous set may stay in force after it.
         """
-        owed: list[tuple[Item, bool]] = []
+        expected: list[tuple[Item, bool]] = []
         at, is_taken_back = 0, False
         sets: list[tuple[str, ...]] = [()]
         for item in sorted([*self.items, *self.losses], key=lambda item: item.g):
             while at < len(links) and links[at].g < item.g:
-                if links[at].kind == "Grant" or links[at].said == "unsubscribed":
+                if links[at].kind == "Grant" or links[at].detail == "unsubscribed":
                     is_taken_back = is_vague(links[at])
                     sets = [*(sets if is_taken_back and forgets else ()), links[at].topics]
                 at += 1
@@ -387,8 +393,8 @@ class Truth:
             concerns_all = item.lost_to > 0 and self.domain.topic_by != "topic"
             has = [bool(topics) and (concerns_all or name in topics) for topics in sets]
             if any(has):
-                owed.append((item, all(has) and (forgets or not is_taken_back)))
-        return owed
+                expected.append((item, all(has) and (forgets or not is_taken_back)))
+        return expected
 
     def partition_of(self, topic: str, batch: int) -> int:
         """The stamps partition of a topic in a batch."""

@@ -64,7 +64,7 @@ class Slow(KafkaTransport):
     _policy = _poll = _check_answers = close = _ends
 
 
-def test_a_write_that_waits_says_so_and_goes_on(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+def test_slow_write_is_logged_and_continues(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     transport = Slow(clock, 10)
     assert transport.send(PLACE, b"k", b"v") == 7
     assert by_us(caplog) == [
@@ -75,16 +75,16 @@ def test_a_write_that_waits_says_so_and_goes_on(clock: Clock, caplog: pytest.Log
     assert transport.silent_s == 0
 
 
-def test_one_that_takes_a_little_says_nothing(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+def test_short_wait_is_not_logged(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     assert Slow(clock, 2.9).send(PLACE, b"k", b"v") == 7
     assert by_us(caplog) == []
 
 
-def test_one_that_is_never_taken_ends_at_the_time_set(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
-    transport, begun = Slow(clock, 1e9), clock.now
+def test_unacknowledged_write_fails_at_the_outage_timeout(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+    transport, started = Slow(clock, 1e9), clock.now
     with pytest.raises(BrokerUnavailable, match="no Kafka broker at b:1 has answered for 60 s"):
         transport.send(PLACE, b"k", b"v")
-    assert clock.now == begun + 60
+    assert clock.now == started + 60
     assert len(by_us(caplog)) == 1
 
 
@@ -99,28 +99,28 @@ def test_ack_and_close_wait_once_and_not_twice_for_an_outage(
     sim.publish("a")
     event = subscriber.poll(60)
     assert event is not None
-    away, begun = Slow(clock, 1e9), clock.now
-    monkeypatch.setattr(transport, "send", away.send)
+    unreachable, started = Slow(clock, 1e9), clock.now
+    monkeypatch.setattr(transport, "send", unreachable.send)
     if silent_s:
         clock.now += silent_s
-        away._outage.missed(begun, None)
+        unreachable._outage.missed(started, None)
     with pytest.raises(BrokerUnavailable):
         subscriber.ack(event)
-    assert clock.now == begun + 60
+    assert clock.now == started + 60
     subscriber.close()
-    assert clock.now == begun + 60 + ANSWER_S, "one more attempt, with the usual response timeout"
+    assert clock.now == started + 60 + ANSWER_S, "one more attempt, with the usual response timeout"
     assert transport.closed
 
 
-def test_one_that_is_waited_for_shortly_waits_no_longer(clock: Clock) -> None:
-    transport, begun = Slow(clock, 1e9), clock.now
+def test_write_respects_a_short_timeout(clock: Clock) -> None:
+    transport, started = Slow(clock, 1e9), clock.now
     with pytest.raises(BrokerUnavailable):
         transport.send(PLACE, b"k", b"v", timeout_s=2.0)
-    assert clock.now == begun + 2
+    assert clock.now == started + 2
     assert transport.silent_s == 2
 
 
-def test_what_was_tried_in_vain_in_one_outage_counts_little_in_the_next(clock: Clock) -> None:
+def test_idle_time_between_failed_writes_adds_little_to_the_outage(clock: Clock) -> None:
     transport = Slow(clock, 1e9)
     for _ in range(2):
         with pytest.raises(BrokerUnavailable, match="The Kafka broker at b:1"):

@@ -127,14 +127,14 @@ END: list[Any] = [
 
 @settings(max_examples=300)
 @given(STEPS)
-def test_what_is_returned_is_what_a_plain_list_would_hold(steps: list[Any]) -> None:
+def test_returned_records_match_a_reference_list(steps: list[Any]) -> None:
     """The model of each partition is its log from the start offset, and whether its records may be returned now."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(librdkafka_reader, "_LEAST_KEPT", 8)
         patch.setattr(librdkafka_reader, "KEPT_RECORDS", 20)
         consumer = Consumer()
         reader = reader_of(consumer)
-        twins: dict[NamedPartition, Iterator[int]] = {}
+        references: dict[NamedPartition, Iterator[int]] = {}
         reads: dict[NamedPartition, int] = {}
         """How often reading was started for each partition."""
         paused: set[NamedPartition] = set()
@@ -146,29 +146,29 @@ def test_what_is_returned_is_what_a_plain_list_would_hold(steps: list[Any]) -> N
             match step:
                 case ("read", at, offset):
                     reader.read(at, offset)
-                    twins[at], last[at] = expected(offset), offset
+                    references[at], last[at] = expected(offset), offset
                     reads[at] = reads.get(at, 0) + 1
                     received[at] = confirmed[at] = offset
                     paused.discard(at)
                 case ("stop", at):
                     reader.stop(at)
-                    twins.pop(at, None)
-                case ("pause", at) if at in twins:
+                    references.pop(at, None)
+                case ("pause", at) if at in references:
                     reader.pause(at)
                     paused.add(at)
-                case ("resume", at) if at in twins:
+                case ("resume", at) if at in references:
                     reader.resume(at)
                     paused.discard(at)
                 case ("receive",):
                     reader.receive(0)
-                    for at in twins:
+                    for at in references:
                         received[at] = reader._flows[at].fetched
                 case ("doubts",) if asked is None:
                     asked = reader.doubts(), dict(received), dict(reads)
                 case ("confirm",) if asked is not None:
                     reader.confirm(asked[0])
                     for at, through in asked[1].items():
-                        if asked[2].get(at) == reads.get(at) and at in twins:
+                        if asked[2].get(at) == reads.get(at) and at in references:
                             confirmed[at] = max(confirmed[at], through)
                     asked = None
                 case ("doubt",) if asked is not None:
@@ -177,22 +177,24 @@ def test_what_is_returned_is_what_a_plain_list_would_hold(steps: list[Any]) -> N
                 case ("take", most):
                     found = reader.take(most)
                     assert len(found) <= most
-                    assert {NamedPartition(record.topic, record.partition) for record in found} <= twins.keys() - paused
-                    for at in twins:
+                    assert {
+                        NamedPartition(record.topic, record.partition) for record in found
+                    } <= references.keys() - paused
+                    for at in references:
                         for offset in offsets(found, at):
-                            assert offset == next(twins[at])
+                            assert offset == next(references[at])
                             assert at == NAMED or offset < confirmed[at], "returned before the topic id was confirmed"
                             last[at] = offset + 1
-            for at in twins:
+            for at in references:
                 assert last[at] <= reader.position(at) <= received[at]
                 assert len(reader._flows[at].kept) <= 20 + 10, "the limit plus one receive"
-        for at in twins:
+        for at in references:
             assert reader.position(at) == received[at], "no record stays buffered"
-            assert next(twins[at]) >= received[at]
+            assert next(references[at]) >= received[at]
 
 
 @pytest.mark.parametrize("silent", [False, True])
-def test_leaders_of_new_topics_are_asked_for_once_and_together(silent: bool) -> None:
+def test_leaders_of_new_topics_are_requested_once_and_together(silent: bool) -> None:
     consumer = Consumer()
     consumer.silent = silent
     reader = reader_of(consumer)
@@ -205,7 +207,7 @@ def test_leaders_of_new_topics_are_asked_for_once_and_together(silent: bool) -> 
 
 
 @pytest.mark.broker
-def test_librdkafka_does_not_wait_for_its_next_look_at_new_topics(
+def test_new_topics_do_not_wait_for_the_periodic_metadata_scan(
     broker: LocalBroker, new_topic: Callable[..., str]
 ) -> None:
     logged: list[str] = []
@@ -231,7 +233,7 @@ def test_librdkafka_does_not_wait_for_its_next_look_at_new_topics(
     assert any("query partition leaders" in line for line in logged)
 
 
-def test_a_paused_partition_is_not_fetched_twice_when_it_goes_on_soon() -> None:
+def test_briefly_paused_partition_is_not_fetched_twice() -> None:
     consumer = Consumer()
     reader = reader_of(consumer)
     reader.read(NAMED, 1)
@@ -247,7 +249,7 @@ def test_a_paused_partition_is_not_fetched_twice_when_it_goes_on_soon() -> None:
     assert offsets(reader.take(100), NAMED)[-1] == 69
 
 
-def test_what_is_paused_for_long_is_fetched_no_more_and_goes_on_where_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_paused_partition_stops_fetching_and_resumes_at_its_offset(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(librdkafka_reader, "_LEAST_KEPT", 20)
     monkeypatch.setattr(librdkafka_reader, "KEPT_RECORDS", 20)
     consumer = Consumer()
@@ -271,7 +273,7 @@ def test_what_is_paused_for_long_is_fetched_no_more_and_goes_on_where_it_was(mon
     assert consumer.assigned.keys() == {A, NAMED}
 
 
-def test_large_values_are_kept_by_their_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_buffer_of_large_values_is_limited_by_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(librdkafka_reader, "KEPT_BYTES", 2_500)
     consumer = Consumer(ahead=0)
     reader = reader_of(consumer, most=1)
@@ -284,7 +286,7 @@ def test_large_values_are_kept_by_their_bytes(monkeypatch: pytest.MonkeyPatch) -
     assert consumer.assigned == {}
 
 
-def test_of_large_values_few_are_returned_at_a_time() -> None:
+def test_large_values_are_returned_in_small_batches() -> None:
     other = NamedPartition("other", 0)
     consumer = Consumer(ahead=0)
     reader = reader_of(consumer, at_once_bytes=2_500)
@@ -301,7 +303,7 @@ def test_of_large_values_few_are_returned_at_a_time() -> None:
     ]
 
 
-def test_a_gap_at_the_end_is_known_by_the_partitions_end() -> None:
+def test_trailing_gap_is_detected_from_the_partition_end() -> None:
     consumer = Consumer(ahead=0)
     reader = reader_of(consumer)
     for at in (NAMED, A):
@@ -313,7 +315,7 @@ def test_a_gap_at_the_end_is_known_by_the_partitions_end() -> None:
     assert reader.position(A) == 5
 
 
-def test_what_is_amiss_is_told_behind_what_came_before_it() -> None:
+def test_error_is_reported_after_the_preceding_records() -> None:
     consumer = Consumer(ahead=0)
     reader = reader_of(consumer)
     reader.read(NAMED, 0)
@@ -342,7 +344,7 @@ def test_what_is_amiss_is_told_behind_what_came_before_it() -> None:
     assert offsets(reader.take(10), NAMED) == [1]
 
 
-def test_an_offset_from_which_reading_went_on_is_not_missed_once_more() -> None:
+def test_stale_offset_reset_error_is_ignored() -> None:
     consumer = Consumer(ahead=0)
     reader = reader_of(consumer)
     reader.read(NAMED, 0)
@@ -361,18 +363,18 @@ def test_an_offset_from_which_reading_went_on_is_not_missed_once_more() -> None:
     reader.receive(0)
     assert offsets(reader.take(10), NAMED) == [5, 6, 7, 8]
     assert reader.failed() is None, "the missing offset has arrived"
-    for amiss in (
+    for faulty in (
         message(NAMED, 0, code=ConfluentError.TOPIC_AUTHORIZATION_FAILED),
         message(NAMED, 8, code=ConfluentError._LOG_TRUNCATION),
     ):
         reader.receive(0)
-        consumer.queue = [amiss]
+        consumer.queue = [faulty]
         reader.receive(0)
         assert reader.failed() is not None
         reader.again(NAMED)
 
 
-def test_nothing_comes_behind_a_record_that_cannot_be_read() -> None:
+def test_nothing_is_returned_after_an_unreadable_record() -> None:
     consumer = Consumer(ahead=0)
     reader = reader_of(consumer)
     reader.read(NAMED, 1)
@@ -434,13 +436,13 @@ RISING = st.builds(
     lambda at, begin, count: [message(at, offset) for offset in range(begin, begin + count)],
     *(st.sampled_from([A, NAMED]), st.integers(0, 9), st.integers(1, 9)),
 )
-AMISS = st.builds(
+FAULTY = st.builds(
     lambda at, offset, code: message(at, offset, code=code),
     *(st.sampled_from([A, B, NAMED, NamedPartition("unread", 0)]), st.integers(0, 12)),
     st.sampled_from([ConfluentError._PARTITION_EOF, ConfluentError.TOPIC_AUTHORIZATION_FAILED]),
 ) | st.just(message(NamedPartition("b", -1), 0, code=ConfluentError.TOPIC_AUTHORIZATION_FAILED))
 UNREADABLE = st.builds(lambda at, offset: broken(at, offset), st.sampled_from([A, NAMED]), st.integers(4, 12))
-CAME = st.lists(RISING | st.lists(SOUND | SOUND | AMISS | UNREADABLE, max_size=5), max_size=6)
+CAME = st.lists(RISING | st.lists(SOUND | SOUND | FAULTY | UNREADABLE, max_size=5), max_size=6)
 
 
 @settings(max_examples=300)
@@ -448,29 +450,33 @@ CAME = st.lists(RISING | st.lists(SOUND | SOUND | AMISS | UNREADABLE, max_size=5
     [[[message(NAMED, 5, code=ConfluentError._PARTITION_EOF), message(NAMED, 9, code=ConfluentError._PARTITION_EOF)]]]
 )
 @given(st.lists(CAME, max_size=3))
-def test_columns_have_what_the_messages_have_one_by_one(calls: list[list[list[Message]]]) -> None:
+def test_columns_match_the_individual_messages(calls: list[list[list[Message]]]) -> None:
     consumer = Consumer(ahead=0)
     reader = reader_of(consumer, most=1_000)
-    twins = {at: OneByOne(BY_ID.get(at.topic, "")) for at in (A, B, NAMED)}
-    for at in twins:
+    references = {at: OneByOne(BY_ID.get(at.topic, "")) for at in (A, B, NAMED)}
+    for at in references:
         reader.read(at, 3)
     for call in calls:
         reader._apply_assignment()
         consumer.queue = [one for part in call for one in part]
         for one in consumer.queue:
-            for at, twin in twins.items():
+            for at, reference in references.items():
                 if (one.topic(), one.partition() if one.partition() is not None else at.partition) == at:
-                    twin.note(one)
+                    reference.note(one)
         assert reader.receive(0) == sum(map(len, call))
-        for at, twin in twins.items():
+        for at, reference in references.items():
             flow = reader._flows[at]
-            assert flow.kept == twin.records
-            assert (flow.fetched, flow.kept_bytes, flow.leader_epoch) == (twin.fetched, twin.bytes, twin.leader_epoch)
-            assert type(flow.failure).__name__ == (twin.failure or "NoneType")
-            assert flow.is_requested != twin.is_over
+            assert flow.kept == reference.records
+            assert (flow.fetched, flow.kept_bytes, flow.leader_epoch) == (
+                reference.fetched,
+                reference.bytes,
+                reference.leader_epoch,
+            )
+            assert type(flow.failure).__name__ == (reference.failure or "NoneType")
+            assert flow.is_requested != reference.is_over
 
 
-def test_a_backlog_stays_in_the_queue_while_enough_is_kept_that_is_not_paused() -> None:
+def test_backlog_stays_queued_while_enough_unpaused_records_are_buffered() -> None:
     consumer = Consumer(ahead=0)
     reader = reader_of(consumer, most=2)
     reader.read(NAMED, 0)
