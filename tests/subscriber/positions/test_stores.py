@@ -348,14 +348,14 @@ def test_later_of_two_simultaneous_first_processes_continues(
     """Both find no row, and the other one, of generation 2, inserts it."""
     begin, others = PositionStore.begin, list[StoreSync]()
 
-    def other_begins(store: PositionStore, holder: Holder, position: Position) -> bool:
+    def other_starts(store: PositionStore, holder: Holder, position: Position) -> bool:
         monkeypatch.setattr(PositionStore, "begin", begin)
         others.append(stored(shop, 2, "other"))
         with shop.transaction() as connection:
             others[0].write(connection, 1, ORDER.at(200))  # beyond the end of the order at this process's grant
         return begin(store, holder, position)
 
-    monkeypatch.setattr(PositionStore, "begin", other_begins)
+    monkeypatch.setattr(PositionStore, "begin", other_starts)
     made = StoreSync(shop.store(), nonce="n", **HELD)
 
     def starts() -> None:

@@ -68,11 +68,11 @@ def test_another_tenant_cannot_end_the_subscription() -> None:
 def another_tenant_holds(sim: Simulation, *topics: str) -> str:
     """Subscribe another tenant with its own id and key but the public nonce of id s. Returns that nonce."""
     (nonce,) = {answer.nonce for answer in sim.sequencer.answers if answer.id == "s"}
-    another_tenant_asks(sim, Subscribe(id="t", generation=1, nonce=nonce, topics=topics, lease_s=0, stamps_ends={}))
+    another_tenant_requests(sim, Subscribe(id="t", generation=1, nonce=nonce, topics=topics, lease_s=0, stamps_ends={}))
     return nonce
 
 
-def another_tenant_asks(sim: Simulation, request: Request) -> None:
+def another_tenant_requests(sim: Simulation, request: Request) -> None:
     theirs = Signer(key=key_of(KEY, domain="d", signer="t"), domain="d", signer="t")
     sim.kafka.append(Partition("d.control", 0), value=encode_request(request, theirs), timestamp_ms=0)
 
@@ -107,7 +107,7 @@ def test_another_tenant_with_the_same_nonce_cannot_renew_the_lease() -> None:
     nonce = another_tenant_holds(sim, "a")
     sim.sequencer.signatures = Signatures(keys=(KEY,), domain="d")
     assert one.poll(30) is None
-    another_tenant_asks(sim, Renew(id="t", generation=1, nonce=nonce))
+    another_tenant_requests(sim, Renew(id="t", generation=1, nonce=nonce))
     assert one.poll(1) is None
     sim.sequencer.time_ms += 60_000
     sim.publish("c")

@@ -10,7 +10,7 @@ from itertools import combinations, pairwise
 from sim.domain_checker import DomainChecker
 from sim.followers import Life
 from sim.lifecycles import Slot
-from sim.process import Handed, Process, passed_over
+from sim.process import Delivery, Process, passed_over
 from sim.receipts import Receipt, carried_sequences, receipts_of
 from sim.simulation import Simulation
 from sim.truth import Item, Response, Truth
@@ -170,7 +170,7 @@ class Checker:
         """Make the events that compaction removed optional."""
         return [(item, is_certain and item.place not in self._removed) for item, is_certain in expected]
 
-    def _check_passed_over(self, delivery: Handed, stream: Stream, chain: Sequence[Response]) -> None:
+    def _check_passed_over(self, delivery: Delivery, stream: Stream, chain: Sequence[Response]) -> None:
         """Check that a stamp-gap notice covers only items with expired stamps, and names all of them."""
         lost, kafka = delivery.event, self.sim.kafka
         assert isinstance(lost, Lost)

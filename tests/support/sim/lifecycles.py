@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from greenlet import GreenletExit
 from sim.kafka import SimCrash
-from sim.process import FaultyTransport, Handed, Process, passed_over, polled
+from sim.process import Delivery, FaultyTransport, Process, passed_over, polled
 from sim.stores import end
 
 from totalorder.errors import (
@@ -277,7 +277,7 @@ class Lives:
         for event in events:
             process.seen_g = max(process.seen_g, 0 if isinstance(event, LiveEvent) else event.g)
             trimmed = self._sim.retention.last_trimmed() if passed_over(event) else 0
-            process.deliveries.append(Handed(self._sim.moment, event, trimmed))
+            process.deliveries.append(Delivery(self._sim.moment, event, trimmed))
         return bool(events)
 
     def _take_fresh(self, process: Process) -> None:

@@ -8,7 +8,7 @@ import random
 from itertools import combinations, takewhile
 
 from sim.kafka import SimTransport
-from sim.process import Handed, passed_over
+from sim.process import Delivery, passed_over
 from sim.receipts import receipts_of
 
 from totalorder.errors import Contradiction, EventsLost, SequencerUnavailable
@@ -197,7 +197,7 @@ def _restate(sim, truth, process, due, granted_g, stores):
     for index, event in found:
         was, receipt = process.deliveries[index], next(receipts, None)
         sequence = receipt.sequence if receipt and compacted else sequence + 1
-        deliveries.append(Handed(was.at, _as_receipt(sim, event, sequence, receipt), was.trimmed))
+        deliveries.append(Delivery(was.at, _as_receipt(sim, event, sequence, receipt), was.trimmed))
 
     def covered(count):
         return len(list(takewhile(lambda pair: pair[0] < count, found)))

@@ -36,7 +36,7 @@ def passed_over(event: Event | Lost) -> PassedOver | None:
 
 
 @dataclass
-class Handed:
+class Delivery:
     """An event or loss notice that the application received, and the moment at which it did."""
 
     at: int
@@ -87,7 +87,7 @@ class Process:
     """The number of items of `deliveries` whose effects are certainly committed."""
     undone: bool = False
     """Whether its last transaction was rolled back. The topics do not change until the work is redone."""
-    deliveries: list[Handed] = field(default_factory=list, repr=False)
+    deliveries: list[Delivery] = field(default_factory=list, repr=False)
     acking: list[tuple[int, int]] = field(default_factory=list)
     """(moment, count): from that moment, this many items of `deliveries` may be acknowledged."""
     durable: list[tuple[int, int]] = field(default_factory=list)
