@@ -18,6 +18,7 @@ from totalorder.export.loop import Export
 from totalorder.export.settings import ExportSettings
 from totalorder.export.verify import Verdict, verify
 from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.scan import read_range
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sites.clocks import ClockFollower
 from totalorder.sites.session.client import KafkaSiteClient
@@ -52,7 +53,7 @@ class Shop:
     def receipts(self, site, name):
         with closing(KafkaSiteClient(to.Federation.load(self.path).site(site))) as client:
             at = client._partition_of(self.jobs[site].names.receipts, f"{name}@shop")
-            records = client._range(at, 0, client.transport.end_offsets([at])[at])
+            records = read_range(client.transport, at, 0, client.transport.end_offsets([at])[at])
         found = [decode_receipts(record.value, dict(record.headers)) for record in records]
         return {
             row for one in found if one.id == f"{name}@shop" for row in zip(one.sequence, one.n, one.g, strict=True)
