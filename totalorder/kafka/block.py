@@ -1,0 +1,159 @@
+"""`RecordBlock`: Kafka records as one byte buffer with integer columns."""
+
+from collections.abc import Sequence
+from itertools import groupby
+from operator import itemgetter
+from zlib import crc32
+
+import numpy as np
+import numpy.typing as npt
+
+from totalorder.kafka.headers import Headers, decode_headers, encode_headers
+from totalorder.kafka.transport import Partition, Record, Transport, records_of
+
+Ints = npt.NDArray[np.int64]
+WIDTH = 9
+OFFSET, TIMESTAMP, CRC, KEY_SIZE, VALUE_SIZE, KEY_AT, VALUE_AT, HEADERS_AT, END_AT = range(WIDTH)
+"""The columns of a block. CRC is the crc32 of the value, or 0 for a null one, whose size is -1.
+
+The last four are ascending indexes into the buffer. The headers are in Kafka's encoding, from their count to END_AT.
+"""
+_PARTITION = itemgetter(*map(Record._fields.index, ("topic", "partition", "topic_id")))
+
+
+class RecordBlock:
+    """Records without a Python object for each. `table` has one row for each record. Neither part is ever changed.
+
+    A transport returns blocks *in log order*: of one partition, with rows that ascend in offset and in the buffer.
+    """
+
+    __slots__ = ("data", "table")
+
+    def __init__(self, table: Ints, data: bytes) -> None:
+        self.table, self.data = table, data
+
+    @classmethod
+    def of(cls, records: Sequence[Record]) -> "RecordBlock":
+        """Convert records."""
+        numbers: list[int] = []
+        pieces: list[bytes] = []
+        at = 0
+        for record in records:
+            key, value, headers = record.key or b"", record.value or b"", encode_headers(record.headers)
+            key_size, value_size = -1 if record.key is None else len(key), -1 if record.value is None else len(value)
+            value_at = at + len(key)
+            headers_at = value_at + len(value)
+            numbers += (record.offset, record.timestamp_ms, crc32(value), key_size, value_size, at, value_at, headers_at)
+            numbers.append(at := headers_at + len(headers))
+            pieces += (key, value, headers)
+        return cls(np.array(numbers, np.int64).reshape(-1, WIDTH), b"".join(pieces))
+
+    @classmethod
+    def joined(cls, blocks: Sequence["RecordBlock"]) -> "RecordBlock":
+        """Concatenate blocks that are each in log order and not empty. The result has only their own bytes."""
+        if not blocks:
+            return EMPTY
+        pieces, shifts, counts, size = [], [], [], 0
+        for block in blocks:
+            begin, end = block.table.item(0, KEY_AT), block.table.item(-1, END_AT)
+            pieces.append(memoryview(block.data)[begin:end])
+            shifts.append(size - begin)
+            counts.append(len(block.table))
+            size += end - begin
+        table = np.concatenate([block.table for block in blocks])
+        table[:, KEY_AT:] += np.array(shifts).repeat(counts)[:, None]
+        return cls(table, b"".join(pieces))
+
+    def __len__(self) -> int:
+        return len(self.table)
+
+    def __getitem__(self, rows: slice | Ints | npt.NDArray[np.bool_]) -> "RecordBlock":
+        """Return some of the rows. They share the buffer."""
+        return RecordBlock(self.table[rows], self.data)
+
+    # --- blocks in log order ------------------------------------------------------------------------------------------
+
+    @property
+    def first_offset(self) -> int:
+        """The offset of the first record."""
+        return self.table.item(0, OFFSET)
+
+    @property
+    def end_offset(self) -> int:
+        """The offset after the last record."""
+        return self.table.item(-1, OFFSET) + 1
+
+    @property
+    def size(self) -> int:
+        """The number of bytes from the first record to the last."""
+        return self.table.item(-1, END_AT) - self.table.item(0, KEY_AT)
+
+    def count_below(self, offset: int) -> int:
+        """Return the number of records before an offset."""
+        first, last, count = self.table.item(0, OFFSET), self.table.item(-1, OFFSET), len(self.table)
+        if offset > last:
+            return count
+        return max(0, offset - first) if last - first < count else int(self.offsets.searchsorted(offset))
+
+    # --- columns ------------------------------------------------------------------------------------------------------
+
+    @property
+    def offsets(self) -> Ints:
+        """The offsets."""
+        return self.table[:, OFFSET]
+
+    @property
+    def timestamps(self) -> Ints:
+        """The timestamps in milliseconds."""
+        return self.table[:, TIMESTAMP]
+
+    @property
+    def crcs(self) -> Ints:
+        """The crc32 of each value."""
+        return self.table[:, CRC]
+
+    def keys(self) -> list[bytes | None]:
+        """Return the keys."""
+        return self._bytes(KEY_AT, KEY_SIZE)
+
+    def values(self) -> list[bytes | None]:
+        """Return the values."""
+        return self._bytes(VALUE_AT, VALUE_SIZE)
+
+    def _bytes(self, starts: int, sizes: int) -> list[bytes | None]:
+        data, spans = self.data, zip(self.table[:, starts].tolist(), self.table[:, sizes].tolist(), strict=True)
+        return [None if size < 0 else data[at : at + size] for at, size in spans]
+
+    def headers(self) -> list[Headers]:
+        """Return the headers of each record."""
+        data = self.data
+        return [decode_headers(data, at) if data[at] else () for at in self.table[:, HEADERS_AT].tolist()]
+
+    def records(self, at: Partition) -> list[Record]:
+        """Return the records as objects."""
+        columns = self.offsets.tolist(), self.keys(), self.values(), self.headers(), self.timestamps.tolist()
+        return records_of(at[:2], at.topic_id, *columns)
+
+
+EMPTY = RecordBlock(np.zeros((0, WIDTH), np.int64), b"")
+Fetched = list[tuple[Partition, RecordBlock]]
+"""The result of a poll: blocks in log order, none of them empty. A partition may have several."""
+
+
+def blocks_of(records: Sequence[Record]) -> Fetched:
+    """Convert the result of `Transport.poll`."""
+    return [(Partition(*at), RecordBlock.of(list(run))) for at, run in groupby(records, _PARTITION)]
+
+
+def poll_blocks(transport: Transport, timeout_s: float) -> Fetched:
+    """Poll any transport for blocks. A wrapper or subclass that replaces only `poll` still sees every record."""
+    for owner in (transport, *type(transport).__mro__):
+        members = getattr(owner, "__dict__", ())
+        if "poll_blocks" in members:
+            return transport.poll_blocks(timeout_s)  # type: ignore[attr-defined,no-any-return]
+        if "poll" in members:
+            break
+    records = transport.poll(timeout_s)
+    found = blocks_of(records)
+    records.clear()  # A timeout in kafka-python leaves the calling frames in a reference cycle, which would keep these.
+    return found

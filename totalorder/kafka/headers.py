@@ -1,0 +1,44 @@
+"""Kafka's encoding of a record's headers: their count, then each name and value after its length."""
+
+Headers = tuple[tuple[str, bytes | None], ...]
+
+
+def encode_headers(headers: Headers) -> bytes:
+    """Encode the headers of one record."""
+    if not headers:
+        return b"\0"
+    pieces = [_varint(len(headers))]
+    for name, value in headers:
+        raw = name.encode("utf-8", "replace")
+        pieces += (_varint(len(raw)), raw, _varint(-1 if value is None else len(value)), value or b"")
+    return b"".join(pieces)
+
+
+def decode_headers(data: bytes, at: int) -> Headers:
+    """Decode the headers that start at index `at`. Their lengths must have been checked."""
+    count, at = _read_varint(data, at)
+    headers = []
+    for _ in range(count):
+        size, at = _read_varint(data, at)
+        name = data[at : at + size].decode("utf-8", "replace")
+        size, at = _read_varint(data, at + size)
+        headers.append((name, None if size < 0 else data[at : at + size]))
+        at += max(size, 0)
+    return tuple(headers)
+
+
+def _varint(number: int) -> bytes:
+    number, encoded = number << 1 ^ number >> 63, bytearray()
+    while number > 127:
+        encoded.append(number & 127 | 128)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)
+
+
+def _read_varint(data: bytes, at: int) -> tuple[int, int]:
+    number = shift = 0
+    while (byte := data[at]) > 127:
+        number, shift, at = number | (byte & 127) << shift, shift + 7, at + 1
+    number |= byte << shift
+    return number >> 1 ^ -(number & 1), at + 1
