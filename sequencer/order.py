@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.sequencer.wire.arrays import differences
+from totalorder.sequencer.wire.arrays import decreases, differences, running_max
 from totalorder.sequencer.wire.stamps import KafkaTopic
 
 Ints = npt.NDArray[np.int64]
@@ -46,13 +46,13 @@ def pi_order(
     starts = np.flatnonzero(new_rank | (differences(partition[in_partition], _NONE) != 0))
     slices, tau = slice_[in_partition], timestamp_ms[in_partition]
     has_slices = _varies(slice_)
-    if has_slices and len(falls := _falls(slices, starts)):
+    if has_slices and len(falls := decreases(slices, starts)):
         raise SliceFalls(int(in_partition[falls[0]]))
     if time_ms is not None:
         tau = np.minimum(tau, time_ms)
     elif has_slices:
         starts = np.union1d(starts, np.flatnonzero(differences(slices, _NONE)))
-    _let_none_fall(tau, starts)
+    running_max(tau, starts)
     # The sorts are stable, so ties stay ordered by topic, partition and offset.
     by_tau = np.argsort(tau, kind="stable")
     return in_partition[by_tau[np.argsort(slices[by_tau], kind="stable")] if has_slices else by_tau]
@@ -66,19 +66,3 @@ def ranks_by_name(topics: Sequence[KafkaTopic]) -> Ints:
 
 def _varies(column: Ints) -> bool:
     return bool((column != column[:1]).any())
-
-
-def _falls(column: Ints, starts: Ints) -> Ints:
-    """Returns the indexes at which the value decreases within a partition. `starts` are the partitions' first rows."""
-    falls = np.empty(len(column), dtype=np.bool_)
-    np.less(column[1:], column[:-1], out=falls[1:])
-    falls[starts] = False
-    return np.flatnonzero(falls)
-
-
-def _let_none_fall(tau: Ints, starts: Ints) -> None:
-    """Replaces each value with the running maximum since the last of `starts`. Most runs are already sorted."""
-    bounds = np.append(starts, len(tau))
-    for number in set(np.searchsorted(starts, _falls(tau, starts), side="right").tolist()):
-        one = tau[bounds[number - 1] : bounds[number]]
-        np.maximum.accumulate(one, out=one)

@@ -136,8 +136,9 @@ class SiteBatch(RowBatch[Item]):
         """The site of each event."""
         return [cast("SiteEvent[Any]", event).site for event in self._events]
 
-    def to_arrow(self) -> "pa.Table":
+    def to_arrow(self, *, headers: bool = False) -> "pa.Table":
         """Return a table like `EventBatch.to_arrow`, with `site` as its first column."""
         import pyarrow as pa
 
-        return super().to_arrow().add_column(0, "site", pa.array(self.site, pa.string()).dictionary_encode())
+        table = super().to_arrow(headers=headers)
+        return table.add_column(0, "site", pa.array(self.site, pa.string()).dictionary_encode())

@@ -3,16 +3,18 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, reduce
 from itertools import chain, compress, groupby, islice, repeat
-from operator import attrgetter, index, itemgetter
-from typing import TYPE_CHECKING, Any, Generic, Self, cast, overload
+from operator import attrgetter, iadd, index
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
 
 import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import Error
-from totalorder.kafka.transport import Record
+from totalorder.kafka.block import EMPTY, RecordBlock
+from totalorder.sequencer.wire.arrays import numbered
+from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.delivery.rows import Rows
 from totalorder.subscriber.event import Event, Handed, Lost, TypedEvent, events_of, position_of
@@ -21,10 +23,8 @@ from totalorder.subscriber.position import Position
 if TYPE_CHECKING:
     import pyarrow as pa
 
+T = TypeVar("T")
 Ints = npt.NDArray[np.int64]
-_KEY, _VALUE, _HEADERS, _TIMESTAMP_MS = (
-    itemgetter(Record._fields.index(name)) for name in ("key", "value", "headers", "timestamp_ms")
-)
 
 
 class EventBatch(Generic[Handed]):
@@ -161,40 +161,40 @@ class EventBatch(Generic[Handed]):
         return replace(rows, table=table)
 
     @property
-    def _records(self) -> Iterator[Record]:
-        return cast("Iterator[Record]", chain.from_iterable(part.handles for part in self._parts))
+    def _columns(self) -> list[EventColumns]:
+        return [part.columns for part in self._parts]
 
     @cached_property
     def topic(self) -> list[str]:
         """The pub/sub topic of each event."""
-        return [part.names[topic] for part in self._parts for topic in part.rows.topic.tolist()]
+        return _listed(part.topics() for part in self._columns)
 
     @cached_property
     def partition(self) -> Ints:
         """The Kafka partition of each event."""
-        numbers, place = np.unique(self._rows.source, return_inverse=True)
-        sources = self._parts[0].sources if self._parts else []
-        return np.array([sources[number].partition for number in numbers.tolist()], dtype=np.int64)[place]
+        return _joined(part.partitions() for part in self._columns)
 
-    @property
+    @cached_property
     def offset(self) -> Ints:
         """The Kafka offset of each event."""
-        return self._rows.offset
+        offsets = _joined(part.records.offsets for part in self._columns)
+        offsets.flags.writeable = not self._parts  # like `n` and `g`
+        return offsets
 
     @cached_property
     def key(self) -> list[bytes | None]:
         """The record key of each event."""
-        return list(map(_KEY, self._records))
+        return _listed(part.records.keys() for part in self._columns)
 
     @cached_property
     def value(self) -> list[bytes | None]:
         """The record value of each event."""
-        return list(map(_VALUE, self._records))
+        return _listed(part.records.values() for part in self._columns)
 
     @cached_property
     def headers(self) -> list[tuple[tuple[str, bytes | None], ...]]:
         """The headers of each event, as pairs of name and value."""
-        return list(map(_HEADERS, self._records))
+        return _listed(part.records.headers() for part in self._columns)
 
     @property
     def n(self) -> Ints:
@@ -209,10 +209,13 @@ class EventBatch(Generic[Handed]):
     @cached_property
     def timestamp_ms(self) -> Ints:
         """The Kafka timestamp of each event, in milliseconds since the Unix epoch."""
-        return np.fromiter(map(_TIMESTAMP_MS, self._records), dtype=np.int64, count=len(self))
+        return _joined(part.records.timestamps for part in self._columns)
 
-    def to_arrow(self) -> "pa.Table":
+    def to_arrow(self, *, headers: bool = False) -> "pa.Table":
         """Convert the batch to an Arrow table.
+
+        Args:
+            headers: Whether to add the column `headers`, a list of structs with `key` (string) and `value` (binary).
 
         Returns:
             A table with the columns `topic` (dictionary-encoded), `partition`, `offset`, `key` and `value` (binary),
@@ -220,14 +223,29 @@ class EventBatch(Generic[Handed]):
         """
         import pyarrow as pa
 
+        from totalorder.kafka import arrow
+
+        parts = self._columns
+
+        def payload(name: str, convert: Callable[[RecordBlock], Any]) -> Any:
+            if parts:
+                return pa.concat_arrays([convert(part.records) for part in parts])
+            return pa.array(getattr(self, name), convert(EMPTY).type)
+
+        def topics(part: EventColumns) -> Any:
+            ids, places = numbered(part.topic, size=int(part.topic.max()) + 1)
+            return pa.array([part.names[number] for number in ids.tolist()], pa.string()).take(places)
+
+        topic = pa.concat_arrays(list(map(topics, parts))) if parts else pa.array(self.topic, pa.string())
         columns: dict[str, Any] = {
-            "topic": pa.array(self.topic, pa.string()).dictionary_encode(),
+            "topic": topic.dictionary_encode(),
             "partition": pa.array(self.partition),
             "offset": pa.array(self.offset),
-            "key": pa.array(self.key, pa.binary()),
-            "value": pa.array(self.value, pa.binary()),
+            "key": payload("key", arrow.keys),
+            "value": payload("value", arrow.values),
             **({"g": pa.array(self.g), "n": pa.array(self.n)} if self._is_stamped else {}),
             "timestamp": pa.array(self.timestamp_ms).cast(pa.timestamp("ms", tz="UTC")),
+            **({"headers": payload("headers", arrow.headers)} if headers else {}),
         }
         return pa.table(columns)
 
@@ -236,10 +254,20 @@ class EventBatch(Generic[Handed]):
         return True
 
 
+def _listed(parts: Iterable[list[T]]) -> list[T]:
+    return reduce(iadd, parts, [])
+
+
+def _joined(parts: Iterable[Ints]) -> Ints:
+    return np.concatenate([EMPTY.offsets, *parts])
+
+
 def _column(name: str, *, is_numeric: bool = False) -> Any:
     """Return a RowBatch's version of a column of EventBatch."""
 
     def column(batch: "RowBatch[Any]") -> list[Any] | Ints:
+        if name not in ("n", "g") and batch._columns:
+            return cast("list[Any] | Ints", getattr(EventBatch, name).func(batch))
         values = list(map(attrgetter(name), batch._events))
         return np.array(values, dtype=np.int64) if is_numeric else values
 
@@ -273,6 +301,11 @@ class RowBatch(EventBatch[Handed]):
         deserializer = self._deserializer
         events = self._events if deserializer is None else (each._with_payload(deserializer) for each in self._events)
         return cast("Iterator[Handed]", chain(self.lost, events))
+
+    @property
+    def _columns(self) -> list[EventColumns]:
+        """The events as columns if a subclass has them in that form, and otherwise nothing."""
+        return []
 
     def _of(self, lost: tuple[Lost, ...], events: Sequence[Event]) -> Self:
         batch = object.__new__(type(self))  # the constructors of the subclasses differ

@@ -3,10 +3,9 @@
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, wraps
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self
 
 from totalorder.errors import Error, PayloadError
-from totalorder.kafka.transport import Record
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, PassedOver, Tag
 from totalorder.subscriber.position import Position
 
@@ -16,7 +15,7 @@ else:
     from typing import TypeVar
 
 P = TypeVar("P")
-_AT_ONCE = 64
+AT_ONCE = 64
 """The number of Event objects built in one step. It is small because the caller may want only one."""
 _MOST_ERROR_CHARS = 1_000
 """Error texts are truncated to this length because they may quote a whole payload."""
@@ -143,28 +142,18 @@ def position_of(origin: Position | None, g: int) -> Position:
 
 
 def events_of(block: Deliveries, origin: Position | None) -> Iterator[Event]:
-    """Yield the events of a block whose handles are Kafka records. Their positions refer to `origin`."""
-    starts = range(0, len(block), _AT_ONCE)
-    parts = (block.part(start, min(start + _AT_ONCE, len(block))) for start in starts)
+    """Yield the events of a block. Their positions refer to `origin`."""
+    starts = range(0, len(block), AT_ONCE)
+    parts = (block.part(start, min(start + AT_ONCE, len(block))) for start in starts)
     return chain.from_iterable(_made(part, origin) for part in parts)
 
 
 def _made(block: Deliveries, origin: Position | None) -> Iterator[Event]:
     """Build events column by column, so that only `entries` runs Python code per event. `Event(...)` is slower."""
     rows, names, through = block.rows, block.names, block.delivered_through
-    topics, ns, gs = rows.table[:3].tolist()
-    records = cast("list[Record]", block.handles)
-    kafka_topics, partitions, offsets, keys, values, headers, times, topic_ids = zip(*records, strict=True)
+    ns, gs = rows.table[1:3].tolist()
     fields = zip(
-        [names[topic] for topic in topics],
-        kafka_topics,
-        topic_ids,
-        partitions,
-        offsets,
-        keys,
-        values,
-        headers,
-        times,
+        *block.columns.fields(),
         ns,
         gs,
         [{names[other]: least for other, least in gates} for gates in rows.each_gates()],

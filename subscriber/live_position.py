@@ -1,6 +1,7 @@
 """`LivePosition`: a point in the total order that is known before its stamp (see docs/adr/0046)."""
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, Self, cast
 from zlib import crc32
@@ -289,6 +290,11 @@ def scope_of(topics: frozenset[str], pattern: str | None) -> int:
 def fold(checksum: int, topic: int, partition: int, offset: int, crc: int) -> int:
     """Return the checksum of a sequence of events after one more. The empty sequence has 0."""
     return (checksum * _BASE + topic + (partition << 16) + offset * _SPREAD + crc) % _PRIME
+
+
+def fold_all(checksum: int, events: Iterable[tuple[int, int, int]]) -> list[int]:
+    """Return the checksum after each event. Its parts are `fold(0, topic, partition, 0, 0)`, its offset and crc32."""
+    return [checksum := (checksum * _BASE + at + offset * _SPREAD + crc) % _PRIME for at, offset, crc in events]
 
 
 def without_prefix(checksum: int, prefix: int, events: int) -> int:

@@ -14,6 +14,7 @@ from totalorder.bench.bytes.scalar import without_entries
 from totalorder.bench.domain import EVENTS, Domain
 from totalorder.bench.timing import timed
 from totalorder.bench.workload import Workload
+from totalorder.kafka.block import CRC, OFFSET, WIDTH, RecordBlock
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.wire.control import Grant
 from totalorder.sequencer.wire.position import partitions_of
@@ -114,8 +115,9 @@ def _publish(machine: DeliveryMachine, batch: Batch) -> None:
     for partition in np.unique(batch.partition).tolist():
         at = np.flatnonzero(batch.partition == partition)
         topics = [batch.topics[topic] for topic in batch.topic[at].tolist()]
-        offsets, crcs = batch.offset[at].tolist(), batch.crc[at].tolist()
-        machine.events(Source(*EVENTS, partition), EventBlock(offsets, topics, crcs, [None] * len(at)))
+        table = np.zeros((len(at), WIDTH), np.int64)
+        table[:, OFFSET], table[:, CRC] = batch.offset[at], batch.crc[at]
+        machine.events(EventBlock(Source(*EVENTS, partition), RecordBlock(table, b""), topics))
 
 
 def _deliveries(machine: DeliveryMachine, batch: Batch, stamps: Iterable[StampedBatch], number: int) -> list[int]:

@@ -48,6 +48,24 @@ def differences(column: Ints, before: int) -> Ints:
     return found
 
 
+def decreases(column: Ints, starts: Ints) -> Ints:
+    """Returns the indexes at which the value decreases within a run. `starts` are the runs' first indexes."""
+    is_lower = np.empty(len(column), dtype=np.bool_)
+    np.less(column[1:], column[:-1], out=is_lower[1:])
+    is_lower[starts] = False
+    return is_lower.nonzero()[0]
+
+
+def running_max(column: Ints, starts: Ints) -> None:
+    """Replaces each value with the running maximum since the last of `starts`. Most runs are already sorted."""
+    if not len(lower := decreases(column, starts)):
+        return
+    bounds = np.append(starts, len(column))
+    for number in set(np.searchsorted(starts, lower, side="right").tolist()):
+        one = column[bounds[number - 1] : bounds[number]]
+        np.maximum.accumulate(one, out=one)
+
+
 def spans(starts: Ints, lengths: Ints) -> Ints:
     """Concatenates `range(start, start + length)` for each start and length."""
     before = np.cumsum(lengths) - lengths

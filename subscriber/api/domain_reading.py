@@ -35,7 +35,7 @@ class StampedReadingSource(DomainSource, ReadingSource):
         self._delivered = self._losses = 0
         try:
             self._feed = self._open_feed()
-            self.has_fast_path = self._feed is self.session and self.selection is None
+            self.has_fast_path = self.selection is None
             self.session.start()
             if (topics := self.session.machine.kafka_topics) and options.warn_unseen and self._topic_list is not None:
                 warn_of_unread(topics, self._topic_list, self.transport)
@@ -48,10 +48,9 @@ class StampedReadingSource(DomainSource, ReadingSource):
 
     def take_at_once(self) -> Any:
         """See Source."""
-        if not isinstance(self.session.ready.made, Event):
-            return None
-        self._delivered += 1
-        return self.session.confirm_next()
+        event = self._feed.at_once()
+        self._delivered += event is not None
+        return event
 
     def _is_ready(self) -> bool:
         return bool(self._feed.available)

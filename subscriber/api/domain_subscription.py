@@ -65,8 +65,8 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=options.id, wall_clock=options.wall_clock)
         try:
             self._feed = self._open_feed()
-            self.has_fast_path = self._feed is self.session and self.selection is None
-            self.take_at_once = self.session.at_once  # type: ignore[method-assign]
+            self.has_fast_path = self.selection is None
+            self.take_at_once = self._feed.at_once  # type: ignore[method-assign]
             self.session.start(choice)
             self._warn_of_unseen()
         except BaseException:

@@ -8,7 +8,7 @@ from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.position import Progress
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.events import Events
-from totalorder.subscriber.delivery.rows import Rows, counts, groups
+from totalorder.subscriber.delivery.rows import BySource, Rows, counts, groups
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
 from totalorder.subscriber.delivery.topic_sets import TopicSets
@@ -182,10 +182,10 @@ class AckTracker:
         self.g = max(self.g, int(item.g.max()))
         for topic, at in groups(item.topic):
             self.clock[topic] = int(item.n[at][-1])
-        for number, at in groups(item.source):
-            offsets = item.offset[at]
-            self.sources[self._events.sources[number]] = int(offsets[-1]) + 1
-            self._events.owed[number].acknowledge(len(offsets))
+        grouped = BySource(item)
+        for number, start, end in grouped.spans:
+            self.sources[self._events.sources[number]] = grouped.offset.item(end - 1) + 1
+            self._events.owed[number].acknowledge(end - start)
         self._stamps.acknowledge(item.mark)
 
     def _pass(self, switch: TopicSetChange) -> None:

@@ -2,9 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
+from totalorder.kafka.block import RecordBlock
+from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.rows import Rows
 
 Tag = Literal["redelivered", "out_of_order"]
@@ -15,7 +18,7 @@ class Deliveries:
     """Deliver these events to the application next, in this order.
 
     Event r is row r of `rows` and has delivery number `first + r`. Delivery numbers start at 1 and also count
-    DeliverLost and DeliverCompacted. `handles[r]` is the object that was passed in with the event. `sources` lists the
+    DeliverLost and DeliverCompacted. Its Kafka record is row r of `records`. `sources` lists the
     event partitions by number and `names` the topics by id. A previous process may have delivered events up to g
     `delivered_through`.
 
@@ -23,29 +26,44 @@ class Deliveries:
     has not advanced since the previous event of the row's topic.
     """
 
-    __slots__ = ("delivered_through", "first", "handles", "names", "rows", "sources")
+    __slots__ = ("delivered_through", "first", "names", "records", "rows", "sources")
 
     def __init__(
         self,
         *,
         rows: Rows,
-        handles: list[object],
+        records: RecordBlock,
         first: int,
         sources: Sequence[Source],
         names: Mapping[int, str],
         delivered_through: int,
     ) -> None:
-        self.rows, self.handles, self.first = rows, handles, first
+        self.rows, self.records, self.first = rows, records, first
         self.sources, self.names, self.delivered_through = sources, names, delivered_through
 
     def __len__(self) -> int:
-        return len(self.handles)
+        return len(self.records)
+
+    @property
+    def columns(self) -> EventColumns:
+        """The events without their stamps."""
+        return EventColumns(self.records, self.rows.source, self.sources, self.rows.topic, self.names)
+
+    def __getstate__(self) -> tuple[None, dict[str, Any]]:
+        """A pickled EventBatch holds a Record for each event, and no bytes of other events."""
+        _, topic, topic_id, *others = self.columns.fields()
+        state = {name: getattr(self, name) for name in self.__slots__ if name != "records"}
+        return None, state | {"handles": list(map(Record, topic, *others, topic_id))}
+
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        fields = dict(state[1])
+        Deliveries.__init__(self, records=RecordBlock.of(fields.pop("handles")), **fields)
 
     def part(self, start: int, end: int) -> "Deliveries":
         """Return the events `start:end`."""
         return Deliveries(
             rows=self.rows.part(start, end),
-            handles=self.handles[start:end],
+            records=self.records[start:end],
             first=self.first + start,
             sources=self.sources,
             names=self.names,

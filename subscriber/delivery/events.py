@@ -1,14 +1,13 @@
 """Tracks the event partitions: where each is read, its buffered events, and its pending stamped offsets."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import pairwise
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import Contradiction
+from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery.effects import (
@@ -18,23 +17,25 @@ from totalorder.subscriber.delivery.effects import (
     ResumeEvents,
     StopEvents,
 )
+from totalorder.subscriber.delivery.event_partition import (
+    GONE,
+    Bools,
+    EventPartition,
+    Ints,
+    MissingEvent,
+    altered_value,
+    held_of,
+    place,
+    release,
+    source_name,
+    statuses,
+)
 from totalorder.subscriber.delivery.partition import StampsPartition
 from totalorder.subscriber.delivery.pending import PendingOffsets
-from totalorder.subscriber.delivery.rows import Rows, among, groups
+from totalorder.subscriber.delivery.rows import BySource, Rows, among, groups
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
-Ints = npt.NDArray[np.int64]
-Bools = npt.NDArray[np.bool_]
-GONE = 2**63 - 1
-"""Greater than any offset. Used as the start offset of a deleted topic."""
-NOT_YET, LOST, HERE, COMPACTED = 0, 1, 2, 3
-"""The status of a stamped event.
-
-NOT_YET: it, or an earlier event, has not arrived, or it is missing for a reason that is not known yet. LOST: Kafka has
-deleted it. HERE: it is the next event of its partition once all earlier ones are delivered. COMPACTED: log compaction
-has removed it.
-"""
 _UNKNOWN = -1
 _OFFSET_TOPIC_G = [4, 0, 2]
 """Row indexes into Rows.table."""
@@ -43,134 +44,15 @@ NONE: Ints = np.zeros((3, 0), dtype=np.int64)
 
 
 class EventBlock(NamedTuple):
-    """Records of one event partition in log order, as columns.
+    """The next records of one event partition, in log order. There is at least one.
 
-    `topics` are the pub/sub topics, with None for a record that has none. `crcs` are the crc32 of the values. `handles`
-    are opaque objects that are returned with the deliveries.
-    """
-
-    offsets: Sequence[int]
-    topics: Sequence[str | None]
-    crcs: Sequence[int]
-    handles: list[object]
-
-
-class MissingEvent(NamedTuple):
-    """The stamped event that delivery needs next and that has not arrived, although records below `received_to` have.
-
-    If `offset` is below `received_to`, or the consumer has passed it, the record was removed from within the log. The
-    same describes an event that has arrived but has no stamp, because it was missing when the sequencer read the log.
+    `topics` has the pub/sub topic of each record, with None for one that has none. If it is absent, all records belong
+    to their Kafka topic.
     """
 
     source: Source
-    offset: int
-    received_to: int
-
-
-@dataclass(eq=False)
-class EventPartition:
-    """The state of an event partition being read. No pending event lies below `delivered_to`."""
-
-    source: Source
-    read_from: int
-    received_to: int
-    owed: PendingOffsets
-    delivered_to: int = 0
-    ready_batch: int = 0
-    """If not 0, the first offset to read is certain only once all stamps up to this batch are known."""
-    paused: bool = False
-    closed: bool = False
-    """Whether the partition will get no more stamps."""
-    held: Ints = field(default_factory=lambda: np.zeros((3, 0), np.int64))
-    """The offset, topic id and crc32 of each buffered event, in offset order."""
-    handles: list[object] = field(default_factory=list)
-    lost: list[tuple[int, int]] = field(default_factory=list)
-    """Offset ranges in which a record that has not arrived is lost."""
-    compacted_to: int = 0
-    """Below this offset, a record that has not arrived and is not lost was removed by compaction."""
-
-    def lose(self, begin: int, end: int) -> None:
-        """Record that the records of `begin:end` are lost, unless they have arrived."""
-        self.lost = [(first, until) for first, until in self.lost if until > self.delivered_to]
-        if self.lost and self.lost[-1][0] <= begin <= self.lost[-1][1] <= end:
-            begin, _ = self.lost.pop()
-        self.lost.append((begin, end))
-        self.received_to = max(self.received_to, end)
-
-    def remove(self, end: int, *, is_compacted: bool) -> None:
-        """Record why the log has no other records below `end` than those that have arrived."""
-        if is_compacted:
-            self.compacted_to, self.received_to = max(self.compacted_to, end), max(self.received_to, end)
-        else:
-            self.lose(self.compacted_to, end)
-
-    def missing(self, offset: int) -> MissingEvent | None:
-        """Describe the next pending offset if its event has not arrived and is not known to be lost or compacted."""
-        if self.ready_batch or (self.handles and self.held[0, 0] <= offset):
-            return None
-        if offset < self.compacted_to or any(begin <= offset < end for begin, end in self.lost):
-            return None
-        return MissingEvent(self.source, offset, self.received_to)
-
-    def hold(self, held: Ints, handles: list[object]) -> None:
-        """Append events to the buffer."""
-        assert held.shape[1] == len(handles), "each buffered event must have a handle"
-        rises = not self.handles or held[0, 0] > self.held[0, -1]
-        assert rises, f"the buffered offsets of {source_name(self.source)} do not increase"
-        self.held = np.concatenate((self.held, held), axis=1) if self.handles else held
-        self.handles += handles
-
-    def keep(self, wanted: Bools) -> None:
-        """Discard the buffered events that are not `wanted`."""
-        if not wanted.all():
-            self.held = self.held[:, wanted]
-            self.handles = [self.handles[at] for at in np.flatnonzero(wanted).tolist()]
-
-    def release(self, count: int) -> list[object]:
-        """Remove the first `count` buffered events and return their handles."""
-        assert count <= len(self.handles), (
-            f"{count} events of {source_name(self.source)} are released, but fewer are buffered"
-        )
-        released, self.handles = self.handles[:count], self.handles[count:]
-        self.held = self.held[:, count:]
-        return released
-
-    def check_whole(self, max_buffered: int) -> None:
-        """Check expensive invariants (sequencer/wire/invariants.py)."""
-        name, offsets = source_name(self.source), self.held[0]
-        assert self.held.shape == (3, len(self.handles)), f"{name} has different numbers of events and handles"
-        assert (offsets[1:] > offsets[:-1]).all(), f"the buffered offsets of {name} do not increase"
-        assert not len(offsets) or offsets[-1] < self.received_to, f"{name} buffers an offset that has not arrived"
-        assert len(offsets) < max_buffered or self.paused, f"{name} buffers {len(offsets)} events but is not paused"
-        assert not self.paused or len(offsets) > max_buffered // 2, f"{name} is paused with only {len(offsets)} events"
-        self.owed.check_whole()
-
-    def found_after(self, offset: int) -> int:
-        """Return the known offset at which reading resumed after a lost one, or GONE if the topic was deleted."""
-        at = int(np.searchsorted(self.held[0], offset))
-        return int(self.held[0, at]) if at < len(self.handles) else self.received_to
-
-    def statuses(self, offsets: Ints) -> npt.NDArray[np.int8]:
-        """Return the status of each of the next pending offsets."""
-        if self.ready_batch or not (self.handles or offsets[0] < self.received_to):
-            return np.zeros(len(offsets), dtype=np.int8)
-        held = self.held[0]
-        same = min(len(held), len(offsets))
-        if np.array_equal(held[:same], offsets[:same]):
-            # The common case: the buffer matches the next offsets, and has none of the further ones.
-            return np.concatenate((np.full(same, HERE), self._absent(offsets[same:]))).astype(np.int8)
-        at = np.searchsorted(held, offsets)
-        here = held.take(at, mode="clip") == offsets
-        # A buffered event without a stamp blocks later ones: only events taken in this call may precede an offset.
-        is_next = at == np.cumsum(here) - here
-        return np.where(is_next, np.where(here, HERE, self._absent(offsets)), NOT_YET).astype(np.int8)
-
-    def _absent(self, offsets: Ints) -> Ints:
-        """Return the status that each offset has if its event is not buffered."""
-        found = np.where(offsets < self.compacted_to, COMPACTED, NOT_YET)
-        for begin, end in self.lost:
-            found[(begin <= offsets) & (offsets < end)] = LOST
-        return found
+    records: RecordBlock
+    topics: Sequence[str | None] | None = None
 
 
 class Events:
@@ -221,12 +103,12 @@ class Events:
     @property
     def held(self) -> int:
         """The number of buffered events."""
-        return sum(len(state.handles) for state in self.read.values())
+        return sum(state.records.count for state in self.read.values())
 
     @property
-    def heads(self) -> list[object]:
-        """The handle of the first buffered event of each partition that has one."""
-        return [state.handles[0] for state in self.read.values() if state.handles]
+    def head_times(self) -> list[int]:
+        """The timestamp of the first buffered event of each partition that has one."""
+        return [state.records.first_timestamp for state in self.read.values() if state.records.count]
 
     def oldest_pending(self, source: Source) -> int | None:
         """Return the first stamped offset that is not acknowledged."""
@@ -245,7 +127,7 @@ class Events:
             state.read_from = state.received_to = offset
             state.lost, state.compacted_to = [], 0
             self._unstamped.pop(source, None)
-            state.release(len(state.handles))
+            state.release(state.records.count)
             self._resume(state)
         self._effects.append(ReadEvents(source=source, offset=offset))
         return state
@@ -257,7 +139,7 @@ class Events:
             self.begin(source, offset)
         elif self._sets.topic_by != "topic" and again and offset < state.received_to:
             # Events of the new topics were discarded when they were first read.
-            self.begin(source, min(offset, int(state.held[0, 0])) if state.handles else offset)
+            self.begin(source, min(offset, int(state.held[0, 0])) if state.records.count else offset)
 
     def forget_dropped(self) -> None:
         """Stop reading partitions that no set needs."""
@@ -272,46 +154,43 @@ class Events:
         self._effects.append(StopEvents(source=source))
 
     def _resume(self, state: EventPartition) -> None:
-        if state.paused and len(state.handles) <= self._max_buffered // 2:
+        if state.paused and state.records.count <= self._max_buffered // 2:
             state.paused = False
             self._effects.append(ResumeEvents(source=state.source))
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    def take(self, source: Source, block: EventBlock) -> bool:
+    def take(self, block: EventBlock) -> bool:
         """Buffer a partition's next records. Returns False if none was expected."""
-        state = self.read.get(source)
-        if state is None or not block.offsets:
+        source, records, topics = block
+        if (state := self.read.get(source)) is None:
             return False
-        offsets, topics, crcs, handles = block
-        if offsets[0] < state.received_to:
-            begin = sum(offset < state.received_to for offset in offsets)
-            self.repeated += begin
-            if begin == len(offsets):
+        if repeated := records.count_below(state.received_to):
+            self.repeated += repeated
+            if repeated == len(records):
                 return False
-            offsets, topics, crcs, handles = offsets[begin:], topics[begin:], crcs[begin:], handles[begin:]
-        state.received_to = offsets[-1] + 1
-        held = np.empty((3, len(offsets)), dtype=np.int64)
-        held[0], held[1], held[2] = offsets, self._ids(topics), crcs
-        wanted = self._wanted(held, state)
-        if not wanted.all():
-            self._check_unwanted(state, held[0, ~wanted], [topics[at] for at in np.flatnonzero(~wanted).tolist()])
-            held = held[:, wanted]
-            handles = [handles[at] for at in np.flatnonzero(wanted).tolist()]
-        if handles:
-            state.hold(held, handles)
+            records, topics = records[repeated:], topics and topics[repeated:]
+        state.received_to, ids = records.end_offset, self._sets.ids
+        topic = (
+            ids.get(source.topic, _UNKNOWN) if topics is None else [ids.get(name or "", _UNKNOWN) for name in topics]
+        )
+        held = held_of(records, topic)
+        if topics is not None or not self._wants_all(held, state):
+            wanted = self._wanted(held, state)
+            self._check_unwanted(state, held[0], ~wanted, topics)
+            held, records = held[:, wanted], records.only(wanted)
+        if len(records):
+            state.hold(held, records)
             self.check_first(state)
-            if len(state.handles) >= self._max_buffered and not state.paused:
+            if state.records.count >= self._max_buffered and not state.paused:
                 state.paused = True
                 self._effects.append(PauseEvents(source=source))
         return True
 
-    def _ids(self, topics: Sequence[str | None]) -> int | list[int]:
-        """Return the topic ids, or a single id if all records have the same topic, as with `topic_by="topic"`."""
-        ids = self._sets.ids
-        if topics.count(topics[0]) == len(topics):
-            return _UNKNOWN if topics[0] is None else ids.get(topics[0], _UNKNOWN)
-        return [_UNKNOWN if topic is None else ids.get(topic, _UNKNOWN) for topic in topics]
+    def _wants_all(self, held: Ints, state: EventPartition) -> bool:
+        """Check cheaply that events of a single topic are all `_wanted`."""
+        is_active = held.item(1, 0) in self._sets.topics and held.item(0, 0) >= state.delivered_to
+        return is_active and not state.closed and state.source not in self._skipped
 
     def gone(self, source: Source, offset: int) -> bool:
         """Record that Kafka has deleted a partition's records below `offset`. Returns False if that changes nothing."""
@@ -354,12 +233,14 @@ class Events:
             wanted &= ~never | state.owed.has(offsets)
         return wanted
 
-    def _check_unwanted(self, state: EventPartition, offsets: Ints, topics: list[str | None]) -> None:
+    def _check_unwanted(
+        self, state: EventPartition, offsets: Ints, unwanted: Bools, topics: Sequence[str | None] | None
+    ) -> None:
         """Raise Contradiction if a discarded event has a pending stamp."""
-        wrong = np.flatnonzero(state.owed.has(offsets))
+        wrong = np.flatnonzero(unwanted & state.owed.has(offsets))
         if len(wrong):
-            offset = int(offsets[wrong[0]])
-            raise self._mistaken(state, offset, state.owed.topic_of(offset), topics[wrong[0]])
+            offset, topic = int(offsets[wrong[0]]), state.source.topic if topics is None else topics[wrong[0]]
+            raise self._mistaken(state, offset, state.owed.topic_of(offset), topic)
 
     def _mistaken(self, state: EventPartition, offset: int, stamped: int, topic: str | None) -> Contradiction:
         return self._contradicts(
@@ -385,15 +266,16 @@ class Events:
 
     def _passed_first(self, state: EventPartition) -> StampsPartition | None:
         """Return the stamps partition that is complete beyond the first buffered event without having stamped it."""
-        if not state.handles:
+        if not state.records.count:
             return None
-        offset, topic = int(state.held[0, 0]), int(state.held[1, 0])
+        offset, topic = state.held.item(0, 0), state.held.item(1, 0)
         if state.owed.next == offset or topic not in self._sets.topics:
             return None
         dropped = next((switch.g for switch in self._sets.switches if topic not in switch.topics), None)
-        later = state.owed.pending[:, :1].ravel().tolist()
-        if dropped is not None and not (later and offset < later[0] and later[2] <= dropped):
-            return None  # it may come after the change that drops its topic
+        if dropped is not None:
+            later = state.owed.pending[:, :1].ravel().tolist()
+            if not (later and offset < later[0] and later[2] <= dropped):
+                return None  # it may come after the change that drops its topic
         part = self._stamps.holding(topic)
         is_passed = part.frontier.get(state.source, 0) > offset and not state.owed.has(np.array([offset]))[0]
         return part if is_passed else None
@@ -402,12 +284,14 @@ class Events:
 
     def owe(self, rows: Rows, batch: int) -> None:
         """Mark the events of a batch's rows as pending, and make sure that their partitions are read."""
-        for number, at in groups(rows.source):
-            self._add_pending(self.sources[number], number, rows.table[_OFFSET_TOPIC_G][:, at], batch)
+        grouped = BySource(rows)
+        stamped, is_rising = grouped.pending()
+        for number, start, end in grouped.spans:
+            self._add_pending(number, stamped[:, start:end], batch, is_rising=is_rising)
 
-    def _add_pending(self, source: Source, number: int, stamped: Ints, batch: int) -> None:
-        offsets = stamped[0]
-        disorder = self.owed[number].add(stamped)
+    def _add_pending(self, number: int, stamped: Ints, batch: int, *, is_rising: bool) -> None:
+        source = self.sources[number]
+        disorder = self.owed[number].add(stamped, is_rising=is_rising)
         if disorder is not None:
             (offset, _, g), (behind, _, other) = (column.tolist() for column in disorder)
             raise self._contradicts(
@@ -415,11 +299,10 @@ class Events:
                 if offset == behind
                 else f"{place(source, offset)} is stamped as g {g}, but {place(source, behind)} as g {other}"
             )
-        skipped = np.flatnonzero(self._is_skipped(source, offsets))
-        if len(skipped):
+        if source in self._skipped and len(skipped := np.flatnonzero(self._is_skipped(source, stamped[0]))):
             offset, _, g = stamped[:, skipped[0]].tolist()
             raise self._contradicts(f"{place(source, offset)} is stamped as g {g}, but was already reported as lost")
-        state, first = self.read.get(source), int(offsets[0])
+        state, first = self.read.get(source), stamped.item(0, 0)
         if state is None:
             state = self.begin(source, first)
         elif first < state.delivered_to:
@@ -453,34 +336,24 @@ class Events:
 
     def statuses(self, rows: Rows) -> npt.NDArray[np.int8]:
         """Return the status of each row. Rows must be in g order and next in their partitions."""
-        found = np.zeros(len(rows), dtype=np.int8)
-        for number, at in groups(rows.source):
-            state, offsets = self.read[self.sources[number]], rows.offset[at]
-            assert np.array_equal(state.owed.pending[0, : len(offsets)], offsets), "g order must follow offset order"
-            found[at] = state.statuses(offsets)
-        return found
+        return statuses(rows, self._state)
 
-    def release(self, rows: Rows, here: Bools) -> tuple[list[object], list[EventPartition]]:
+    def _state(self, number: int) -> EventPartition:
+        return self.read[self.sources[number]]
+
+    def release(self, rows: Rows, here: Bools) -> tuple[RecordBlock, list[EventPartition]]:
         """Mark rows as delivered. `here` is true for those whose events have arrived.
 
-        Returns the handles, with None for other rows, and the affected partitions, which the caller passes to `go_on`.
+        Returns the records of those, and the affected partitions, which the caller passes to `go_on`.
         """
-        found = np.full(len(rows), None, dtype=object)
-        states = []
-        for number, at in groups(rows.source):
-            state = self.read[self.sources[number]]
-            places = np.arange(len(rows))[at]
-            came = places[here[at]]
-            self._check(rows, came, state)
-            before, state.delivered_to = state.delivered_to, int(rows.offset[places[-1]]) + 1
-            assert before < state.delivered_to, f"{source_name(state.source)} is delivered again below offset {before}"
-            state.owed.deliver(len(places))
-            handles = state.release(len(came))
-            states.append(state)
-            if len(came) == len(rows):
-                return handles, states
-            found[came] = np.fromiter(handles, dtype=object, count=len(handles))
-        return found.tolist(), states
+        released = release(rows, here, self._state)
+        stamped = rows.topic[here]
+        if len(wrong := np.flatnonzero(released.topics != stamped)):
+            topic, _, _, number, offset = rows.table[:5, here][:, wrong[0]].tolist()
+            raise self._mistaken(self._state(number), offset, topic, self._sets.names[released.topics[wrong[0]]])
+        if (altered := altered_value(rows, here, released.records, self.sources)) is not None:
+            raise self._contradicts(altered)
+        return released.records, [state for state, _ in released.counts]
 
     def go_on(self, states: list[EventPartition]) -> None:
         """Check, resume or stop partitions after some of their events were delivered."""
@@ -488,20 +361,6 @@ class Events:
             self.check_first(state)
             self._resume(state)
             self._stop_closed(state)
-
-    def _check(self, rows: Rows, came: Ints, state: EventPartition) -> None:
-        """Raise Contradiction unless the first buffered events match the rows' topics and checksums."""
-        held = state.held[:, : len(came)]
-        wrong = np.flatnonzero(held[1] != rows.topic[came])
-        if len(wrong):
-            offset, topic = held[:2, wrong[0]].tolist()
-            raise self._mistaken(state, offset, int(rows.topic[came[wrong[0]]]), self._sets.names[topic])
-        wrong = np.flatnonzero(held[2] != rows.crc[came])
-        if len(wrong):
-            offset, crc, stamped = int(held[0, wrong[0]]), int(held[2, wrong[0]]), int(rows.crc[came[wrong[0]]])
-            raise self._contradicts(
-                f"{place(state.source, offset)} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}"
-            )
 
     def found_after(self, number: int, offset: int) -> int:
         """Call EventPartition.found_after for partition `number`."""
@@ -584,23 +443,6 @@ def by_source(rows: Rows) -> dict[int, Ints]:
     return {number: rows.table[_OFFSET_TOPIC_G][:, at] for number, at in groups(rows.source)} if len(rows) else {}
 
 
-def runs(found: npt.NDArray[np.int8]) -> Iterator[tuple[int, int, int]]:
-    """Yield the status, start and end of each run of equal statuses. Each lost event is a run of its own."""
-    starts = np.flatnonzero((found[1:] != found[:-1]) | (found[1:] == LOST)) + 1
-    for start, end in pairwise([0, *starts.tolist(), len(found)]):
-        yield int(found[start]), start, end
-
-
 def ranges(answer: Skipped) -> list[tuple[Source, int, int]]:
     """Return the lost offset ranges of a response; there is at most one."""
     return [(Source(answer.topic, answer.topic_id, part), begin, end) for part, (begin, end) in answer.lost.items()]
-
-
-def place(source: Source, offset: int) -> str:
-    """Format an offset of an event partition, for messages."""
-    return f"{source_name(source)}@{offset}"
-
-
-def source_name(source: Source) -> str:
-    """Format an event partition, for messages."""
-    return f"{source.topic}[{source.partition}]"

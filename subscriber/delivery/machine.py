@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import Contradiction, Fenced
+from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.arrays import differences
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Retired, Skipped
 from totalorder.sequencer.wire.invariants import due
@@ -26,17 +27,8 @@ from totalorder.subscriber.delivery.effects import (
     Switched,
     Tag,
 )
-from totalorder.subscriber.delivery.events import (
-    COMPACTED,
-    HERE,
-    LOST,
-    EventBlock,
-    Events,
-    MissingEvent,
-    place,
-    ranges,
-    runs,
-)
+from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, MissingEvent, place, runs
+from totalorder.subscriber.delivery.events import EventBlock, Events, ranges
 from totalorder.subscriber.delivery.order import Found, Line, Order, Pool
 from totalorder.subscriber.delivery.rows import Rows, groups
 from totalorder.subscriber.delivery.stamp_gap import DeliveryProgress, Hole, StampsAfterGap, leap
@@ -151,9 +143,9 @@ class DeliveryMachine:
             self._stamps.regulate(part)
         return self._flush()
 
-    def events(self, source: Source, block: EventBlock) -> list[Effect]:
-        """Process the next records of an event partition."""
-        if not self._over and self._events.take(source, block):
+    def events(self, *blocks: EventBlock) -> list[Effect]:
+        """Process the next records of event partitions."""
+        if not self._over and sum(map(self._events.take, blocks)):
             self._advance()
         return self._flush()
 
@@ -339,12 +331,16 @@ class DeliveryMachine:
         """The number of the last acknowledged delivery."""
         return self._acked.sequence if self._former is None else self._former.acknowledged_sequence
 
+    @property
+    def waiting_stamps(self) -> int:
+        """The number of known stamps whose events are not delivered."""
+        return len(self._order) + sum(part.held_rows for part in self._stamps.parts.values())
+
     def buffered(self) -> BufferSizes:
         """Return the current buffer sizes."""
-        parts = self._stamps.parts.values()
         return BufferSizes(
             events=self._events.held,
-            stamps=len(self._order) + sum(part.held_rows for part in parts),
+            stamps=self.waiting_stamps,
             unacknowledged=self._acked.delivered - self.acknowledged_sequence - self._compacted,
             repeated_batches=self._stamps.repeated,
         )
@@ -379,9 +375,9 @@ class DeliveryMachine:
         return self._events.repeated
 
     @property
-    def heads(self) -> list[object]:
-        """The handle of the first buffered event of each event partition that has one."""
-        return self._events.heads
+    def head_times(self) -> list[int]:
+        """The timestamp of the first buffered event of each event partition that has one."""
+        return self._events.head_times
 
     def waits(self) -> list[Wait]:
         """Return what delivery is waiting for; empty if no event is in flight."""
@@ -586,14 +582,12 @@ class DeliveryMachine:
         self._follow(rows)
         after = {at: self._events.found_after(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()}
         first = self._acked.count(rows, int(np.count_nonzero(found == COMPACTED)))
-        handles, partitions = self._events.release(rows, found == HERE)
-        assert len(handles) == len(rows) == self._acked.delivered - first + 1, (
-            "each delivery must have a handle and a number"
-        )
-        for status, start, end in runs(found):
+        released, partitions = self._events.release(rows, found == HERE)
+        assert len(rows) == self._acked.delivered - first + 1, "each delivery must have a number"
+        for status, start, end, records in runs(found, released):
             run = rows.part(start, end)
             if status == HERE:
-                self._effects.append(self._deliveries(run, handles[start:end], first + start))
+                self._effects.append(self._deliveries(run, records, first + start))
             elif status == LOST:
                 self._effects.append(self._loss(run, first + start, after[start]))
             else:
@@ -619,10 +613,10 @@ class DeliveryMachine:
             raise self._contradicts(f"{event} has g {rows.g[first]}, but delivery has already passed g {passed}")
         self._g = max(self._g, int(rows.g.max()))
 
-    def _deliveries(self, rows: Rows, handles: list[object], first: int) -> Deliveries:
+    def _deliveries(self, rows: Rows, records: RecordBlock, first: int) -> Deliveries:
         return Deliveries(
             rows=rows,
-            handles=handles,
+            records=records,
             first=first,
             sources=self._events.sources,
             names=self._sets.names,

@@ -16,7 +16,7 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.subscriber.delivery.events import NOT_YET
+from totalorder.subscriber.delivery.event_partition import NOT_YET
 from totalorder.subscriber.delivery.rows import Rows, counts, groups
 
 Found = npt.NDArray[np.int8]

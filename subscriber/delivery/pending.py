@@ -24,12 +24,12 @@ class PendingOffsets:
     @property
     def oldest(self) -> int | None:
         """The first offset that is not acknowledged."""
-        return int(self._table[0, self._acknowledged]) if self._acknowledged < self._end else None
+        return self._table.item(0, self._acknowledged) if self._acknowledged < self._end else None
 
     @property
     def next(self) -> int | None:
         """The first offset that is not delivered."""
-        return int(self._table[0, self._delivered]) if self._delivered < self._end else None
+        return self._table.item(0, self._delivered) if self._delivered < self._end else None
 
     @property
     def pending(self) -> Ints:
@@ -44,20 +44,32 @@ class PendingOffsets:
             found |= pending.take(np.searchsorted(pending, offsets), mode="clip") == offsets
         return found
 
+    def has_all(self, begin: int, end: int) -> bool:
+        """Check cheaply that all offsets of `begin:end` are pending. It also returns False after an earlier gap."""
+        if begin >= end:
+            return True
+        if (first := self.next) is None or begin < first:
+            return False
+        last = self._delivered + end - 1 - first
+        return last < self._end and self._table.item(0, last) == end - 1
+
     def topic_of(self, offset: int) -> int:
         """Return the topic id of a pending offset."""
         pending = self.pending
         return int(pending[1, np.searchsorted(pending[0], offset)])
 
-    def add(self, more: Ints) -> tuple[Ints, Ints] | None:
+    def add(self, more: Ints, *, is_rising: bool = False) -> tuple[Ints, Ints] | None:
         """Add columns of offset, topic id and g. They must be in g order and after all delivered events.
 
-        Returns the first two adjacent pending columns whose offset and g do not both increase, or None.
+        Returns the first two adjacent pending columns whose offset and g do not both increase, or None. With
+        `is_rising`, the caller has checked that within `more`.
         """
         self._grow(more.shape[1])
-        before = self._end > self._delivered and self._table[0, self._end - 1] >= more[0, 0]
+        before = self._end > self._delivered and self._table.item(0, self._end - 1) >= more.item(0, 0)
         start, self._end = self._end, self._end + more.shape[1]
         self._table[:, start : self._end] = more
+        if is_rising and not before and (start == self._delivered or self._table.item(2, start - 1) < more.item(2, 0)):
+            return None
         pending = self.pending
         if before:
             pending[:] = pending[:, np.argsort(pending[0], kind="stable")]

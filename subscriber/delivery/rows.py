@@ -113,6 +113,31 @@ class Rows:
             yield gates[start:end]
 
 
+class BySource:
+    """Rows that are sorted by event partition, so that the work for one partition is a slice of a column.
+
+    Attributes:
+        order: The indexes of the rows. Those of one partition are adjacent and ascend.
+        spans: The number of each partition, with its start and end in `order`.
+        offset: The offsets in that order.
+    """
+
+    def __init__(self, rows: Rows) -> None:
+        counts = np.bincount(rows.source)
+        numbers = counts.nonzero()[0]
+        ends = counts[numbers].cumsum().tolist()
+        self.rows, self.order = rows, sorted_order(rows.source, size=len(counts))
+        self.spans: list[tuple[int, int, int]] = list(zip(numbers.tolist(), [0, *ends], ends, strict=False))
+        self.offset: Ints = rows.offset[self.order]
+
+    def pending(self) -> tuple[Ints, bool]:
+        """Return the offsets, topic ids and g in `order`, and whether offsets and g rise within every partition."""
+        table = self.rows.table[[4, 0, 2]].take(self.order, axis=1)
+        rises = (table[0, 1:] > table[0, :-1]) & (table[2, 1:] > table[2, :-1])
+        rises[[end - 1 for _, _, end in self.spans[:-1]]] = True
+        return table, bool(rises.all())
+
+
 def groups(column: Ints) -> Iterator[tuple[int, Ints | slice]]:
     """Yield each distinct value of a non-empty column with its indexes, which are in ascending order."""
     if len(column) <= _FEW:

@@ -4,7 +4,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.delivery.events import EventPartition, Events, place
+from totalorder.subscriber.delivery.event_partition import EventPartition, place
+from totalorder.subscriber.delivery.events import Events
 from totalorder.subscriber.delivery.order import Order
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_sets import TopicSets
@@ -93,7 +94,7 @@ def waits(sets: TopicSets, stamps: Stamps, events: Events, order: Order, through
             found.append(_stamps(stamps, name, source, offset, g))
         else:
             found.append(Wait(kind="event", topic=name, source=source, offset=offset, g=g))
-    unstamped = (_unstamped(sets, stamps, state) for state in events.read.values() if state.handles)
+    unstamped = (_unstamped(sets, stamps, state) for state in events.read.values() if state.records.count)
     return found + [wait for wait in unstamped if wait is not None]
 
 

@@ -3,10 +3,10 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from itertools import groupby
-from operator import itemgetter
 from typing import Protocol
 
 from totalorder.errors import BrokerUnavailable, EventsLost
+from totalorder.kafka.block import Fetched, blocks_of, poll_blocks
 from totalorder.kafka.compacted import read_compacted_to_end
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer, decode_answer
@@ -24,13 +24,11 @@ from totalorder.subscriber.delivery.effects import (
     StopEvents,
     StopStamps,
 )
-from totalorder.subscriber.delivery.events import GONE, MissingEvent
+from totalorder.subscriber.delivery.event_partition import GONE, MissingEvent
+from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.fetch.removed_records import RemovedRecords
 from totalorder.subscriber.fetch.shared import FetchedEvents, SharedReader
 from totalorder.subscriber.fetch.stamps_scanner import first_offset, headers_of
-
-_PLACE = itemgetter(*map(Record._fields.index, ("topic", "partition", "topic_id")))
-"""Returns the partition that a record came from."""
 
 
 class FetchListener(Protocol):
@@ -48,8 +46,8 @@ class FetchListener(Protocol):
         """Process the next batch of a stamps partition, whose parts lie within `offsets`."""
         ...
 
-    def take_events(self, source: Source, records: list[Record], /) -> None:
-        """Process the next records of an event partition."""
+    def take_events(self, blocks: list[EventBlock], /) -> None:
+        """Process the next records of event partitions. They have no `topics` yet."""
         ...
 
     def take_deleted(self, source: Source, offset: int, /) -> None:
@@ -119,12 +117,12 @@ class Fetcher:
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
         self._moved.clear()
-        records = self.poll(timeout_s)
+        fetched = self._poll(timeout_s)
         gone = [at for at in self._events.vanished() if self.event_partitions.pop(at.source, None) is not None]
-        self.give(records)
-        count = len(records)
+        self._give_blocks(fetched)
+        count = sum(len(block) for _, block in fetched)
         # A timeout in kafka-python leaves all calling frames in a reference cycle, which would keep these alive.
-        records.clear()
+        fetched.clear()
         for partition in gone:
             self._fed.take_deleted(partition.source, GONE)
         if self.has_gap:
@@ -156,13 +154,18 @@ class Fetcher:
             self._fed.take_gap(is_open=False)
 
     def poll(self, timeout_s: float) -> list[Record]:
-        """Return new records to pass to `give`. If Kafka has deleted events or cuts, continue after them.
+        """Return new records to pass to `give`."""
+        return [record for at, block in self._poll(timeout_s) for record in block.records(at)]
+
+    def _poll(self, timeout_s: float) -> Fetched:
+        """Return new blocks. If Kafka has deleted events or cuts, continue after them.
 
         The machine decides whether a pending event was lost: the deleted offsets may hold other topics' events, or
         none. Later cuts repeat the information in deleted ones.
         """
         try:
-            return self._events.poll(timeout_s)
+            events = self._events
+            return events.poll(timeout_s) if isinstance(events, SharedReader) else poll_blocks(events, timeout_s)
         except EventsLost as error:
             if not error.gone or error.gone.keys() - self.event_partitions.keys() - {self._cuts.source}:
                 raise
@@ -178,13 +181,20 @@ class Fetcher:
 
     def give(self, records: list[Record]) -> None:
         """Pass records to the listener, including records that were polled outside `pump`."""
-        for _, run in groupby(records, _PLACE):
-            self._give(list(run))
+        self._give_blocks(blocks_of(records))
 
-    def _give(self, records: list[Record]) -> None:
-        """Pass on the records of one partition, unless it has been repositioned since they were fetched."""
-        topic, at = records[0].topic, records[0].at
-        if topic in self._own and topic != self._names.stamps:
+    def _give_blocks(self, fetched: Fetched) -> None:
+        """Pass on the records of each partition, unless it has been repositioned since they were fetched."""
+        for is_own, run in groupby(fetched, lambda each: each[0].topic in self._own):
+            if is_own:
+                for at, block in run:
+                    self._give_own(at, block.records(at))
+            elif blocks := [EventBlock(at.source, block) for at, block in run if at not in self._moved]:
+                self._fed.take_events(blocks)
+
+    def _give_own(self, at: Partition, records: list[Record]) -> None:
+        topic = at.topic
+        if topic != self._names.stamps:
             self.given[at] += len(records)
         if topic == self._names.grants:
             for record in records:
@@ -194,10 +204,8 @@ class Fetcher:
                 if at in self._moved:
                     break
                 self._give_stamps(record)
-        elif topic in self._own:
+        else:
             self._fed.take_others(records)
-        elif at not in self._moved:
-            self._fed.take_events(at.source, records)
 
     def _give_answer(self, record: Record) -> None:
         if record.offset > self._next_answer:

@@ -2,7 +2,7 @@
 
 from totalorder.errors import EventsLost
 from totalorder.subscriber.delivery.effects import DeliverLost
-from totalorder.subscriber.delivery.events import GONE, place
+from totalorder.subscriber.delivery.event_partition import GONE, place
 from totalorder.subscriber.monitoring.monitor import named
 
 GO_ON_WITHOUT = (

@@ -2,11 +2,10 @@
 
 from collections import deque
 from collections.abc import Iterator
-from typing import cast
 
 import numpy as np
 
-from totalorder.kafka.transport import Record
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.event import Event, Lost, events_of
@@ -75,6 +74,19 @@ class ReadyQueue:
         item = self._items[0]
         return item.g if isinstance(item, DeliverLost) else int(item.rows.g[self._at])
 
+    @property
+    def first_sequence(self) -> int:
+        """The delivery number of the first item."""
+        item = self._items[0]
+        return item.sequence if isinstance(item, DeliverLost) else item.first + self._at
+
+    @property
+    def first_record(self) -> tuple[Source, int] | None:
+        """The partition and offset of the first item if it is a stamped event, even a deleted one."""
+        if isinstance(item := self._items[0], DeliverLost):
+            return (item.source, item.begin) if item.n else None
+        return item.sources[item.rows.source.item(self._at)], item.rows.offset.item(self._at)
+
     def block(self, most: int) -> Deliveries | None:
         """Return up to `most` events of the first block, which stay in the queue, or None if no event comes next."""
         item = self._items[0] if self._items else None
@@ -118,8 +130,12 @@ class ReadyQueue:
         end = min(len(item), self._at + most)
         beyond = np.flatnonzero(item.rows.g[self._at : end] > through)
         end = self._at + int(beyond[0]) if len(beyond) else end
-        if end == self._at:
-            return None
+        return None if end == self._at else self.take_block(end - self._at)
+
+    def take_block(self, count: int) -> Deliveries:
+        """Remove and return the first `count` events of those that `block` returns."""
+        item, end = self._items[0], self._at + count
+        assert isinstance(item, Deliveries), "a loss is taken as events"
         taken = item.part(self._at, end)
         self._count -= len(taken)
         self._at, self.made = end, None
@@ -135,7 +151,7 @@ def _size(item: Deliveries | DeliverLost) -> int:
 
 def lag_s(ready: ReadyQueue, machine: DeliveryMachine, hold: Hold | None, now_s: float) -> float:
     """Return the age of the oldest undelivered event by its timestamp, or the current wait if that is longer."""
-    times = [cast("Record", head).timestamp_ms for head in machine.heads]
+    times = machine.head_times
     if ready and isinstance(ready.front, Event):
         times.append(ready.front.timestamp_ms)
     times = [time_ms for time_ms in times if time_ms >= 0]  # -1 means that the producer set no timestamp

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-from totalorder.subscriber.delivery.events import MissingEvent
+from totalorder.subscriber.delivery.event_partition import MissingEvent
 
 _LOG = logging.getLogger("totalorder.subscriber")
 

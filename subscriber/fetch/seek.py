@@ -14,7 +14,7 @@ from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Link
 from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.delivery.events import GONE
+from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.delivery.rows import groups
 from totalorder.subscriber.delivery.stamp_gap import StampsAfterGap, offsets_of
 from totalorder.subscriber.fetch.stamps_scanner import Others, StampsScanner

@@ -1,19 +1,20 @@
 """Lets a stamped session use the records that live delivery has fetched, so that each is fetched once (ADR 47)."""
 
 import math
-from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from itertools import chain
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import NamedTuple
 
-from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.kafka.block import Fetched, RecordBlock, poll_blocks
+from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.stamps import Source
 
-KEPT_RECORDS, KEPT_BYTES = 30_000, 6 << 20
-"""The most that is kept across all partitions. It equals the buffer of the consumer that is idle instead."""
+KEPT_RECORDS, KEPT_BYTES = 200_000, 48 << 20
+"""The most that is kept across all partitions. It covers the default `max_unconfirmed` with events of 400 bytes."""
+_BLOCK_BYTES = 300
+"""The memory of a block apart from its rows."""
 GRACE_S = 0.5
 """How long stamped events may wait for the live side to fetch them."""
 _FAR = 5_000
@@ -23,12 +24,10 @@ _YIELD_S = 0.005
 _AHEAD_S = 1.0
 """How often events are passed on before their stamps. The session needs those only to notice that stamps are overdue,
 and it handles many at a time much faster than a few."""
-_OFFSET, _HEADERS = attrgetter("offset"), attrgetter("headers")
-_PAYLOAD = itemgetter(*map(Record._fields.index, ("key", "value")))
 
 
 class _Chunk(NamedTuple):
-    records: list[Record]
+    records: RecordBlock
     size: int
 
 
@@ -73,15 +72,15 @@ class FetchedEvents:
             while run.chunks:
                 self._pop(run)
 
-    def add(self, source: Source, records: list[Record]) -> None:
-        """Add all records that a poll returned for a partition. The caller must not change the list afterwards."""
-        if (run := self._runs.get(source)) is None:
+    def add(self, source: Source, records: RecordBlock) -> None:
+        """Add the next records that a poll returned for a partition."""
+        if (run := self._runs.get(source)) is None or (end := records.end_offset) <= run.end:
             return
-        if records[0].offset < run.end and not (records := records[bisect_left(records, run.end, key=_OFFSET) :]):
-            return
-        chunk = _Chunk(records, _size_of(records))
+        if records.first_offset < run.end:
+            records = records[records.count_below(run.end) :]
+        chunk = _Chunk(records, records.size + records.table.nbytes + _BLOCK_BYTES)
         run.chunks.append(chunk)
-        run.end = records[-1].offset + 1
+        run.end = end
         self._count(run, len(records), chunk.size)
         if self._records > KEPT_RECORDS or self._bytes > KEPT_BYTES:
             self._evict()
@@ -102,16 +101,19 @@ class FetchedEvents:
         run = self._runs.get(source)
         return run.end if run is not None and run.start <= offset <= run.end else None
 
-    def take(self, source: Source, offset: int) -> tuple[list[Record], int]:
+    def take(self, source: Source, offset: int) -> tuple[RecordBlock, int]:
         """Remove and return the next records from `offset`, which `end_from` must accept, and the next offset."""
-        run, found = self._runs[source], list[Record]()
-        while run.chunks and len(found) < self._most:
+        run, blocks, count = self._runs[source], [], 0
+        while run.chunks and count < self._most:
             records = self._pop(run)
-            found += records if records[0].offset >= offset else records[bisect_left(records, offset, key=_OFFSET) :]
+            if run.start > offset:
+                blocks.append(records)
+                count += len(records)
         if not run.chunks:
             run.start = run.end
-        run.is_used |= bool(found)
-        return found, run.start
+        run.is_used |= bool(blocks)
+        found = blocks[0] if len(blocks) == 1 else RecordBlock.joined(blocks)
+        return found[found.count_below(offset) :] if blocks and found.first_offset < offset else found, run.start
 
     # --- the limits ---------------------------------------------------------------------------------------------------
 
@@ -119,9 +121,9 @@ class FetchedEvents:
         self._records, self._bytes = self._records + records, self._bytes + size
         run.weight += records / KEPT_RECORDS + size / KEPT_BYTES
 
-    def _pop(self, run: _Run) -> list[Record]:
+    def _pop(self, run: _Run) -> RecordBlock:
         records, size = run.chunks.popleft()
-        run.start = records[-1].offset + 1
+        run.start = records.end_offset
         self._count(run, -len(records), -size)
         return records
 
@@ -130,11 +132,6 @@ class FetchedEvents:
         for run in sorted(self._runs.values(), key=attrgetter("weight"), reverse=True):
             while run.chunks and (4 * self._records > 3 * KEPT_RECORDS or 4 * self._bytes > 3 * KEPT_BYTES):
                 self._pop(run)
-
-
-def _size_of(records: list[Record]) -> int:
-    headers = chain.from_iterable(chain.from_iterable(map(_HEADERS, records)))
-    return sum(map(len, filter(None, chain(chain.from_iterable(map(_PAYLOAD, records)), headers))))
 
 
 @dataclass(slots=True)
@@ -208,7 +205,7 @@ class SharedReader:
         found, self._vanished = self._vanished, []
         return found
 
-    def poll(self, timeout_s: float) -> list[Record]:
+    def poll(self, timeout_s: float) -> Fetched:
         """See Transport. It also returns the records of the other partitions that `transport` reads."""
         self._note_vanished()
         self._fetched.awaited.clear()
@@ -219,12 +216,13 @@ class SharedReader:
             self._ahead_at = now + _AHEAD_S
         if ready or any(cursor.deadline for cursor in self._cursors.values()):
             timeout_s = 0.0 if ready else min(timeout_s, _YIELD_S)
-        records = self._transport.poll(timeout_s)  # first, because it may raise
+        fetched = poll_blocks(self._transport, timeout_s)  # first, because it may raise
         for cursor in ready:
             assert cursor.offset is not None
             taken, cursor.offset = self._fetched.take(cursor.source, cursor.offset)
-            records += taken
-        return records
+            if len(taken):
+                fetched.append((Partition.of(cursor.source), taken))
+        return fetched
 
     def _note_vanished(self) -> None:
         for partition in self._transport.vanished():

@@ -1,14 +1,10 @@
-"""Computes an event's pub/sub topic and checksum, by the same rules as the sequencer's projection."""
-
-import zlib
-from operator import itemgetter
+"""Computes an event's pub/sub topic, by the same rules as the sequencer's projection."""
 
 from totalorder.errors import WireError
-from totalorder.kafka.transport import Record
+from totalorder.kafka.block import RecordBlock
+from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.limits import MAX_TOPIC_CHARS
-from totalorder.subscriber.delivery.events import EventBlock
-
-_OFFSET, _VALUE = (itemgetter(Record._fields.index(name)) for name in ("offset", "value"))
+from totalorder.sequencer.wire.stamps import Source
 
 
 def topic_of(record: Record, topic_by: str) -> str | None:
@@ -39,16 +35,10 @@ def _named(raw: bytes | None) -> str | None:
     return text if 0 < len(text) <= MAX_TOPIC_CHARS else None
 
 
-def block_of(records: list[Record], topic_by: str | None) -> EventBlock:
-    """Convert one partition's records to a block. A null value has crc32 0. Without `topic_by`, topics are omitted."""
-    topics: list[str | None] = []
+def topics_of(source: Source, records: RecordBlock, topic_by: str) -> list[str | None] | None:
+    """Return `topic_of` each record, or None if all belong to their Kafka topic."""
     if topic_by == "topic":
-        topics = [records[0].topic] * len(records)
-    elif topic_by is not None:
-        topics = [topic_of(record, topic_by) for record in records]
-    values = list(map(_VALUE, records))
-    try:
-        crcs = list(map(zlib.crc32, values))
-    except TypeError:
-        crcs = [0 if value is None else zlib.crc32(value) for value in values]
-    return EventBlock(offsets=list(map(_OFFSET, records)), topics=topics, crcs=crcs, handles=list(records))
+        return None
+    if topic_by == "key":
+        return list(map(_named, records.keys()))
+    return [topic_of(record, topic_by) for record in records.records(Partition.of(source))]

@@ -1,18 +1,14 @@
 """Buffers the records that the live machine has fetched, and decides which partitions to read from where."""
 
-from bisect import bisect_left
-from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import islice
-from operator import attrgetter
+from collections.abc import Collection, Iterable, Iterator
 
-from totalorder.kafka.transport import Record
+from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ResumeEvents, StopEvents
-from totalorder.subscriber.delivery.events import GONE
+from totalorder.subscriber.delivery.event_partition import GONE
+from totalorder.subscriber.delivery.record_queue import RecordQueue
 
 Read = ReadEvents | StopEvents | PauseEvents | ResumeEvents
-_OFFSET = attrgetter("offset")
 
 
 class PartitionBuffer:
@@ -22,13 +18,8 @@ class PartitionBuffer:
 
     def __init__(self, offset: int) -> None:
         self.start = self.position = offset
-        self.records: deque[Record] = deque()
+        self.records = RecordQueue()
         self.is_paused = False
-
-    def between(self, begin: int, end: int) -> list[Record]:
-        """Return the records from offset `begin` up to but excluding `end`."""
-        first = bisect_left(self.records, begin, key=_OFFSET)
-        return list(islice(self.records, first, bisect_left(self.records, end, first, key=_OFFSET)))
 
 
 class Buffers:
@@ -46,12 +37,12 @@ class Buffers:
 
     def age_s(self, now_s: float) -> float:
         """Return the age of the oldest buffered record by its timestamp, or 0 if there is none."""
-        times = [buffer.records[0].timestamp_ms for buffer in self._buffers.values() if buffer.records]
+        times = [buffer.records.first_timestamp for buffer in self._buffers.values() if buffer.records.count]
         return max([0.0, *(now_s - time_ms / 1000 for time_ms in times if time_ms > 0)])
 
     def count(self, without: Collection[Source]) -> int:
         """Return the number of records in the buffers of all other partitions."""
-        return sum(len(buffer.records) for source, buffer in self._buffers.items() if source not in without)
+        return sum(buffer.records.count for source, buffer in self._buffers.items() if source not in without)
 
     def get(self, source: Source) -> PartitionBuffer | None:
         """Return a partition's buffer, or None if the partition is not being read."""
@@ -76,22 +67,24 @@ class Buffers:
         self._buffers[source] = PartitionBuffer(offset)
         self._reads.append(ReadEvents(source=source, offset=offset))
 
-    def add(self, source: Source, records: Sequence[Record], needed: int) -> None:
+    def add(self, source: Source, records: RecordBlock, needed: int) -> None:
         """Add a partition's next records. It is not paused before it reaches offset `needed`."""
         buffer = self._buffers.get(source)
-        if buffer is None or records[-1].offset < buffer.position:
+        if buffer is None or (end := records.end_offset) <= buffer.position:
             return
-        is_new = records[0].offset >= buffer.position
-        buffer.records.extend(records if is_new else (at for at in records if at.offset >= buffer.position))
-        buffer.position = records[-1].offset + 1
-        if len(buffer.records) >= self.most and buffer.position >= needed and not buffer.is_paused:
+        is_new = records.first_offset >= buffer.position
+        buffer.records.append(records if is_new else records[records.count_below(buffer.position) :])
+        buffer.position = end
+        if buffer.records.count >= self.most and buffer.position >= needed and not buffer.is_paused:
             buffer.is_paused = True
             self._reads.append(PauseEvents(source=source))
 
-    def reach(self, source: Source, position: int) -> None:
-        """Note that a partition has no further records before `position`, as after a transaction marker."""
-        if (buffer := self._buffers.get(source)) is not None:
-            buffer.position = max(buffer.position, position)
+    def reach(self, source: Source, position: int) -> bool:
+        """Note that a partition has no further records before `position`. Return whether that is new."""
+        if (buffer := self._buffers.get(source)) is None or position <= buffer.position:
+            return False
+        buffer.position = position
+        return True
 
     def resume(self, source: Source) -> None:
         """Continue reading a partition if it is paused."""
@@ -108,10 +101,9 @@ class Buffers:
         if offset > buffer.position + self.most:
             self._seek(source, offset)
             return
-        while buffer.records and buffer.records[0].offset < offset:
-            buffer.records.popleft()
+        buffer.records.drop_below(offset)
         buffer.start, buffer.position = offset, max(buffer.position, offset)
-        if len(buffer.records) <= self.most // 2:
+        if buffer.is_paused and buffer.records.count <= self.most // 2:
             self.resume(source)
 
     def gone(self, source: Source, offset: int) -> None:

@@ -1,18 +1,22 @@
 """The items that an application receives with `live=True`: LiveEvent, LateLost and LiveBatch."""
 
-from collections.abc import Callable
-from typing import NoReturn, TypeVar, cast
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, count, repeat
+from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 
 from totalorder.errors import Error
 from totalorder.kafka.transport import Record
 from totalorder.subscriber.batch import RowBatch
+from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.effects import Tag
 from totalorder.subscriber.event import Event, Handed, Lost, TypedEvent, with_payload as with_payload
-from totalorder.subscriber.live.places import Place
+from totalorder.subscriber.live.places import LivePlaces, Place, StampedPlaces
 from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.position import Position
 
 P = TypeVar("P")
+_STEP = 256
+"""The number of events that a batch builds at a time."""
 _STAMP_FIELDS = ("n", "g", "entries")
 _PLACE = Event._fields.index("entries")
 """The field in which a LiveEvent keeps its Place."""
@@ -135,7 +139,78 @@ class LateLost(Lost):
         return self.place.position(self.origin)
 
 
+class LivePart(NamedTuple):
+    """Consecutive deliveries as columns. They are numbered from `first`, and those below `redelivered` are tagged."""
+
+    events: EventColumns
+    first: int
+    redelivered: int
+    places: LivePlaces | StampedPlaces | None
+    origin: Position | None
+
+    def made(self, rows: range) -> Iterator[LiveEvent]:
+        """Build some of the events."""
+        fields = self.events[rows.start : rows.stop].fields()
+        places = (
+            repeat(None) if self.places is None else self.places.of(rows.start, list(zip(*fields[2:5], strict=True)))
+        )
+        tags = ["redelivered" if row < self.redelivered else None for row in rows]
+        rest = repeat(None), repeat(None), places, tags, count(self.first + rows.start), repeat(self.origin)
+        return map(tuple.__new__, repeat(LiveEvent), zip(*fields, *rest, strict=False))
+
+
+class LazyEvents(Sequence[Event]):
+    """LiveEvents that are built when they are asked for: some rows, at least one, of each of several parts."""
+
+    def __init__(self, parts: list[tuple[LivePart, range]]) -> None:
+        self.parts, self._count = parts, sum(len(rows) for _, rows in parts)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[Event]:
+        steps = (part.made(rows[at : at + _STEP]) for part, rows in self.parts for at in range(0, len(rows), _STEP))
+        return chain.from_iterable(steps)
+
+    def __getitem__(self, at: int | slice) -> Any:
+        wanted, found = range(self._count)[at], []
+        start, stop = (wanted, wanted + 1) if isinstance(wanted, int) else (wanted.start, wanted.stop)
+        for part, rows in self.parts:
+            if some := rows[max(0, start) : max(0, stop)]:
+                found.append((part, some))
+            start, stop = start - len(rows), stop - len(rows)
+        return next(iter(LazyEvents(found))) if isinstance(wanted, int) else LazyEvents(found)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return list, (list(self),)  # the stored form of a LiveBatch
+
+
 class LiveBatch(RowBatch[Handed]):
     """An EventBatch of LiveEvents. Its `g` and `n` raise Error, and `to_arrow` leaves them out."""
 
     _is_stamped = False
+
+    @property
+    def _columns(self) -> list[EventColumns]:
+        parts = self._events.parts if isinstance(self._events, LazyEvents) else []
+        return [
+            part.events if len(rows) == len(part.events) else part.events[rows.start : rows.stop]
+            for part, rows in parts
+        ]
+
+    @property
+    def sequence(self) -> int:
+        """See EventBatch."""
+        if not (isinstance(self._events, LazyEvents) and self._events):
+            return super().sequence
+        part, rows = self._events.parts[-1]
+        return part.first + rows[-1]
+
+
+def live_batch(lost: Sequence[Lost], pieces: Sequence[LivePart | Event], origin: Position | None) -> LiveBatch[Any]:
+    """Return a batch of parts and single events. Without the latter, it stays in columns."""
+    parts = [(piece, range(len(piece.events))) for piece in pieces if isinstance(piece, LivePart)]
+    if len(parts) == len(pieces):
+        return LiveBatch(tuple(lost), LazyEvents(parts), origin)
+    each = (piece.made(range(len(piece.events))) if isinstance(piece, LivePart) else [piece] for piece in pieces)
+    return LiveBatch(tuple(lost), list(chain.from_iterable(each)), origin)

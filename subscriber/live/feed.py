@@ -2,10 +2,9 @@
 
 import logging
 from collections.abc import Mapping
-from itertools import groupby
-from operator import attrgetter
 
 from totalorder.errors import Error, EventsLost
+from totalorder.kafka.block import Fetched, RecordBlock, poll_blocks
 from totalorder.kafka.compacted import unread_yet
 from totalorder.kafka.live import truncated_by
 from totalorder.kafka.scan import read_range
@@ -15,7 +14,7 @@ from totalorder.sequencer.wire.slices.log import find_key
 from totalorder.sequencer.wire.slices.records import KeyRecord
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ResumeEvents
-from totalorder.subscriber.delivery.events import GONE
+from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.live.checkpoints import CONTROL
 from totalorder.subscriber.live.machine import LiveMachine
@@ -23,7 +22,6 @@ from totalorder.subscriber.options import Options
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _RETRY_S = 1.0
-_PLACE = attrgetter("topic", "topic_id", "partition")
 
 
 class LiveFeed:
@@ -139,19 +137,20 @@ class LiveFeed:
         if (is_full := self._machine.is_full and not is_searching) != self._is_log_paused:
             self._is_log_paused = is_full
             (self._transport.pause if is_full else self._transport.resume)(self._log)
-        records = self._poll(timeout_s)
-        count, slices = len(records), list[Record]()
-        for (topic, topic_id, number), run in groupby(records, _PLACE):
-            if topic == self._names.slices:
-                slices += run
+        fetched, count, slices = self._poll(timeout_s), 0, list[RecordBlock]()
+        for at, records in fetched:
+            count += len(records)
+            if at.topic == self._names.slices:
+                slices.append(records)
             else:
-                source = CONTROL if topic == self._names.control else Source(topic, topic_id, number)
-                self.fetched.add(source, part := list(run))
-                self._machine.records(source, part)
-        records.clear()  # see Fetcher.pump
-        if slices:
-            self._machine.log_records(slices)
+                source = CONTROL if at == self._control else at.source
+                self.fetched.add(source, records)
+                self._machine.records(source, records)
+        fetched.clear()  # see Fetcher.pump
+        for records in slices:
+            self._machine.log_records(records)
             self._report_invalid()
+        self._machine.advance()
         for partition in self._transport.vanished():
             if partition == self._log:
                 self._lose(f"the topic {self._names.slices} was deleted")
@@ -172,16 +171,18 @@ class LiveFeed:
             self._apply_reads()
             if self._machine.buffers.get(source) is not None:
                 self._machine.reach(source, self._transport.position(self._at(source)))
+        self._machine.advance()
         while (waiting := self._machine.waiting_slice) is not None:
             self._apply_reads()
             for source, position in [(at, self._transport.position(self._at(at))) for at in self._machine.awaited]:
                 self._machine.reach(source, position)
+            self._machine.advance()
             if self._machine.waiting_slice == waiting:
                 break
 
-    def _poll(self, timeout_s: float) -> list[Record]:
+    def _poll(self, timeout_s: float) -> Fetched:
         try:
-            return self._transport.poll(timeout_s)
+            return poll_blocks(self._transport, timeout_s)
         except EventsLost as lost:
             if any(self.fetched.is_used(source) for source in self._truncated(lost)):
                 raise  # the stamped session has records that the log no longer holds, and cannot find that out

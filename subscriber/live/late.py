@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Iterator, Mapping
 
-from totalorder.kafka.transport import Record
+from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.live.buffers import Buffers
 
@@ -17,6 +17,10 @@ class LateRanges:
         """The end of the omitted offsets, for each partition that is still behind. No slice waits for these."""
         self._ranges: dict[Source, deque[tuple[int, int]]] = {}
 
+    def __bool__(self) -> bool:
+        """Return whether any event may be late."""
+        return bool(self._ranges)
+
     def add(self, source: Source, begin: int, end: int) -> None:
         """Note that a slice was ordered without this range."""
         self.unfetched[source] = end
@@ -27,7 +31,7 @@ class LateRanges:
         """Return whether this offset was left out."""
         return any(begin <= offset < end for begin, end in self._ranges.get(source, ()))
 
-    def take(self, floors: Mapping[Source, int]) -> Iterator[Record]:
+    def take(self, floors: Mapping[Source, int]) -> Iterator[tuple[Source, list[RecordBlock]]]:
         """Yield the omitted records that have arrived, except those that the stamps have passed (see `forget`)."""
         for source, end in list(self.unfetched.items()):
             self._buffers.trim(source, floors.get(source, 0))
@@ -35,7 +39,7 @@ class LateRanges:
             if buffer is None or buffer.position >= end:
                 del self.unfetched[source]
             if buffer is not None:
-                yield from buffer.between(buffer.start, end)
+                yield source, buffer.records.between(buffer.start, end)
                 self._buffers.trim(source, min(buffer.position, end))
 
     def forget(self, floors: Mapping[Source, int]) -> None:

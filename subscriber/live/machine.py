@@ -2,43 +2,34 @@
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import NamedTuple
+from itertools import islice
+from operator import attrgetter
 
-from totalorder.kafka.transport import Record
+import numpy as np
+
+from totalorder.kafka.block import Ints, RecordBlock
 from totalorder.sequencer.wire.control import BadRequest, Renew, Retire, Skip, claim_in, parse_request
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.slices.log import Slice, SliceLog, slice_order_with_tau
+from totalorder.sequencer.wire.slices.log import SliceLog
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-from totalorder.subscriber.fetch.topic_names import topic_of
+from totalorder.subscriber.delivery.columns import EventColumns
+from totalorder.subscriber.delivery.event_partition import GONE
+from totalorder.subscriber.delivery.record_queue import RecordQueue
 from totalorder.subscriber.live.buffers import Buffers
 from totalorder.subscriber.live.checkpoints import CONTROL, Checkpoint
+from totalorder.subscriber.live.keys import TIME, UNKNOWN, StampedKeys, unknown_keys
 from totalorder.subscriber.live.late import LateRanges
-from totalorder.subscriber.live_position import Key
+from totalorder.subscriber.live.runs import Blocks, Row, Run, ordered_run, unordered_run
+from totalorder.subscriber.live.slices import QueuedSlice
 
 MOST_ORDERED = 20_000
 """A slice with more offsets than this in the partitions being read is delivered by its stamps, to bound the memory."""
 _MOST_SLICES = 20_000
-
-
-class OrderedEvent(NamedTuple):
-    """A record in its final place, or a late one, with its pub/sub topic."""
-
-    record: Record
-    topic: str
-    is_late: bool = False
-    key: Key = ()
-    """Its sort key, unless it is late."""
-
-
-class _QueuedSlice(NamedTuple):
-    piece: Slice
-    ranges: dict[Source, tuple[int, int]]
-    """The first offset and the end of each partition that advanced."""
-    positions: int
-    """The most positions that its records can take."""
+_RUN = 4_096
+"""A run takes no further slice once it has this many offsets."""
 
 
 def is_barrier(value: bytes | None, subscriber_id: str | None) -> bool:
@@ -55,9 +46,11 @@ class LiveMachine:
     """Follows the slice log from the point that delivery by stamps has reached.
 
     The machine holds a queue of slices and works on the first. Once it has the slice's records from every partition of
-    interest, it orders them and offers the events that the stamps have not delivered. It waits for the stamps at a
-    backlog, at a barrier (`is_barrier`) and where Kafka has removed records. It offers nothing until a checkpoint has
-    been found in the log, because only that shows which slices the stamps have already covered.
+    interest, it orders them, in one run with all complete slices that follow, and offers the events that the stamps
+    have not delivered. `records`, `reach` and `delivered` take effect at the next `advance`.
+
+    It waits for the stamps at a backlog, at a barrier (`is_barrier`) and where Kafka has removed records. It offers
+    nothing until a checkpoint has been found in the log, because only that shows which slices the stamps have covered.
 
     Args:
         domain: The name of the domain.
@@ -87,10 +80,9 @@ class LiveMachine:
         """Every event with a slice time up to this has been taken, or delivered by its stamp."""
         self.offsets = 0
         """The number of offsets in all slices so far, which measures the domain's rate."""
-        self._ordered: deque[OrderedEvent] = deque()
-        self._overdue: deque[OrderedEvent] = deque()
-        """Late events, which go before the first slice."""
-        self._slices: deque[_QueuedSlice] = deque()
+        self._reads_events = True
+        self._is_stale = self._has_new_floors = False
+        self._slices: deque[QueuedSlice] = deque()
         self.restart()
 
     def restart(self) -> None:
@@ -104,24 +96,30 @@ class LiveMachine:
         self._passed: dict[Source, int] = {}
         """For each partition, the end of the last slice that has left the queue."""
         self._slices.clear()
-        self._ordered.clear()
-        self._overdue.clear()
+        self._ordered = self._overdue = Run()
+        """The events of the first slices, and the late events, which go before them."""
+        self._ordered_ms = -1
+        """The time of the last slice that was ordered."""
+        self._untrimmed: dict[Source, int] = {}
+        """The part of `_passed` that the buffers have not been trimmed to."""
+        self._sources: list[Source] = []
+        """The layout's partitions, with CONTROL for the control topic."""
+        self._concerned: set[Source] = set()
+        """The partitions that can hold a barrier or an event of the selected topics."""
         self.late.unfetched.clear()
         self._given_up: set[Source] = set()
         """The partitions that the first slice no longer waits for."""
-        self._is_ordered = self._is_located = self._is_reading = self.is_held = False
-        """Whether the first slice is ordered, a landmark was found, partitions are read, and stamps are awaited."""
+        self._is_located = self._is_reading = self.is_held = False
+        """Whether a landmark was found, partitions are read, and stamps are awaited."""
         self._ahead = dict(self.landmarks)
         """The landmarks that the log has not reached yet."""
         self._g_bound, self.doubted = 0, None
         self._passed_ms: int | None = None
-        self._unstamped: _QueuedSlice | None = None
+        self._unstamped: QueuedSlice | None = None
         """The last slice with events that has left the queue, until a checkpoint covers it."""
-        self._keyed: _QueuedSlice | None = None
-        """The slice in which `key_of` last found an event."""
-        self._taus: dict[Source, tuple[int, int]] = {}
-        """For each partition, the offset after that slice's last event with a known τ, and that τ."""
-        self.awaited: list[Source] = []
+        self._keys, self._keyed_at = StampedKeys(self._latest_timestamp), 0
+        """For `keys_of`, with the log offset of the slice in which it last found an event."""
+        self.awaited: dict[Source, None] = {}
         """The partitions whose records the first slice is waiting for."""
         self.buffers.read_only(())
 
@@ -137,24 +135,26 @@ class LiveMachine:
         self._reads_control = self._is_reading = False
         self._advance()
 
+    def read_events(self, *, is_wanted: bool) -> None:
+        """Stop or continue reading event partitions. Without them, every slice with events waits for its stamps."""
+        if is_wanted != self._reads_events:
+            self._reads_events, self._is_reading = is_wanted, False
+            self._advance()
+
     def checkpoint(self, checkpoint: Checkpoint) -> None:
         """Drop the slices that the stamps have covered."""
-        self._g = max(self._g, checkpoint.g)
-        for source, end in checkpoint.ends.items():
-            self._floors[source] = max(self._floors.get(source, 0), end)
+        self.delivered(checkpoint.ends, checkpoint.g)
         self.late.forget(self._floors)
         if self._unstamped is not None and _is_covered(self._unstamped, checkpoint.ends):
             self._unstamped = None
         if not checkpoint.retired <= self._retired:
             self._retired |= checkpoint.retired
             self._is_reading = False
-            self._ordered = deque(at for at in self._ordered if at.record.at.source.kafka_topic not in self._retired)
         if checkpoint.landmarks:
             self.landmarks, self.landmarks_g = checkpoint.landmarks, checkpoint.g
             self._ahead = {at: end for at, end in self.landmarks.items() if end > self._ends.get(at, 0)}
-            stamped = [count for count, queued in enumerate(self._slices, 1) if self._is_stamped(queued)]
-            if stamped:
-                self._drop_stamped(stamped[-1])
+            if count := self._count_stamped():
+                self._drop_stamped(count)
         self._bound_g()
         self._advance()
 
@@ -162,13 +162,14 @@ class LiveMachine:
         """Note that nothing has been stamped yet, and that the log is being read from its very first record."""
         self._is_located, self.landmarks_g = True, 0
 
-    def delivered(self, source: Source, offset: int, g: int) -> None:
-        """Note that the stamps have delivered or confirmed this event."""
+    def delivered(self, ends: Mapping[Source, int], g: int) -> None:
+        """Note that the stamps have delivered or confirmed the events below these offsets, through position `g`."""
+        floors = self._floors
+        for source, end in ends.items():
+            if end > floors.get(source, 0):
+                floors[source] = end
         self._g = max(self._g, g)
-        if offset >= self._floors.get(source, 0):
-            self._floors[source] = offset + 1
-            if self._ordered or self.is_held or self._overdue:
-                self._advance()
+        self._is_stale = self._has_new_floors = True
 
     def time_of(self, source: Source, offset: int) -> int | None:
         """Return the slice time of the event that the stamps deliver next, and drop all earlier slices.
@@ -179,82 +180,75 @@ class LiveMachine:
             return None
         if offset < self._passed[source]:
             return 0
-        while self._slices and offset >= self._slices[0].ranges.get(source, (0, 0))[1]:
+        while self._slices and offset >= self._slices[0].ends.get(source, 0):
             self._pop()
+        self._trim()
         if not self._slices:
             return None
-        self.frontier_ms = max(self.frontier_ms, self._slices[0].piece.time_ms - 1)
-        return self._slices[0].piece.time_ms
+        self.frontier_ms = max(self.frontier_ms, self._slices[0].time_ms - 1)
+        return self._slices[0].time_ms
 
     def has_read(self, source: Source, offset: int) -> bool:
         """Return whether the log has been read as far as this offset."""
         return offset < self._ends.get(source, 0)
 
-    def key_of(self, source: Source, offset: int, timestamp_ms: int) -> Key | None:
-        """Return the sort key of the event that the stamps deliver next.
+    def count_read(self, events: EventColumns) -> int:
+        """Return the number of leading events as far as which the log has been read."""
+        is_read = events.are_below(self._ends)
+        return len(events) if is_read.all() else int(is_read.argmin())
 
-        Returns only the slice time in a backlog or if τ is unknown, and None if the slice is not in the queue.
-        """
-        if not self._passed.get(source, 0) <= offset < self._ends.get(source, 0):
-            return None
-        queued = self._keyed
-        if queued is None or offset >= queued.ranges.get(source, (0, 0))[1]:
-            queued = self._find_slice(source, offset)
-        if queued is None or offset < (begin := queued.ranges[source][0]):
-            return None
-        piece = queued.piece
-        if queued is not self._keyed:
-            self._keyed, self._taus = queued, {}
-        if piece.is_backlog:
-            return (piece.time_ms,)
-        begin, tau = self._taus.get(source, (begin, timestamp_ms))
-        if (times := self._timestamps(source, begin, offset)) is None:
-            return (piece.time_ms,)
-        tau = max(tau, timestamp_ms, *times)
-        self._taus[source] = offset + 1, tau
-        return piece.time_ms, tau, piece.layout.ranks[source.topic_id], source.partition, offset
+    def keys_of(self, events: EventColumns) -> Ints:
+        """Return the sort keys of the events that the stamps deliver next. See StampedKeys."""
+        if not len(queued := (events.are_below(self._ends) & ~events.are_below(self._passed)).nonzero()[0]):
+            return unknown_keys(len(events))
+        source, offset = events.sources[events.source.item(queued[-1])], events.records.offsets.item(queued[-1])
+        slices = []
+        for each in islice(self._slices, bisect_left(self._slices, self._keyed_at, key=attrgetter("offset")), None):
+            slices.append(each)
+            if offset < each.ends.get(source, 0):
+                self._keyed_at = each.offset
+                return self._keys.of(events, slices)
+        return unknown_keys(len(events))
 
-    def _find_slice(self, source: Source, offset: int) -> _QueuedSlice | None:
-        """Return the first slice from `_keyed` on that ends after this offset."""
-        slices, keyed_at = self._slices, 0 if self._keyed is None else self._keyed.piece.offset
-        at = bisect_left(slices, keyed_at, key=lambda queued: queued.piece.offset)
-        while at < len(slices) and offset >= slices[at].ranges.get(source, (0, 0))[1]:
-            at += 1
-        return slices[at] if at < len(slices) else None
-
-    def _timestamps(self, source: Source, begin: int, end: int) -> list[int] | None:
-        """Return the timestamps of all records in a range, or None unless it is certain that they are all buffered."""
-        if begin == end:
-            return []
+    def _latest_timestamp(self, source: Source, begin: int, end: int) -> int | None:
+        """Return the highest timestamp in a range, or None unless it is certain that all its records are buffered."""
         buffer = self.buffers.get(source)
         if buffer is None or buffer.start > begin or buffer.position < end:
             return None
-        found = [record.timestamp_ms for record in buffer.between(begin, end)]
-        return found if len(found) == end - begin or not self._is_compacted.get(source.kafka_topic, True) else None
+        found = [time_ms for block in buffer.records.between(begin, end) for time_ms in block.timestamps.tolist()]
+        is_whole = len(found) == end - begin or not self._is_compacted.get(source.kafka_topic, True)
+        return max(found, default=UNKNOWN) if is_whole else None
 
     # --- inputs from Kafka --------------------------------------------------------------------------------------------
 
-    def log_records(self, records: Sequence[Record]) -> None:
+    def log_records(self, records: RecordBlock) -> None:
         """Process the next records of the slice log."""
-        for record in records:
-            piece = self.log.add(record.offset, record.value)
+        has_stamped = False
+        for offset, value in zip(records.offsets.tolist(), records.values(), strict=True):
+            piece = self.log.add(offset, value)
             if self.log.layout is not self._layout:
                 self._change_layout()
             if piece is not None:
-                self._admit(piece)
+                has_stamped |= self._admit(QueuedSlice(piece, self._sources))
+        if has_stamped:
+            self._bound_g()
         self._advance()
 
-    def records(self, source: Source, records: Sequence[Record]) -> None:
+    def records(self, source: Source, records: RecordBlock) -> None:
         """Process the next records of an event partition or of `CONTROL`."""
-        needed = self._slices[0].ranges[source][1] if source in self.awaited and self._may_order() else 0
+        is_awaited = source in self.awaited
+        needed = self._slices[0].ends[source] if is_awaited and self._may_order(self._slices[0]) else 0
         self.buffers.add(source, records, needed)
-        if source in self.awaited or source in self.late.unfetched:
-            self._advance()
+        self._is_stale |= is_awaited or source in self.late.unfetched
 
     def reach(self, source: Source, position: int) -> None:
         """Process the position of an awaited partition, which passes transaction markers and aborted records."""
-        self.buffers.reach(source, position)
-        self._advance()
+        self._is_stale |= self.buffers.reach(source, position) or source in self.late.unfetched
+
+    def advance(self) -> None:
+        """Order as much as the inputs so far allow."""
+        if self._is_stale:
+            self._advance()
 
     def gone(self, source: Source, offset: int) -> None:
         """See Buffers.gone."""
@@ -275,40 +269,59 @@ class LiveMachine:
 
     def __len__(self) -> int:
         """Return the number of events that can be taken now."""
-        return len(self._ordered) + len(self._overdue)
+        if self._is_stale:
+            self._advance()
+        return self._ordered.left + self._overdue.left
 
     @property
-    def offered_slice(self) -> int | None:
-        """The log offset of the slice whose event `take` returns next, unless that is a late event or there is none."""
-        return self._slices[0].piece.offset if self._ordered and not self._overdue else None
+    def is_next_late(self) -> bool:
+        """Whether `take` returns a late event next, which has no key."""
+        return self._overdue.left > 0
 
-    def take(self) -> OrderedEvent:
+    def take(self) -> Row:
         """Remove and return the next event."""
-        event = (self._overdue or self._ordered).popleft()
-        self._drop_delivered(self._ordered)  # The stamps pass an event that Kafka removed before the job read it.
-        if event.is_late or not self._ordered:
+        run = self._overdue if self._overdue.left else self._ordered
+        row = run.take_row()
+        if not run.left or run.time_ms() != row[3][0]:
             self._advance()
-        return event
+        return row
+
+    def take_run(self, most: int, g_limit: int) -> tuple[EventColumns, Ints, Ints]:
+        """Remove up to `most` events that are not late. Only the first slice may have a `g_bound` above `g_limit`.
+
+        Returns the events, their keys and the `g_bound` of each.
+        """
+        run, bound, times, bounds = self._ordered, self._g_bound, list[int](), list[int]()
+        last_ms = run.time_ms(min(most, run.left) - 1)
+        for queued in self._slices:
+            bound += queued.positions
+            if times and (queued.time_ms > last_ms or bound > g_limit):
+                break
+            times.append(queued.time_ms)
+            bounds.append(bound)
+        events, keys = run.take(min(most, run.count_through(times[-1])))
+        self._advance()
+        return events, keys, np.array(bounds)[np.array(times).searchsorted(keys[:, TIME])]
 
     @property
     def next_time_ms(self) -> int:
         """The slice time of the event that `take` returns next."""
-        return self._slices[0].piece.time_ms
+        return self._slices[0].time_ms
 
     @property
     def g_bound(self) -> int:
-        """An upper bound on the positions of the events that can be taken, not counting lease expiries."""
+        """An upper bound on the positions of the first slice's events, not counting lease expiries."""
         return self._g_bound + (self._slices[0].positions if self._slices else 0)
 
     @property
     def progress(self) -> tuple[int | None, tuple[str, int, int] | None, int]:
         """The arguments of `Places.progress`, except that the bound on g does not count lease expiries."""
         queued = self._unstamped
-        if not self.is_following or (queued is not None and queued.piece.is_backlog):
+        if not self.is_following or (queued is not None and queued.is_backlog):
             return None, None, 0
         if queued is None:
             return self._passed_ms, None, self._g_bound
-        source, (begin, _) = next(each for each in queued.ranges.items() if each[0] != CONTROL)
+        source, begin = next(each for each in queued.begins.items() if each[0] != CONTROL)
         return self._passed_ms, (source.topic_id, source.partition, begin), self._g_bound
 
     @property
@@ -329,72 +342,88 @@ class LiveMachine:
     @property
     def waiting_slice(self) -> int | None:
         """The log offset of the slice whose records are awaited, if there is one."""
-        return self._slices[0].piece.offset if self.awaited else None
+        return self._slices[0].offset if self.awaited else None
 
     @property
     def held_back(self) -> int:
         """The number of buffered events that `give_up` could release. A request is never passed unread."""
-        if not self.awaited or CONTROL in self.awaited or not self._may_order():
+        if not self.awaited or CONTROL in self.awaited or not self._may_order(self._slices[0]):
             return 0
         return self.buffers.count(without={CONTROL, *self.awaited})
 
     def has_stamped(self, source: Source, offset: int) -> bool:
         """Return whether delivery by stamps has passed this offset, or will never reach it."""
-        return offset < self._floors.get(source, 0) or (bool(self._retired) and source.kafka_topic in self._retired)
+        return offset < self._floor(source)
+
+    def _floor(self, source: Source) -> int:
+        return GONE if self._retired and source.kafka_topic in self._retired else self._floors.get(source, 0)
 
     # --- the queue of slices ------------------------------------------------------------------------------------------
-
-    def _named(self, source: Source) -> Source:
-        return CONTROL if source.topic == self._control else source
 
     def _change_layout(self) -> None:
         self._layout = layout = self.log.layout
         assert layout is not None
-        for source, end in zip(map(self._named, layout.sources), self.log.ends.tolist(), strict=True):
+        self._sources = [CONTROL if source.topic == self._control else source for source in layout.sources]
+        for source, end in zip(self._sources, self.log.ends.tolist(), strict=True):
             if source not in self._ends:
                 self._first[source] = self._passed[source] = self._ends[source] = end
         self._ahead = {at: end for at, end in self._ahead.items() if end > self._ends.get(at, 0)}
         self._is_reading = False
 
-    def _admit(self, piece: Slice) -> None:
-        ranges = {self._named(source): (begin, end) for source, begin, end in piece.ranges}
-        queued = _QueuedSlice(piece, ranges, sum((end - begin) * _weight(at) for at, (begin, end) in ranges.items()))
-        if not queued.ranges and self._slices and not self._slices[-1].ranges:
+    def _admit(self, queued: QueuedSlice) -> bool:
+        """Queue the next slice, and return whether the stamps have covered it."""
+        if not queued.ends and self._slices and not self._slices[-1].ends:
             self._slices.pop()
         self._slices.append(queued)
-        for source, (begin, end) in queued.ranges.items():
-            self._ends[source] = end
-            self.offsets += end - begin
+        self._ends.update(queued.ends)
+        self.offsets += queued.size
+        if not self._ahead:
+            return False
+        for source, end in queued.ends.items():
             if self._ahead.get(source, end + 1) <= end:
                 del self._ahead[source]
-        if self._is_stamped(queued):
+        if is_stamped := queued.starts_below(self.landmarks):
             self._drop_stamped(len(self._slices))
-            self._bound_g()
+        return is_stamped
 
-    def _is_stamped(self, queued: _QueuedSlice) -> bool:
-        return any(begin < self.landmarks.get(source, 0) for source, (begin, _) in queued.ranges.items())
+    def _count_stamped(self) -> int:
+        """Return the number of slices up to the last one that has a record below the landmarks."""
+        unreached, found = {at: end for at, end in self.landmarks.items() if self._passed.get(at, end) < end}, 0
+        for count, queued in enumerate(self._slices, 1):
+            if not unreached:
+                break
+            if queued.starts_below(unreached):
+                found = count
+                for source in [at for at, end in queued.ends.items() if unreached.get(at, GONE) <= end]:
+                    del unreached[source]
+        return found
 
     def _drop_stamped(self, count: int) -> None:
         """Drop the first `count` slices, of which the last holds a stamped record. A backlog may be stamped in part."""
         self._is_located = True
-        for _ in range(count - self._slices[count - 1].piece.is_backlog):
+        for _ in range(count - self._slices[count - 1].is_backlog):
             self._pop()
         self._unstamped = None
 
     def _pop(self) -> None:
         queued = self._slices.popleft()
-        self._passed_ms = queued.piece.time_ms
-        if len(queued.ranges) > (CONTROL in queued.ranges):
+        self._passed_ms = queued.time_ms
+        if len(queued.ends) > (CONTROL in queued.ends):
             self._unstamped = queued
-        for source, (_, end) in queued.ranges.items():
-            self._passed[source] = end
-            if source not in self.late.unfetched:
-                self.buffers.trim(source, end)
+        self._passed.update(queued.ends)
+        self._untrimmed.update(queued.ends)
         self._given_up.clear()
         self._g_bound += queued.positions
-        self.frontier_ms = max(self.frontier_ms, queued.piece.time_ms)
-        self._ordered.clear()
-        self._is_ordered, self.awaited = False, []
+        self.frontier_ms = max(self.frontier_ms, queued.time_ms)
+        if self._ordered.left and self._ordered.time_ms() <= queued.time_ms:
+            self._ordered.take(self._ordered.count_through(queued.time_ms))
+        self.awaited, self._is_stale = {}, True
+
+    def _trim(self) -> None:
+        for source, end in self._untrimmed.items():
+            if source not in self.late.unfetched:
+                self.buffers.trim(source, end)
+        self._untrimmed.clear()
 
     def _bound_g(self) -> None:
         """Bound the position at the end of the slices that were passed: each unstamped offset takes at most one."""
@@ -407,33 +436,26 @@ class LiveMachine:
     # --- ordering -----------------------------------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        self.awaited, self.is_held, self.doubted = [], False, None
-        if self._overdue or self.late.unfetched:
-            self._take_late()
-        if not self.is_following:
-            if self._is_ordered:
-                self._drop_delivered(self._ordered)
-            return
-        if not self._is_reading:
-            self._is_reading = True
+        self.awaited, self.is_held, self.doubted = {}, False, None
+        if self._has_new_floors:
+            self._ordered, self._overdue = self._ordered.above(self._floor), self._overdue.above(self._floor)
+        if self.late.unfetched and not self._overdue.left:
+            self._overdue = self._selected(dict(self.late.take(self._floors))).above(self._floor)
+        if self.is_following and not self._is_reading:
+            self._is_reading, self._concerned = True, set(filter(self._concerns, self._passed))
             self.buffers.read_only((at, end) for at, end in self._passed.items() if self._is_read(at))
         while self._slices and self._is_done(self._slices[0]):
             self._pop()
-        if self._slices:
-            self.frontier_ms = max(self.frontier_ms, self._slices[0].piece.time_ms - 1)
-
-    def _take_late(self) -> None:
-        self._drop_delivered(self._overdue)
-        if not self._overdue:
-            topics = ((record, self._topic(record)) for record in self.late.take(self._floors))
-            self._overdue.extend(OrderedEvent(record, topic, True) for record, topic in topics if topic is not None)
-            self._drop_delivered(self._overdue)
+        if not self._ordered.left:
+            self._trim()
+        if self._slices and self.is_following:
+            self.frontier_ms = max(self.frontier_ms, self._slices[0].time_ms - 1)
+        self._is_stale = self._has_new_floors = False
 
     def _is_read(self, source: Source) -> bool:
-        return self._reads_control if source == CONTROL else self._concerns(source)
+        return self._reads_control if source == CONTROL else self._reads_events and source in self._concerned
 
     def _concerns(self, source: Source) -> bool:
-        """Return whether a partition can hold a barrier or an event of the selected topics."""
         if source == CONTROL:
             return True
         assert self._selects is not None
@@ -441,78 +463,109 @@ class LiveMachine:
         is_selected = self._layout.topic_by != "topic" or self._selects(source.topic)
         return is_selected and source.kafka_topic not in self._retired
 
-    def _may_order(self) -> bool:
-        """Return whether the first slice is one that the machine orders, unless it holds a barrier."""
-        queued = self._slices[0]
-        if not self._orders or queued.piece.is_backlog:
+    def _may_order(self, queued: QueuedSlice) -> bool:
+        """Return whether a slice is one that the machine orders, unless it holds a barrier."""
+        if not self._orders or queued.is_backlog:
             return False
-        return sum(end - begin for at, (begin, end) in queued.ranges.items() if self._concerns(at)) <= MOST_ORDERED
+        sizes = (end - queued.begins[at] for at, end in queued.ends.items() if at in self._concerned)
+        return queued.size <= MOST_ORDERED or sum(sizes) <= MOST_ORDERED
 
-    def _is_done(self, queued: _QueuedSlice) -> bool:
+    def _is_done(self, queued: QueuedSlice) -> bool:
         """Work on the first slice. Return whether it has nothing left for the application."""
-        if not self._is_ordered:
-            wanted = {
-                source: offsets
-                for source, offsets in queued.ranges.items()
-                if offsets[1] > self._floors.get(source, 0) and self._concerns(source)
-            }
-            if not wanted:
+        if queued.time_ms > self._ordered_ms:
+            if not self.is_following:
+                return False
+            if queued.lies_below(self._floors) or self._concerned.isdisjoint(queued.ends):
                 return True
-            may_order = self._may_order()
-            absent = (*self._given_up, *self.late.unfetched) if may_order else ()
-            omitted = {source: wanted.pop(source) for source in absent if source in wanted}
-            records = self._collect(wanted, is_whole=may_order)
-            if records is None:
+            self._trim()
+            slices = self._complete_slices()
+            if not ((len(slices) > 1 and self._order(slices)) or self._order([queued])):
                 return False
-            floor = self._floors.get(CONTROL, 0)
-            if any(at.offset >= floor and is_barrier(at.value, self._id) for at in records.pop(CONTROL, ())):
-                self.is_held = True
-                return False
-            if self._may_lack_records(wanted, records, is_whole=may_order):
-                self.is_held = True
-                return False
-            events = self._events(queued.piece, records)
-            if not may_order:
-                self.is_held = bool(events)
-                return not events
-            self._ordered, self._is_ordered = deque(events), True
-            for source, (begin, end) in omitted.items():
-                self.late.add(source, begin, end)
-        self._drop_delivered(self._ordered)
-        return not self._ordered
+        return not self._ordered.left or self._ordered.time_ms() > queued.time_ms
+
+    def _complete_slices(self) -> list[QueuedSlice]:
+        """Return the first slices whose records have all arrived and that need no special handling."""
+        found, size, layout = list[QueuedSlice](), 0, self._slices[0].layout
+        if len(self._slices) == 1 or self._given_up or self.late.unfetched:
+            return found
+        for queued in self._slices:
+            if size >= _RUN or queued.layout is not layout or CONTROL in queued.ends or not self._may_order(queued):
+                break
+            for source, end in queued.ends.items():
+                if (buffer := self.buffers.get(source)) is None:
+                    if source in self._concerned:
+                        return found
+                elif buffer.position < end:
+                    return found
+            found.append(queued)
+            size += queued.size
+        return found
+
+    def _order(self, slices: list[QueuedSlice]) -> bool:
+        """Make the first slices the offered run. Return False if they must wait for records or for their stamps."""
+        assert self._selects is not None
+        self.awaited, self.is_held, self.doubted = {}, False, None
+        begins, ends, floors = dict[Source, int](), dict[Source, int](), self._floors
+        for earlier, later in zip(reversed(slices), slices, strict=True):
+            begins.update(earlier.begins)
+            ends.update(later.ends)
+        wanted = {
+            at: (begins[at], end) for at, end in ends.items() if at in self._concerned and end > floors.get(at, 0)
+        }
+        may_order = self._may_order(slices[0])
+        absent = (*self._given_up, *self.late.unfetched) if may_order else ()
+        omitted = {source: wanted.pop(source) for source in absent if source in wanted}
+        if (records := self._collect(wanted, is_whole=may_order)) is None:
+            return False
+        requests = [block[block.count_below(floors.get(CONTROL, 0)) :] for block in records.pop(CONTROL, ())]
+        self.is_held = (
+            any(is_barrier(value, self._id) for block in requests for value in block.values())
+            or self._may_lack_records(wanted, records, is_whole=may_order)
+            or (not may_order and self._selected(records).left > 0)
+        )
+        if self.is_held:
+            return False
+        if may_order:
+            self._ordered = ordered_run(slices, records, self._selects)
+            if any(begins[source] < floors.get(source, 0) for source in records):
+                self._ordered = self._ordered.above(self._floor)
+        self._ordered_ms = slices[-1].time_ms
+        for source, (begin, end) in omitted.items():
+            self.late.add(source, begin, end)
+        return True
 
     def _collect(
         self, wanted: Mapping[Source, tuple[int, int]], *, is_whole: bool
-    ) -> dict[Source, list[Record]] | None:
+    ) -> dict[Source, list[RecordBlock]] | None:
         """Return the records in these ranges, or None if some are missing.
 
         Ordering needs the whole ranges. Without `is_whole`, the only question is whether anything follows what the
         stamps have delivered, so that a slice that ends in aborted records does not wait for a stamp that never comes.
         """
-        found: dict[Source, list[Record]] = {}
+        found: dict[Source, tuple[RecordQueue, int, int]] = {}
         for source, (first, end) in wanted.items():
             begin = first if is_whole else max(first, self._floors.get(source, 0))
             self.buffers.trim(source, begin)
             buffer = self.buffers.get(source)
             if buffer is None or buffer.start > begin or (not is_whole and self._is_next_wanted(source, end)):
-                self.awaited, self.is_held = [], True
+                self.awaited, self.is_held = {}, True
                 return None
             if buffer.position >= end:
-                found[source] = buffer.between(begin, end)
+                found[source] = buffer.records, begin, end
             elif is_whole or not buffer.is_paused:
                 self.buffers.resume(source)
-                self.awaited.append(source)
+                self.awaited[source] = None
             else:
                 self.is_held = True
-        return found if len(found) == len(wanted) else None
+        if len(found) < len(wanted):
+            return None
+        return {source: records.between(begin, end) for source, (records, begin, end) in found.items()}
 
-    def _may_lack_records(
-        self, wanted: Mapping[Source, tuple[int, int]], records: Mapping[Source, list[Record]], *, is_whole: bool
-    ) -> bool:
+    def _may_lack_records(self, wanted: Mapping[Source, tuple[int, int]], records: Blocks, *, is_whole: bool) -> bool:
         """Return whether compaction may have removed a record that the job has read. Other gaps are transactions'."""
         for source, found in records.items():
             first, end = wanted[source]
-            if len(found) < end - (first if is_whole else max(first, self._floors.get(source, 0))):
+            if sum(map(len, found)) < end - (first if is_whole else max(first, self._floors.get(source, 0))):
                 self.doubted = None if source.kafka_topic in self._is_compacted else source
                 if self._is_compacted.get(source.kafka_topic, True):
                     return True
@@ -521,39 +574,20 @@ class LiveMachine:
     def _is_next_wanted(self, source: Source, end: int) -> bool:
         """Return whether a partition's first buffered record is a selected event below offset `end`."""
         buffer = self.buffers.get(source)
-        if source == CONTROL or buffer is None or not buffer.records:
+        if source == CONTROL or buffer is None or not buffer.records.count:
             return False
-        return buffer.records[0].offset < end and self._topic(buffer.records[0]) is not None
+        first = buffer.records.blocks[0][:1]
+        return first.first_offset < end and self._selected({source: [first]}).left > 0
 
-    def _topic(self, record: Record) -> str | None:
-        """Return a record's pub/sub topic if it is selected."""
+    def _selected(self, records: Blocks) -> Run:
         assert self._selects is not None
         assert self._layout is not None
-        topic = topic_of(record, self._layout.topic_by)
-        return topic if topic is not None and self._selects(topic) else None
-
-    def _events(self, piece: Slice, records: Mapping[Source, list[Record]]) -> list[OrderedEvent]:
-        """Order the records. Those of other topics take part, because their timestamps count too."""
-        time_ms, ranks = piece.time_ms, piece.layout.ranks
-        return [
-            OrderedEvent(record, topic, False, (time_ms, tau, ranks[record.topic_id], record.partition, record.offset))
-            for tau, record in slice_order_with_tau(piece, records)
-            if (topic := self._topic(record)) is not None
-        ]
-
-    def _drop_delivered(self, events: deque[OrderedEvent]) -> None:
-        while events:
-            record = events[0].record
-            if not self.has_stamped(Source(record.topic, record.topic_id, record.partition), record.offset):
-                return
-            events.popleft()
+        return unordered_run(records, self._layout.topic_by, self._selects)
 
 
-def _is_covered(queued: _QueuedSlice, ends: Mapping[Source, int]) -> bool:
+def _is_covered(queued: QueuedSlice, ends: Mapping[Source, int]) -> bool:
     """Return whether batches with these end offsets have stamped a whole slice."""
-    if queued.piece.is_backlog:
-        return all(end <= ends.get(source, 0) for source, (_, end) in queued.ranges.items())
-    return any(begin < ends.get(source, 0) for source, (begin, _) in queued.ranges.items())
+    return queued.lies_below(ends) if queued.is_backlog else queued.starts_below(ends)
 
 
 def _weight(source: Source) -> int:

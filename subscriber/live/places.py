@@ -1,9 +1,11 @@
 """Gives each item of live delivery its LivePosition. An event carries only the numbers, until it is asked for one."""
 
-from collections import deque
 from typing import NamedTuple
 
+from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.slices.records import topic_ref
+from totalorder.subscriber.delivery.columns import EventColumns
+from totalorder.subscriber.live.keys import greatest, key_in
 from totalorder.subscriber.live.ledger import Ledger
 from totalorder.subscriber.live_position import (
     UNBOUNDED,
@@ -12,7 +14,6 @@ from totalorder.subscriber.live_position import (
     LivePosition,
     RecordRef,
     Window,
-    fold,
     without_prefix,
 )
 from totalorder.subscriber.position import Position
@@ -38,6 +39,56 @@ class Place(NamedTuple):
         return LivePosition(origin.at(self.g), self.kind, self.key, record, window)
 
 
+Located = tuple[str, int, int]
+"""A record's topic id, partition and offset."""
+
+
+def _stamped(before: Key, g: int, record: Located, key: Key) -> Place:
+    """Return the place of an event that its stamp delivered. Its key is the greater of `before` and `key`."""
+    if len(key) > 1 and key > before:
+        return Place(g, "k", key, record, None)
+    if key and key[0] >= before[0]:
+        return Place(g, "s", max(before, key[:1]), record, None)
+    return Place(g, "b", before, record, None)
+
+
+class StampedPlaces(NamedTuple):
+    """The places of consecutive events that their stamps delivered, after a place with the key `before`."""
+
+    before: Key
+    g: Ints
+    keys: Ints
+
+    def of(self, start: int, records: list[Located]) -> list[Place]:
+        """Return the places of these events, of which the first is number `start`."""
+        found, rows, before = [], slice(start, start + len(records)), max(self.before, greatest(self.keys[:start]))
+        for g, record, row in zip(self.g[rows].tolist(), records, self.keys[rows].tolist(), strict=True):
+            found.append(place := _stamped(before, g, record, key_in(row)))
+            before = place.key
+        return found
+
+
+class LivePlaces(NamedTuple):
+    """The places of consecutive live deliveries, which follow `earlier` unconfirmed ones. `last_g` bounds their g."""
+
+    g: int
+    scope: int
+    prefix: int
+    earlier: int
+    checksums: list[int]
+    last_g: Ints
+    keys: Ints
+
+    def of(self, start: int, records: list[Located]) -> list[Place]:
+        """See StampedPlaces."""
+        (g, scope, prefix, earlier), rows = self[:4], slice(start, start + len(records))
+        each = zip(self.keys[rows].tolist(), records, self.last_g[rows].tolist(), self.checksums[rows], strict=True)
+        return [
+            Place(g, "e", tuple(key), record, (max(events, last_g - g), events, scope, checksum, prefix))
+            for events, (key, record, last_g, checksum) in enumerate(each, earlier + start + 1)
+        ]
+
+
 class Places:
     """Issues the places of one reader, so that each compares as after all earlier ones.
 
@@ -50,9 +101,7 @@ class Places:
         """The `scope_of` the reader's topics."""
         self.last = Place(0, "f", (0,), None, None)
         """The newest place that was issued, or the start."""
-        self._g = self._checksum = 0
-        self._prefixes: deque[int] = deque()
-        """The checksum before each of the last live deliveries."""
+        self._g = 0
 
     def start_at(self, g: int, resumed: LivePosition | None) -> None:
         """Set the start, and the live position that it was resolved from."""
@@ -62,25 +111,27 @@ class Places:
         """Note that every event through `g` is delivered and confirmed."""
         self._g = max(self._g, g)
 
-    def live(self, key: Key, last_g: int) -> Place:
+    def live(self, record: Located, key: Key, last_g: int) -> Place:
         """Return the place of the ledger's newest live delivery, whose g is at most `last_g`."""
-        _, source, offset, crc = self._unconfirmed[-1][:4]
-        self._prefixes.append(self._checksum)
-        self._checksum = fold(self._checksum, topic_ref(source.topic_id), source.partition, offset, crc)
-        self.last = Place(self._g, "e", key, (source.topic_id, source.partition, offset), self._window(last_g))
+        self.last = Place(self._g, "e", key, record, self._window(last_g))
         return self.last
 
-    def stamped(self, g: int, record: tuple[str, int, int], key: Key | None) -> Place:
-        """Return the place of an event that its stamp delivered. `key` may be only the slice time, or unknown."""
-        self.passed(g)
-        before = self.last.key
-        if key is not None and len(key) > 1 and key > before:
-            self.last = Place(g, "k", key, record, None)
-        elif key is not None and key[0] >= before[0]:
-            self.last = Place(g, "s", max(before, key[:1]), record, None)
-        else:
-            self.last = Place(g, "b", before, record, None)
+    def live_run(self, events: EventColumns, keys: Ints, last_g: Ints) -> LivePlaces:
+        """Do the same for the ledger's newest run."""
+        checksums, earlier = self._unconfirmed.checksums, len(self._unconfirmed) - len(events)
+        self.live(_last_record(events), tuple(keys[-1].tolist()), last_g.item(-1))
+        return LivePlaces(self._g, self.scope, checksums[0], earlier, checksums[earlier + 1 :], last_g, keys)
+
+    def stamped(self, g: int, record: Located, key: Key) -> Place:
+        """Return the place of an event that its stamp delivered. `key` may be only the slice time, or empty."""
+        self.last = _stamped(self.last.key, g, record, key)
         return self.last
+
+    def stamped_block(self, events: EventColumns, g: Ints, keys: Ints) -> StampedPlaces:
+        """Do the same for a block."""
+        places = StampedPlaces(self.last.key, g, keys)
+        (self.last,) = places.of(len(events) - 1, [_last_record(events)])
+        return places
 
     def progress(self, time_ms: int | None, unstamped: tuple[str, int, int] | None, last_g: int) -> Place:
         """Return the furthest place through which everything is delivered.
@@ -101,8 +152,11 @@ class Places:
         return self.last
 
     def _window(self, last_g: int) -> tuple[int, int, int, int, int]:
-        events, prefixes = len(self._unconfirmed), self._prefixes
-        while len(prefixes) > events:
-            prefixes.popleft()
-        span = max(events, last_g - self._g)
-        return span, events, self.scope, self._checksum, prefixes[0] if events else self._checksum
+        checksums = self._unconfirmed.checksums
+        events = len(checksums) - 1
+        return max(events, last_g - self._g), events, self.scope, checksums[-1], checksums[0]
+
+
+def _last_record(events: EventColumns) -> Located:
+    source = events.sources[events.source.item(-1)]
+    return source.topic_id, source.partition, events.records.offsets.item(-1)

@@ -9,7 +9,7 @@ from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.subscriber.fetch.stamps_scanner import headers_of
 from totalorder.subscriber.live.ledger import place_of
-from totalorder.subscriber.live.places import Place
+from totalorder.subscriber.live.places import Located, Place
 from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.live_position import Key, LivePosition, scope_of
 from totalorder.subscriber.options import Options
@@ -65,7 +65,7 @@ class TimedReading(LiveReading):
     """An end offset of the log from after the next event was stamped, so its slice lies before it."""
     _is_rewound = False
 
-    def _live_place(self, key: Key, last_g: int) -> Place:  # noqa: ARG002
+    def _live_place(self, record: Located, key: Key, last_g: int) -> Place:  # noqa: ARG002
         """Return only the key. An event that its stamp delivers has no Place, and `on_stamp` has reported its g."""
         return Place(0, "e", key, None, None)
 

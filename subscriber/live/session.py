@@ -9,17 +9,19 @@ from typing import Any, Generic, TypeVar
 from totalorder.errors import Contradiction
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Answer
+from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.delivery.effects import Tag
-from totalorder.subscriber.delivery.events import GONE, place as place_at
+from totalorder.subscriber.delivery.effects import Deliveries, Tag
+from totalorder.subscriber.delivery.event_partition import GONE, place as place_at
 from totalorder.subscriber.event import Event, Lost, place
 from totalorder.subscriber.live.checkpoints import CheckpointQueue
-from totalorder.subscriber.live.events import LateLost, LiveBatch, LiveEvent
+from totalorder.subscriber.live.events import LateLost, LiveEvent, LivePart, live_batch
 from totalorder.subscriber.live.feed import LiveFeed
+from totalorder.subscriber.live.keys import key_in, unknown_keys
 from totalorder.subscriber.live.ledger import Ledger, place_of
 from totalorder.subscriber.live.machine import LiveMachine
-from totalorder.subscriber.live.places import Place, Places
+from totalorder.subscriber.live.places import Located, Place, Places
 from totalorder.subscriber.live_position import Key
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
@@ -35,6 +37,10 @@ _STAMPS_WAIT_S = 0.05
 _STAMPS_LEAD_S = 1.0
 """After an event whose stamp came first, stamps are awaited for this long unless live delivery takes over."""
 _MOST_POLLS = 50
+_BACKLOG, _BACKLOG_S = 5, 0.05
+"""With stamps for this many times `max_buffered` undelivered events, only they deliver, for at least this long."""
+_AT_ONCE_S = 0.001
+"""For this long after a delivery, the next ones need no check for periodic work."""
 _LOG_WAIT_S, _LOG_PAUSE_S = 2.0, 30.0
 """How long a stamped event waits for its slice, and how long none waits after that has failed."""
 _REACH = 8_192
@@ -83,6 +89,9 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._unordered_through = 0
         """The stamps of deliveries up to this number may have expired."""
         self._confirm_at = self._stamps_lead_until = self._seek_slices_at = -math.inf
+        self._backlog_until = self._at_once_until = -math.inf
+        self._keyed, self._keys = range(0), unknown_keys(0)
+        """The stamped session's delivery numbers of some ready events, and their sort keys."""
         self._waiting: tuple[int | None, float] = None, math.inf
         """The slice whose records are awaited, and when to warn about it."""
         self._is_bound_reported = False
@@ -106,6 +115,10 @@ class LiveSession(Observer, ABC, Generic[S]):
     def _is_reserved(self) -> bool:
         """Return whether the machine's events may be delivered, after writing a reservation if necessary."""
         return True
+
+    def _g_limit(self) -> int:
+        """Return the g up to which events may be delivered without another reservation."""
+        return MAX_COUNT
 
     def _tag(self) -> Tag | None:
         """Return the tag of a live event."""
@@ -165,7 +178,7 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
-        now = self._clock()
+        now, self._at_once_until = self._clock(), -math.inf
         if not self._feed.is_open:
             self._confirm()
             self._open()
@@ -189,7 +202,7 @@ class LiveSession(Observer, ABC, Generic[S]):
             self._late_limit = waiting, math.inf if waiting is None else now + (options.max_wait_ms or math.inf) / 1000
         if now < self._late_limit[1] and held_back <= (options.max_buffered_events or math.inf):
             return self._late_limit[1] - now
-        names = ", ".join(f"{source.topic}[{source.partition}]" for source in self.machine.awaited[:5])
+        names = ", ".join(f"{source.topic}[{source.partition}]" for source in list(self.machine.awaited)[:5])
         LOG.info("no longer waiting for %s: its late events will be tagged out_of_order", names)
         self.machine.give_up()
         return 0.0
@@ -227,7 +240,20 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._confirm()
         now = self._clock()
         self._confirm_at = now + CONFIRM_S
+        self._choose_side(now)
         self._report_waits(now)
+
+    def _choose_side(self, now: float) -> None:
+        """Leave a stamped backlog to its stamps, which cost less than ordering and then confirming it.
+
+        With late limits, stamps also pile up while a partition is unavailable, and live delivery must continue then.
+        """
+        backlog = len(self._stamped.ready) + self._stamped.machine.waiting_stamps - self.ledger.pending
+        if backlog > _BACKLOG * self._options.max_buffered and not self._is_tolerant:
+            self._backlog_until = now + _BACKLOG_S
+            self.machine.read_events(is_wanted=False)
+        elif backlog <= self._options.max_buffered and now >= self._backlog_until:
+            self.machine.read_events(is_wanted=True)
 
     def _report_waits(self, now: float) -> None:
         if self.ledger.pending >= self._options.max_unconfirmed and not self._is_bound_reported:
@@ -242,7 +268,7 @@ class LiveSession(Observer, ABC, Generic[S]):
             self._waiting = waiting, math.inf if waiting is None else now + self._options.stalled_after_s
         elif now >= self._waiting[1]:
             self._waiting = waiting, math.inf
-            source = self.machine.awaited[0]
+            source = next(iter(self.machine.awaited))
             LOG.warning(
                 "live delivery waits for records of %s[%d] that offset %d of the slice log announces. Kafka has not "
                 "returned them: the partition is unavailable, or that record is forged",
@@ -258,20 +284,22 @@ class LiveSession(Observer, ABC, Generic[S]):
         ready, ledger = self._stamped.ready, self.ledger
         removed: dict[Source, int] = {}
         while ready and ledger.pending:
+            if self._confirm_block():
+                continue
             item = ready.front
             if self._is_tolerant and (at := place_of(item)) is not None and self._is_late(at):
                 if at not in ledger.late:
                     return  # the stamp came first, so the application has yet to take it
                 self._stamped.confirm_next()
                 ledger.confirm_late(at, item)
-                self.machine.delivered(*at, item.g)
+                self.machine.delivered({at[0]: at[1] + 1}, item.g)
             elif not ledger.unconfirmed:
                 break
             elif ledger.is_next(item):
-                head = ledger.unconfirmed[0]
+                head = ledger.unconfirmed.head
                 self._stamped.confirm_next()
                 ledger.confirm(item)
-                self.machine.delivered(head.source, head.offset, item.g)
+                self.machine.delivered({head.source: head.offset + 1}, item.g)
                 self._places.passed(item.g)
                 if self.on_stamp is not None:
                     self.on_stamp(head.source, head.offset, item.n or 0, item.g)
@@ -285,15 +313,37 @@ class LiveSession(Observer, ABC, Generic[S]):
             self._select()
             for at in [at for at in ledger.late if self.machine.has_stamped(*at)]:
                 del ledger.late[at]  # Kafka removed it before the job read it
-        while ledger.unconfirmed and self.machine.has_stamped(*ledger.unconfirmed[0][1:3]):
+        while ledger.unconfirmed and self.machine.has_stamped(*ledger.unconfirmed.head[1:3]):
             self._drop_unstamped(removed, "the stamps have passed it")
+        if not ready:
+            self.machine.advance()
+
+    def _confirm_block(self) -> bool:
+        """Confirm the next stamped events up to the first that differs. Return whether there were any."""
+        ledger = self.ledger
+        if ledger.late or self.machine.late or (block := self._stamped.ready.block(ledger.pending)) is None:
+            return False
+        if not (count := ledger.unconfirmed.count_equal(block.columns)):
+            return False
+        self._stamped.confirm_block(count)
+        ledger.confirm_block(block := block.part(0, count))
+        self._pass_block(block)
+        return True
+
+    def _pass_block(self, block: Deliveries) -> None:
+        events, rows = block.columns, block.rows
+        self.machine.delivered(events.ends(), rows.g.item(-1))
+        self._places.passed(rows.g.item(-1))
+        if self.on_stamp is not None:
+            for stamp in zip(events.each_source(), rows.offset.tolist(), rows.n.tolist(), rows.g.tolist(), strict=True):
+                self.on_stamp(*stamp)
 
     def _is_late(self, at: tuple[Source, int]) -> bool:
         return at in self.ledger.late or self.machine.late.covers(*at)
 
     def _drop_unstamped(self, removed: dict[Source, int], instead: str) -> None:
         """Forget the oldest unconfirmed delivery if Kafka removed it before the job read it. Otherwise raise."""
-        head = self.ledger.unconfirmed[0]
+        head = self.ledger.unconfirmed.head
         if self._is_strict:
             if not self._was_compacted(head.source, head.offset):
                 raise self._contradiction(f"{place_at(head.source, head.offset)} was delivered live, but {instead}")
@@ -311,8 +361,8 @@ class LiveSession(Observer, ABC, Generic[S]):
                     "apply to later events of that partition",
                     where,
                 )
-        self.ledger.unconfirmed.popleft()
-        self.machine.delivered(head.source, head.offset, 0)
+        self.ledger.unconfirmed.take(1)
+        self.machine.delivered({head.source: head.offset + 1}, 0)
         if self.on_stamp is not None:
             self.on_stamp(head.source, head.offset, 0, 0)
 
@@ -333,30 +383,50 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Return the next item, or None if there is none, Kafka is unreachable or a callback must run first."""
         if not self._stamped.ready and self.available and not self._is_reserved():
             return None
+        self._at_once_until = self._clock() + _AT_ONCE_S
         if self._stamped.ready:
             return self._deliver_stamped()
         if not self.available:
             return None
         return self._deliver_live(self._tag())
 
-    def _deliver_live(self, tag: Tag | None) -> LiveEvent:
-        last_g = self.machine.g_bound + self._checkpoints.leases
-        record, topic, is_late, key = self.machine.take()
-        source = Source(record.topic, record.topic_id, record.partition)
-        if is_late:
-            sequence, tag = self.ledger.deliver_late(source, record.offset), tag or "out_of_order"
-        else:
-            sequence = self.ledger.deliver_live(source, record.offset, record.value)
-        self._reached[source], self._stamps_lead_until = record.offset + 1, -math.inf
-        self.delivered_live += 1
-        return LiveEvent.at(record, topic, tag, sequence, self._stamped.ready.origin, self._live_place(key, last_g))
+    def at_once(self) -> Event | None:
+        """Fast path: return the next event if that needs no I/O and no periodic work. See Session.at_once."""
+        if self.held or self._clock() >= self._at_once_until:
+            return None
+        if not (ready := len(self._stamped.ready)):
+            is_free = len(self.machine) and self._is_live() and self._is_next_free()
+            return self._deliver_live(self._tag()) if is_free else None
+        event = self._stamped.ready.made
+        if ready == 1 or not isinstance(event, Event) or event.sequence not in self._keyed or self.ledger.pending:
+            return None
+        source = Source._make(event[1:4])
+        if event.offset < self._reached.get(source, 0) or self._stamped.at_once() is None:
+            return None
+        sequence = self.ledger.deliver_stamped(event)
+        self._places.passed(event.g)
+        self.machine.delivered({source: event.offset + 1}, event.g)
+        return LiveEvent.without_stamp(event, sequence, self._place_of(event))
 
-    def _live_place(self, key: Key, last_g: int) -> Place | None:
-        return self._places.live(key, last_g) if self._has_places else None
+    def _deliver_live(self, tag: Tag | None) -> LiveEvent:
+        last_g, is_late = self.machine.g_bound + self._checkpoints.leases, self.machine.is_next_late
+        fields, source, crc, key = self.machine.take()
+        offset = fields[4]
+        if is_late:
+            sequence, tag, key = self.ledger.deliver_late(source, offset), tag or "out_of_order", ()
+        else:
+            sequence = self.ledger.deliver_live(source, offset, crc)
+        self._reached[source], self._stamps_lead_until = offset + 1, -math.inf
+        self.delivered_live += 1
+        where = self._live_place(fields[2:5], key, last_g)
+        return tuple.__new__(LiveEvent, (*fields, None, None, where, tag, sequence, self._stamped.ready.origin))
+
+    def _live_place(self, record: Located, key: Key, last_g: int) -> Place | None:
+        return self._places.live(record, key, last_g) if self._has_places else None
 
     def _lacks_slice(self) -> bool:
         """Return whether the next stamped event should wait until the log has been read as far as its slice."""
-        if not self._has_places or (at := place_of(self._stamped.ready.front)) is None:
+        if not self._has_places or (at := self._stamped.ready.first_record) is None:
             return False
         return not self.machine.has_read(*at) and self._clock() >= self._seek_slices_at
 
@@ -372,11 +442,21 @@ class LiveSession(Observer, ABC, Generic[S]):
         if not self.machine.has_read(source, offset):
             self._seek_slices_at = self._clock() + _LOG_PAUSE_S
 
-    def _place_of(self, event: Event, source: Source) -> Place | None:
+    def _find_keys(self) -> None:
+        """Find the keys of the next ready block, once, as far as its events need not wait for the log."""
+        ready = self._stamped.ready
+        if not self._has_places or ready.first_sequence in self._keyed or (block := ready.block(len(ready))) is None:
+            return
+        events = block.columns
+        if self._clock() >= self._seek_slices_at:
+            events = events[: max(1, self.machine.count_read(events))]
+        self._keyed, self._keys = range(block.first, block.first + len(events)), self.machine.keys_of(events)
+
+    def _place_of(self, event: Event) -> Place | None:
         if not self._has_places:
             return None
-        key = self.machine.key_of(source, event.offset, event.timestamp_ms)
-        return self._places.stamped(event.g, (source.topic_id, source.partition, event.offset), key)
+        key = key_in(self._keys[event.sequence - self._keyed.start].tolist())
+        return self._places.stamped(event.g, event[2:5], key)
 
     def _deliver_stamped(self) -> Event | Lost | None:
         front = self._stamped.ready.front
@@ -386,15 +466,16 @@ class LiveSession(Observer, ABC, Generic[S]):
             raise self._contradiction(f"the stamps have {place(front)} later than live delivery had it")
         if at is not None and self._lacks_slice():
             self._seek_slice(*at)
+        self._find_keys()
         if (item := self._stamped.deliver_next()) is None:
             return None
         sequence, is_overtaken = self.ledger.deliver_stamped(item), bool(self.ledger.unconfirmed)
-        where = self._place_of(item, at[0]) if at is not None and isinstance(item, Event) else None
+        where = self._place_of(item) if isinstance(item, Event) else None
         self._places.passed(item.g)
         if is_late:
             item = item._replace(tag=item.tag or "out_of_order")
         if at is not None:
-            self.machine.delivered(*at, item.g)
+            self.machine.delivered({at[0]: at[1] + 1}, item.g)
             self._stamps_lead_until = self._clock() + _STAMPS_LEAD_S
         elif isinstance(item, Lost):
             # The job saw less than the machine may have buffered, and that can change the order within a slice.
@@ -416,55 +497,67 @@ class LiveSession(Observer, ABC, Generic[S]):
     def deliver_batch(self, most: int) -> EventBatch[Any]:
         """Return up to `most` items. As in any batch, losses come first."""
         lost: list[Lost] = []
-        events: list[Event] = []
+        pieces: list[LivePart | Event] = []
         ready = self._stamped.ready
-        while len(lost) + len(events) < most and self.available:
-            if block := self._deliver_block(min(most - len(lost) - len(events), self.ledger.room)):
-                events += block
-                continue
-            if ready and isinstance(ready.front, Lost) and (events or (lost and not ready.skips_lost)):
+        while most > 0 and self.available:
+            is_loss = bool(ready) and ready.block(1) is None
+            if is_loss and (pieces or (lost and not ready.skips_lost)):
                 break
             # Anything that polls could raise, or bring a callback or a loss, and the items taken so far would be lost.
-            is_free = self._is_next_free() and not (ready and self._lacks_slice())
-            if (lost or events) and not is_free:
+            is_free = self._is_next_free() and not (ready and self._lacks_slice()) and self.ledger.room > 0
+            if (lost or pieces) and not is_free:
                 break
-            checked = self.machine.offered_slice if is_free and not ready else None
-            if (item := self.deliver_next()) is None:
+            if (item := self._deliver_some(min(most, self.ledger.room))) is None:
                 break
             if isinstance(item, Lost):
                 lost.append(item)
-                continue
-            events.append(item)
-            for _ in range(min(most - len(lost) - len(events), self._options.max_unconfirmed - self.ledger.pending)):
-                if checked is None or self.machine.offered_slice != checked:
-                    break
-                events.append(self._deliver_live(item.tag))  # The checks for one event hold for its whole slice.
-        return LiveBatch(tuple(lost), events, ready.origin)
+            else:
+                pieces.append(item)
+            most -= len(item.events) if isinstance(item, LivePart) else 1
+        return live_batch(lost, pieces, ready.origin)
 
-    def _deliver_block(self, most: int) -> list[LiveEvent]:
+    def _deliver_some(self, most: int) -> LivePart | Event | Lost | None:
+        """Like `deliver_next`, but take up to `most` events as columns unless the next item is an exception."""
+        if not self._stamped.ready and not self._is_reserved():
+            return None
+        if self._stamped.ready:
+            is_plain = most > 0 and self._options.live and not self.ledger.pending and not self.machine.late
+            block = self._stamped.ready.block(most) if is_plain else None
+            return self._deliver_stamped() if block is None else self._deliver_block(block)
+        if not self.available:
+            return None
+        return self._deliver_live(self._tag()) if most <= 0 or self.machine.is_next_late else self._deliver_run(most)
+
+    def _deliver_run(self, most: int) -> LivePart:
+        most, leases = min(most, self._options.max_unconfirmed - self.ledger.pending), self._checkpoints.leases
+        events, keys, last_g = self.machine.take_run(most, self._g_limit() - leases)
+        first = self.ledger.deliver_run(events)
+        self._reached.update(events.ends())
+        self._stamps_lead_until = -math.inf
+        self.delivered_live += len(events)
+        places = self._places.live_run(events, keys, last_g + leases) if self._has_places else None
+        return LivePart(events, first, len(events) if self._tag() else 0, places, self._stamped.ready.origin)
+
+    def _deliver_block(self, block: Deliveries) -> LivePart | Event | Lost | None:
         """Do `_deliver_stamped` for the next events at once, up to the first that it would refuse or keep waiting."""
-        machine, reached, waits = self.machine, self._reached, self._clock() >= self._seek_slices_at
-        is_plain = self._has_places and not self.ledger.pending and self.on_stamp is None
-        if not is_plain or (block := self._stamped.ready.block(most)) is None or not self._is_next_free():
-            return []
-        sources: list[Source] = []
-        for number, offset in zip(block.rows.source.tolist(), block.rows.offset.tolist(), strict=True):
-            source = block.sources[number]
-            if offset < reached.get(source, 0) or (waits and not machine.has_read(source, offset)):
-                break
-            sources.append(source)
-        if not sources or not (batch := self._stamped.deliver_batch(len(sources))):
-            return []
-        events = [
-            LiveEvent.without_stamp(event, sequence, self._place_of(event, source))
-            for event, sequence, source in zip(batch, self.ledger.deliver_block(batch), sources, strict=False)
-        ]
-        for source, offset in dict(zip(sources, batch.offset.tolist(), strict=False)).items():
-            machine.delivered(source, offset, int(batch.g[-1]))
+        if self._reached and block.columns.are_below(self._reached).any():
+            return self._deliver_stamped()
+        if self._lacks_slice():
+            self._seek_slice(block.sources[block.rows.source.item(0)], block.rows.offset.item(0))
+        self._find_keys()
+        most = min(len(block), self._keyed.stop - block.first) if self._has_places else len(block)
+        if not (count := len(self._stamped.deliver_batch(most))):
+            return None
+        block, start, places = block.part(0, count), block.first - self._keyed.start, None
+        events, g, first = block.columns, block.rows.g, self.ledger.deliver_block(block)
+        if self._has_places:
+            places = self._places.stamped_block(events, g, self._keys[start : start + count])
+        self._pass_block(block)
         self._stamps_lead_until = self._clock() + _STAMPS_LEAD_S
         if not self._stamped.ready:
             self._confirm()
-        return events
+        redelivered = int(g.searchsorted(block.delivered_through, side="right"))
+        return LivePart(events, first, redelivered, places, self._stamped.ready.origin)
 
     def _is_next_free(self) -> bool:
         """Return whether the next item can be delivered without a request or a callback."""

@@ -135,6 +135,9 @@ class LiveSubscription(LiveSession[Session]):
         through = stamped.reporter.through
         return stamped.ready.first_g <= min(stamped.allowed_g, MAX_COUNT if through is None else through)
 
+    def _g_limit(self) -> int:
+        return self._stamped.allowed_g
+
     def _tag(self) -> Tag | None:
         """Return the tag of an event after this process's grant.
 
@@ -181,7 +184,7 @@ class LiveSubscription(LiveSession[Session]):
         """See StoreSync.confirm."""
         ledger = self.ledger
         ledger.acknowledge(sequence)
-        is_confirmed = not ledger.unconfirmed or ledger.unconfirmed[0].sequence > sequence
+        is_confirmed = not ledger.unconfirmed or ledger.unconfirmed.head.sequence > sequence
         return ledger.take_acknowledged(), ledger.acknowledged_g if is_confirmed else None
 
     # --- requests -----------------------------------------------------------------------------------------------------
@@ -223,8 +226,8 @@ class LiveSubscription(LiveSession[Session]):
         """Return an unacknowledged event with its `g` and `n`, after waiting for them. They are 0 if it has none."""
         if self.ledger.stamp_of(event.sequence) is None:
             self.settle()
-        stamp = self.ledger.stamp_of(event.sequence)
-        return Event._make(event)._replace(g=stamp.g if stamp else 0, n=stamp.n if stamp else 0, entries={})
+        g, n = self.ledger.stamp_of(event.sequence) or (0, 0)
+        return Event._make(event)._replace(g=g, n=n, entries={})
 
     def adjusted(self, metrics: Metrics, now_s: float) -> Metrics:
         """Return the stamped session's metrics as the application sees them."""

@@ -6,24 +6,25 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import Contradiction
+from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery.effects import Effect, PauseEvents, ReadEvents, ResumeEvents, StopEvents
-from totalorder.subscriber.delivery.events import (
-    NONE,
-    EventBlock,
+from totalorder.subscriber.delivery.event_partition import (
     EventPartition,
     MissingEvent,
-    by_source,
+    altered_value,
+    held_of,
     place,
+    release,
     source_name,
+    statuses,
 )
+from totalorder.subscriber.delivery.events import NONE, EventBlock, by_source
 from totalorder.subscriber.delivery.pending import PendingOffsets
-from totalorder.subscriber.delivery.rows import Rows, groups
+from totalorder.subscriber.delivery.rows import BySource, Rows
 from totalorder.subscriber.reading.stamps import CompleteBatch
 
 Ints = npt.NDArray[np.int64]
-_OFFSET_TOPIC_G = [4, 0, 2]
-"""Row indexes into Rows.table."""
 
 
 class Sources:
@@ -46,7 +47,7 @@ class Sources:
     @property
     def held(self) -> int:
         """The number of buffered events."""
-        return sum(len(state.handles) for state in self._states)
+        return sum(state.records.count for state in self._states)
 
     # --- stamps -------------------------------------------------------------------------------------------------------
 
@@ -54,10 +55,12 @@ class Sources:
         """Mark a batch's events as pending and read their partitions. Returns its rows with local partition numbers."""
         rows = whole.rows
         if len(rows):
-            for at, rows_of_it in groups(rows.source.copy()):
-                number = self._number(whole.sources[at], int(rows.offset[rows_of_it][0]))
-                rows.source[rows_of_it] = number
-                self._add_pending(number, rows.table[_OFFSET_TOPIC_G][:, rows_of_it], whole.ends[at])
+            grouped, numbers = BySource(rows), np.zeros(len(whole.sources), np.int64)
+            stamped, is_rising = grouped.pending()
+            for at, start, end in grouped.spans:
+                number = numbers[at] = self._number(whole.sources[at], stamped.item(0, start))
+                self._add_pending(number, stamped[:, start:end], whole.ends[at], is_rising=is_rising)
+            rows.source[:] = numbers[rows.source]
         for source, end in zip(whole.sources, whole.ends, strict=True):
             if source in self._numbers:
                 self._known_to[source] = end
@@ -73,42 +76,47 @@ class Sources:
             self._effects.append(ReadEvents(source=source, offset=offset))
         return number
 
-    def _add_pending(self, number: int, stamped: Ints, end: int) -> None:
+    def _add_pending(self, number: int, stamped: Ints, end: int, *, is_rising: bool) -> None:
         state, source = self._states[number], self.sources[number]
-        offsets = stamped[0]
-        disorder = state.owed.add(stamped)
-        if disorder is not None or offsets[0] < self._known_to.get(source, 0) or offsets[-1] >= end:
+        first, last = stamped.item(0, 0), stamped.item(0, -1)
+        disorder = state.owed.add(stamped, is_rising=is_rising)
+        if disorder is not None or first < self._known_to.get(source, 0) or last >= end:
             raise self._contradicts(
-                f"{place(source, int(offsets[0]))} to {offsets[-1]} are stamped twice, out of offset order, or "
+                f"{place(source, first)} to {last} are stamped twice, out of offset order, or "
                 f"outside their batch, which ends at offset {end}"
             )
         if source in self._over:
-            raise self._contradicts(f"{place(source, int(offsets[0]))} is stamped after its topic was retired")
+            raise self._contradicts(f"{place(source, first)} is stamped after its topic was retired")
 
     def _discard_unchosen(self, state: EventPartition) -> None:
         """Discard buffered events that the stamps now show are not chosen."""
-        if state.handles:
-            offsets = state.held[0]
-            state.keep((offsets >= self._known_to[state.source]) | state.owed.has(offsets))
+        if state.records.count and not self._are_chosen(state, state.held.item(0, 0), state.received_to):
+            state.keep(self._chosen(state, state.held[0]))
             self._resume(state)
+
+    def _chosen(self, state: EventPartition, offsets: Ints) -> npt.NDArray[np.bool_]:
+        """Return which offsets are chosen, or may be once their stamps are known."""
+        return (offsets >= self._known_to.get(state.source, 0)) | state.owed.has(offsets)
+
+    def _are_chosen(self, state: EventPartition, begin: int, end: int) -> bool:
+        """Check cheaply that all offsets of `begin:end` are `_chosen`."""
+        return state.owed.has_all(begin, min(end, self._known_to.get(state.source, 0)))
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    def take(self, source: Source, block: EventBlock) -> bool:
+    def take(self, block: EventBlock) -> bool:
         """Buffer a partition's next records. Returns False if none was expected."""
+        source, records, _ = block
         number = self._numbers.get(source)
-        if number is None or source in self._over or not block.offsets:
+        if number is None or source in self._over:
             return False
-        state = self._states[number]
-        offsets = np.array(block.offsets, dtype=np.int64)
-        wanted = (offsets >= state.received_to) & ((offsets >= self._known_to.get(source, 0)) | state.owed.has(offsets))
-        state.received_to = max(state.received_to, int(offsets[-1]) + 1)
-        handles = block.handles if wanted.all() else [block.handles[at] for at in np.flatnonzero(wanted).tolist()]
-        if handles:
-            held = np.zeros((3, len(handles)), dtype=np.int64)
-            held[0], held[2] = offsets[wanted], np.array(block.crcs, dtype=np.int64)[wanted]
-            state.hold(held, handles)
-            if len(state.handles) >= self._max_buffered and not state.paused:
+        state, begin, end = self._states[number], records.first_offset, records.end_offset
+        if begin < state.received_to or not self._are_chosen(state, begin, end):
+            records = records.only((records.offsets >= state.received_to) & self._chosen(state, records.offsets))
+        state.received_to = max(state.received_to, end)
+        if len(records):
+            state.hold(held_of(records, 0), records)
+            if state.records.count >= self._max_buffered and not state.paused:
                 state.paused = True
                 self._effects.append(PauseEvents(source=source))
         return True
@@ -130,7 +138,7 @@ class Sources:
         self._states[self._numbers[source]].remove(end, is_compacted=is_compacted)
 
     def _resume(self, state: EventPartition) -> None:
-        if state.paused and len(state.handles) <= self._max_buffered // 2:
+        if state.paused and state.records.count <= self._max_buffered // 2:
             state.paused = False
             self._effects.append(ResumeEvents(source=state.source))
 
@@ -142,42 +150,23 @@ class Sources:
 
     def statuses(self, rows: Rows) -> npt.NDArray[np.int8]:
         """See delivery.events.Events."""
-        found = np.zeros(len(rows), dtype=np.int8)
-        for number, at in groups(rows.source):
-            found[at] = self._states[number].statuses(rows.offset[at])
-        return found
+        return statuses(rows, self._states.__getitem__)
 
-    def release(self, rows: Rows, here: npt.NDArray[np.bool_]) -> list[object]:
-        """Mark rows as delivered and return their events' handles, with None for those that are not `here`."""
-        found: list[object] = [None] * len(rows)
-        for number, at in groups(rows.source):
-            state = self._states[number]
-            places = np.arange(len(rows))[at]
-            came = places[here[at]]
-            self._compare(rows, came, state)
-            state.delivered_to = int(rows.offset[places[-1]]) + 1
-            state.owed.deliver(len(places))
-            state.owed.acknowledge(len(places))
-            for place_, handle in zip(came.tolist(), state.release(len(came)), strict=True):
-                found[place_] = handle
+    def release(self, rows: Rows, here: npt.NDArray[np.bool_]) -> RecordBlock:
+        """Mark rows as delivered, and return the records of those that are `here`."""
+        released = release(rows, here, self._states.__getitem__)
+        if (altered := altered_value(rows, here, released.records, self.sources)) is not None:
+            raise self._contradicts(altered)
+        for state, count in released.counts:
+            state.owed.acknowledge(count)
             self._resume(state)
             self._stop_closed(state)
-        return found
-
-    def _compare(self, rows: Rows, came: Ints, state: EventPartition) -> None:
-        held = state.held[:, : len(came)]
-        assert np.array_equal(held[0], rows.offset[came]), "the delivered events must be the first buffered ones"
-        wrong = np.flatnonzero(held[2] != rows.crc[came])
-        if len(wrong):
-            offset, crc, stamped = int(held[0, wrong[0]]), int(held[2, wrong[0]]), int(rows.crc[came[wrong[0]]])
-            raise self._contradicts(
-                f"{place(state.source, offset)} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}"
-            )
+        return released.records
 
     def unstamped(self) -> Iterator[tuple[Source, int]]:
         """Yield the first buffered event of each partition that has no pending stamp."""
         for state in self._states:
-            if state.handles and state.owed.next is None:
+            if state.records.count and state.owed.next is None:
                 yield state.source, int(state.held[0, 0])
 
     def received_to(self, source: Source) -> int:
@@ -194,7 +183,7 @@ class Sources:
         for number, (source, state) in enumerate(zip(self.sources, self._states, strict=True)):
             name, stamped, owed = source_name(source), in_line.get(number, NONE), state.owed.pending
             if source in self._over:
-                assert not state.handles, f"{name} is no longer read but has buffered events"
+                assert not state.records.count, f"{name} is no longer read but has buffered events"
                 continue
             state.check_whole(self._max_buffered)
             assert np.array_equal(stamped, owed[:, : stamped.shape[1]]), (
@@ -208,11 +197,11 @@ class Sources:
     def close(self, topics: Collection[KafkaTopic]) -> None:
         """Record that these topics will get no more stamps."""
         self._closed.update(topics)
-        for state in self._states:
+        for state in self._states if topics else ():
             self._stop_closed(state)
 
     def _stop_closed(self, state: EventPartition) -> None:
-        if state.source.kafka_topic in self._closed and state.owed.next is None:
+        if self._closed and state.source.kafka_topic in self._closed and state.owed.next is None:
             self._stop(state)
 
     def stop(self) -> None:
@@ -223,5 +212,5 @@ class Sources:
     def _stop(self, state: EventPartition) -> None:
         if state.source not in self._over:
             self._over.add(state.source)
-            state.release(len(state.handles))
+            state.release(state.records.count)
             self._effects.append(StopEvents(source=state.source))

@@ -6,13 +6,15 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from totalorder.errors import Contradiction
+from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.control import Answer, Grant, Retired, Skipped
 from totalorder.sequencer.wire.invariants import due
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost, Effect
-from totalorder.subscriber.delivery.events import HERE, LOST, EventBlock, MissingEvent, ranges, runs
+from totalorder.subscriber.delivery.event_partition import HERE, LOST, MissingEvent, runs
+from totalorder.subscriber.delivery.events import EventBlock, ranges
 from totalorder.subscriber.delivery.order import Found, Line
 from totalorder.subscriber.delivery.rows import Rows
 from totalorder.subscriber.delivery.waits import Wait
@@ -135,9 +137,9 @@ class ReaderMachine:
             self._advance()
         return self._flush()
 
-    def events(self, source: Source, block: EventBlock) -> list[Effect]:
-        """Process the next records of an event partition. The block's `topics` are ignored."""
-        if self._events.take(source, block):
+    def events(self, *blocks: EventBlock) -> list[Effect]:
+        """Process the next records of event partitions. Their `topics` are ignored."""
+        if sum(map(self._events.take, blocks)):
             self._deliver_what_may_go()
         return self._flush()
 
@@ -230,7 +232,12 @@ class ReaderMachine:
     @property
     def held(self) -> tuple[int, int]:
         """The numbers of buffered events and buffered stamps."""
-        return self._events.held, len(self._line) + self._batches.held
+        return self._events.held, self.waiting_stamps
+
+    @property
+    def waiting_stamps(self) -> int:
+        """See DeliveryMachine."""
+        return len(self._line) + self._batches.held
 
     # --- ordering -----------------------------------------------------------------------------------------------------
 
@@ -294,10 +301,10 @@ class ReaderMachine:
         if int(rows.g[0]) <= self.g:
             raise self._contradicts(f"g {rows.g[0]} comes after {self.g}")
         after = {at: self._events.found_after(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()}
-        handles = self._events.release(rows, found == HERE)
-        for status, start, end in runs(found):
+        released = self._events.release(rows, found == HERE)
+        for status, start, end, records in runs(found, released):
             if status == HERE:
-                self._effects.append(self._deliveries(rows.part(start, end), handles[start:end]))
+                self._effects.append(self._deliveries(rows.part(start, end), records))
             elif status == LOST:
                 self._lose_event(rows.part(start, end), after[start])
             else:
@@ -309,11 +316,11 @@ class ReaderMachine:
         sources, names = self._events.sources, self._batches.names
         self._effects.append(DeliverCompacted(rows=rows, first=self.delivered + 1, sources=sources, names=names))
 
-    def _deliveries(self, rows: Rows, handles: list[object]) -> Deliveries:
+    def _deliveries(self, rows: Rows, records: RecordBlock) -> Deliveries:
         first, self.delivered = self.delivered + 1, self.delivered + len(rows)
         return Deliveries(
             rows=rows,
-            handles=handles,
+            records=records,
             first=first,
             sources=self._events.sources,
             names=self._batches.names,

@@ -12,13 +12,13 @@ from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effect, Reads
+from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.fetch.losses import READ_ON_WITHOUT
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import StampsScanner
-from totalorder.subscriber.fetch.topic_names import block_of
 from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare
 from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
 from totalorder.subscriber.options import Options
@@ -225,9 +225,9 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self.observer.take_stamps(batch)
         self._apply(self.machine.stamped(batch))
 
-    def take_events(self, source: Source, records: list[Record], /) -> None:
+    def take_events(self, blocks: list[EventBlock], /) -> None:
         """See FetchListener."""
-        self._apply(self.machine.events(source, block_of(records, None)))
+        self._apply(self.machine.events(*blocks))
 
     def take_deleted(self, source: Source, offset: int, /) -> None:
         """See FetchListener."""
@@ -254,6 +254,17 @@ class ReaderSession(StampedSession[ReaderMachine]):
         """Take the next ready item without any check. On its own, this is for an event that was delivered live."""
         event, _, _ = self.ready.pop()
         self.delivered_g = event.g
+        return event
+
+    def confirm_block(self, count: int) -> None:
+        """Do the same for the first events of the next block."""
+        self.delivered_g = int(self.ready.take_block(count).rows.g[-1])
+
+    def at_once(self) -> Event | None:
+        """Return the next event if it is already built. None does not mean that the queue is empty."""
+        if not isinstance(event := self.ready.made, Event):
+            return None
+        self.confirm_next()
         return event
 
     def deliver_batch(self, most: int) -> EventBatch[Any]:

@@ -23,14 +23,15 @@ from totalorder.subscriber.delivery.effects import (
     Granted,
     Switched,
 )
-from totalorder.subscriber.delivery.events import GONE
+from totalorder.subscriber.delivery.event_partition import GONE
+from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.stamp_gap import Hole
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.fetch.losses import GO_ON_WITHOUT, without_order
 from totalorder.subscriber.fetch.ready_queue import lag_s
-from totalorder.subscriber.fetch.topic_names import block_of
+from totalorder.subscriber.fetch.topic_names import topics_of
 from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
 from totalorder.subscriber.options import Options
@@ -318,6 +319,21 @@ class Session(StampedSession[DeliveryMachine]):
         self._go_on_at_once(now)
         return event
 
+    def confirm_block(self, count: int) -> None:
+        """Do the same for the first events of the next block."""
+        self._note_delivered(self.ready.take_block(count))
+
+    def _note_delivered(self, item: Deliveries | DeliverLost) -> int:
+        """Record an item that has left the ready queue, and return its number of deliveries."""
+        if isinstance(item, DeliverLost):
+            size, g, self.last_delivered = 1, item.g, item.sequence
+        else:
+            size, g, self.last_delivered = len(item), int(item.rows.g.max()), item.first + len(item) - 1
+        self.delivered_g = max(self.delivered_g, g)
+        self._receipt_log.note(item, 0, size, self.subscription.generation)
+        self._skip_compacted()
+        return size
+
     def _go_on_at_once(self, now: float) -> None:
         if not self.reporter.news and self.reporter.through is None:
             self._at_once_until = min(now + _AT_ONCE_S, self._pump_at, self._save_at, self.subscription.renew_at)
@@ -334,17 +350,11 @@ class Session(StampedSession[DeliveryMachine]):
         change_g = self.reporter.through
         through = self._reservations.allowed_g if change_g is None else min(self._reservations.allowed_g, change_g)
         while most > 0 and (item := self.ready.take(most, through, events_only=bool(parts))) is not None:
-            size = 1 if isinstance(item, DeliverLost) else len(item)
             if isinstance(item, DeliverLost):
                 lost.append(Lost.of(item, self.ready.origin))
-                self.delivered_g = max(self.delivered_g, item.g)
             else:
                 parts.append(item)
-                self.delivered_g = max(self.delivered_g, int(item.rows.g.max()))
-            self._receipt_log.note(item, 0, size, self.subscription.generation)
-            self.last_delivered = item.sequence if isinstance(item, DeliverLost) else item.first + size - 1
-            self._skip_compacted()
-            most -= size
+            most -= self._note_delivered(item)
         batch = EventBatch(tuple(lost), parts, self.ready.origin)
         self._go_on_at_once(self._clock())
         return batch
@@ -478,9 +488,11 @@ class Session(StampedSession[DeliveryMachine]):
         self.observer.take_stamps(batch)
         self._apply(self._machine.stamped(batch, offset=offsets.start, next_offset=offsets.stop))
 
-    def take_events(self, source: Source, records: list[Record], /) -> None:
+    def take_events(self, blocks: list[EventBlock], /) -> None:
         """See FetchListener."""
-        self._apply(self._machine.events(source, block_of(records, self._machine.topic_by)))
+        if (topic_by := self._machine.topic_by) != "topic":
+            blocks = [EventBlock(at, records, topics_of(at, records, topic_by)) for at, records, _ in blocks]
+        self._apply(self._machine.events(*blocks))
 
     def take_deleted(self, source: Source, offset: int, /) -> None:
         """See FetchListener."""

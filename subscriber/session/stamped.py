@@ -9,7 +9,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import Effect
-from totalorder.subscriber.delivery.events import MissingEvent
+from totalorder.subscriber.delivery.event_partition import MissingEvent
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.fetch.fetcher import Fetcher, FetchListener
@@ -52,6 +52,10 @@ class StampedSession(FetchListener, Generic[M]):
     def deliver_batch(self, most: int) -> EventBatch[Any]: ...
     @abstractmethod
     def confirm_next(self) -> Event | Lost: ...
+    @abstractmethod
+    def confirm_block(self, count: int) -> None: ...
+    @abstractmethod
+    def at_once(self) -> Event | None: ...
     @abstractmethod
     def _apply(self, effects: Iterable[Effect]) -> None: ...
 

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from totalorder import Error, Event, EventBatch, FederationPosition, LiveEvent, Lost, Position, TypedEvent
+from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.transport import Record
 from totalorder.relay.client.inbox import RelayBatch
 from totalorder.sequencer.wire.stamps import Source
@@ -28,7 +29,9 @@ def stamped_batch():
     table = np.array([[0, event.n, event.g, 0, event.offset, 0, 0] for event in EVENTS]).T
     rows = Rows(table, np.zeros(len(EVENTS) + 1, np.int64), np.zeros((2, 0), np.int64))
     sources = [Source("a", "id", 0)]
-    block = Deliveries(rows=rows, handles=RECORDS, first=2, sources=sources, names={0: "a"}, delivered_through=0)
+    block = Deliveries(
+        rows=rows, records=RecordBlock.of(RECORDS), first=2, sources=sources, names={0: "a"}, delivered_through=0
+    )
     return EventBatch((LOST,), [block.part(0, 2), block.part(2, 5)], ORIGIN)
 
 

@@ -13,13 +13,20 @@ CALCULATING = {
     "zstandard", "array", "base64", "enum", "msgspec", "operator",
 }  # fmt: skip
 """Libraries that only compute."""
+RECORDS = {"totalorder.kafka.block", "totalorder.kafka.transport"}
+"""The value types of fetched records."""
 PACKAGES = {
     "sequencer": {"totalorder.errors", "totalorder.sequencer"},
     "sequencer/wire": {"totalorder.errors", "totalorder.sequencer.wire"},
-    "subscriber/delivery": {"totalorder.errors", "totalorder.sequencer.wire", "totalorder.subscriber.delivery"},
+    "subscriber/delivery": {
+        "totalorder.errors",
+        "totalorder.sequencer.wire",
+        "totalorder.subscriber.delivery",
+        *RECORDS,
+    },
     "subscriber/reading": {
         *("totalorder.errors", "totalorder.sequencer.wire"),
-        *("totalorder.subscriber.delivery", "totalorder.subscriber.reading"),
+        *("totalorder.subscriber.delivery", "totalorder.subscriber.reading", *RECORDS),
     },
     "relay/core": {
         *("totalorder.errors", "totalorder.relay.core", "totalorder.sequencer.wire"),

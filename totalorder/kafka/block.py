@@ -43,7 +43,16 @@ class RecordBlock:
             key_size, value_size = -1 if record.key is None else len(key), -1 if record.value is None else len(value)
             value_at = at + len(key)
             headers_at = value_at + len(value)
-            numbers += (record.offset, record.timestamp_ms, crc32(value), key_size, value_size, at, value_at, headers_at)
+            numbers += (
+                record.offset,
+                record.timestamp_ms,
+                crc32(value),
+                key_size,
+                value_size,
+                at,
+                value_at,
+                headers_at,
+            )
             numbers.append(at := headers_at + len(headers))
             pieces += (key, value, headers)
         return cls(np.array(numbers, np.int64).reshape(-1, WIDTH), b"".join(pieces))
@@ -87,6 +96,16 @@ class RecordBlock:
     def size(self) -> int:
         """The number of bytes from the first record to the last."""
         return self.table.item(-1, END_AT) - self.table.item(0, KEY_AT)
+
+    def only(self, wanted: npt.NDArray[np.bool_]) -> "RecordBlock":
+        """Return some of the rows. If they are a small part, they get a buffer of their own, to bound the memory."""
+        table = self.table[wanted]
+        sizes = table[:, END_AT] - table[:, KEY_AT]
+        if 2 * sizes.sum() >= len(self.data):
+            return RecordBlock(table, self.data)
+        data = b"".join([self.data[begin:end] for begin, end in table[:, [KEY_AT, END_AT]].tolist()])
+        table[:, KEY_AT:] += (sizes.cumsum() - table[:, END_AT])[:, None]
+        return RecordBlock(table, data)
 
     def count_below(self, offset: int) -> int:
         """Return the number of records before an offset."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from builders.deliveries import Deliver
+from builders.deliveries import Deliver, handles
 from builders.delivery_input import BEGIN, Feed, Row, ended, event, grant, one_event, positioned, stamped
 from builders.sources import src
 
@@ -286,7 +286,7 @@ def test_a_part_of_what_is_delivered_has_its_own_numbers() -> None:
     (whole,) = feed.machine.stamped(batch, offset=BEGIN, next_offset=BEGIN + 1)
     assert isinstance(whole, Deliveries)
     for part in (whole.part(1, 3), whole.part(0, 3).part(1, 3), whole.part(1, 3).part(0, 2)):
-        assert (part.first, part.rows.g.tolist(), part.handles) == (2, [3, 4], [("a", 1), ("b", 0)])
+        assert (part.first, part.rows.g.tolist(), handles(part.records)) == (2, [3, 4], [("a", 1), ("b", 0)])
 
 
 def test_repeated_records_change_nothing() -> None:

@@ -23,7 +23,7 @@ from totalorder.subscriber.delivery.effects import (
     ResumeEvents,
     StopEvents,
 )
-from totalorder.subscriber.delivery.events import GONE
+from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.delivery.partition import StampsPartition
 from totalorder.subscriber.fetch.losses import not_skipped
 

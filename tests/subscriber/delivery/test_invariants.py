@@ -9,7 +9,8 @@ from builders.sources import src
 
 from totalorder.sequencer.wire import invariants
 from totalorder.subscriber.delivery.ack_tracker import AckTracker
-from totalorder.subscriber.delivery.events import EventPartition, Events
+from totalorder.subscriber.delivery.event_partition import EventPartition
+from totalorder.subscriber.delivery.events import Events
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.order import Line
 from totalorder.subscriber.delivery.pending import PendingOffsets
@@ -45,7 +46,7 @@ BREAKS: dict[str, Callable[[Any], Any]] = {
     "of the active set is not read": lambda it: setattr(part(it), "reading", False),
     "counts of unacknowledged rows are wrong": lambda it: it._acked._waiting.clear(),
     "is paused with only 1 events": lambda it: setattr(held(it), "paused", True),
-    "different numbers of events and handles": lambda it: held(it).handles.clear(),
+    "different numbers of events and records": lambda it: held(it).records.take(1),
     "buffers an offset that has not arrived": lambda it: setattr(held(it), "received_to", 1),
     "buffers an event that no set needs": lambda it: setattr(held(it), "delivered_to", 2),
     "disagrees with the unready set": lambda it: it._events._unready.add(src("b")),

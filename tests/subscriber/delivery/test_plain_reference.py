@@ -7,7 +7,7 @@ from string import ascii_lowercase
 from typing import Any
 
 import pytest
-from builders.deliveries import Deliver
+from builders.deliveries import Deliver, event_block
 from builders.delivery_input import plain, without_compaction
 from builders.engine_input import DOMAIN, configs, rows_of, run
 from hypothesis import given, settings, strategies as st
@@ -35,7 +35,8 @@ from totalorder.subscriber.delivery.effects import (
     StopStamps,
     Switched,
 )
-from totalorder.subscriber.delivery.events import GONE, EventBlock
+from totalorder.subscriber.delivery.event_partition import GONE
+from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 
 TOPICS = [next(c for c in ascii_lowercase if stamps_partition(c, 4) == number) for number in range(4)]
@@ -137,6 +138,8 @@ class Simulation:
 
     def _call(self, machine: Any, call: str, *arguments: Any, **named: Any) -> list[Any]:
         if isinstance(machine, DeliveryMachine):
+            if call == "events":
+                arguments = (event_block(arguments[0], *arguments[1]),)
             return plain([*(getattr(machine, call)(*arguments, **named) or []), *without_compaction(machine)])
         if call != "events":
             return plain(getattr(machine, call)(*arguments, **named) or [])
@@ -256,10 +259,8 @@ class Simulation:
                 self.trim()
 
 
-def block_of(log: Sequence[Row]) -> EventBlock:
-    return EventBlock(
-        [row.offset for row in log], [row.topic for row in log], [row.crc for row in log], list(map(tuple, log))
-    )
+def block_of(log: Sequence[Row]):
+    return ([row.offset for row in log], [row.topic for row in log], [row.crc for row in log], list(map(tuple, log)))
 
 
 def _normalized(effect: Any) -> Any:
@@ -368,8 +369,9 @@ def test_comparison_detects_a_difference() -> None:
     """A machine that drops one event of a block must fail the comparison."""
 
     class Careless(DeliveryMachine):
-        def events(self, source: Source, block: EventBlock) -> Any:
-            return super().events(source, EventBlock(*(column[:-1] for column in block)))  # type: ignore[arg-type]
+        def events(self, block: EventBlock) -> Any:
+            source, records, topics = block
+            return super().events(EventBlock(source, records[:-1], topics and topics[:-1])) if len(records) > 1 else []
 
     items: list[Item] = [Change(ME, frozenset(TOPICS[:2])), *[Event(TOPICS[0]), Event(TOPICS[1])] * 5]
     sim = Simulation(items, random.Random(1), shards=1, m=1)

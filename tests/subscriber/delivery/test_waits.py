@@ -74,4 +74,4 @@ def test_what_comes_twice_is_counted_and_dropped() -> None:
     feed.events(("a", 0), ("a", 1), ("a", 1), ("a", 0))
     assert feed.machine.repeated_records == 2
     assert feed.machine.buffered().events == 2
-    assert feed.machine.heads == [("a", 0)]
+    assert feed.machine.head_times == [0]

@@ -14,7 +14,7 @@ from totalorder.sequencer.wire.control import Answer, encode_answer
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ReadStamps, ResumeEvents
-from totalorder.subscriber.delivery.events import GONE
+from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.fetch.fetcher import Fetcher
 
 STAMPS, GRANTS, CUTS = (Partition(f"d.{topic}", 0) for topic in ("stamps", "grants", "cuts"))
@@ -48,8 +48,9 @@ class Taker:
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
         self._give((batch.batch, offsets))
 
-    def take_events(self, source: Source, records: list[Record], /) -> None:
-        self._give([record.offset for record in records])
+    def take_events(self, blocks, /) -> None:
+        for block in blocks:
+            self._give(block.records.offsets.tolist())
 
     def take_deleted(self, source: Source, offset: int, /) -> None:
         self._give((source, offset))

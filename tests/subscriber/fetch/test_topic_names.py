@@ -5,8 +5,9 @@ import zlib
 import pytest
 
 from totalorder.errors import WireError
+from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.transport import Record
-from totalorder.subscriber.fetch.topic_names import block_of, topic_of
+from totalorder.subscriber.fetch.topic_names import topic_of
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
@@ -53,6 +54,6 @@ def test_an_unknown_rule_is_refused() -> None:
 def test_a_block_has_a_checksum_of_each_value() -> None:
     values = (None, b"", b"abc")
     records = [record()._replace(offset=3 + at, value=value) for at, value in enumerate(values)]
-    offsets, topics, crcs, handles = block_of(records, "topic")
-    assert (offsets, topics, handles) == ([3, 4, 5], ["kafka-topic"] * 3, records)
-    assert crcs == [0, 0, zlib.crc32(b"abc")]
+    block = RecordBlock.of(records)
+    assert (block.offsets.tolist(), block.records(records[0].at)) == ([3, 4, 5], records)
+    assert block.crcs.tolist() == [0, 0, zlib.crc32(b"abc")]

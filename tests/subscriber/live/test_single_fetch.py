@@ -8,6 +8,7 @@ from live_delivery.domain import LiveSimulation, drain, values
 from sim.kafka import SimTransport
 
 from totalorder.errors import Contradiction, EventsLost
+from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.session.timed_reader import TimedReader
@@ -176,11 +177,15 @@ def test_the_fullest_partition_loses_its_oldest_records_at_the_byte_limit(field)
     fetched, large, small = FetchedEvents(lambda: 0.0, 1_000), Source("a", "1", 0), Source("b", "2", 0)
     fetched.begin(small, 0)
     fetched.begin(large, 0)
-    fetched.add(small, [record := Record("b", 0, 0, None, b"x", (), 0, "2")])
+    fetched.add(small, RecordBlock.of([record := Record("b", 0, 0, None, b"x", (), 0, "2")]))
     payload = bytes(shared.KEPT_BYTES // 4)
     for offset in range(10):
         fetched.add(
-            large, [record._replace(offset=offset, **{field: (("h", payload),) if field == "headers" else payload})]
+            large,
+            RecordBlock.of(
+                [record._replace(offset=offset, **{field: (("h", payload),) if field == "headers" else payload})]
+            ),
         )
     assert [fetched.end_from(large, offset) for offset in (6, 9)] == [None, 10]
-    assert fetched.take(small, 0) == ([record], 1)
+    block, end = fetched.take(small, 0)
+    assert (block.records(record.at), end) == ([record], 1)

@@ -4,12 +4,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from builders.deliveries import event_block
 from builders.delivery_input import stamped
 from builders.sources import src
 
 from totalorder.sequencer.wire import invariants
 from totalorder.sequencer.wire.position import StampsMark
-from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.reading.events import Sources
 from totalorder.subscriber.reading.machine import ReaderMachine
 from totalorder.subscriber.reading.topic_filter import TopicFilter
@@ -22,7 +22,7 @@ def half_way() -> ReaderMachine:
     marks = {0: StampsMark(offset=0, batch=0)}
     machine = ReaderMachine(domain="d", partitions=1, choice=TopicFilter(pattern="[ab]"), marks=marks)
     machine.stamped(FIRST)
-    machine.events(src("a"), EventBlock([0, 1], [], [0, 0], ["a1", "a2"]))
+    machine.events(event_block(src("a"), [0, 1], [], [0, 0], ["a1", "a2"]))
     assert (machine.delivered, machine.held) == (1, (1, 2))
     return machine
 
@@ -46,7 +46,7 @@ BREAKS: dict[str, Callable[[Any], Any]] = {
     "is paused with only 2 rows": lambda it: setattr(part(it), "paused", True),
     "topic names and ids disagree": lambda it: it._batches._ids.clear(),
     "is paused with only 1 events": lambda it: setattr(held(it), "paused", True),
-    "different numbers of events and handles": lambda it: held(it).handles.clear(),
+    "different numbers of events and records": lambda it: held(it).records.take(1),
     "buffers an offset that has not arrived": lambda it: setattr(held(it), "received_to", 1),
     "differ from the queued rows": lambda it: held(it).owed.deliver(1),
     "buffers an event that is not chosen": lambda it: held(it).held.__setitem__((0, 0), 0),
@@ -68,7 +68,7 @@ def test_what_is_broken_is_named(named: str) -> None:
 def test_an_event_that_is_not_let_go_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sources, "_discard_unchosen", lambda *_: None)
     machine = half_way()
-    machine.events(src("a"), EventBlock([2], [], [0], ["not stamped"]))
+    machine.events(event_block(src("a"), [2], [], [0], ["not stamped"]))
     second = stamped([("a", 3, 5, 3, {})], partition=0, batch=2, g=5, control_g=0, previous=FIRST.digest)
     with invariants.looking(1), pytest.raises(AssertionError, match="buffers an event that is not chosen"):
         machine.stamped(second)
@@ -76,7 +76,7 @@ def test_an_event_that_is_not_let_go_is_seen(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_what_waits_is_let_go_at_the_end() -> None:
     machine = half_way()
-    machine.events(src("a"), EventBlock([2], [], [0], ["beyond"]))
+    machine.events(event_block(src("a"), [2], [], [0], ["beyond"]))
     machine.end_here()
-    machine.events(src("b"), EventBlock([0], [], [0], ["b1"]))
+    machine.events(event_block(src("b"), [0], [], [0], ["b1"]))
     assert (machine.done, machine.delivered, machine.held) == (True, 3, (0, 0))

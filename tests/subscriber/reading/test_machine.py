@@ -4,6 +4,7 @@ import re
 from typing import Any
 
 import pytest
+from builders.deliveries import event_block, handles
 from builders.delivery_input import stamped
 from builders.sources import src
 
@@ -21,7 +22,6 @@ from totalorder.subscriber.delivery.effects import (
     ResumeStamps,
     StopEvents,
 )
-from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.fetch.losses import not_skipped
 from totalorder.subscriber.reading.machine import ReaderMachine
 from totalorder.subscriber.reading.topic_filter import TopicFilter
@@ -55,8 +55,10 @@ class Feed:
         return self._keep(self.machine.stamped(made))
 
     def events(self, topic: str, *offsets: int) -> list[Any]:
-        block = EventBlock(list(offsets), [], [0] * len(offsets), [f"{topic}{offset}" for offset in offsets])
-        return self._keep(self.machine.events(src(topic), block))
+        block = event_block(
+            src(topic), list(offsets), [], [0] * len(offsets), [f"{topic}{offset}" for offset in offsets]
+        )
+        return self._keep(self.machine.events(block))
 
     def _keep(self, effects: list[Any]) -> list[Any]:
         self.effects += effects
@@ -67,7 +69,7 @@ class Feed:
         """Return the delivered handles in order, with the g of each loss."""
         found: list[Any] = []
         for effect in self.effects:
-            found += effect.handles if isinstance(effect, Deliveries) else []
+            found += handles(effect.records) if isinstance(effect, Deliveries) else []
             found += [effect.g] if isinstance(effect, DeliverLost) else []
         return found
 

@@ -1,10 +1,14 @@
 """Splits the delivery machine's output into single deliveries."""
 
+import pickle
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from totalorder.kafka.block import CRC, RecordBlock
+from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import Deliveries, Tag
+from totalorder.subscriber.delivery.events import EventBlock
 
 
 class Deliver(NamedTuple):
@@ -26,10 +30,23 @@ class Deliver(NamedTuple):
     sequence: int
 
 
+def event_block(source, offsets, topics, crcs, labels):
+    """Return a block whose values are the pickled labels, whatever the checksums say. Offsets are the timestamps."""
+    rows = zip(offsets, labels, strict=True)
+    records = RecordBlock.of([Record("", 0, offset, None, pickle.dumps(label), (), offset) for offset, label in rows])
+    records.table[:, CRC] = crcs
+    return EventBlock(source, records, None if set(topics) <= {source.topic} else topics)
+
+
+def handles(records):
+    """Return the labels that were passed to `event_block`."""
+    return list(map(pickle.loads, records.values()))
+
+
 def each(block: Deliveries) -> Iterator[Deliver]:
     """The events of a block."""
     names, through = block.names, block.delivered_through
-    columns = (*block.rows.table[:5].tolist(), block.rows.each_gates(), block.handles)
+    columns = (*block.rows.table[:5].tolist(), block.rows.each_gates(), handles(block.records))
     for sequence, (topic, n, g, source, offset, gates, handle) in enumerate(zip(*columns, strict=True), block.first):
         yield Deliver(
             handle=handle,

@@ -4,14 +4,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Self
 
 import numpy as np
-from builders.deliveries import Deliver, each
+from builders.deliveries import Deliver, each, event_block
 from builders.sources import src
 
 from totalorder.sequencer.wire.control import Answer, Ended, Grant
 from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import Source, StampedBatch, StampRows
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effect
-from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 
 Row = tuple[str, int, int, int, Mapping[str, int]]
@@ -171,7 +170,7 @@ def one_event(
     machine: DeliveryMachine, *, source: Source, offset: int, topic: str | None, crc: int, handle: object = None
 ) -> list[Any]:
     """Feed the machine a block of one record."""
-    return plain(machine.events(source, EventBlock([offset], [topic], [crc], [handle])))
+    return plain(machine.events(event_block(source, [offset], [topic], [crc], [handle])))
 
 
 def event(machine: DeliveryMachine, topic: str, offset: int) -> list[Any]:

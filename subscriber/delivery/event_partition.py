@@ -1,0 +1,230 @@
+"""The buffered events of a partition, and how stamped rows of many partitions are matched with them."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from totalorder.kafka.block import RecordBlock
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery.pending import PendingOffsets
+from totalorder.subscriber.delivery.record_queue import RecordQueue
+from totalorder.subscriber.delivery.rows import BySource, Rows
+
+Ints = npt.NDArray[np.int64]
+Bools = npt.NDArray[np.bool_]
+GONE = 2**63 - 1
+"""Greater than any offset. Used as the start offset of a deleted topic."""
+NOT_YET, LOST, HERE, COMPACTED = 0, 1, 2, 3
+"""The status of a stamped event.
+
+NOT_YET: it, or an earlier event, has not arrived, or it is missing for a reason that is not known yet. LOST: Kafka has
+deleted it. HERE: it is the next event of its partition once all earlier ones are delivered. COMPACTED: log compaction
+has removed it.
+"""
+_NONE_HELD: Ints = np.zeros((2, 0), np.int64)
+
+
+class MissingEvent(NamedTuple):
+    """The stamped event that delivery needs next and that has not arrived, although records below `received_to` have.
+
+    If `offset` is below `received_to`, or the consumer has passed it, the record was removed from within the log. The
+    same describes an event that has arrived but has no stamp, because it was missing when the sequencer read the log.
+    """
+
+    source: Source
+    offset: int
+    received_to: int
+
+
+@dataclass(eq=False)
+class EventPartition:
+    """The state of an event partition being read. No pending event lies below `delivered_to`."""
+
+    source: Source
+    read_from: int
+    received_to: int
+    owed: PendingOffsets
+    delivered_to: int = 0
+    ready_batch: int = 0
+    """If not 0, the first offset to read is certain only once all stamps up to this batch are known."""
+    paused: bool = False
+    closed: bool = False
+    """Whether the partition will get no more stamps."""
+    held: Ints = field(default_factory=lambda: _NONE_HELD)
+    """The offset and topic id of each buffered event, in offset order."""
+    records: RecordQueue = field(default_factory=RecordQueue)
+    lost: list[tuple[int, int]] = field(default_factory=list)
+    """Offset ranges in which a record that has not arrived is lost."""
+    compacted_to: int = 0
+    """Below this offset, a record that has not arrived and is not lost was removed by compaction."""
+
+    def lose(self, begin: int, end: int) -> None:
+        """Record that the records of `begin:end` are lost, unless they have arrived."""
+        self.lost = [(first, until) for first, until in self.lost if until > self.delivered_to]
+        if self.lost and self.lost[-1][0] <= begin <= self.lost[-1][1] <= end:
+            begin, _ = self.lost.pop()
+        self.lost.append((begin, end))
+        self.received_to = max(self.received_to, end)
+
+    def remove(self, end: int, *, is_compacted: bool) -> None:
+        """Record why the log has no other records below `end` than those that have arrived."""
+        if is_compacted:
+            self.compacted_to, self.received_to = max(self.compacted_to, end), max(self.received_to, end)
+        else:
+            self.lose(self.compacted_to, end)
+
+    def missing(self, offset: int) -> MissingEvent | None:
+        """Describe the next pending offset if its event has not arrived and is not known to be lost or compacted."""
+        if self.ready_batch or (self.records.count and self.held[0, 0] <= offset):
+            return None
+        if offset < self.compacted_to or any(begin <= offset < end for begin, end in self.lost):
+            return None
+        return MissingEvent(self.source, offset, self.received_to)
+
+    def hold(self, held: Ints, records: RecordBlock) -> None:
+        """Append events to the buffer."""
+        assert held.shape[1] == len(records), "each buffered event must have a record"
+        rises = not self.records.count or held.item(0, 0) > self.held.item(0, -1)
+        assert rises, f"the buffered offsets of {source_name(self.source)} do not increase"
+        self.held = np.concatenate((self.held, held), axis=1) if self.records.count else held
+        self.records.append(records)
+
+    def keep(self, wanted: Bools) -> None:
+        """Discard the buffered events that are not `wanted`."""
+        if not wanted.all():
+            self.held = self.held[:, wanted]
+            self.records.append(RecordBlock.joined(self.records.take(len(wanted))).only(wanted))
+
+    def release(self, count: int) -> list[RecordBlock]:
+        """Remove the first `count` buffered events and return their records."""
+        assert count <= self.records.count, (
+            f"{count} events of {source_name(self.source)} are released, but fewer are buffered"
+        )
+        self.held = self.held[:, count:] if count < self.records.count else _NONE_HELD
+        return self.records.take(count)
+
+    def check_whole(self, max_buffered: int) -> None:
+        """Check expensive invariants (sequencer/wire/invariants.py)."""
+        name, offsets = source_name(self.source), self.held[0]
+        assert self.held.shape == (2, self.records.count), f"{name} has different numbers of events and records"
+        assert (offsets[1:] > offsets[:-1]).all(), f"the buffered offsets of {name} do not increase"
+        assert not len(offsets) or offsets[-1] < self.received_to, f"{name} buffers an offset that has not arrived"
+        assert len(offsets) < max_buffered or self.paused, f"{name} buffers {len(offsets)} events but is not paused"
+        assert not self.paused or len(offsets) > max_buffered // 2, f"{name} is paused with only {len(offsets)} events"
+        self.owed.check_whole()
+
+    def found_after(self, offset: int) -> int:
+        """Return the known offset at which reading resumed after a lost one, or GONE if the topic was deleted."""
+        at = int(np.searchsorted(self.held[0], offset))
+        return int(self.held[0, at]) if at < self.records.count else self.received_to
+
+    def statuses(self, offsets: Ints) -> npt.NDArray[np.int8]:
+        """Return the status of each of the next pending offsets."""
+        if self.ready_batch or not (self.records.count or offsets[0] < self.received_to):
+            return np.zeros(len(offsets), dtype=np.int8)
+        held = self.held[0]
+        if not len(held):
+            return self._absent(offsets).astype(np.int8)
+        at = np.searchsorted(held, offsets)
+        here = held.take(at, mode="clip") == offsets
+        # A buffered event without a stamp blocks later ones: only events taken in this call may precede an offset.
+        is_next = at == np.cumsum(here) - here
+        return np.where(is_next, np.where(here, HERE, self._absent(offsets)), NOT_YET).astype(np.int8)
+
+    def _absent(self, offsets: Ints) -> Ints:
+        """Return the status that each offset has if its event is not buffered."""
+        found = np.where(offsets < self.compacted_to, COMPACTED, NOT_YET)
+        for begin, end in self.lost:
+            found[(begin <= offsets) & (offsets < end)] = LOST
+        return found
+
+
+def held_of(records: RecordBlock, topic: int | list[int]) -> Ints:
+    """Return the table for `EventPartition.hold`."""
+    held = np.empty((2, len(records)), np.int64)
+    held[0], held[1] = records.offsets, topic
+    return held
+
+
+def statuses(rows: Rows, state_of: Callable[[int], EventPartition]) -> npt.NDArray[np.int8]:
+    """Return the status of each row. Rows must be in g order and next in their partitions.
+
+    One comparison decides for all partitions whose buffers start with the stamped offsets.
+    """
+    grouped, held, irregular = BySource(rows), np.full(len(rows), -1), []
+    for span in grouped.spans:
+        number, start, end = span
+        state = state_of(number)
+        if state.ready_batch or state.lost or state.compacted_to:
+            irregular.append(span)
+        elif count := min(state.records.count, end - start):
+            held[start : start + count] = state.held[0, :count]
+    is_here = held == grouped.offset
+    found = np.empty(len(rows), np.int8)
+    found[grouped.order] = np.where(is_here, HERE, NOT_YET)
+    for number, start, end in irregular if (is_here | (held < 0)).all() else grouped.spans:
+        found[grouped.order[start:end]] = state_of(number).statuses(grouped.offset[start:end])
+    return found
+
+
+class Released(NamedTuple):
+    """The records and topic ids of delivered events in their order, and the number of rows of each partition."""
+
+    records: RecordBlock
+    topics: Ints
+    counts: list[tuple[EventPartition, int]]
+
+
+def release(rows: Rows, here: Bools, state_of: Callable[[int], EventPartition]) -> Released:
+    """Mark rows as delivered, and take the events of those that are `here` from the buffers."""
+    grouped, blocks, topics, counts = BySource(rows), [], [], []
+    came, offsets = here[grouped.order], grouped.offset
+    are_all_here = bool(came.all())
+    for number, start, end in grouped.spans:
+        state, count = state_of(number), end - start if are_all_here else int(came[start:end].sum())
+        assert state.owed.next == offsets.item(start), "g order must follow offset order"
+        before, state.delivered_to = state.delivered_to, offsets.item(end - 1) + 1
+        assert before < state.delivered_to, f"{source_name(state.source)} is delivered again below offset {before}"
+        state.owed.deliver(end - start)
+        topics.append(state.held[1, :count])
+        blocks += state.release(count)
+        counts.append((state, end - start))
+    in_blocks = np.empty(len(rows), np.int64)
+    in_blocks[grouped.order] = came.cumsum() - 1
+    order = in_blocks[here]
+    records = RecordBlock.joined(blocks)[order]
+    assert (records.offsets == rows.offset[here]).all(), "the delivered events must be the first buffered ones"
+    return Released(records, np.concatenate(topics)[order], counts)
+
+
+def altered_value(rows: Rows, here: Bools, records: RecordBlock, sources: Sequence[Source]) -> str | None:
+    """Describe the first released record whose checksum differs from its stamp's, if there is one."""
+    wrong = np.flatnonzero(records.crcs != rows.crc[here])
+    if not len(wrong):
+        return None
+    number, offset, stamped = rows.table[3:6, here][:, wrong[0]].tolist()
+    crc = records.crcs.item(wrong[0])
+    return f"{place(sources[number], offset)} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}"
+
+
+def runs(found: npt.NDArray[np.int8], records: RecordBlock) -> Iterator[tuple[int, int, int, RecordBlock]]:
+    """Yield the status, start, end and records of each run of equal statuses. Each lost event is a run of its own."""
+    starts = np.flatnonzero((found[1:] != found[:-1]) | (found[1:] == LOST)) + 1
+    for start, end in pairwise([0, *starts.tolist(), len(found)]):
+        count = end - start if found[start] == HERE else 0
+        yield int(found[start]), start, end, records[:count]
+        records = records[count:]
+
+
+def place(source: Source, offset: int) -> str:
+    """Format an offset of an event partition, for messages."""
+    return f"{source_name(source)}@{offset}"
+
+
+def source_name(source: Source) -> str:
+    """Format an event partition, for messages."""
+    return f"{source.topic}[{source.partition}]"

@@ -1,0 +1,125 @@
+"""A *run*: the events of consecutive slices, which are ordered in one sort."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from totalorder.kafka.block import EMPTY, Ints, RecordBlock
+from totalorder.sequencer.wire.arrays import differences, running_max
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery.columns import EventColumns
+from totalorder.subscriber.event import AT_ONCE
+from totalorder.subscriber.fetch.topic_names import topics_of
+from totalorder.subscriber.live.keys import OFFSET, TAU, TIME, unknown_keys
+from totalorder.subscriber.live.slices import QueuedSlice, locate
+from totalorder.subscriber.live_position import Key
+
+Blocks = Mapping[Source, list[RecordBlock]]
+"""Records of several partitions, each in log order."""
+Row = tuple[tuple[Any, ...], Source, int, Key]
+"""An event's fields from `topic` to `timestamp_ms`, its partition, the crc32 of its value, and its key."""
+_NO_EVENTS, _NO_KEYS = EventColumns(EMPTY, EMPTY.offsets, (), EMPTY.offsets, ()), unknown_keys(0)
+
+
+class Run:
+    """A queue of events with their keys. `left` is the number of those that are not taken."""
+
+    __slots__ = ("_events", "_keys", "_rows", "left")
+
+    def __init__(self, events: EventColumns = _NO_EVENTS, keys: Ints = _NO_KEYS) -> None:
+        self._events, self._keys, self.left = events, keys, len(keys)
+        self._rows: Iterator[Row] = iter(())
+
+    def time_ms(self, index: int = 0) -> int:
+        """Return the slice time of an event, counting from the next."""
+        return self._keys.item(index - self.left, TIME)
+
+    def count_through(self, time_ms: int) -> int:
+        """Return the number of events with a slice time up to this."""
+        if not self.left or self.time_ms(self.left - 1) <= time_ms:
+            return self.left
+        return int(self._keys[-self.left :, TIME].searchsorted(time_ms, side="right"))
+
+    def _next(self, count: int) -> tuple[EventColumns, Ints]:
+        if count >= self.left == len(self._keys):
+            return self._events, self._keys
+        rows = slice(start := len(self._keys) - self.left, start + count)
+        return self._events[rows], self._keys[rows]
+
+    def take(self, count: int) -> tuple[EventColumns, Ints]:
+        """Remove and return the next events and their keys."""
+        found = self._next(count)
+        self.left, self._rows = self.left - count, iter(())
+        return found
+
+    def take_row(self) -> Row:
+        """Remove and return the next event."""
+        if (row := next(self._rows, None)) is None:
+            events, keys = self._next(AT_ONCE)
+            fields, crcs = zip(*events.fields(), strict=True), events.records.crcs.tolist()
+            self._rows = zip(fields, events.each_source(), crcs, map(tuple, keys.tolist()), strict=True)
+            row = next(self._rows)
+        self.left -= 1
+        return row
+
+    def above(self, floor_of: Callable[[Source], int]) -> "Run":
+        """Return the run without the events that lie below their partition's floor."""
+        if not self.left:
+            return self
+        events, keys = self._next(self.left)
+        is_below = events.are_below({source: floor_of(source) for source in events.sources})
+        return Run(events[~is_below], keys[~is_below]) if is_below.any() else self
+
+
+def ordered_run(slices: Sequence[QueuedSlice], blocks: Blocks, selects: Callable[[str], bool]) -> Run:
+    """Order the records of slices with one layout. `blocks` has all committed records of some of their partitions.
+
+    The key is (slice time, τ, topic rank, partition, offset), where τ is the highest timestamp up to the record within
+    its partition and slice. Records of other topics than those selected take part, because their timestamps count too.
+    """
+    layout = slices[0].layout
+    ranked = sorted((layout.ranks[source.topic_id], source.partition, source) for source in blocks if blocks[source])
+    if not ranked:
+        return Run()
+    events, is_selected = _joined([source for _, _, source in ranked], blocks, layout.topic_by, selects)
+    keys = np.array([(slices[0].time_ms, 0, rank, partition, 0) for rank, partition, _ in ranked])[events.source]
+    keys[:, TAU], keys[:, OFFSET] = events.records.timestamps, events.records.offsets
+    ranges = events.source
+    if len(slices) > 1:
+        owner, _ = locate(slices, events.sources, events.source, keys[:, OFFSET])
+        assert owner.min() >= 0, "a record lies in none of its run's slices"
+        keys[:, TIME], ranges = np.array([each.time_ms for each in slices])[owner], ranges * len(slices) + owner
+    if len(events) > len(ranked):
+        running_max(keys[:, TAU], differences(ranges, -1).nonzero()[0])
+    if len(ranked) == 1 and is_selected is None:
+        return Run(events, keys)
+    order = np.lexsort((keys[:, TAU], keys[:, TIME]))  # It is stable, so ties stay by rank, partition and offset.
+    order = order if is_selected is None else order[is_selected[order]]
+    return Run(events[order], keys[order])
+
+
+def unordered_run(blocks: Blocks, topic_by: str, selects: Callable[[str], bool]) -> Run:
+    """Return the selected events partition by partition, without keys."""
+    if not (sources := [source for source in blocks if blocks[source]]):
+        return Run()
+    events, is_selected = _joined(sources, blocks, topic_by, selects)
+    events = events if is_selected is None else events[is_selected]
+    return Run(events, unknown_keys(len(events)))
+
+
+def _joined(
+    sources: list[Source], blocks: Blocks, topic_by: str, selects: Callable[[str], bool]
+) -> tuple[EventColumns, npt.NDArray[np.bool_] | None]:
+    """Concatenate the partitions' records. Also return which are selected, unless topics are Kafka topics."""
+    parts = [blocks[source] for source in sources]
+    records = RecordBlock.joined(list(chain.from_iterable(parts)))
+    source = np.arange(len(sources)).repeat([sum(map(len, part)) for part in parts])
+    if (topics := topics_of(sources[0], records, topic_by)) is None:
+        return EventColumns(records, source, sources, source, [each.topic for each in sources]), None
+    names = [name for name in dict.fromkeys(topics) if name is not None and selects(name)]
+    ids: dict[str | None, int] = {name: number for number, name in enumerate(names)}
+    topic = np.array([ids.get(name, -1) for name in topics])
+    return EventColumns(records, source, sources, topic, names), topic >= 0
