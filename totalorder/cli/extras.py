@@ -4,7 +4,7 @@ from importlib.util import find_spec
 
 from totalorder.errors import EnvironmentProblem
 
-_SPARK = ("pyspark", "numba", "pandas")
+_SPARK = ("pyspark", "pandas")
 _RELAY = ("aiohttp", "cryptography", "jwt", "msgspec", "sqlglot", "uvloop")
 _MODULES = {
     "spark": _SPARK,

@@ -119,12 +119,12 @@ class KafkaTransport(ABC):
         """Describes those of the topics that exist."""
 
     @abstractmethod
-    def _poll(self, timeout_s: float) -> list[Record]:
-        """Returns the fetched records, waiting up to `timeout_s` for some. Returns none during an outage."""
+    def poll(self, timeout_s: float) -> list[Record]:
+        """See Transport, and `_polled`."""
 
     @abstractmethod
     def _check_answers(self) -> None:
-        """Sends a request to the leaders of the assigned partitions and raises any error."""
+        """Raises an error unless the leaders of the assigned partitions respond."""
 
     @abstractmethod
     def _failure(self) -> Exception | str | None:
@@ -270,13 +270,13 @@ class KafkaTransport(ABC):
         except KafkaError as error:
             raise kafka_clients.explained(self._servers, error) from error
 
-    def poll(self, timeout_s: float) -> list[Record]:
-        """See Transport."""
+    def _polled(self, poll: Callable[[float], list[T]], timeout_s: float) -> list[T]:
+        """Repeats `poll` until it finds something or the time is up, and watches for an outage."""
         deadline = time.monotonic() + timeout_s
         self._check_write_outage()
-        found = self._poll(timeout_s)
+        found = poll(timeout_s)
         while not found and (left_s := deadline - time.monotonic()) > 0:
-            found = self._poll(left_s)
+            found = poll(left_s)
         if found:
             self._outage.heard()
             self._logins.succeeded()
@@ -308,28 +308,27 @@ class KafkaTransport(ABC):
         """Checks the ids of these topics against Kafka. Returns False if no broker responds."""
         if not names:
             return True
-
-        def compare() -> None:
-            self._by_id.compare(names, {name: topic.topic_id for name, topic in self._described(names).items()})
-
         if self._by_id.names <= set(names):  # A check of some topics must not postpone the check of all.
             self._identify_at = time.monotonic() + IDENTIFY_S
         with suppress(BrokerUnavailable):
-            self._once(compare)
+            self._once(lambda: self._compare_ids(names))
             return True
         self._outage.raise_if_over()
         return False
 
+    def _compare_ids(self, names: Collection[str]) -> None:
+        self._by_id.compare(names, {name: topic.topic_id for name, topic in self._described(names).items()})
+
     def _probe(self) -> None:
-        """Requests the metadata and end offsets of the assigned topics after a period without records."""
+        """Checks the assigned topics and their leaders after a period without records."""
         with suppress(BrokerUnavailable):
             self._once(self._check_all)
         self._outage.raise_if_over()
 
     def _check_all(self) -> None:
         self._check_topics()
-        self._identify(self._by_id.names)
-        # The broker that returned the metadata may not be the leader that serves the records.
+        self._compare_ids(self._by_id.names)
+        # The broker that returned the metadata may not be the leader, so its response must not end an outage.
         self._check_answers()
 
     def _check_topics(self) -> None:

@@ -1,8 +1,8 @@
 """`RecordBlock`: Kafka records as one byte buffer with integer columns."""
 
 from collections.abc import Sequence
-from itertools import groupby
-from operator import itemgetter
+from itertools import groupby, repeat
+from operator import countOf, is_, itemgetter
 from zlib import crc32
 
 import numpy as np
@@ -18,6 +18,8 @@ OFFSET, TIMESTAMP, CRC, KEY_SIZE, VALUE_SIZE, KEY_AT, VALUE_AT, HEADERS_AT, END_
 
 The last four are ascending indexes into the buffer. The headers are in Kafka's encoding, from their count to END_AT.
 """
+_MANY = 32
+"""From this many records on, a conversion by column is faster."""
 _PARTITION = itemgetter(*map(Record._fields.index, ("topic", "partition", "topic_id")))
 
 
@@ -43,7 +45,16 @@ class RecordBlock:
             key_size, value_size = -1 if record.key is None else len(key), -1 if record.value is None else len(value)
             value_at = at + len(key)
             headers_at = value_at + len(value)
-            numbers += (record.offset, record.timestamp_ms, crc32(value), key_size, value_size, at, value_at, headers_at)
+            numbers += (
+                record.offset,
+                record.timestamp_ms,
+                crc32(value),
+                key_size,
+                value_size,
+                at,
+                value_at,
+                headers_at,
+            )
             numbers.append(at := headers_at + len(headers))
             pieces += (key, value, headers)
         return cls(np.array(numbers, np.int64).reshape(-1, WIDTH), b"".join(pieces))
@@ -142,7 +153,36 @@ Fetched = list[tuple[Partition, RecordBlock]]
 
 def blocks_of(records: Sequence[Record]) -> Fetched:
     """Convert the result of `Transport.poll`."""
-    return [(Partition(*at), RecordBlock.of(list(run))) for at, run in groupby(records, _PARTITION)]
+    if len(records) < _MANY:
+        return [(Partition(*at), RecordBlock.of(list(run))) for at, run in groupby(records, _PARTITION)]
+    topics, numbers, offsets, keys, values, headers, times, ids = zip(*records, strict=True)
+    table, data = _columns(keys, values, headers)
+    table[:, OFFSET], table[:, TIMESTAMP] = offsets, times
+    found, end = [], 0
+    for at, run in groupby(zip(topics, numbers, ids, strict=True)):
+        rows = table[end : (end := end + countOf(run, at))].copy()
+        own = data[rows.item(0, KEY_AT) : rows.item(-1, END_AT)]
+        rows[:, KEY_AT:] -= rows.item(0, KEY_AT)
+        found.append((Partition(*at), RecordBlock(rows, own)))
+    return found
+
+
+def _columns(
+    keys: Sequence[bytes | None], values: Sequence[bytes | None], headers: Sequence[Headers]
+) -> tuple[Ints, bytes]:
+    """Do the work of `RecordBlock.of`, except for offsets and timestamps, with loops that run in C."""
+    count = len(keys)
+    table, pieces = np.empty((count, WIDTH), np.int64), [b"\0"] * (3 * count)
+    pieces[0::3], pieces[1::3] = [key or b"" for key in keys], [value or b"" for value in values]
+    if any(headers):
+        pieces[2::3] = map(encode_headers, headers)
+    sizes = np.fromiter(map(len, pieces), np.int64, 3 * count).reshape(-1, 3)
+    table[:, VALUE_AT:] = sizes.cumsum().reshape(-1, 3)
+    table[:, KEY_AT] = table[:, VALUE_AT] - sizes[:, 0]
+    table[:, CRC] = np.fromiter(map(crc32, pieces[1::3]), np.int64, count)
+    for column, size, given in ((KEY_SIZE, sizes[:, 0], keys), (VALUE_SIZE, sizes[:, 1], values)):
+        table[:, column] = size if size.all() else size - np.fromiter(map(is_, given, repeat(None)), np.bool_, count)
+    return table, b"".join(pieces)
 
 
 def poll_blocks(transport: Transport, timeout_s: float) -> Fetched:

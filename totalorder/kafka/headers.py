@@ -7,10 +7,10 @@ def encode_headers(headers: Headers) -> bytes:
     """Encode the headers of one record."""
     if not headers:
         return b"\0"
-    pieces = [_varint(len(headers))]
+    pieces = [encode_varint(len(headers))]
     for name, value in headers:
         raw = name.encode("utf-8", "replace")
-        pieces += (_varint(len(raw)), raw, _varint(-1 if value is None else len(value)), value or b"")
+        pieces += (encode_varint(len(raw)), raw, encode_varint(-1 if value is None else len(value)), value or b"")
     return b"".join(pieces)
 
 
@@ -27,7 +27,10 @@ def decode_headers(data: bytes, at: int) -> Headers:
     return tuple(headers)
 
 
-def _varint(number: int) -> bytes:
+def encode_varint(number: int) -> bytes:
+    """Encode a signed number of up to 64 bits."""
+    if 0 <= number < 64:
+        return (number << 1).to_bytes()
     number, encoded = number << 1 ^ number >> 63, bytearray()
     while number > 127:
         encoded.append(number & 127 | 128)

@@ -67,13 +67,12 @@ class IdChecks:
 
 
 class Pacer:
-    """Spaces a transport's fetches, and does so more while the broker responds more slowly than it can.
+    """Lengthens librdkafka's own pause between fetches while the broker responds more slowly than it can.
 
     A longer pause puts more slices into each fetch, which relieves both the broker and this process.
 
     Args:
         kafka: The user's settings, by their plain names. `BACKOFF` among them fixes the pause.
-        is_client_pausing: Whether the client itself makes the usual or the fixed pause.
         clock: A monotonic clock in seconds.
         sleep: Waits for a number of seconds.
     """
@@ -82,11 +81,10 @@ class Pacer:
         self,
         kafka: Mapping[str, str],
         *,
-        is_client_pausing: bool,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        self._is_fixed, self._is_client_pausing = BACKOFF in kafka, is_client_pausing
+        self._is_fixed = BACKOFF in kafka
         self._clock, self._sleep = clock, sleep
         self._least_s = self.pause_s = float(kafka.get(BACKOFF, PAUSE_MS)) / 1000
         self._recent: deque[float] = deque(maxlen=_RECENT)
@@ -105,7 +103,7 @@ class Pacer:
 
     def fetched(self, records: Sequence[Record]) -> None:
         """Start a pause if a poll has returned records, but few."""
-        if not records or (self._is_client_pausing and self.pause_s <= self._least_s):
+        if not records or self.pause_s <= self._least_s:
             return
         is_few = _RECORD_BYTES * len(records) < _MUCH_BYTES
         if is_few and sum(_RECORD_BYTES + len(record.value or b"") for record in records) < _MUCH_BYTES:

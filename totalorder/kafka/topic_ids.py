@@ -1,7 +1,7 @@
-"""Reads topics by id through a consumer that fetches them by name.
+"""Reads topics by id through a consumer that knows them by name.
 
 If a topic is recreated, a fetch by name returns the new topic's records at the old topic's offsets. We therefore check
-the id before reading a topic, and again after each fetch before its records are used.
+the id before reading a topic, and again after each such fetch before its records are used.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -54,10 +54,6 @@ class AssignedConsumer(Protocol):
         """Returns whether the partition is paused."""
         ...
 
-    def renew(self) -> None:
-        """Discards all fetched records and continues."""
-        ...
-
 
 class TopicIdGuard:
     """Lets a consumer read a partition only while its topic has the expected id. `clock` returns seconds."""
@@ -66,9 +62,6 @@ class TopicIdGuard:
         self._reader, self._clock = reader, clock
         self._ids: dict[str, str] = {}
         """The id of each topic that is being read, by name."""
-        self._used: dict[str, str] = {}
-        """The id of each topic that the current consumer has ever read. It may still buffer records of that topic, and
-        would return them as records of a new topic with the same name."""
         self._waiting: dict[Partition, int] = {}
         """The partitions whose topic id is not yet confirmed, with their start offsets."""
         self._paused: set[Partition] = set()
@@ -103,13 +96,6 @@ class TopicIdGuard:
             self._waiting[partition] = offset
             self._ask_at = 0.0
 
-    def read_again(self, partition: Partition, offset: int) -> None:
-        """Discards the records fetched from `offset` onwards and fetches them again."""
-        if partition in self._waiting:
-            self._waiting[partition] = offset
-        elif self._ids.get(partition.topic) == partition.topic_id:
-            self._reader.read(NamedPartition.of(partition), offset)
-
     def stop(self, partition: Partition) -> None:
         self._forget(partition)
         if self._ids.get(partition.topic) == partition.topic_id:
@@ -140,9 +126,6 @@ class TopicIdGuard:
             if name in self._ids and self._ids[name] != present.get(name):
                 self._suspend(name)
         admitted = [at for at in self._waiting if at.topic in names and present.get(at.topic) == at.topic_id]
-        if any(self._used.get(at.topic, at.topic_id) != at.topic_id for at in admitted):
-            self._reader.renew()
-            self._used = dict(self._ids)
         for partition in admitted:
             self._admit(partition)
         for partition in [at for at in self._waiting if at.topic in names]:
@@ -157,7 +140,7 @@ class TopicIdGuard:
     def _admit(self, partition: Partition) -> None:
         offset, is_paused = self._waiting[partition], partition in self._paused
         self._forget(partition)
-        self._ids[partition.topic] = self._used[partition.topic] = partition.topic_id
+        self._ids[partition.topic] = partition.topic_id
         self._reader.read(NamedPartition.of(partition), offset)
         if is_paused:
             self._reader.pause(NamedPartition.of(partition))

@@ -20,11 +20,13 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+from builders import record_batches
 from builders.engine_input import configs, rows_of, run
 from models.reference import change, events
 
 from totalorder.config import make_settings
 from totalorder.errors import Error, WireError
+from totalorder.kafka.decoding.compiler import compile_kernel
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.shards import of_shards, with_counts
 from totalorder.sequencer.snapshot import (
@@ -80,10 +82,13 @@ class Target:
     samples: tuple[bytes, ...]
     decode: Callable[[bytes], object]
     is_json: bool = False
+    prepare: Callable[[], object] = lambda: None
+    """Work that must not count against an input."""
 
 
 def attack(target: Target, data: bytes) -> bool:
     """Return whether the input was decoded. Raise AssertionError on an unexpected error or excessive cost."""
+    target.prepare()
     tracemalloc.start()
     try:
         decoded, taken_s = _tried(target, data)
@@ -488,7 +493,19 @@ def _record() -> Target:
     return Target("domain.json", (text.encode(),), decode, is_json=True)
 
 
+def _kafka_batches() -> Iterator[Target]:
+    def decode(data: bytes) -> None:
+        faults = [record_batches.decoded_both_ways(data, 0, aborted)[2] for aborted in ((), [(5, 0)])]
+        if any(faults):
+            raise Error(max(faults))
+
+    samples = record_batches.SAMPLES
+    yield Target("kafka: batches", samples, decode, prepare=compile_kernel)
+    yield Target("kafka: records", samples, lambda data: decode(record_batches.resealed(data)), prepare=compile_kernel)
+
+
 TARGETS = (
+    *_kafka_batches(),
     _requests(),
     _answers(),
     _positions(),

@@ -28,7 +28,7 @@ from kafka.record import MemoryRecordsBuilder
 HOST = "127.0.0.1"
 LIST_OFFSETS, METADATA, API_VERSIONS, CREATE_TOPICS, INIT_PRODUCER_ID, EPOCH_END = 2, 3, 18, 19, 22, 23
 PRODUCE, FETCH, SASL_HANDSHAKE, SASL_AUTHENTICATE = 0, 1, 17, 36
-DUPLICATE_SEQUENCE, LOGIN_FAILED = 46, 58
+DUPLICATE_SEQUENCE, LOGIN_FAILED, UNKNOWN_TOPIC_ID = 46, 58, 100
 NOT_LEADER, UNKNOWN_TOPIC, FENCED_EPOCH, UNKNOWN_EPOCH = 6, 3, 74, 75
 EARLIEST = -2
 """The timestamp that requests the log start offset, which is always 0 here."""
@@ -81,6 +81,10 @@ class FakeBrokers:
         self.frozen: set[int] = set()
         self._held: set[int] = set()
         self.throttle_ms = 0
+        self.fetches: list[Any] = []
+        self.followers: dict[tuple[str, int], int] = {}
+        """The broker to which a partition's leader sends readers. Offsets after `follower_end` are out of its range."""
+        self.follower_end = 0
         self.asked: list[tuple[int, int]] = []
         self.mangle: Callable[[int, int, bytes], bytes | None] = lambda _number, _key, answer: answer
         self._thawed = threading.Condition()
@@ -258,21 +262,29 @@ class FakeBrokers:
 
     def _fetch(self, number: int, request: Any) -> Any:
         def found() -> list[Any]:
-            return [
-                _Fetched(topic=topic.topic, partitions=[self._read(number, topic.topic, at) for at in topic.partitions])
-                for topic in request.topics
-            ]
+            return [fetched(topic) for topic in request.topics]
 
+        def fetched(topic: Any) -> Any:
+            name = topic.topic or next((name for name, known in self.ids.items() if known == topic.topic_id), "")
+            partitions = [self._read(number, name, at) for at in topic.partitions]
+            return _Fetched(topic=name, topic_id=topic.topic_id, partitions=partitions)
+
+        self.fetches.append(request)
         if not any(part.records for topic in found() for part in topic.partitions):
             self._thawed.wait(min(0.1, request.max_wait_ms / 1000))
             self._hold(number)
-        return FetchResponse(throttle_time_ms=0, error_code=0, session_id=0, responses=found())
+        return FetchResponse(throttle_time_ms=self.throttle_ms, error_code=0, session_id=0, responses=found())
 
     def _read(self, number: int, name: str, asked: Any) -> Any:
         source = (name, asked.partition)
         error, end = self._error(number, source, asked.current_leader_epoch), self.ends.get(source, 0)
+        follower = self.followers.get(source, -1)
+        if not name or number == follower:
+            error, follower = UNKNOWN_TOPIC_ID if not name else int(asked.fetch_offset > self.follower_end), -1
         batches = (
-            [] if error else [batch for after, batch in self._batches.get(source, ()) if after > asked.fetch_offset]
+            []
+            if error or follower >= 0
+            else [batch for after, batch in self._batches.get(source, ()) if after > asked.fetch_offset]
         )
         return _Fetched.PartitionData(
             partition_index=asked.partition,
@@ -281,7 +293,7 @@ class FakeBrokers:
             last_stable_offset=end,
             log_start_offset=0,
             aborted_transactions=[],
-            preferred_read_replica=-1,
+            preferred_read_replica=follower,
             records=b"".join(batches),
         )
 

@@ -1,18 +1,18 @@
 """How the live transports space their fetches and topic id checks."""
 
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import pytest
 from fakes.brokers import FETCH
 from fakes.round_trips import BOUND_S, ID, SOURCE, TOPIC, cluster
-from waiting import wait_until
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.config import check_settings
-from totalorder.kafka.factory import CLIENTS, live_transport_of
+from totalorder.kafka.factory import live_transport_of
 from totalorder.kafka.live import BACKOFF, IdChecks, Pacer
 from totalorder.kafka.transport import Partition, Record
 
+SLOW = [1] + [900] * 20
 SMALL = Record("a", 0, 0, None, b"x", (), 0)
 
 
@@ -23,8 +23,8 @@ class Clock:
     def sleep(self, seconds):
         self.now += seconds
 
-    def pacer(self, kafka=None, *, is_client_pausing=False, round_trips_ms=()):
-        pacer = Pacer(kafka or {}, is_client_pausing=is_client_pausing, clock=lambda: self.now, sleep=self.sleep)
+    def pacer(self, kafka=None, *, round_trips_ms=()):
+        pacer = Pacer(kafka or {}, clock=lambda: self.now, sleep=self.sleep)
         for ms in round_trips_ms:
             pacer.responded(ms / 1000)
         return pacer
@@ -52,17 +52,17 @@ def pause_ms(records=(SMALL,), **settings):
     ],
 )
 def test_the_pause_follows_the_brokers_response_time(round_trips_ms, expected_ms):
-    assert pause_ms(round_trips_ms=round_trips_ms) == expected_ms
+    assert Clock().pacer(round_trips_ms=round_trips_ms).pause_s == pytest.approx(expected_ms / 1000)
 
 
 @pytest.mark.parametrize("records", [[], [SMALL] * 1_000, [SMALL._replace(value=bytes(100_000))]])
 def test_no_pause_follows_an_empty_or_a_large_poll(records):
-    assert pause_ms(records) == 0
+    assert pause_ms(records, round_trips_ms=SLOW) == 0
 
 
 @pytest.mark.parametrize("fixed_ms", [0, 30])
 def test_the_users_setting_fixes_the_pause(fixed_ms):
-    assert pause_ms(kafka={BACKOFF: str(fixed_ms)}, round_trips_ms=[1] + [900] * 20) == fixed_ms
+    assert Clock().pacer({BACKOFF: str(fixed_ms)}, round_trips_ms=SLOW).pause_s == fixed_ms / 1000
 
 
 @pytest.mark.parametrize("value", ["soon", "-1", "1.5", "300001"])
@@ -72,61 +72,35 @@ def test_an_invalid_pause_is_refused(value):
 
 
 @pytest.mark.broker
-@pytest.mark.parametrize("client", CLIENTS)
-def test_the_users_setting_reaches_the_client(broker, client):
-    with closing(live_transport_of(client)(broker.bootstrap_servers, {f"kafka.{BACKOFF}": 30})) as transport:
+def test_the_users_setting_reaches_librdkafka(broker):
+    with closing(live_transport_of("confluent")(broker.bootstrap_servers, {f"kafka.{BACKOFF}": 30})) as transport:
         assert transport._pacer.pause_s == 0.03
-        if client == "confluent":
-            assert {settings[BACKOFF] for settings in transport._fetching} == {"30"}
+        assert {settings[BACKOFF] for settings in transport._fetching} == {"30"}
 
 
-@contextmanager
-def paced(brokers, partitions):
-    """Yields a kafka-python transport whose pauses end only when the clock is advanced, and that clock."""
-    clock = Clock()
-    with closing(live_transport_of("kafka-python")(brokers.bootstrap_servers, {})) as transport:
-        transport._pacer = Pacer({BACKOFF: "60000"}, is_client_pausing=False, clock=lambda: clock.now)
-        for number in range(partitions):
-            transport.read(Partition(TOPIC, number, str(ID)), 0)
-        yield transport, clock
-
-
-def test_no_fetch_is_sent_before_a_pause_because_its_response_would_be_stale():
-    with cluster(1) as brokers, paced(brokers, 1) as (transport, clock):
-        brokers.add(SOURCE, b"first")
-        assert transport.poll(BOUND_S)
-        clock.sleep(60)
-        fetcher = transport._others.consumer._fetcher
-        brokers.add(SOURCE, b"second")
-        assert not fetcher.fetched_records()[0]
-        fetcher.send_fetches()
-        wait_until(lambda: fetcher._completed_fetches, "a response is buffered")
-        assert [record.value for record in transport.poll(BOUND_S)] == [b"second"]
-        wait_until(lambda: not fetcher.in_flight_fetches(), "no fetch is in flight")
-        assert [key for _, key in brokers.asked].count(FETCH) == 2
-
-
-def test_another_brokers_response_does_not_wait_for_the_pause():
-    with cluster(2) as brokers:
+def test_the_default_client_pauses_only_the_broker_that_returned_records():
+    connect = live_transport_of("kafka-python")
+    with cluster(2) as brokers, closing(connect(brokers.bootstrap_servers, {f"kafka.{BACKOFF}": 300_000})) as transport:
         brokers.leaders[TOPIC, 1] = 1
         brokers.add(SOURCE, b"first")
+        for number in range(2):
+            transport.read(Partition(TOPIC, number, str(ID)), 0)
+        assert [record.value for record in transport.poll(BOUND_S)] == [b"first"]
         brokers.add((TOPIC, 1), b"second")
-        with paced(brokers, 2) as (transport, _):
-            found = transport.poll(BOUND_S)
-            assert len(found) == 1, "the first poll takes one record, because it does not know their size"
-            found += transport.poll(BOUND_S)
-    assert {record.value for record in found} == {b"first", b"second"}
+        assert [record.value for record in transport.poll(BOUND_S)] == [b"second"]
+        assert transport.poll(0.2) == []
+        assert brokers.asked.count((0, FETCH)) == 1
 
 
 def test_a_client_that_pauses_itself_is_held_back_only_while_the_broker_is_slow():
-    assert pause_ms(is_client_pausing=True) == 0
-    assert pause_ms(is_client_pausing=True, round_trips_ms=[1] + [900] * 20) == 50
+    assert pause_ms() == 0
+    assert pause_ms(round_trips_ms=[1] + [900] * 20) == 50
 
 
 @pytest.mark.parametrize("timeout_s", [0.0, 0.001])
 def test_a_pause_does_not_exceed_the_timeout_of_a_poll(timeout_s):
     clock = Clock()
-    pacer = clock.pacer()
+    pacer = clock.pacer(round_trips_ms=SLOW)
     pacer.fetched([SMALL])
     assert (pacer.wait(timeout_s), clock.now) == (None, timeout_s)
 

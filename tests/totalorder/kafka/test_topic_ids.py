@@ -1,10 +1,8 @@
 """Reading by topic id while brokers briefly disagree. A topic counts as deleted only once that is certain."""
 
-from typing import Any
-
 import pytest
 
-from totalorder.kafka.kafka_python.consumer import KafkaPythonConsumer
+from totalorder.kafka.fetching.buffers import Buffers
 from totalorder.kafka.topic_ids import ASK_AGAIN_S, CERTAIN_S, NamedPartition, TopicIdGuard
 from totalorder.kafka.transport import Partition
 
@@ -12,28 +10,13 @@ OLD, NEW, OTHER = Partition("a", 0, "1"), Partition("a", 0, "2"), Partition("b",
 PLACE = NamedPartition("a", 0)
 
 
-class Consumer:
-    """A fake consumer that only records whether it was closed."""
-
-    def __init__(self) -> None:
-        self.closed = False
-
-    def close(self, **_: Any) -> None:
-        self.closed = True
-
-
 class Asked:
     """A TopicIdGuard with a fake clock and scripted topic ids."""
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.consumers = [Consumer()]
-        self.reader = KafkaPythonConsumer(self.consumers[0], self._another, most=1_000, most_bytes=1_000_000)
+        self.reader = Buffers(lambda topic: self.by_id.id_of(topic))
         self.by_id = TopicIdGuard(self.reader, lambda: self.now)
-
-    def _another(self) -> Consumer:
-        self.consumers.append(Consumer())
-        return self.consumers[-1]
 
     def told(self, after_s: float = 0.0, /, **present: str) -> list[Partition]:
         """Reports that Kafka has exactly these topic ids, and returns the partitions that vanished."""
@@ -93,7 +76,6 @@ def test_a_topic_that_one_broker_does_not_know_is_read_on_when_another_one_does(
         assert asked.told(a="1") == []
         assert asked.reader.next == {PLACE: 8}
         assert asked.reader.is_paused(PLACE)
-    assert len(asked.consumers) == 1, "the consumer holds no records of another topic"
 
 
 def test_what_is_missed_for_long_is_gone_and_told_once(asked: Asked) -> None:
@@ -113,15 +95,13 @@ def test_a_short_miss_does_not_count_for_a_later_one(asked: Asked) -> None:
     assert asked.told(0.2) == [OLD]
 
 
-def test_a_topic_that_comes_after_another_of_its_name_is_read_by_another_consumer(asked: Asked) -> None:
+def test_a_topic_that_comes_after_another_of_its_name_starts_afresh(asked: Asked) -> None:
     asked.by_id.read(NEW, 5)
     assert asked.told(a="2") == []
     assert (asked.reader.next, asked.by_id.id_of("a")) == ({PLACE: 5}, "2")
-    assert [consumer.closed for consumer in asked.consumers] == [True, False]
-    assert asked.reader.consumer is asked.consumers[-1]
+    assert asked.reader.flows[PLACE].partition == NEW
     assert asked.told(CERTAIN_S, a="2") == [OLD]
     assert asked.reader.next == {PLACE: 5}
-    assert len(asked.consumers) == 2
 
 
 def test_a_former_topic_that_is_asked_for_later_does_not_take_the_place_of_the_present(asked: Asked) -> None:
@@ -136,16 +116,6 @@ def test_a_former_topic_that_is_asked_for_later_does_not_take_the_place_of_the_p
     assert asked.reader.next == {PLACE: 0}
     assert not asked.reader.is_paused(PLACE)
     assert asked.told(CERTAIN_S, a="2") == []
-
-
-def test_what_was_fetched_under_doubt_is_fetched_again(asked: Asked) -> None:
-    asked.reader.next[PLACE] = 9
-    asked.by_id.read_again(OLD, 6)
-    assert asked.reader.next == {PLACE: 6}
-    asked.told()
-    asked.by_id.read_again(OLD, 4)
-    asked.told(a="1")
-    assert asked.reader.next == {PLACE: 4}
 
 
 def test_who_reads_no_longer_is_told_of_no_loss(asked: Asked) -> None:

@@ -1,36 +1,16 @@
-"""Limits the decompressed size of a record batch. kafka-python has no limit, so a few kB can expand to gigabytes.
+"""Limits the decompressed size of a batch in kafka-python's consumer, with which jobs and commands read their topics.
 
-A broker with `compression.type=producer` checks that records are intact, but not their decompressed size. Snappy is
-left to kafka-python: a three-byte copy expands to at most 64 bytes, so a batch grows at most 22-fold. Formats older
-than Kafka 0.11 are left to it too, because brokers no longer accept them.
+Formats older than Kafka 0.11 are left to kafka-python, because brokers no longer accept them.
 """
 
-import gzip
-import io
-import zlib
-from collections.abc import Callable
 from typing import Any
 
-import lz4.frame
-import zstandard
 from kafka import TopicPartition
 from kafka.consumer.fetcher import Fetcher
 from kafka.errors import UnsupportedCodecError
 from kafka.record.default_records import DefaultRecordBatch
 
-MAX_UNPACKED_BYTES = 256 << 20
-"""The largest decompressed batch. Producers fill batches by compressed size, at most 1 MB by default, so this allows
-compression ratios well above 100.
-"""
-_AT_ONCE_BYTES = 1 << 18
-_STREAMS: dict[int, Callable[[io.BytesIO], Any]] = {
-    DefaultRecordBatch.CODEC_GZIP: lambda packed: gzip.GzipFile(fileobj=packed),
-    DefaultRecordBatch.CODEC_LZ4: lz4.frame.LZ4FrameFile,
-    DefaultRecordBatch.CODEC_ZSTD: lambda packed: zstandard.ZstdDecompressor().stream_reader(
-        packed, read_across_frames=True
-    ),
-}
-_DAMAGED = (OSError, EOFError, RuntimeError, ValueError, zlib.error, zstandard.ZstdError)
+from totalorder.kafka.decoding.compression import decompress
 
 
 def bounded(consumer: Any) -> Any:
@@ -58,7 +38,7 @@ class BoundedBatches:
     def next_batch(self) -> Any:
         """Returns the next batch, or None."""
         batch = self._records.next_batch()
-        if type(batch) is DefaultRecordBatch and batch.compression_type in _STREAMS:
+        if type(batch) is DefaultRecordBatch and batch.compression_type:
             return _Bounded(batch, self._at)
         return batch
 
@@ -79,23 +59,9 @@ class _Bounded(DefaultRecordBatch):  # type: ignore[misc]
         """See DefaultRecordBatch."""
         if self._decompressed:
             return
-        packed = io.BytesIO(memoryview(self._buffer)[self._pos :])
         try:
-            unpacked = _unpacked(_STREAMS[self.compression_type](packed))
-        except _DAMAGED as error:
-            raise self._refused(f"cannot be decompressed: {error!r:.200}") from None
-        if len(unpacked) > MAX_UNPACKED_BYTES:
-            raise self._refused(f"has more than {MAX_UNPACKED_BYTES:,} bytes when decompressed")
+            unpacked = decompress(self.compression_type, bytes(self._buffer[self._pos :]))
+        except UnsupportedCodecError as error:
+            place = f"{self._at.topic}[{self._at.partition}]@{self.base_offset}"
+            raise UnsupportedCodecError(f"the compressed batch at {place} {error.args[0]}") from None
         self._buffer, self._pos, self._decompressed = unpacked, 0, True
-
-    def _refused(self, why: str) -> UnsupportedCodecError:
-        at = self._at
-        return UnsupportedCodecError(f"the compressed batch at {at.topic}[{at.partition}]@{self.base_offset} {why}")
-
-
-def _unpacked(stream: Any) -> bytearray:
-    """Reads the stream to its end, or until it exceeds the limit."""
-    content = bytearray()
-    while len(content) <= MAX_UNPACKED_BYTES and (more := stream.read(_AT_ONCE_BYTES)):
-        content += more
-    return content

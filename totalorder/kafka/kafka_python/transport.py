@@ -1,21 +1,22 @@
-"""The kafka-python Transport. It has group-less consumers and one producer, and no thread runs application code."""
+"""The default Transport. kafka-python connects, logs in and writes, and `totalorder.kafka.fetching` reads."""
 
 import math
+import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
-from itertools import chain
 from typing import Any
 
-from kafka import TopicPartition
 from kafka.errors import (
-    KafkaError,
+    CorruptRecordError,
+    KafkaConnectionError,
     KafkaTimeoutError,
     LogTruncationError,
+    OffsetOutOfRangeError,
 )
 
-from totalorder.errors import EventsLost
+from totalorder.errors import BrokerUnavailable, EventsLost
 from totalorder.kafka.base_transport import (
     ABSENT_CODES,
     ANSWER_S,
@@ -29,25 +30,22 @@ from totalorder.kafka.base_transport import (
     is_lively,
     no_such_partition,
 )
-from totalorder.kafka.config import check_settings
-from totalorder.kafka.errors import is_outage, raise_for_code
+from totalorder.kafka.block import Fetched
+from totalorder.kafka.errors import raise_for_code
+from totalorder.kafka.fetching.buffers import Buffers
+from totalorder.kafka.fetching.fetcher import Fetcher, wait
+from totalorder.kafka.fetching.leaders import Leaders
+from totalorder.kafka.fetching.limits import FetchLimits
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.connections import failure_of
-from totalorder.kafka.kafka_python.consumer import KafkaPythonConsumer
-from totalorder.kafka.kafka_python.record_batches import read_by_columns
-from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.kafka.raw.connection import Connector
+from totalorder.kafka.topic_ids import ASK_AGAIN_S, CERTAIN_S
 from totalorder.kafka.transport import Partition, Record
 
-_KEPT_RECORDS, _KEPT_BYTES = 10_000, 4 << 20
-"""The buffer limit for events that are fetched but not yet returned, across all partitions. Events wait here while
-their partition is paused or others are served. A fetch in flight is not counted.
-"""
+_BLOCKS_BYTES, _RECORDS_BYTES = 8 << 20, 4 << 20
+"""The most bytes of events that a poll returns as blocks and as records, unless a single record is larger."""
 _BLOCK_S = 0.2
 """How long the producer blocks waiting for a topic's metadata before we call it again."""
-_LIVELY_SLICE_S, _IDLE_SLICE_S = 0.02, 0.5
-"""How long to wait for stamps before checking for events. Arriving stamps end the wait, and by then their events have
-been fetched.
-"""
 _LAST_S = 0.5
 """How long `close` waits for pending writes. Their callers have already timed out or were interrupted."""
 
@@ -72,14 +70,23 @@ class KafkaPythonTransport(KafkaTransport):
         outage_timeout_s: float = 60.0,
         max_poll_records: int = 1_000,
     ) -> None:
-        check_settings(kafka or {})
+        connector = Connector(bootstrap_servers, kafka or {})
         settings = dict(kafka or {})
-        # kafka-python 3.0.12 omits a partition from a fetch if its records arrived just before. The partition is not
-        # requested again until that fetch completes.
-        prompt_at_once = {"fetch.max.wait.ms": str(round(PROMPT_S * 1000))} | settings
-        leisurely = {"fetch.min.bytes": str(MANY_BYTES), "fetch.max.wait.ms": str(round(SLICE_S * 1000))} | settings
-        self._received_at, self._others_asked = time.monotonic(), -math.inf
-        """When records last arrived, and when the non-prompt topics were last polled."""
+        at_once = FetchLimits.of(settings, wait_ms=round(PROMPT_S * 1000))
+        leisurely = FetchLimits.of(
+            settings, wait_ms=round(SLICE_S * 1000), min_bytes=MANY_BYTES, pause_s=self._pause_s(settings)
+        )
+        self._leaders = Leaders(bootstrap_servers, settings, at_once)
+        self._first, self._others = Buffers(lambda _topic: ""), Buffers(lambda topic: self._by_id.id_of(topic))
+        self._fetchers = (
+            Fetcher(self._first, at_once, self._leaders, connector, lambda _topics: True),
+            Fetcher(self._others, leisurely, self._leaders, connector, self._confirm),
+        )
+        self._most = max_poll_records
+        self._received_at, self._others_asked, self._check_at = time.monotonic(), -math.inf, -math.inf
+        self._is_interrupted = False
+        self._reported: set[str] = set()
+        """The topics, read by name, whose deletion has been raised."""
         with ExitStack() as made:
 
             def client(make: Callable[..., Any], given: Mapping[str, str], **arguments: object) -> Any:
@@ -87,25 +94,6 @@ class KafkaPythonTransport(KafkaTransport):
                 made.callback(one.close)
                 return one
 
-            consuming: dict[str, object] = {"auto_offset_reset": "none", "max_poll_records": max_poll_records}
-            another: dict[str, Any] = {"connect_timeout_s": ANSWER_S, **consuming}
-
-            def reader(given: Mapping[str, str], **how: Any) -> KafkaPythonConsumer:
-                one = client(kafka_clients.consumer, given, **consuming)
-                make_another = partial(kafka_clients.consumer, bootstrap_servers, given, **another)
-                return KafkaPythonConsumer(
-                    read_by_columns(one, self._id_of),
-                    lambda: read_by_columns(make_another(), self._id_of),
-                    most=max_poll_records,
-                    **how,
-                )
-
-            def waiting(seconds: float) -> dict[str, Any]:
-                is_told = "fetch.max.wait.ms" in settings
-                return {"wait_ms": None if is_told else seconds * 1000, "rests": "fetch.min.bytes" not in settings}
-
-            self._first = reader(prompt_at_once, most_bytes=PROMPT_BYTES, **waiting(PROMPT_S))
-            self._others = reader(leisurely, most_bytes=_KEPT_BYTES, most_kept=_KEPT_RECORDS, **waiting(SLICE_S))
             admin = client(kafka_clients.admin, settings, request_timeout_ms=round(ANSWER_S * 1000))
             self._producer = client(
                 kafka_clients.producer,
@@ -126,6 +114,10 @@ class KafkaPythonTransport(KafkaTransport):
         )
         self._closed = False
 
+    def _pause_s(self, _kafka: Mapping[str, str], /) -> float:
+        """Returns the pause after a small fetch of events."""
+        return 0.0
+
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def _described(self, topics: Collection[str]) -> dict[str, TopicDescription]:
@@ -142,91 +134,128 @@ class KafkaPythonTransport(KafkaTransport):
 
     def _failure(self) -> Exception | str | None:
         """See KafkaTransport."""
-        clients = (self._admin, self._first.consumer, self._others.consumer)
-        return next((failure for client in clients if (failure := failure_of(client)) is not None), None)
+        return failure_of(self._admin)
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def _poll(self, timeout_s: float) -> list[Record]:
-        """See KafkaTransport."""
-        self._identify(self._by_id.due)
-        found = self._fetched(timeout_s)
-        records = list(chain.from_iterable(found))
-        for taken in found:
-            taken.clear()  # kafka-python holds the list in a reference cycle of frames and exceptions.
-        return records
+    def read(self, partition: Partition, offset: int) -> None:
+        """See Transport. Once a topic's deletion was reported, its name stands for the next topic of that name."""
+        if partition.topic in self._reported:
+            reader = self._reader(partition.topic)
+            if all(at.topic != partition.topic or at.partition == partition.number for at in reader.next):
+                self._reported.remove(partition.topic)
+                reader.ids.pop(partition.topic, None)
+        super().read(partition, offset)
 
-    def _id_of(self, topic: str) -> str:
-        return self._by_id.id_of(topic)
+    def poll(self, timeout_s: float) -> list[Record]:
+        """See Transport."""
+        found = self._polled(partial(self._poll, self._most, _RECORDS_BYTES), timeout_s)
+        return [record for at, block in found for record in block.records(at)]
 
-    def _fetched(self, timeout_s: float) -> list[list[Record]]:
-        """Returns the fetched records, prompt topics first. If there are none, waits briefly for prompt topics.
+    def poll_blocks(self, timeout_s: float) -> Fetched:
+        """Like `poll`, but returns blocks, with up to `max_poll_records` events of each partition."""
+        return self._polled(partial(self._poll, sys.maxsize, _BLOCKS_BYTES), timeout_s)
 
-        Events usually wait for their stamps, so they are decoded after stamps unless they have not been polled lately.
-        """
-        prompt, now = self._take(self._first, 0), time.monotonic()
-        if prompt and now - self._others_asked < SLICE_S:
-            return prompt
-        self._others_asked = now
-        try:
-            found = [*prompt, *self._take(self._others, 0)]
-        except EventsLost:
-            if prompt:
-                return prompt  # Do not lose records already taken. The next poll raises the error again.
-            raise
-        if not found:
-            waited = self._first if self._first.next else self._others
-            found = self._take(
-                waited, min(timeout_s, _LIVELY_SLICE_S if is_lively(self._received_at) else _IDLE_SLICE_S)
-            )
+    def _poll(self, total: int, total_bytes: int, timeout_s: float) -> Fetched:
+        """Events usually wait for their stamps, so they come after the prompt topics, unless they have waited long."""
+        if self._closed:
+            raise BrokerUnavailable(f"The connections to the Kafka broker at {self._servers} are closed")
+        self._check_ids()
+        self._fetch(timeout_s)
+        self._raise_failed(self._first)
+        now = time.monotonic()
+        if takes_events := not self._first.ready or now - self._others_asked >= SLICE_S:
+            self._others_asked = now
+            self._raise_failed(self._others)
+        self._is_interrupted = True
+        found = self._first.take(self._most, self._most, PROMPT_BYTES)
+        if takes_events:
+            found += self._others.take(self._most, total, total_bytes)
+        self._is_interrupted = False
         if found:
             self._received_at = now
         return found
 
-    def _take(self, reader: KafkaPythonConsumer, timeout_s: float) -> list[list[Record]]:
-        if kept := reader.take():
-            return kept
-        reader.is_idle = not is_lively(self._received_at)
+    def _fetch(self, timeout_s: float) -> None:
+        """Exchanges requests and responses, and waits briefly if there is nothing to return."""
+        if self._is_interrupted:  # An exception, perhaps from a signal handler, has left a step half done.
+            self._leaders.topics.clear()
+            for fetcher in self._fetchers:
+                fetcher.reset()
+        self._is_interrupted = True
+        now = time.monotonic()
+        active = [fetcher for fetcher in self._fetchers if fetcher.buffers.flows or fetcher.buffers.changed]
+        due_at = min(self._step(active, now), self._leaders.step(now), now + min(timeout_s, ASK_AGAIN_S))
+        if self._first.ready or self._others.ready or self._first.failed() or self._others.failed():
+            due_at = now
+        self._is_interrupted = False
+        ready = wait(active, due_at - now)
+        self._is_interrupted, now = True, time.monotonic()
+        for fetcher in active:
+            fetcher.receive(ready, now)
+        if ready:
+            self._step(active, now)
+        self._is_interrupted = False
+
+    def _step(self, fetchers: list[Fetcher], now: float) -> float:
+        due_at, is_idle = math.inf, not is_lively(self._received_at)
+        for fetcher in fetchers:
+            fetcher.handle_responses(now)
+            due_at = min(due_at, fetcher.send(now, is_idle=is_idle))
+        return due_at
+
+    def _confirm(self, topics: Collection[str]) -> bool:
+        """See Fetcher."""
+        return self._identify({topic for topic in topics if self._by_id.id_of(topic)})
+
+    def _check_ids(self) -> None:
+        """Looks up the topics that wait to be read by id, and those that the metadata no longer shows."""
+        self._identify(self._by_id.due)
+        if (now := time.monotonic()) < self._check_at:
+            return
+        self._check_at = now + ASK_AGAIN_S
+        for fetcher in self._fetchers:
+            if fetcher.missing and (names := fetcher.missing.keys() & {at.topic for at in fetcher.buffers.next}):
+                by_id = names & self._by_id.names
+                self._identify(by_id)
+                if any(now - fetcher.missing[name] >= CERTAIN_S for name in names - by_id):
+                    with suppress(BrokerUnavailable):  # `_probe` times an outage.
+                        self._once(self._check_topics)
+
+    def _check_topics(self) -> None:
         try:
-            for at, records in self._identified(reader, reader.poll(timeout_s)).items():
-                assert isinstance(records[0], Record), "`read_by_columns` must make kafka-python return Records"
-                reader.keep(at, records)
-            return reader.take()
-        except KafkaError as error:
-            if is_outage(error):
-                return []  # `_probe` times the outage.
-            if isinstance(error, LogTruncationError) and not error.divergent_offsets.keys() & reader.next.keys():
-                return []  # The truncated partitions are no longer being read.
-            if not self._identify(self._by_id.names):
-                return []
-            explained = self._explained(error)
-            if explained is None:
-                return []
+            super()._check_topics()
+        except EventsLost:
+            self._reported.update(*(fetcher.missing for fetcher in self._fetchers))
+            raise
+
+    def _raise_failed(self, buffers: Buffers) -> None:
+        """Raises a partition's error. A loss is raised until the partition is moved, and other errors are retried."""
+        if not buffers.failures or not buffers.failed():
+            return
+        if not self._identify(self._by_id.names):
+            time.sleep(SLICE_S)
+            return
+        if not (failed := buffers.failed()):  # Their topics were deleted.
+            return
+        error = buffers.failures[failed[0]]
+        offsets = {flow.at: flow.fetched for flow in failed if type(buffers.failures[flow]) is type(error)}
+        if isinstance(error, LogTruncationError):
+            error = LogTruncationError(dict.fromkeys(offsets))
+        elif isinstance(error, OffsetOutOfRangeError):
+            error = OffsetOutOfRangeError(offsets)
+        elif not isinstance(error, CorruptRecordError):
+            for at in offsets:
+                buffers.rewind(buffers.flows[at])
+        if (explained := self._explained(error, offsets)) is not None:
             raise explained from error
 
-    def _identified(
-        self, reader: KafkaPythonConsumer, found: Mapping[NamedPartition, list[Record]]
-    ) -> Mapping[NamedPartition, list[Record]]:
-        """Returns the fetched records whose topic still has the expected id. Checks the ids after the fetch."""
-        if reader is not self._others:
-            return found
-        read = {at: Partition(at.topic, at.partition, self._by_id.id_of(at.topic)) for at in found}
-        is_due = time.monotonic() >= self._identify_at
-        asked = self._identify(self._by_id.names if is_due else {at.topic for at in read.values() if at.topic_id})
-        doubted = {
-            at: partition
-            for at, partition in read.items()
-            if partition.topic_id and not (asked and self._by_id.id_of(at.topic) == partition.topic_id)
-        }
-        for at, partition in doubted.items():
-            self._by_id.read_again(partition, found[at][0].offset)
-        return {at: records for at, records in found.items() if at not in doubted}
-
     def _check_answers(self) -> None:
-        """See KafkaTransport. Uses the consumers' own connections."""
-        for reader in (self._first, self._others):
-            partitions = [TopicPartition(*at) for at in reader.next]
-            reader.consumer.end_offsets(partitions, timeout_ms=round(ANSWER_S * 1000))
+        """See KafkaTransport. The fetches show it, so this sends no request."""
+        self._fetch(0)
+        for fetcher in self._fetchers:
+            if (reason := fetcher.trouble(time.monotonic())) is not None:
+                raise KafkaConnectionError(reason)
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -260,7 +289,8 @@ class KafkaPythonTransport(KafkaTransport):
             return
         self._closed = True
         with ExitStack() as ends:
-            for reader in (self._first, self._others):
-                ends.callback(reader.consumer.close, autocommit=False, timeout_ms=round(ANSWER_S * 1000))
+            for fetcher in self._fetchers:
+                ends.callback(fetcher.reset)
+            ends.callback(self._leaders.close)
             ends.callback(self._admin.close)
             ends.callback(self._producer.close, timeout=_LAST_S)

@@ -188,9 +188,6 @@ class LibrdkafkaConsumer:
         """Returns whether the partition is paused."""
         return self._flows[at].is_paused
 
-    def renew(self) -> None:
-        """Does nothing: librdkafka discards a partition's fetched records when the partition is stopped."""
-
     def replace(self, consumer: Any) -> None:
         """Continues with another librdkafka consumer after the buffered records, and closes the current one."""
         former, self._consumer = self._consumer, consumer

@@ -24,7 +24,7 @@ class LibrdkafkaLiveTransport(LibrdkafkaTransport):
         # librdkafka then pauses after each fetch that brought records, and until those are taken.
         self._pacing = {"queued.min.messages": "1", BACKOFF: given.get(BACKOFF, str(PAUSE_MS))}
         super().__init__(bootstrap_servers, {**(kafka or {}), **AT_ONCE}, **limits)
-        self._checks, self._pacer = IdChecks(), Pacer(given, is_client_pausing=True)
+        self._checks, self._pacer = IdChecks(), Pacer(given)
 
     def _poll(self, timeout_s: float) -> list[Record]:
         if (left_s := self._pacer.wait(timeout_s)) is None:

@@ -1,6 +1,6 @@
 """The confluent-kafka Transport. librdkafka fetches and parses records in its own threads.
 
-As in the other transport, topic ids are checked after each fetch, but here the check is asynchronous. Records of topics
+librdkafka does not tell which topic id a record has, so ids are checked asynchronously after a fetch. Records of topics
 that are read by id stay buffered until the response arrives, while stamps and grants continue to flow.
 
 The ids come from whichever broker responds. librdkafka would ask only the broker that it has cached as the controller,
@@ -181,8 +181,12 @@ class LibrdkafkaTransport(KafkaTransport):
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
+    def poll(self, timeout_s: float) -> list[Record]:
+        """See Transport."""
+        return self._polled(self._poll, timeout_s)
+
     def _poll(self, timeout_s: float) -> list[Record]:
-        """See KafkaTransport. Blocks on the prompt topics, because events usually wait for their stamps."""
+        """Returns the fetched records. Blocks on the prompt topics, because events usually wait for their stamps."""
         if self._departures.is_due():
             for reader, settings in zip((self._first, self._others), self._fetching, strict=True):
                 reader.replace(Consumer(self._departures.renewed(settings)))

@@ -97,12 +97,14 @@ class MetadataClient:
             self._turn += 1
             return self._again(lambda left_s: self._ask_cluster(wanted, left_s))
 
-    def describe(self, names: Iterable[str]) -> Cluster:
+    def describe(self, names: Iterable[str], *, from_next: bool = False) -> Cluster:
         """Returns the metadata of the first broker that responds, with its error codes. Tries each broker only once.
 
-        Raises BrokerUnavailable if none responds in time. The next call then starts with another broker.
+        Raises BrokerUnavailable if none responds in time. The next call then starts with another broker, as it does
+        with `from_next`.
         """
         with self._lock:
+            self._turn += from_next
             try:
                 request = self._metadata_request(frozenset(names))
                 return self._listing_brokers(self._ask_anyone(request, self._timeout_s, is_brief=True)[1])

@@ -28,8 +28,6 @@ MIN_KAFKA = "2.8"
 """The first release with topic ids in its metadata."""
 _NOT_YET = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _FIRST_BUFFER_BYTES = 1 << 16
-_THROTTLE_FIELD = slice(5, 9)
-"""Each response that we request begins with the throttle time, after the correlation id and an empty list of tags."""
 WAIT_S = 0.25
 """The longest single wait of a caller that checks whether to give up."""
 _LOGIN_SHARE = 0.85
@@ -52,7 +50,15 @@ class BrokerConnection:
         self._sock = sock
         self._unsent = memoryview(b"")
         self._buffer = memoryview(bytearray(_FIRST_BUFFER_BYTES))
-        self._have = 0
+        self._have = self._throttle_at = 0
+        self.max_answer_bytes = MAX_ANSWER_BYTES
+        self.versions: Mapping[int, tuple[int, int]] = {}
+        """The lowest and highest version that the broker supports, by API key."""
+
+    def supports(self, key: int, version: int) -> bool:
+        """Returns whether the broker supports this version of a request."""
+        lowest, highest = self.versions.get(key, (0, -1))
+        return lowest <= version <= highest
 
     @property
     def is_usable(self) -> bool:
@@ -82,9 +88,11 @@ class BrokerConnection:
         """The event mask for poll()."""
         return select.POLLIN | select.POLLOUT if self._unsent else select.POLLIN
 
-    def ask(self, request: bytes) -> None:
+    def ask(self, request: bytes, *, has_tags: bool = True) -> None:
         """Starts sending a request. The previous response must have arrived. Raises BrokerUnavailable."""
         assert not self.is_asked, "only one request may be in flight"
+        # Each response begins with the throttle time, after the correlation id and perhaps an empty list of tags.
+        self._throttle_at = 4 + has_tags
         self.is_asked, self.asked_s, self._unsent = True, time.monotonic(), memoryview(request)
         self._send()
 
@@ -96,7 +104,7 @@ class BrokerConnection:
             return None
         answer = bytes(self._buffer[4 : self._have])
         self._have, self.is_asked, self.took_s = 0, False, time.monotonic() - self.asked_s
-        THROTTLING.note(int.from_bytes(answer[_THROTTLE_FIELD], signed=True) / 1000)
+        THROTTLING.note(int.from_bytes(answer[self._throttle_at : self._throttle_at + 4], signed=True) / 1000)
         return answer
 
     def _send(self) -> None:
@@ -127,10 +135,10 @@ class BrokerConnection:
         if self._have < 4:
             return 4
         size: int = struct.unpack_from(">i", self._buffer)[0]
-        if not 4 <= size <= MAX_ANSWER_BYTES:
+        if not 4 <= size <= self.max_answer_bytes:
             raise self._unreadable(f"its length prefix is {size} bytes")
         if 4 + size > len(self._buffer):
-            larger = memoryview(bytearray(4 + size))
+            larger = memoryview(bytearray(4 + size + size // 8))
             larger[: self._have] = self._buffer[: self._have]
             self._buffer = larger
         return 4 + size - self._have
@@ -256,7 +264,7 @@ def _taken_over(connection: Any, address: Address) -> BrokerConnection:
     sock, transport._sock = transport._sock, None
     lifetime_ms = connection._reauth.session_lifetime_ms
     wire = BrokerConnection(sock, address, holds_s=_LOGIN_SHARE * lifetime_ms / 1000 if lifetime_ms else math.inf)
-    spoken = connection.broker_version_data.api_versions
+    spoken = wire.versions = connection.broker_version_data.api_versions
     for key, version in VERSIONS.items():
         lowest, highest = spoken.get(key, (0, -1))
         if not lowest <= version <= highest:

@@ -98,9 +98,9 @@ class OffsetsRequest:
         self.request = _framed(LIST_OFFSETS, self._body(time_ms, epochs or [-1] * len(asked)), client_id)
 
     def _body(self, time_ms: int, epochs: Sequence[int]) -> bytes:
-        parts = [struct.pack(">ib", -1, _READ_COMMITTED), _uvarint(len(self._places) + 1)]
+        parts = [struct.pack(">ib", -1, _READ_COMMITTED), uvarint(len(self._places) + 1)]
         for topic, places in self._places.items():
-            parts += [_compact(topic), _uvarint(len(places) + 1)]
+            parts += [_compact(topic), uvarint(len(places) + 1)]
             parts += [struct.pack(">iiqB", partition, epochs[at], time_ms, 0) for partition, at in places.items()]
             parts.append(b"\0")
         return b"".join([*parts, b"\0"])
@@ -139,7 +139,7 @@ class OffsetsRequest:
         )
 
     def _walked(self, answer: bytes) -> _Shape:
-        at = _Cursor(answer)
+        at = Cursor(answer)
         at.header(LIST_OFFSETS)
         throttle_at = at.skip(4)
         entries_at, left = np.full(len(self._partitions), -1, np.int64), len(self._partitions)
@@ -201,13 +201,13 @@ def epochs_request(queries: Sequence[EpochQuery], client_id: str = CLIENT_ID) ->
     topics: dict[str, list[bytes]] = {}
     for topic, partition, current, epoch in queries:
         topics.setdefault(topic, []).append(struct.pack(">iiiB", partition, current, epoch, 0))
-    entries = [_compact(name) + _uvarint(len(parts) + 1) + b"".join(parts) + b"\0" for name, parts in topics.items()]
-    return _framed(EPOCH_END, struct.pack(">i", -1) + _uvarint(len(topics) + 1) + b"".join(entries) + b"\0", client_id)
+    entries = [_compact(name) + uvarint(len(parts) + 1) + b"".join(parts) + b"\0" for name, parts in topics.items()]
+    return _framed(EPOCH_END, struct.pack(">i", -1) + uvarint(len(topics) + 1) + b"".join(entries) + b"\0", client_id)
 
 
 def read_epochs(queries: Sequence[EpochQuery], answer: bytes) -> list[EpochEnd]:
     """Decodes a response without its length prefix, in the order of the queries. Raises ResponseError."""
-    at = _Cursor(answer)
+    at = Cursor(answer)
     at.header(EPOCH_END)
     at.skip(4)
     found = {}
@@ -283,13 +283,13 @@ def metadata_request(topics: Iterable[str], client_id: str = CLIENT_ID) -> bytes
     """Encodes a request for the ids, partitions and leaders of these topics, with automatic creation disabled."""
     names = sorted(set(topics))
     entries = [_NO_ID + _compact(name) + b"\0" for name in names]
-    body = _uvarint(len(names) + 1) + b"".join(entries) + _NO_OPERATIONS_NO_CREATION + b"\0"
+    body = uvarint(len(names) + 1) + b"".join(entries) + _NO_OPERATIONS_NO_CREATION + b"\0"
     return _framed(METADATA, body, client_id)
 
 
 def read_metadata(answer: bytes) -> Cluster:
     """Decodes a response without its length prefix. Raises ResponseError."""
-    at = _Cursor(answer)
+    at = Cursor(answer)
     at.header(METADATA)
     at.skip(4)
     brokers = dict(_broker(at) for _ in range(at.count()))
@@ -310,7 +310,7 @@ def read_metadata(answer: bytes) -> Cluster:
     return Cluster(brokers=brokers, topics=topics, errors=errors)
 
 
-def _broker(at: "_Cursor") -> tuple[int, Address]:
+def _broker(at: "Cursor") -> tuple[int, Address]:
     number, host, port = at.number(">i"), at.text(), at.number(">i")
     at.text()  # rack
     at.tags()
@@ -319,7 +319,7 @@ def _broker(at: "_Cursor") -> tuple[int, Address]:
     return number, Address(host, port)
 
 
-def _topic(at: "_Cursor") -> tuple[int, str, TopicMetadata]:
+def _topic(at: "Cursor") -> tuple[int, str, TopicMetadata]:
     code, name = at.number(">h"), at.text()
     topic_id = str(UUID(bytes=at.bytes(16)))
     at.skip(1)  # is_internal
@@ -332,7 +332,7 @@ def _topic(at: "_Cursor") -> tuple[int, str, TopicMetadata]:
     return code, name, TopicMetadata(topic_id, tuple(each[0] for each in ordered), tuple(each[1] for each in ordered))
 
 
-def _leader(at: "_Cursor") -> tuple[int, tuple[int, int]]:
+def _leader(at: "Cursor") -> tuple[int, tuple[int, int]]:
     at.skip(2)  # error code: the partition has no leader, or a replica is unavailable
     partition, leader, epoch = at.number(">i"), at.number(">i"), at.number(">i")
     for _ in range(3):  # replicas, in-sync replicas, offline replicas
@@ -351,7 +351,10 @@ def _framed(key: int, body: bytes, client_id: str) -> bytes:
     return struct.pack(">i", len(head) + len(body)) + head + body
 
 
-def _uvarint(number: int) -> bytes:
+def uvarint(number: int) -> bytes:
+    """Encodes an unsigned number."""
+    if number < 0x80:
+        return number.to_bytes()
     out = bytearray()
     while number >= 0x80:
         out.append(number & 0x7F | 0x80)
@@ -361,10 +364,10 @@ def _uvarint(number: int) -> bytes:
 
 def _compact(text: str) -> bytes:
     encoded = text.encode()
-    return _uvarint(len(encoded) + 1) + encoded
+    return uvarint(len(encoded) + 1) + encoded
 
 
-class _Cursor:
+class Cursor:
     """Reads a response from front to back. Reading past the end raises ResponseError."""
 
     def __init__(self, data: bytes) -> None:
@@ -388,6 +391,9 @@ class _Cursor:
         return number
 
     def uvarint(self) -> int:
+        if self.at < len(self._data) and (number := self._data[self.at]) < 0x80:
+            self.at += 1
+            return number
         number = 0
         for shift in range(0, 35, 7):
             byte = self._data[self.skip(1)]

@@ -19,25 +19,21 @@ from kafka.record import MemoryRecords, MemoryRecordsBuilder
 from totalorder.broker import LocalBroker
 from totalorder.config import make_settings
 from totalorder.errors import Error
-from totalorder.kafka.kafka_python import decompression, ranges
-from totalorder.kafka.kafka_python.decompression import MAX_UNPACKED_BYTES, bounded
-from totalorder.kafka.kafka_python.record_batches import read_by_columns
-from totalorder.kafka.transport import Record
+from totalorder.kafka.decoding import compression as decompression
+from totalorder.kafka.decoding.compression import MAX_UNPACKED_BYTES
+from totalorder.kafka.kafka_python import ranges
+from totalorder.kafka.kafka_python.decompression import bounded
 
 NewTopic = Callable[..., str]
 AT = TopicPartition("orders", 3)
-WAYS: dict[str, Callable[[Any], Any]] = {
-    "as kafka-python's records": bounded,
-    "by columns": lambda consumer: read_by_columns(consumer, lambda _: ""),
-}
 
 
-@pytest.fixture(params=sorted(WAYS))
-def read(request: pytest.FixtureRequest) -> Callable[[bytes], list[Any]]:
-    """Returns a function that decodes a fetch response, once for each kind of consumer."""
+@pytest.fixture
+def read() -> Callable[[bytes], list[Any]]:
+    """Returns a function that decodes a fetch response."""
 
     def all_of(content: bytes) -> list[Any]:
-        consumer = WAYS[request.param](SimpleNamespace(_fetcher=SimpleNamespace()))
+        consumer = bounded(SimpleNamespace(_fetcher=SimpleNamespace()))
         found: list[Any] = consumer._fetcher.PartitionRecords(0, AT, MemoryRecords(content)).take(1_000)
         return found
 
@@ -52,10 +48,6 @@ def built(compression: int, values: list[bytes]) -> bytes:
     return bytes(builder.buffer())
 
 
-def _time(record: Any) -> int:
-    return int(record.timestamp_ms if isinstance(record, Record) else record.timestamp)
-
-
 @pytest.mark.parametrize("count", [1, 100])
 @pytest.mark.parametrize("compression", range(5))
 def test_what_is_packed_comes_as_kafka_python_has_it(
@@ -65,8 +57,8 @@ def test_what_is_packed_comes_as_kafka_python_has_it(
     expected = Fetcher.PartitionRecords(0, AT, MemoryRecords(content)).take(1_000)
     assert len(expected) == 2 * count
     found = read(content)
-    assert [(one.offset, one.key, one.value, tuple(one.headers), _time(one)) for one in found] == [
-        (one.offset, one.key, one.value, tuple(one.headers), _time(one)) for one in expected
+    assert [(one.offset, one.key, one.value, tuple(one.headers), one.timestamp) for one in found] == [
+        (one.offset, one.key, one.value, tuple(one.headers), one.timestamp) for one in expected
     ]
 
 
@@ -95,7 +87,7 @@ def test_what_is_packed_in_several_pieces_comes_as_a_whole(read: Callable[[bytes
     assert [one.value for one in found] == [one.value for one in whole] == [b"some", b"values"]
 
 
-def test_a_packed_batch_that_is_too_large_for_columns_is_unpacked_once(read: Callable[[bytes], list[Any]]) -> None:
+def test_a_large_batch_is_decompressed_whole(read: Callable[[bytes], list[Any]]) -> None:
     values = [bytes([number]) * 100_000 for number in range(50)]
     assert [one.value for one in read(built(4, values))] == values
 

@@ -1,0 +1,253 @@
+"""The default transport against scripted brokers, with fetches by name and by topic id."""
+
+from contextlib import ExitStack, closing
+from uuid import UUID
+
+import pytest
+from fakes.brokers import EPOCH_END, FETCH
+from fakes.round_trips import BOUND_S, ID, SOURCE, TOPIC, cluster
+from waiting import wait_until
+
+from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, EventsLost, SettingsError
+from totalorder.kafka.fetching import fetcher
+from totalorder.kafka.fetching.session import BY_ID, BY_NAME
+from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
+from totalorder.kafka.live import truncated_by
+from totalorder.kafka.raw.protocol import ResponseError
+from totalorder.kafka.throttling import Throttling
+from totalorder.kafka.transport import Partition
+
+AT = Partition(TOPIC, 0, str(ID))
+both_versions = pytest.mark.parametrize("version", [BY_NAME, BY_ID])
+
+
+@pytest.fixture
+def version():
+    return BY_ID
+
+
+@pytest.fixture
+def brokers(version):
+    with cluster(2) as made:
+        made.versions[FETCH] = (4, version)
+        yield made
+
+
+@pytest.fixture
+def reading(brokers):
+    """Returns a function that makes a transport which has read one record."""
+    with ExitStack() as stack:
+
+        def make(kafka=None, at=AT, **limits):
+            transport = stack.enter_context(closing(KafkaPythonTransport(brokers.bootstrap_servers, kafka, **limits)))
+            transport.read(at, brokers.add(SOURCE, b"first"))
+            assert values(transport) == [b"first"]
+            return transport
+
+        yield make
+
+
+def values(transport):
+    return [value for _, block in transport.poll_blocks(BOUND_S) for value in block.values()]
+
+
+def idle_until(transport, condition):
+    def holds():
+        assert transport.poll_blocks(0.1) == []
+        return condition()
+
+    wait_until(holds, "the condition holds")
+
+
+def on_fetch(brokers, change):
+    brokers.mangle = lambda _, key, answer: change(answer) if key == FETCH else answer
+
+
+@both_versions
+def test_only_a_fetch_by_name_needs_an_id_check(brokers, reading, version, monkeypatch):
+    transport, checks = reading(), []
+    describe = transport._described
+    monkeypatch.setattr(transport, "_described", lambda names: checks.append(names) or describe(names))
+    brokers.add(SOURCE, b"second")
+    assert values(transport) == [b"second"]
+    assert checks == ([] if version == BY_ID else [{TOPIC}])
+
+
+@both_versions
+def test_a_recreated_topic_returns_no_records(brokers, reading):
+    transport = reading()
+    brokers.ids[TOPIC] = UUID(int=8)
+    brokers.add(SOURCE, b"of the new topic")
+    idle_until(transport, lambda: transport.vanished() == [AT])
+
+
+def test_a_recreated_topic_that_is_read_by_name_is_reported_and_can_be_read_again(brokers, reading):
+    transport = reading(at=Partition(*SOURCE))
+    brokers.ids[TOPIC] = UUID(int=8)
+    offset = brokers.add(SOURCE, b"new")
+    with pytest.raises(EventsLost, match="deleted and created again"):
+        values(transport)
+    transport.read(Partition(*SOURCE), offset)
+    assert values(transport) == [b"new"]
+
+
+def test_a_check_of_some_topics_does_not_postpone_the_check_of_all(reading):
+    transport = reading()
+    due_at = transport._identify_at
+    assert transport._identify({"other"})
+    assert transport._identify_at == due_at
+
+
+@pytest.mark.parametrize("leader", [0, 1])
+def test_a_new_leader_that_lacks_a_returned_record_is_reported_at_every_poll(brokers, reading, leader):
+    transport = reading()
+    brokers.elect(SOURCE, leader, keeps=0)
+    for _ in range(3):
+        brokers.add(SOURCE, b"other")
+    for _ in range(2):
+        with pytest.raises(EventsLost, match="truncated") as raised:
+            values(transport)
+        assert truncated_by(raised.value) == {SOURCE}
+
+
+def test_buffered_records_that_a_new_leader_lacks_are_dropped(brokers, reading):
+    transport = reading({"metadata.max.age.ms": "100"}, max_poll_records=1)
+    brokers.freeze(0)
+    for value in (b"kept", b"lost"):
+        brokers.add(SOURCE, value)
+    brokers.thaw(0)
+    assert values(transport) == [b"kept"]
+    transport.pause(AT)
+    brokers.elect(SOURCE, 1, keeps=2)
+    brokers._batches[SOURCE].pop()
+    brokers.add(SOURCE, b"new")
+    idle_until(transport, lambda: transport._others.positions_to_check())
+    transport.resume(AT)
+    assert values(transport) == [b"new"]
+    assert brokers.asked.count((1, EPOCH_END)) == 1
+
+
+def test_a_leader_that_is_cut_off_from_the_controller_is_left(brokers, reading):
+    transport = reading({"metadata.max.age.ms": "100"})
+    brokers.isolate(0)
+    brokers.elect(SOURCE, 1)
+    idle_until(transport, lambda: (1, FETCH) in brokers.asked)
+
+
+def test_a_response_from_before_a_seek_is_dropped(brokers, reading):
+    transport = reading()
+    brokers.freeze(0)
+    brokers.add(SOURCE, b"second")
+    transport.read(AT, 0)
+    brokers.thaw(0)
+    assert values(transport) == [b"first", b"second"]
+
+
+def test_a_follower_is_used_until_it_lags(brokers, reading):
+    brokers.followers[SOURCE] = 1
+    transport = reading({"client.rack": "west"})
+    assert (1, FETCH) in brokers.asked
+    assert {request.rack_id for request in brokers.fetches} == {"west"}
+    before = brokers.asked.count((0, FETCH))
+    idle_until(transport, lambda: brokers.asked.count((0, FETCH)) > before)
+    brokers.followers.clear()
+    brokers.add(SOURCE, b"second")
+    assert values(transport) == [b"second"]
+
+
+@both_versions
+def test_the_users_settings_reach_the_broker(brokers, reading):
+    sizes = {"fetch.min.bytes": "7", "fetch.max.bytes": "9000", "max.partition.fetch.bytes": "800"}
+    transport = reading(sizes | {"fetch.max.wait.ms": "70", "client.id": "mine"})
+    idle_until(transport, lambda: {request.max_wait_ms for request in brokers.fetches[-3:]} == {70})
+    last = brokers.fetches[-1]
+    assert (last.min_bytes, last.max_bytes, last.topics[0].partitions[0].partition_max_bytes) == (7, 9000, 800)
+    assert {name for _, name in brokers.client_ids} == {"mine"}
+    with pytest.raises(SettingsError, match=r"fetch\.max\.bytes"):
+        reading({"fetch.max.bytes": str(1 << 31)})
+
+
+@both_versions
+def test_a_throttled_client_waits(brokers, reading, monkeypatch):
+    monkeypatch.setattr("totalorder.kafka.raw.connection.THROTTLING", throttling := Throttling())
+    brokers.throttle_ms = 200_000
+    assert reading().poll(0.3) == []
+    assert len(brokers.fetches) == 1
+    assert "200.0 s" in throttling.suffix()
+
+
+def test_a_denied_fetch_is_raised_and_works_once_it_is_allowed(brokers, reading):
+    transport = reading()
+    brokers.errors[SOURCE] = 29
+    with pytest.raises(Error, match="Grant this user Read"):
+        values(transport)
+    brokers.errors.clear()
+    brokers.add(SOURCE, b"second")
+    assert values(transport) == [b"second"]
+
+
+@pytest.mark.parametrize("at", [AT, Partition(*SOURCE)], ids=["by id", "by name"])
+@pytest.mark.parametrize("fault", ["closed the connection", "KafkaStorageError"])
+def test_failing_fetches_are_an_outage_although_metadata_arrives(brokers, reading, fault, at, monkeypatch):
+    monkeypatch.setattr(fetcher, "ANSWER_S", 0.2)
+    transport = reading(at=at, outage_timeout_s=2)
+    if fault == "KafkaStorageError":
+        brokers.errors[SOURCE] = 56
+    else:
+        on_fetch(brokers, lambda _: None)
+    with pytest.raises(BrokerUnavailable, match=fault):
+        idle_until(transport, lambda: False)
+
+
+def test_a_fetch_without_a_response_is_sent_again(brokers, reading):
+    transport = reading({"request.timeout.ms": "300"})
+    brokers.delays_s[FETCH], before = 300, len(brokers.fetches)
+    idle_until(transport, lambda: len(brokers.fetches) > before + 1)
+    brokers.delays_s.clear()
+    brokers.add(SOURCE, b"second")
+    assert values(transport) == [b"second"]
+
+
+@pytest.mark.parametrize(("ending", "words"), [(b"", "is truncated"), (b"\1", "fails its checksum")])
+def test_a_damaged_batch_is_named(brokers, reading, ending, words):
+    transport = reading()
+    brokers.freeze(0)
+    brokers.add(SOURCE, b"second")
+    end, batch = brokers._batches[SOURCE].pop()
+    brokers._batches[SOURCE].append((end, batch[:-1] + ending))
+    brokers.thaw(0)
+    with pytest.raises(EventsLost, match=rf"orders\[0\]@1 {words}"):
+        values(transport)
+    transport.read(AT, brokers.add(SOURCE, b"third"))
+    assert values(transport) == [b"third"]
+
+
+@both_versions
+def test_a_malformed_response_is_raised_and_loses_nothing(brokers, reading):
+    transport = reading()
+    on_fetch(brokers, lambda answer: answer[:-9])
+    brokers.add(SOURCE, b"second")
+    with pytest.raises(ResponseError, match="truncated"):
+        values(transport)
+    on_fetch(brokers, bytes)
+    assert values(transport) == [b"second"]
+
+
+def test_an_interrupt_while_a_response_is_buffered_loses_nothing(brokers, reading, monkeypatch):
+    def interrupted(flow, _block, offset):
+        flow.fetched = offset
+        monkeypatch.undo()
+        raise KeyboardInterrupt
+
+    transport = reading()
+    monkeypatch.setattr(transport._others, "keep", interrupted)
+    brokers.add(SOURCE, b"second")
+    with pytest.raises(KeyboardInterrupt):
+        values(transport)
+    assert values(transport) == [b"second"]
+
+
+@pytest.mark.parametrize("version", [10])
+def test_a_broker_that_is_too_old_is_reported(reading):
+    with pytest.raises(EnvironmentProblem, match="version 13 of Fetch"):
+        reading()

@@ -1,0 +1,147 @@
+"""Turns the record batches of all partitions of a fetch response into blocks of committed records."""
+
+from collections.abc import Sequence
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+import numpy as np
+from kafka.errors import CorruptRecordError, UnsupportedCodecError
+
+from totalorder.kafka.block import WIDTH, RecordBlock
+from totalorder.kafka.decoding import kernel, legacy
+from totalorder.kafka.decoding.compiler import Compiled
+from totalorder.kafka.decoding.compression import decompress
+from totalorder.kafka.decoding.kernel import BASE, BEGIN, COUNT, END, KIND, LAST, PART, PRODUCER
+
+UNPACKED_BYTES = 16 << 20
+"""No further batch of a response is decompressed after this many bytes. The rest has to be fetched again."""
+_IN_PLACE = 1 << kernel.PLAIN | 1 << kernel.CONTROL
+_INFLATED = _IN_PLACE | 1 << kernel.LZ4
+_LZ4_RATIO = 255
+_FAULTS = {
+    kernel.BAD_LENGTH: "has an impossible length",
+    kernel.BAD_FORMAT: "has an unknown message format",
+    kernel.BAD_CHECKSUM: "fails its checksum",
+    kernel.BAD_CODEC: "has an unknown compression codec",
+    kernel.BAD_OFFSETS: "has invalid offsets",
+    kernel.BAD_RECORD: "has a record whose lengths do not add up",
+    kernel.BAD_NAME: "has a header name that is not UTF-8",
+    kernel.TOO_MANY: f"has more than {kernel.MAX_RECORDS:,} records",
+}
+
+
+class Part(NamedTuple):
+    """Where a partition's batches lie, its fetch offset, and each aborted transaction's producer and first offset."""
+
+    begin: int
+    end: int
+    offset: int
+    aborted: Sequence[tuple[int, int]] = ()
+
+
+class Decoded(NamedTuple):
+    """A part's records, the offset to fetch next, and the last batch's leader epoch or -1.
+
+    `fault` says why the batch at `next_offset` cannot be read, in words that continue "the batch". It is usually "".
+    """
+
+    block: RecordBlock | None
+    next_offset: int
+    epoch: int
+    fault: str
+
+
+def decode(data: bytes, parts: Sequence[Part], compiled: Compiled | None) -> list[Decoded]:
+    """Decodes each part up to its first fault. Without `compiled`, the kernel runs as Python."""
+    if not all(0 <= part.begin <= part.end <= len(data) for part in parts):
+        raise ValueError("a part lies outside the response")
+    most = sum((part.end - part.begin) // kernel.MIN_BATCH_BYTES + 1 for part in parts)
+    batches = np.empty((most, kernel.BATCH_WIDTH), np.int64)
+    if compiled:
+        spans = np.array([part[:3] for part in parts], np.int64).reshape(-1, 3)
+        count, records, kinds = compiled.scan(np.frombuffer(data, np.uint8), spans, batches)
+    else:
+        count, records, kinds = kernel.scan(data, parts, batches)
+    batches, faults = batches[:count], dict[int, str]()
+    for number, part in enumerate(parts):
+        if part.aborted:
+            first, last = batches[:, PART].searchsorted((number, number + 1))
+            _mark_aborted(data, batches[first:last], part.aborted)
+    body: Any = data
+    if kinds & ~_IN_PLACE:
+        inflated = _inflate(data, batches, compiled) if compiled and not kinds & ~_INFLATED else None
+        body, batches = inflated or _unpack(data, batches, faults)
+        records = int(batches[:, COUNT].sum(where=batches[:, KIND] >= 0))
+    rows = np.empty((min(records, len(body) // kernel.MIN_RECORD_BYTES), WIDTH), np.int64)
+    results = np.empty((len(parts), kernel.RESULT_WIDTH), np.int64)
+    view = memoryview(body).toreadonly()
+    if compiled:
+        compiled.index_records(np.frombuffer(view, np.uint8), spans, batches, rows, results)
+    else:
+        kernel.index(body, parts, batches.tolist(), rows, results)
+    found, first = [], 0
+    for number, (last, begin, end, offset, epoch, fault) in enumerate(results.tolist()):
+        block = RecordBlock(rows[first:last].copy(), bytes(view[begin:end])) if last > first else None
+        found.append(Decoded(block, offset, epoch, _FAULTS[fault] if fault else faults.get(number, "")))
+        first = last
+    return found
+
+
+def batch_size(data: bytes, begin: int) -> int:
+    """Returns the size that the batch at `begin` states."""
+    return 12 + int.from_bytes(data[begin + 8 : begin + 12])
+
+
+def _mark_aborted(data: bytes, batches: Any, aborted: Sequence[tuple[int, int]]) -> None:
+    """Marks a producer's batches from the first offset of an aborted transaction up to its abort marker."""
+    ahead, aborting = sorted(aborted, key=itemgetter(1), reverse=True), set()
+    for number, batch in enumerate(batches.tolist()):
+        while ahead and ahead[-1][1] <= batch[LAST]:
+            aborting.add(ahead.pop()[0])
+        if batch[KIND] < 0 or batch[PRODUCER] < 0 or batch[PRODUCER] not in aborting:
+            continue
+        if batch[KIND] != kernel.CONTROL:
+            batches[number, KIND] = kernel.ABORTED
+        elif batch[COUNT]:  # Compaction may leave only the header of a marker.
+            at, size = batch[BEGIN], 0
+            for _ in range(5):  # length, attributes, timestamp, offset, key size
+                size, at = kernel.varint(data, at, batch[END])
+            if not 4 <= size <= batch[END] - at:
+                batches[number, KIND] = kernel.BAD_RECORD
+            elif data[at + 2 : at + 4] == b"\0\0":
+                aborting.remove(batch[PRODUCER])
+
+
+def _inflate(data: bytes, batches: Any, compiled: Compiled) -> tuple[Any, Any] | None:
+    out, moved = np.empty(min(UNPACKED_BYTES, _LZ4_RATIO * len(data)), np.uint8), batches.copy()
+    size = compiled.inflate(np.frombuffer(data, np.uint8), moved, out)
+    return None if size < 0 else (out[:size], moved)
+
+
+def _unpack(data: bytes, batches: Any, faults: dict[int, str]) -> tuple[bytearray, Any]:
+    """Returns the decompressed records and their batches. Each part gets a share of the limit, and notes its fault."""
+    body, kept, parts = bytearray(), [], batches.item(-1, PART) + 1
+    for part, own in groupby(batches.tolist(), itemgetter(PART)):
+        limit = len(body) + (UNPACKED_BYTES - len(body)) // (parts - part)
+        for batch in own:
+            if (begin := len(body)) > limit:
+                break
+            try:
+                body += _records_of(data[batch[BEGIN] : batch[END]], batch)
+            except (CorruptRecordError, UnsupportedCodecError) as error:
+                faults[part] = error.args[0]
+                break
+            batch[BEGIN], batch[END] = begin, len(body)
+            kept.append(batch)
+    return body, np.array(kept, np.int64).reshape(-1, kernel.BATCH_WIDTH)
+
+
+def _records_of(content: bytes, batch: list[int]) -> bytes | bytearray:
+    kind = batch[KIND]
+    if kind == kernel.LEGACY:
+        records, batch[BASE], batch[COUNT] = legacy.convert(content)
+        return records
+    if not kernel.PLAIN <= kind <= kernel.ZSTD or not content:
+        return b""
+    return content if kind == kernel.PLAIN else decompress(kind, content)

@@ -1,0 +1,1 @@
+"""The fetch loop of the default client (docs/adr/0027)."""

@@ -1,0 +1,156 @@
+"""The assigned partitions, their positions, and the blocks that are fetched but not yet returned. Does no I/O."""
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from kafka.errors import KafkaError
+
+from totalorder.kafka.block import END_AT, KEY_AT, Fetched, RecordBlock
+from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.kafka.transport import Partition
+
+KEPT_BYTES = 48 << 20
+"""While more is buffered, a partition that is paused gives up its blocks and fetches them again later."""
+
+
+@dataclass(slots=True, eq=False)
+class Flow:
+    """A partition from one `read` to the next."""
+
+    at: NamedPartition
+    partition: Partition
+    fetched: int
+    """The offset to fetch next."""
+    blocks: list[RecordBlock] = field(default_factory=list)
+    is_paused: bool = False
+    epoch: int = -1
+    """The leader epoch of the last fetched batch."""
+    checked_epoch: int = -1
+    """The epoch of the latest leader that is known to have that batch."""
+    replica: int = -1
+    """The follower that the leader has recommended for `client.rack`, until `replica_until`."""
+    replica_until: float = -math.inf
+    batch_bytes: int = 0
+    """The likely size of the next batch. A fetch that asks for less may get nothing."""
+    assigned_at: float = math.inf
+
+
+class Buffers:
+    """Every change takes constant time. `id_of` gives the id by which a topic is read, or ""."""
+
+    def __init__(self, id_of: Callable[[str], str]) -> None:
+        self._id_of = id_of
+        self.next: dict[NamedPartition, int] = {}
+        """For each partition being read, the offset after the last returned record, past any trailing gap."""
+        self.ids: dict[str, str] = {}
+        """Kafka's id of each topic that is read by name only."""
+        self.flows: dict[NamedPartition, Flow] = {}
+        self.ready = OrderedDict[Flow, None]()
+        """The unpaused partitions with blocks, in the order in which they are served."""
+        self.failures: dict[Flow, KafkaError] = {}
+        """The error that follows a partition's blocks."""
+        self.changed: dict[NamedPartition, None] = {}
+        """The partitions whose next fetch may have to change."""
+        self.has_joined = False
+        """Set when a partition is assigned or resumed."""
+        self._kept_bytes = 0
+
+    def read(self, at: NamedPartition, offset: int) -> None:
+        """See AssignedConsumer."""
+        self.stop(at)
+        self.changed[at], self.next[at], self.has_joined = None, offset, True
+        self.flows[at] = Flow(at, Partition(*at, self._id_of(at.topic)), offset)
+
+    def stop(self, at: NamedPartition) -> None:
+        """See AssignedConsumer."""
+        if (flow := self.flows.get(at)) is not None:
+            self.rewind(flow)
+            del self.flows[at], self.next[at]
+
+    def pause(self, at: NamedPartition) -> None:
+        """See AssignedConsumer."""
+        flow = self.flows[at]
+        flow.is_paused, self.changed[at] = True, None
+        self.ready.pop(flow, None)
+        if flow.blocks and self._kept_bytes > KEPT_BYTES:
+            self.rewind(flow)
+
+    def resume(self, at: NamedPartition) -> None:
+        """See AssignedConsumer."""
+        if (flow := self.flows.get(at)) is not None and flow.is_paused:
+            flow.is_paused, self.changed[at], self.has_joined = False, None, True
+            if flow.blocks:
+                self.ready[flow] = None
+
+    def is_paused(self, at: NamedPartition) -> bool:
+        """See AssignedConsumer."""
+        return self.flows[at].is_paused
+
+    def position(self, at: NamedPartition) -> int:
+        """See NamedConsumer."""
+        return self.next[at]
+
+    def positions_to_check(self) -> dict[NamedPartition, int]:
+        """See NamedConsumer."""
+        return {at: flow.fetched for at, flow in self.flows.items() if not flow.blocks}
+
+    def is_wanted(self, flow: Flow) -> bool:
+        """Returns whether to fetch a partition. The next fetch runs while the last one's block is consumed."""
+        return not flow.is_paused and len(flow.blocks) < 2 and flow not in self.failures
+
+    def accepts(self, flow: Flow) -> bool:
+        """Returns whether to decode a partition's response."""
+        return flow not in self.failures and not (flow.is_paused and self._kept_bytes > KEPT_BYTES)
+
+    def keep(self, flow: Flow, block: RecordBlock | None, next_offset: int) -> None:
+        """Adds the result of a fetch."""
+        flow.fetched, self.changed[flow.at] = next_offset, None
+        if block is not None:
+            flow.blocks.append(block)
+            self._kept_bytes += len(block.data)
+            if not flow.is_paused:
+                self.ready[flow] = None
+        elif not flow.blocks:
+            self.next[flow.at] = next_offset
+
+    def fail(self, flow: Flow, error: KafkaError) -> None:
+        """Stops fetching a partition."""
+        self.failures[flow], self.changed[flow.at] = error, None
+
+    def failed(self) -> list[Flow]:
+        """Returns the unpaused partitions that have nothing left but their error."""
+        return [flow for flow in self.failures if not flow.blocks and not flow.is_paused]
+
+    def rewind(self, flow: Flow) -> None:
+        """Discards a partition's blocks and error, so that it is fetched again from its position."""
+        self._kept_bytes -= sum(len(block.data) for block in flow.blocks)
+        self.ready.pop(flow, None)
+        self.failures.pop(flow, None)
+        flow.blocks, flow.fetched, self.changed[flow.at] = [], self.next[flow.at], None
+
+    def take(self, each: int, total: int, total_bytes: int) -> Fetched:
+        """Serves the partitions in turn, with up to `each` records. One record may exceed `total_bytes`."""
+        found = []
+        for _ in range(len(self.ready)):
+            flow, _ = self.ready.popitem(last=False)
+            block = flow.blocks[0]
+            count = min(each, total, length := len(block.table))
+            if len(block.data) > total_bytes:
+                limit = block.table.item(0, KEY_AT) + total_bytes
+                count = max(1, int(block.table[:count, END_AT].searchsorted(limit, "right")))
+            if count < length:
+                block, flow.blocks[0] = block[:count], block[count:]
+            else:
+                self._kept_bytes -= len(flow.blocks.pop(0).data)
+                if flow.blocks:
+                    self.changed[flow.at] = None
+            if flow.blocks:
+                self.ready[flow] = None
+            self.next[flow.at] = block.end_offset if flow.blocks else flow.fetched
+            found.append((flow.partition, block))
+            total, total_bytes = total - count, total_bytes - block.size
+            if total <= 0 or total_bytes <= 0:
+                break
+        return found

@@ -1,0 +1,347 @@
+"""Fills `Buffers` from the brokers. The caller's thread does all fetching and decoding, and only `wait` blocks.
+
+A reply counts only if it answers what the partition needs now: the same topic id, leader epoch and offset. Any other is
+dropped, which is always safe, because a broker sends the same records again until the requested offset changes.
+"""
+
+import math
+import select
+import time
+from collections.abc import Callable, Collection, Iterable
+
+from kafka.errors import CorruptRecordError, LogTruncationError, OffsetOutOfRangeError, for_code
+
+from totalorder.errors import BrokerUnavailable
+from totalorder.kafka.base_transport import ANSWER_S, MANY_BYTES
+from totalorder.kafka.decoding.batches import UNPACKED_BYTES, Part, batch_size, decode
+from totalorder.kafka.decoding.compiler import LOADER
+from totalorder.kafka.fetching.buffers import Buffers, Flow
+from totalorder.kafka.fetching.leaders import Leaders
+from totalorder.kafka.fetching.limits import FetchLimits
+from totalorder.kafka.fetching.link import Link
+from totalorder.kafka.fetching.routes import Route, expected_id, is_transient, needs_check, route_of
+from totalorder.kafka.fetching.session import BY_NAME, Entry, Reply
+from totalorder.kafka.kafka_python.connections import SILENT_S
+from totalorder.kafka.raw.connection import Connector
+from totalorder.kafka.raw.protocol import Address, EpochQuery, read_epochs
+from totalorder.kafka.topic_ids import NamedPartition
+
+_LEAST_SHARE_BYTES = 20 << 10
+"""A little more than the default batch size of Java's producer."""
+_SESSION_CODES = (70, 71, 106)
+"""The broker has evicted the session, or disagrees about its epoch or topic ids."""
+
+
+class Fetcher:
+    """Keeps one fetch in flight to each broker.
+
+    `confirm` is called with the topics whose records an old broker has returned by name, before they are used. It
+    stops the partitions of recreated topics, and returns False if it could not check.
+    """
+
+    def __init__(
+        self,
+        buffers: Buffers,
+        limits: FetchLimits,
+        leaders: Leaders,
+        connector: Connector,
+        confirm: Callable[[Collection[str]], bool],
+    ) -> None:
+        self.buffers, self.limits = buffers, limits
+        self._leaders, self._connector, self._confirm = leaders, connector, confirm
+        self._cluster = leaders.cluster
+        self.links: dict[Address, Link] = {}
+        self.missing: dict[str, float] = {}
+        """Since when the metadata has lacked a topic, or shown another id for it."""
+        self._known: dict[NamedPartition, Flow] = {}
+        self._routes: dict[NamedPartition, Route] = {}
+        """A known partition without a route waits for the next metadata."""
+        self._troubles: dict[NamedPartition, tuple[float, str]] = {}
+        """Since when and why no broker has served a partition."""
+        self._behind: set[NamedPartition] = set()
+        """The partitions that may have a backlog. They share the budget."""
+        self._budget = limits.fetch_max_bytes
+        self._joined_at = -math.inf
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def send(self, now: float, *, is_idle: bool) -> float:
+        """Sends the requests that are due. Returns when to call again, unless a response arrives earlier."""
+        self._apply_changes(now)
+        due_at = math.inf
+        for link in self.links.values():
+            if not link.session.wanted and not link.unchecked:
+                continue
+            if now > link.expected_at + SILENT_S:  # If it is frozen, the cluster will name other leaders.
+                self._leaders.refresh_soon()
+            if link.is_asked or link.answer is not None:
+                continue
+            try:
+                if (later := link.prepare(now)) is not None:
+                    due_at = min(due_at, later)
+                    continue
+                hold = self.limits.hold(len(link.session.wanted), is_idle=is_idle, unchanged_s=now - self._joined_at)
+                link.ask(now, *hold, max(1, self._budget // len(self.links)))
+            except BrokerUnavailable as error:
+                self._lose(link, now, error.what)
+                due_at = now
+        return due_at
+
+    def _apply_changes(self, now: float) -> None:
+        buffers = self.buffers
+        if buffers.has_joined:
+            buffers.has_joined, self._joined_at = False, now
+        for at in buffers.changed:
+            if (flow := buffers.flows.get(at)) is not self._known.get(at):
+                self._reassign(at, flow, now)
+        if self._cluster is not self._leaders.cluster:
+            self._follow_metadata(now)
+        if not buffers.changed:
+            return
+        share = max(_LEAST_SHARE_BYTES, self._budget // max(1, len(self._behind)))
+        for at in buffers.changed:
+            if (route := self._routes.get(at)) is None:
+                continue
+            flow, link, entry = buffers.flows[at], self.links[route.address], None
+            if needs_check(flow, route.leader_epoch) and flow not in buffers.failures:
+                link.unchecked[at] = EpochQuery(*at, route.leader_epoch, flow.epoch)
+            elif buffers.is_wanted(flow):
+                size = min(self.limits.max_partition_fetch_bytes, max(share, flow.batch_bytes * 9 // 8))
+                entry = Entry(route.topic_id, route.leader_epoch, flow.fetched, size or 1)
+            link.session.want(at, entry)
+        buffers.changed.clear()
+
+    def _reassign(self, at: NamedPartition, flow: Flow | None, now: float) -> None:
+        self._set_route(at, None)
+        self._leaders.topics[at.topic] += (flow is not None) - (at in self._known)
+        self._troubles.pop(at, None)
+        if flow is None:
+            del self._known[at]
+            self._behind.discard(at)
+        else:
+            self._known[at], flow.assigned_at = flow, now
+            self._behind.add(at)
+            self._route(flow, now)
+
+    def _follow_metadata(self, now: float) -> None:
+        cluster = self._cluster = self._leaders.cluster
+        missing = {}
+        for (name, _), flow in self._known.items():
+            if name in cluster.errors and not is_transient(cluster.errors[name]):
+                self.buffers.fail(flow, for_code(cluster.errors[name])(name))
+            elif name in self._leaders.asked and expected_id(self.buffers, flow, cluster) is None:
+                missing[name] = self.missing.get(name, now)
+                self._leaders.refresh_soon()  # The route stays, because this broker may only be lagging.
+            else:
+                self._route(flow, now)
+        self.missing = missing
+        for address in self.links.keys() - cluster.brokers.values():
+            if all(route.address != address for route in self._routes.values()):
+                self.links.pop(address).close()
+
+    def _route(self, flow: Flow, now: float) -> None:
+        if (route := route_of(self.buffers, flow, self._leaders.cluster, now)) is None:
+            self._retry(flow, now, "it has no leader")
+        else:
+            self._set_route(flow.at, route)
+
+    def _set_route(self, at: NamedPartition, route: Route | None) -> None:
+        if route == self._routes.get(at):
+            return
+        if (former := self._routes.get(at)) is not None:
+            self.links[former.address].session.want(at, None)
+            self.links[former.address].unchecked.pop(at, None)
+            del self._routes[at]
+        if route is not None:
+            if route.address not in self.links:
+                self.links[route.address] = Link(route.address, self._connector, self.limits)
+            if at in self._troubles:  # Only the first response of a session is sure to report on every partition.
+                self.links[route.address].session.restart()
+            self._routes[at], self.buffers.changed[at] = route, None
+
+    def _retry(self, flow: Flow, now: float, reason: str) -> None:
+        """Fetches the partition again, from its leader, after the next metadata response."""
+        self._set_route(flow.at, None)
+        self._troubles[flow.at] = self._troubles.get(flow.at, (now,))[0], reason
+        flow.replica_until = -math.inf
+        self._leaders.refresh_soon()
+
+    def _lose(self, link: Link, now: float, reason: str) -> None:
+        """Handles a failed connection. Its partitions stay until the metadata names another leader."""
+        link.fail(now, reason)
+        for at in link.session.wanted:
+            self._known[at].replica_until = -math.inf
+        self._leaders.refresh_soon()
+
+    # --- responses ----------------------------------------------------------------------------------------------------
+
+    def receive(self, ready: Collection[int], now: float) -> None:
+        """Reads from the connections that `wait` has returned."""
+        for link in self.links.values():
+            if link.wire is not None and link.wire.is_asked:
+                try:
+                    (link.receive if link.wire.fileno() in ready else link.check_timeout)(now)
+                except BrokerUnavailable as error:
+                    self._lose(link, now, error.what)
+
+    def handle_responses(self, now: float) -> None:
+        """Decodes the responses, once all earlier blocks are taken or paused. So each partition gets its turn."""
+        if self.buffers.ready:
+            return
+        for link in [link for link in self.links.values() if link.answer is not None]:
+            self._apply_changes(now)
+            answer, link.answer = link.answer, None
+            if answer is not None:
+                (self._handle_epochs if link.queries else self._handle_fetch)(link, answer, now)
+
+    def _handle_epochs(self, link: Link, answer: bytes, now: float) -> None:
+        for query, end in zip(link.queries, read_epochs(link.queries, answer), strict=True):
+            at = NamedPartition(query.topic, query.partition)
+            if link.unchecked.get(at) != query:
+                continue
+            del link.unchecked[at]
+            flow = self._known[at]
+            if end.error:
+                self._handle_error(flow, end.error, now)
+                continue
+            if end.offset < flow.fetched:
+                self.buffers.rewind(flow)
+            if end.offset < flow.fetched:
+                self.buffers.fail(flow, LogTruncationError({at: None}))
+            else:
+                flow.epoch, flow.checked_epoch, self.buffers.changed[at] = end.epoch, query.current, None
+
+    def _handle_fetch(self, link: Link, answer: bytes, now: float) -> None:
+        throttle_ms, error, replies = link.session.read(answer)
+        if error:
+            if error not in _SESSION_CODES or link.failures:
+                self._lose(link, now, f"a fetch failed with {for_code(error).__name__}")
+            else:
+                link.failures = 1
+            return
+        link.failures, link.ready_at = 0, now + throttle_ms / 1000
+        filled = [reply for reply in replies if reply.end > reply.begin]
+        if filled and link.session.version == BY_NAME:
+            if not self._confirm({reply.at.topic for reply in filled}):
+                return
+            self._apply_changes(now)
+        served = [reply for reply in replies if self._is_served(link, reply, now)]
+        if not served:
+            return
+        first = served[0]
+        # A broker sends at least one whole batch, whatever the limits.
+        if all(reply.begin + batch_size(answer, reply.begin) > reply.end for reply in filled):
+            self._refuse(self._known[first.at], "is truncated")
+        elif first.end - first.begin > first.entry.max_bytes:
+            self._make_room(link, first.end - first.begin)
+        if not self._keep(answer, served) and len(answer) < MANY_BYTES:
+            link.ready_at = max(link.ready_at, now + self.limits.pause_s)
+
+    def _is_served(self, link: Link, reply: Reply, now: float) -> bool:
+        """Returns whether the reply has batches to decode, and handles it otherwise."""
+        at, entry = reply.at, reply.entry
+        route = self._routes.get(at)
+        if route is None or route[:3] != (link.address, entry.topic_id, entry.leader_epoch):
+            return False
+        flow = self._known[at]
+        if flow.fetched != entry.offset or not self.buffers.accepts(flow):
+            return False
+        if reply.error:
+            if link.asked_at >= flow.assigned_at:  # An older error may be out of date.
+                self._handle_error(flow, reply.error, now)
+            return False
+        self._troubles.pop(at, None)
+        if reply.end > reply.begin:
+            return True
+        if reply.replica >= 0:
+            flow.replica, flow.replica_until = reply.replica, now + self.limits.metadata_max_age_ms / 1000
+            self._route(flow, now)
+            if self._routes.get(at) == route:
+                self._retry(flow, now, "its preferred replica is unknown")
+        elif reply.stable_offset > flow.fetched:
+            self._behind.add(at)
+        else:
+            self._behind.discard(at)
+        return False
+
+    def _keep(self, answer: bytes, replies: list[Reply]) -> bool:
+        """Decodes and buffers the replies. Returns whether the broker has more."""
+        parts = [Part(reply.begin, reply.end, reply.entry.offset, reply.aborted) for reply in replies]
+        records, size, has_more = 0, 0, False
+        for reply, (block, offset, epoch, fault) in zip(replies, decode(answer, parts, LOADER.compiled), strict=True):
+            flow = self._known[reply.at]
+            flow.batch_bytes = batch_size(answer, reply.begin)
+            if offset > flow.fetched:
+                flow.epoch, flow.checked_epoch = epoch, reply.entry.leader_epoch
+                self.buffers.keep(flow, block, offset)
+            if block is not None:
+                records, size = records + len(block.table), size + len(block.data)
+            if fault:
+                self._refuse(flow, fault)
+            if offset < reply.stable_offset:
+                self._behind.add(reply.at)
+                has_more = True
+            else:
+                self._behind.discard(reply.at)
+        LOADER.count(records)
+        if size > MANY_BYTES:  # Ask for no more than will be decompressed.
+            self._budget = min(self.limits.fetch_max_bytes, UNPACKED_BYTES // 2 * len(answer) // size)
+        return has_more
+
+    def _make_room(self, link: Link, batch_bytes: int) -> None:
+        """Only one partition of a response may exceed its limit, so the others with a backlog get a larger one."""
+        for at in self._behind & link.session.wanted.keys():
+            self._known[at].batch_bytes, self.buffers.changed[at] = batch_bytes, None
+
+    def _handle_error(self, flow: Flow, code: int, now: float) -> None:
+        is_out_of_range = code == OffsetOutOfRangeError.errno
+        if is_out_of_range and not self._routes[flow.at].is_follower:
+            self.buffers.fail(flow, OffsetOutOfRangeError({flow.at: flow.fetched}))
+        elif code == CorruptRecordError.errno:
+            self._refuse(flow, "is corrupt on the broker")
+        elif is_out_of_range or is_transient(code):
+            self._retry(flow, now, for_code(code).__name__)
+        else:
+            self.buffers.fail(flow, for_code(code)(flow.at.topic))
+
+    def _refuse(self, flow: Flow, fault: str) -> None:
+        place = f"{flow.at.topic}[{flow.at.partition}]@{flow.fetched}"
+        self.buffers.fail(flow, CorruptRecordError(f"the batch at {place} {fault}"))
+
+    # --- health -------------------------------------------------------------------------------------------------------
+
+    def trouble(self, now: float) -> str | None:
+        """Returns why some partition cannot be fetched, unless that has only just begun."""
+        for (host, port), link in self.links.items():
+            if link.session.wanted or link.unchecked:
+                if link.failures > 1:
+                    return link.reason
+                if now > link.expected_at + ANSWER_S:
+                    return f"the broker at {host}:{port} does not respond"
+        for at, (since, reason) in self._troubles.items():
+            if now > since + ANSWER_S and self.buffers.is_wanted(self._known[at]):
+                return f"{at.topic}[{at.partition}] cannot be fetched: {reason}"
+        return None
+
+    def reset(self) -> None:
+        """Closes the connections and forgets all but the positions, their epochs and their errors."""
+        while self.links:
+            self.links.popitem()[1].close()
+        self._known, self._routes, self._troubles, self._behind = {}, {}, {}, set()
+        for at, flow in self.buffers.flows.items():
+            self.buffers.changed[at] = None
+            if flow.blocks or flow not in self.buffers.failures:
+                self.buffers.rewind(flow)
+
+
+def wait(fetchers: Iterable[Fetcher], timeout_s: float) -> Collection[int]:
+    """Waits until a broker sends something, and returns the file descriptors that are ready. It changes nothing."""
+    poll = select.poll()
+    wires = [link.wire for fetcher in fetchers for link in fetcher.links.values() if link.wire and link.wire.is_asked]
+    for wire in wires:
+        poll.register(wire.fileno(), wire.awaits)
+    if wires:
+        return dict(poll.poll(max(0.0, timeout_s) * 1000))
+    if timeout_s > 0:
+        time.sleep(timeout_s)  # poll() would round up to a millisecond.
+    return ()

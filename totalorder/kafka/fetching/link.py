@@ -1,0 +1,130 @@
+"""A consumer's connection to one broker. It never blocks, and reconnects after a failure or before its login ends."""
+
+import math
+from concurrent.futures import Future
+
+from totalorder.errors import BrokerUnavailable, EnvironmentProblem, SettingsError
+from totalorder.kafka.fetching.background import Background
+from totalorder.kafka.fetching.limits import FetchLimits
+from totalorder.kafka.fetching.session import BY_ID, BY_NAME, FETCH, FetchSession
+from totalorder.kafka.raw.connection import MIN_KAFKA, BrokerConnection, Connector
+from totalorder.kafka.raw.protocol import Address, EpochQuery, epochs_request
+from totalorder.kafka.topic_ids import NamedPartition
+
+_CONNECT_S = 10.0
+_UNUSED_S = 1.0
+"""A connection that was unused for longer is tested before the next request."""
+
+
+class Link:
+    """Has one request in flight. Its methods raise BrokerUnavailable, and the caller then calls `fail`."""
+
+    def __init__(self, address: Address, connector: Connector, limits: FetchLimits) -> None:
+        self.address, self._connector, self._limits = address, connector, limits
+        self.session = FetchSession(
+            limits.client_id, limits.client_rack, is_incremental=limits.enable_incremental_fetch_sessions
+        )
+        self.unchecked: dict[NamedPartition, EpochQuery] = {}
+        """The partitions whose new leader has yet to confirm that it has the records that were fetched."""
+        self.queries: list[EpochQuery] = []
+        """The last request, unless that was a fetch."""
+        self.wire: BrokerConnection | None = None
+        self.answer: bytes | None = None
+        """A response that has not been handled."""
+        self.asked_at = self.ready_at = -math.inf
+        """When the last request was sent, and before when no other may be."""
+        self.expected_at = math.inf
+        """From when the broker counts as silent."""
+        self.failures, self.reason = 0, ""
+        self._opening: Background[BrokerConnection] | None = None
+        self._is_closed = False
+
+    @property
+    def is_asked(self) -> bool:
+        """Whether a request is in flight."""
+        return self.wire is not None and self.wire.is_asked
+
+    def prepare(self, now: float) -> float | None:
+        """Connects if necessary. Returns None if a request can be sent, and otherwise when to call again."""
+        if now < self.ready_at:
+            return self.ready_at
+        if (wire := self.wire) is not None:
+            unused_s = now - self.asked_at
+            is_old = now >= wire.expires_s or 0 < self._limits.connections_max_idle_ms < 1000 * unused_s
+            if not is_old and (unused_s < _UNUSED_S or not wire.is_over()):
+                return None
+            self.disconnect()
+        if self._opening is None:
+            self._opening, self.expected_at = Background("totalorder-connect", self._open), now
+        if not self._opening.future.done():
+            return self._opening.check_at(now)
+        opened, self._opening = self._opening.future, None
+        self.wire = opened.result()
+        self.session.version = BY_ID if self.wire.supports(FETCH, BY_ID) else BY_NAME
+        return None
+
+    def _open(self) -> BrokerConnection:
+        def check() -> None:
+            if self._is_closed:
+                raise BrokerUnavailable("The transport is closed")
+
+        try:
+            wire = self._connector.open(self.address, _CONNECT_S, check)
+        except SettingsError as error:  # These settings have worked, and a starting broker refuses valid logins.
+            raise BrokerUnavailable(error.what, remedy=error.remedy) from error
+        if not wire.supports(FETCH, BY_ID) and not wire.supports(FETCH, BY_NAME):
+            wire.close()
+            raise EnvironmentProblem(
+                f"The Kafka broker at {self.address.host}:{self.address.port} supports neither version {BY_NAME} nor "
+                f"version {BY_ID} of Fetch",
+                remedy=f"Use brokers of Apache Kafka {MIN_KAFKA} or newer.",
+            )
+        wire.max_answer_bytes = max(self._limits.receive_message_max_bytes, 2 * self._limits.fetch_max_bytes)
+        return wire
+
+    def ask(self, now: float, wait_ms: int, min_bytes: int, max_bytes: int) -> None:
+        """Sends the epoch checks if there are any, and otherwise a fetch."""
+        assert self.wire is not None
+        self.queries, self.asked_at, self.expected_at = list(self.unchecked.values()), now, now + wait_ms / 1000
+        if self.queries:
+            self.wire.ask(epochs_request(self.queries, self._limits.client_id))
+        else:
+            self.wire.ask(self.session.request(wait_ms, min_bytes, max_bytes), has_tags=self.session.version == BY_ID)
+
+    def receive(self, now: float) -> None:
+        """Reads what has arrived, and sets `answer` when it is complete."""
+        assert self.wire is not None
+        self.answer = self.wire.receive()
+        self.expected_at = max(now, self.expected_at) if self.answer is None else math.inf
+
+    def check_timeout(self, now: float) -> None:
+        """Raises if the response is overdue. Call it only when nothing can be read."""
+        if self.wire is not None and now > self.expected_at + self._limits.request_timeout_ms / 1000:
+            raise self.wire.lost("the fetch timed out")
+
+    def fail(self, now: float, reason: str) -> None:
+        """Disconnects and backs off."""
+        self.disconnect()
+        backoff_ms = self._limits.reconnect_backoff_ms * 2 ** min(self.failures, 20)
+        self.ready_at = now + min(backoff_ms, self._limits.reconnect_backoff_max_ms) / 1000
+        self.failures, self.reason = self.failures + 1, reason
+
+    def disconnect(self) -> None:
+        """Discards the request in flight and its response."""
+        wire, self.wire, self.answer, self.expected_at = self.wire, None, None, math.inf
+        self.session.restart()
+        if wire is not None:
+            wire.close()
+
+    def close(self) -> None:
+        """Disconnects for good."""
+        self._is_closed = True
+        self.disconnect()
+        if self._opening is not None:
+            self._opening.future.add_done_callback(_close_opened)
+            self._opening.join()
+
+
+def _close_opened(opened: Future[BrokerConnection]) -> None:
+    if opened.exception() is None:
+        opened.result().close()

@@ -1,0 +1,167 @@
+"""Encodes the Fetch requests to one broker and decodes its responses. Does no I/O.
+
+In a fetch session (KIP-227), a request names only the partitions that changed, and a response only those with news.
+"""
+
+import struct
+from collections.abc import Sequence
+from typing import NamedTuple
+from uuid import UUID
+
+from totalorder.kafka.raw.protocol import Cursor, ResponseError, uvarint
+from totalorder.kafka.topic_ids import NamedPartition
+
+FETCH = 1
+BY_NAME, BY_ID = 11, 13
+"""The versions of Fetch in use. Kafka 3.1 and newer support both."""
+_READ_COMMITTED, _MAX_EPOCH = 1, (1 << 31) - 1
+_REQUEST, _RESPONSE = struct.Struct(">iiiibii"), struct.Struct(">ihi")
+_ENTRY_BY_NAME, _ENTRY_BY_ID = struct.Struct(">iiqqi"), struct.Struct(">iiqiqix")
+_PARTITION, _ABORTED, _INT = struct.Struct(">ih8xq8x"), struct.Struct(">qq"), struct.Struct(">i")
+
+
+class Entry(NamedTuple):
+    """What is requested of a partition."""
+
+    topic_id: str
+    leader_epoch: int
+    offset: int
+    max_bytes: int
+
+
+class Reply(NamedTuple):
+    """A partition in a response. Its batches lie from `begin` to `end`. `replica` is the broker to ask, or -1."""
+
+    at: NamedPartition
+    entry: Entry
+    error: int
+    stable_offset: int
+    aborted: Sequence[tuple[int, int]]
+    replica: int
+    begin: int
+    end: int
+
+
+class Response(NamedTuple):
+    """A Fetch response."""
+
+    throttle_ms: int
+    error: int
+    replies: list[Reply]
+
+
+class FetchSession:
+    """The partitions that are wanted from a broker, and what it knows of them. Requests and responses alternate."""
+
+    def __init__(self, client_id: str, rack: str, *, is_incremental: bool) -> None:
+        self._client_id, self._rack, self._is_incremental = client_id.encode(), rack.encode(), is_incremental
+        self.version = BY_ID
+        self.wanted: dict[NamedPartition, Entry] = {}
+        """Ordered by last change, so that without a session the partitions that were just served come last."""
+        self._changed: dict[NamedPartition, None] = {}
+        self._sent: dict[NamedPartition, Entry] = {}
+        self._topics: dict[str, tuple[str, bytes]] = {}
+        """The id and the encoded form of each topic in the session."""
+        self._names: dict[bytes, str] = {}
+        self._id = self._epoch = 0
+        self._is_stale = False
+
+    def want(self, at: NamedPartition, entry: Entry | None) -> None:
+        """Sets what the next requests ask of a partition. None removes it."""
+        if entry == self.wanted.get(at):
+            return
+        self.wanted.pop(at, None)
+        self._changed[at] = None
+        if entry is not None:
+            self.wanted[at] = entry
+            if at.topic in self._topics and self._topics[at.topic][0] != entry.topic_id:
+                self.restart()
+
+    def restart(self) -> None:
+        """Makes the next request name all partitions, which replaces the broker's session."""
+        self._is_stale = True
+
+    def request(self, wait_ms: int, min_bytes: int, max_bytes: int) -> bytes:
+        """Returns the next request, with its length prefix."""
+        if self._is_stale or not self._id:
+            self._epoch, self._is_stale = 0 if self._is_incremental else -1, False
+            self._changed, self._sent, self._topics, self._names = dict.fromkeys(self.wanted), {}, {}, {}
+        added: list[tuple[bytes, list[bytes]]] = []
+        removed: list[tuple[bytes, list[bytes]]] = []
+        for at in self._changed:
+            if (entry := self.wanted.get(at)) == self._sent.get(at):
+                continue
+            if entry is None:
+                listed, entry, encoded = removed, self._sent.pop(at), _INT.pack(at.partition)
+            else:
+                listed, self._sent[at], encoded = added, entry, self._entry(at.partition, entry)
+            topic = self._topic(at.topic, entry.topic_id)
+            if not listed or listed[-1][0] != topic:  # A topic may repeat, which keeps the order of the partitions.
+                listed.append((topic, []))
+            listed[-1][1].append(encoded)
+        self._changed = {}
+        is_flexible = self.version == BY_ID
+        tags = b"\0" * is_flexible
+        pieces = [struct.pack(">hhih", FETCH, self.version, FETCH, len(self._client_id)), self._client_id, tags]
+        pieces.append(_REQUEST.pack(-1, wait_ms, min_bytes, max_bytes, _READ_COMMITTED, self._id, self._epoch))
+        for listed in (added, removed):
+            pieces.append(self._length(len(listed), 4))
+            for topic, entries in listed:
+                pieces += (topic, self._length(len(entries), 4), *entries, tags)
+        body = b"".join([*pieces, self._length(len(self._rack), 2), self._rack, tags])
+        return _INT.pack(len(body)) + body
+
+    def _length(self, length: int, size: int) -> bytes:
+        return uvarint(length + 1) if self.version == BY_ID else length.to_bytes(size)
+
+    def _entry(self, partition: int, entry: Entry) -> bytes:
+        if self.version == BY_ID:
+            return _ENTRY_BY_ID.pack(partition, entry.leader_epoch, entry.offset, -1, -1, entry.max_bytes)
+        return _ENTRY_BY_NAME.pack(partition, entry.leader_epoch, entry.offset, -1, entry.max_bytes)
+
+    def _topic(self, name: str, topic_id: str) -> bytes:
+        known = self._topics.get(name)
+        if known is None or known[0] != topic_id:
+            key = UUID(topic_id).bytes if self.version == BY_ID else name.encode()
+            self._names[key] = name
+            known = self._topics[name] = topic_id, key if self.version == BY_ID else len(key).to_bytes(2) + key
+        return known[1]
+
+    def read(self, answer: bytes) -> Response:
+        """Decodes the response to the last request, without its length prefix. Raises ResponseError."""
+        at = Cursor(answer) if self.version == BY_ID else _FixedCursor(answer)
+        at.header(FETCH)
+        throttle_ms, error, session_id = _RESPONSE.unpack_from(answer, at.skip(_RESPONSE.size))
+        replies = {}
+        for _ in range(at.count()):
+            topic = self._names.get(at.bytes(16 if self.version == BY_ID else at.number(">h")), "")
+            for _ in range(at.count()):
+                partition, code, stable = _PARTITION.unpack_from(answer, at.skip(_PARTITION.size))
+                aborted = []
+                for _ in range(at.count()):
+                    aborted.append(_ABORTED.unpack_from(answer, at.skip(_ABORTED.size)))
+                    at.tags()
+                (replica,) = _INT.unpack_from(answer, at.skip(4))
+                begin, place = at.skip(at.count()), NamedPartition(topic, partition)
+                if place in replies or place not in self._sent:
+                    raise ResponseError("it has a duplicate partition, or one that was not requested")
+                replies[place] = Reply(place, self._sent[place], code, stable, aborted, replica, begin, at.at)
+                at.tags()
+            at.tags()
+        at.tags()
+        at.end()
+        if error:
+            self.restart()
+        else:
+            self._id, self._epoch = session_id, self._epoch % _MAX_EPOCH + 1
+        return Response(throttle_ms, error, list(replies.values()))
+
+
+class _FixedCursor(Cursor):
+    """Reads the versions that have lengths of four bytes and no tagged fields."""
+
+    def count(self) -> int:
+        return max(0, self.number(">i"))
+
+    def tags(self) -> None:
+        pass
