@@ -23,6 +23,8 @@ _HARMFUL_TRANSFORMS = {
     "EventRouter": "replaces the envelope and the topic",
     **dict.fromkeys(("RegexRouter", "TimestampRouter"), "renames the topics"),
     **dict.fromkeys(("ByLogicalTableRouter", "ToLogicalTopicRouter", "ContentBasedRouter"), "renames the topics"),
+    **dict.fromkeys(("MaskField", "Cast", "TimestampConverter", "TimezoneConverter"), "alters values"),
+    "ValueToKey": "replaces the keys",
     "Filter": "drops rows that END still counts",
     "DropHeaders": "may drop the headers that mark a new primary key",
 }
@@ -31,6 +33,7 @@ _DEFAULTS = {
     "topic.delimiter": ".",
     "topic.naming.strategy": "io.debezium.schema.SchemaTopicNamingStrategy",
     "unavailable.value.placeholder": PLACEHOLDER,
+    "sourceinfo.struct.maker": "io.debezium.connector.postgresql.PostgresSourceInfoStructMaker",
     "errors.tolerance": "none",
     "skip.messages.without.change": "false",
     "extended.headers.enabled": "true",
@@ -39,9 +42,33 @@ _DEFAULTS = {
 """Settings that must keep their default."""
 _ENCODINGS = {"decimal.handling.mode": "precise", "time.precision.mode": "adaptive", "binary.handling.mode": "bytes"}
 """The defaults that a replica assumes for records without schemas."""
-_CHANGING_ROWS = re.compile(
-    r"message\.key\.columns|column\.((ex|in)clude\.list|(mask|truncate)\..*)|snapshot\.select\..*"
-)
+_EXACT: dict[str, tuple[tuple[str, ...], str]] = {
+    "plugin.name": (("pgoutput",), "truncates are not sent"),
+    "slot.drop.on.stop": (("false",), "changes are lost while the connector is stopped"),
+    "offset.mismatch.strategy": (("no_validation", "trust_offset"), "a recreated slot skips changes"),
+    "internal.log.position.check.enable": (("true",), "a recreated slot skips changes"),
+    "event.processing.failure.handling.mode": (("fail",), "a change that cannot be processed is skipped"),
+    "event.converting.failure.handling.mode": (("fail",), "a value that cannot be converted becomes NULL"),
+    "schema.refresh.mode": (("columns_diff",), "rows may be sent with outdated columns"),
+    "snapshot.isolation.mode": (("serializable", "repeatable_read"), "a snapshot is not one state of the source"),
+    "snapshot.query.mode": (("select_all",), "a snapshot may omit rows"),
+    "decimal.handling.mode": (("precise", "string"), "decimals lose digits"),
+    "time.precision.mode": (
+        ("adaptive", "adaptive_time_microseconds", "microseconds", "isostring"),
+        "times lose digits or have an unknown encoding",
+    ),
+    **dict.fromkeys(("producer.acks", "producer.override.acks"), (("all", "-1"), "a broker's failure loses records")),
+}
+"""The values with which a setting loses and alters nothing, and the effect of any other value."""
+_HARMFUL_BY_DEFAULT = ("plugin.name", "event.converting.failure.handling.mode")
+_HARMFUL_IF_SET = {
+    r"column\.(mask|truncate)\..*": "alters values",
+    r"snapshot\.select\.statement\.overrides|snapshot\.include\.collection\.list": "omits rows from snapshots",
+    r"message\.key\.columns": "replaces the keys by which rows are identified",
+    r"post\.processors": "alters rows, or reads their values from a later state of the source",
+    r"converters": "replaces the encoding of values",
+}
+_STREAMS = "snapshot.mode.configuration.based.start.stream"
 _SAMPLE = 20
 
 
@@ -103,8 +130,22 @@ def check_settings(settings: Mapping[str, str], prefix: str) -> Iterator[Finding
         )
     if value("signal.data.collection") or set(_items(value("signal.enabled.channels"))) - {"source"}:
         yield Finding("Signals are enabled. An execute-snapshot signal stops delivery, so send none", is_problem=False)
-    for name in filter(_CHANGING_ROWS.fullmatch, settings):
-        yield Finding(f"{name} changes the rows or their keys, so a replica may differ from its source", False)
+    for name, (exact, why) in _EXACT.items():
+        if value(name, "" if name in _HARMFUL_BY_DEFAULT else exact[0]).lower() not in exact:
+            yield wrong(name, exact[0], why)
+    for pattern, effect in _HARMFUL_IF_SET.items():
+        for name in (name for name in settings if value(name) and re.fullmatch(pattern, name)):
+            yield Finding(f"{name.partition('.with.salt.')[0]} {effect}. Remove it")
+    if re.search(r"origin\s*=\s*none", value("slot.stream.params"), re.IGNORECASE):
+        yield Finding("slot.stream.params omits the changes that the source replicates from elsewhere. Remove it")
+    if (mode := value("snapshot.mode", "initial").lower()) == "initial_only":
+        yield wrong("snapshot.mode", "initial", "no changes follow the snapshot")
+    elif mode == "configuration_based" and value(_STREAMS).lower() != "true":
+        yield wrong(_STREAMS, "true", "no changes are sent")
+    elif mode not in ("initial", "always", "when_needed"):
+        yield wrong("snapshot.mode", "initial", "a new replica may wait for a snapshot forever", is_problem=False)
+    for name in filter(value, ("column.include.list", "column.exclude.list")):
+        yield Finding(f"{name} leaves columns out, so a replica lacks their values", is_problem=False)
     for alias in _items(value("transforms")):
         kind = value(f"transforms.{alias}.type").rpartition(".")[2].partition("$")[0]
         if kind in _HARMFUL_TRANSFORMS:

@@ -15,22 +15,23 @@ from totalorder.errors import SettingsError, StoreUnavailable
 from totalorder.text import few
 from totalorder.user_input import user_path
 
-_URLS = "Write postgresql://USER@HOST:PORT/DATABASE or sqlite:///FILE"
+_URL = "Write postgresql://USER@HOST:PORT/DATABASE"
 _OWN_TABLES = "totalorder_"
 _MOST_NAMED = 10
 _POSTGRES_DEFAULTS = {"connect_timeout": "60", "application_name": "totalorder", "client_encoding": "utf8"}
 _POSTGRES_DEFAULTS |= {"keepalives_idle": "30", "keepalives_interval": "10", "keepalives_count": "3"}
 
 
-def _engine_of(text: str) -> Engine:
+def _engine_of(text: str, role: str) -> Engine:
+    flag, urls = ("--source", _URL) if role == "source" else ("--to", f"{_URL} or sqlite:///FILE")
     try:
         url = make_url(text)
     except (ArgumentError, ValueError):
-        raise SettingsError("Invalid target: --to is not a database URL", remedy=_URLS) from None
+        raise SettingsError(f"Invalid {role}: {flag} is not a database URL", remedy=urls) from None
     if url.drivername in ("postgres", "postgresql", "postgresql+psycopg"):
         return create_engine(url.set(drivername="postgresql+psycopg", query={**_POSTGRES_DEFAULTS, **url.query}))
-    if url.drivername not in ("sqlite", "sqlite+pysqlite"):
-        raise SettingsError(f"Unsupported target: {url.drivername}", remedy=_URLS)
+    if role == "source" or url.drivername not in ("sqlite", "sqlite+pysqlite"):
+        raise SettingsError(f"Unsupported {role}: {url.drivername}", remedy=urls)
     path = user_path(url.database) if url.database else Path()
     if url.host or url.query or not path.is_file():
         raise SettingsError(
@@ -41,16 +42,16 @@ def _engine_of(text: str) -> Engine:
 
 
 @contextmanager
-def connected(url: str, *, foreign_keys: bool = True) -> Iterator[Target]:
-    """Connects to a target. Raises SettingsError for a wrong URL, and StoreUnavailable if the database fails."""
-    engine = _engine_of(url)
+def connected(url: str, *, foreign_keys: bool = True, role: str = "target") -> Iterator[Target]:
+    """Connects to a target or source. Raises SettingsError for a wrong URL, and StoreUnavailable if it fails."""
+    engine = _engine_of(url, role)
     try:
         with engine.connect() as connection:
             kind = SqliteTarget if engine.name == "sqlite" else PostgresTarget
             yield kind(connection, foreign_keys=foreign_keys)
     except DBAPIError as error:
         raise StoreUnavailable(
-            f"The target {engine.url.set(query={}).render_as_string()} failed: {message_of(error)}",
+            f"The {role} {engine.url.set(query={}).render_as_string()} failed: {message_of(error)}",
             remedy="Correct the cause, and start again. Nothing is lost",
         ) from None
     finally:

@@ -23,6 +23,8 @@ def settings(prefix="shop"):
     return {
         "connector.class": POSTGRES,
         "topic.prefix": prefix,
+        "plugin.name": "pgoutput",
+        "event.converting.failure.handling.mode": "fail",
         "provide.transaction.metadata": "true",
         "skipped.operations": "none",
         "interval.handling.mode": "string",
@@ -45,14 +47,49 @@ def settings(prefix="shop"):
         ({"transforms": "a", "transforms.a.type": "io.debezium.transforms.ExtractNewRecordState"}, "envelope"),
         ({"value.converter.replace.null.with.default": None}, "NULL arrives"),
         ({"value.converter": "org.apache.kafka.connect.storage.StringConverter"}, "encoding is unknown"),
-        ({"value.converter.schemas.enable": "false", "time.precision.mode": "connect"}, "time.precision.mode"),
-        ({"time.precision.mode": "connect"}, None),
+        ({"value.converter.schemas.enable": "false", "time.precision.mode": "isostring"}, "time.precision.mode"),
+        ({"time.precision.mode": "isostring"}, None),
     ],
 )
 def test_each_wrong_setting_is_named(changes, named):
     given = parse_settings(WORKER, "worker") | settings() | changes
     findings = list(check_settings({name: value for name, value in given.items() if value is not None}, "shop"))
     assert [(each.is_problem, named in each.text) for each in findings] == ([] if named is None else [(True, True)])
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("plugin.name", "decoderbufs"),
+        ("plugin.name", None),
+        ("slot.drop.on.stop", "TRUE"),
+        ("slot.stream.params", "origin=none"),
+        ("offset.mismatch.strategy", "trust_slot"),
+        ("event.processing.failure.handling.mode", "warn"),
+        ("event.converting.failure.handling.mode", None),
+        ("snapshot.mode", "initial_only"),
+        ("snapshot.isolation.mode", "read_committed"),
+        ("snapshot.select.statement.overrides", "public.orders"),
+        ("decimal.handling.mode", "double"),
+        ("time.precision.mode", "connect"),
+        ("column.truncate.to.5.chars", "public.orders.note"),
+        ("post.processors", "reselect"),
+        ("producer.override.acks", "1"),
+    ],
+)
+def test_a_setting_that_loses_or_alters_changes_is_refused_until_the_advice_is_followed(name, value):
+    others = parse_settings(WORKER, "worker") | settings()
+    others.pop(name, None)
+    [finding] = check_settings(others | ({} if value is None else {name: value}), "shop")
+    assert finding.is_problem
+    assert finding.text.startswith(name)
+    advised = {} if finding.text.endswith("Remove it") else {name: finding.text.partition("Set it to ")[2]}
+    assert not list(check_settings(others | advised, "shop"))
+
+
+def test_the_salt_of_a_mask_is_not_shown():
+    findings = check_settings(settings() | {"column.mask.hash.SHA-256.with.salt.secret": "public.a.b"}, "shop")
+    assert [each.text for each in findings if each.is_problem] == ["column.mask.hash.SHA-256 alters values. Remove it"]
 
 
 def test_tables_that_the_connector_leaves_out_are_named():

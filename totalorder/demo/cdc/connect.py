@@ -79,6 +79,7 @@ class Connect:
             "topic.prefix": prefix,
             "provide.transaction.metadata": "true",
             "skipped.operations": "none",
+            "event.converting.failure.handling.mode": "fail",
             "interval.handling.mode": "string",
             "notification.enabled.channels": "sink",
             "notification.sink.topic.name": f"{prefix}.notification",

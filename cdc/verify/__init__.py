@@ -1,0 +1,1 @@
+"""Compares a replica with its source."""

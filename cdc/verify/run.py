@@ -1,0 +1,123 @@
+"""Runs `totalorder cdc verify`."""
+
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+
+from totalorder.cdc.replica.database import connected
+from totalorder.cdc.source.catalog import partitions, read_tables
+from totalorder.cdc.verify.pairs import CURSORS, Plan
+from totalorder.cdc.verify.progress import Progress
+from totalorder.cdc.verify.readers import PostgresReader, Reader, Unreadable, reader_of
+from totalorder.cdc.verify.rows import Comparison, scratch_file
+from totalorder.cdc.verify.verdicts import Verdict
+from totalorder.errors import SettingsError
+
+_PAUSE_S = 0.005
+_IDENTITY = "SELECT current_database(), pg_postmaster_start_time()"
+
+
+class Report:
+    """Counts the results, and writes a line for the first `most` of each table and verdict."""
+
+    def __init__(self, write: Callable[[str], None], most: int) -> None:
+        self._write, self._most = write, most
+        self._counts: dict[tuple[Verdict, str], int] = {}
+
+    def add(self, verdict: Verdict, table: str, text: str) -> None:
+        """Records a result."""
+        self._counts[verdict, table] = self._counts.get((verdict, table), 0) + 1
+        if not table or self._counts[verdict, table] <= self._most:
+            self._write(f"{verdict.name.lower()}: {text}.")
+
+    def finish(self, compared: Collection[Comparison]) -> Verdict:
+        """Writes the summary, and returns the verdict for the whole replica."""
+        totals = dict.fromkeys(Verdict, 0)
+        for (verdict, table), count in self._counts.items():
+            totals[verdict] += count
+            if table and count > self._most:
+                self._write(f"{verdict.name.lower()}: {table} has {count - self._most:,} more such rows.")
+        self._write(
+            f"Tables compared: {len(compared):,}. Rows: {sum(each.rows for each in compared):,}. "
+            f"Different: {totals[Verdict.DIFFERENT]:,}. Unknown: {totals[Verdict.UNKNOWN]:,}."
+        )
+        return next((verdict for verdict, total in totals.items() if total), Verdict.EQUAL)
+
+
+def verify(
+    source_url: str,
+    replica_url: str,
+    write: Callable[[str], None],
+    *,
+    tables: Collection[str],
+    excluded: Collection[str],
+    excluded_columns: Collection[str],
+    id: str | None,  # noqa: A002
+    caught_up: bool,
+    wait_s: float,
+    most_rows: int,
+) -> Verdict:
+    """Compares the databases, and passes each line of the report to `write`. The arguments are the command's flags."""
+    report = Report(write, most_rows)
+    with connected(source_url, role="source") as first:
+        originals, source = read_tables(first), reader_of(first, "source")
+        with connected(replica_url) as second, scratch_file() as scratch:
+            copies = {table.name: table for table in second.read_tables()}
+            tree = read_tables(second) if any(table.is_partitioned for table in copies.values()) else {}
+            below, replica = {name: list(partitions(tree, name)) for name in tree}, reader_of(second, "replica")
+            _check_servers(source, replica)
+            plan = Plan(originals, copies, below, tables=tables, excluded=excluded, excluded_columns=excluded_columns)
+            cursors = next((table for table in copies.values() if table.path[-1] == CURSORS), None)
+            progress = Progress(source, replica, plan.oids, cursors=cursors, id=id, caught_up=caught_up)
+            for text in plan.differences:
+                report.add(Verdict.DIFFERENT, "", text)
+            compared = [Comparison(pair, number, source, replica, scratch) for number, pair in enumerate(plan.pairs)]
+            _compare(compared, progress, report, wait_s)
+            if undecided := [each for each in compared if each.suspects]:
+                for each in undecided:
+                    for text in each.undecided():
+                        report.add(Verdict.UNKNOWN, each.name, text)
+                write(f"{progress.obstacle}.")
+    return report.finish(compared)
+
+
+def _check_servers(source: Reader, replica: Reader) -> None:
+    if source.query("SELECT pg_is_in_recovery()")[0][0]:
+        raise SettingsError(
+            "The source is a standby, which may lag behind the replica", remedy="Give the primary's URL"
+        )
+    if isinstance(replica, PostgresReader) and source.query(_IDENTITY) == replica.query(_IDENTITY):
+        raise SettingsError("--source and --to are the same database", remedy="Give the replica's URL as --to")
+
+
+def _compare(tables: list[Comparison], progress: Progress, report: Report, wait_s: float) -> None:
+    """Scans the tables and rechecks their suspects. It removes the tables that cannot be read."""
+
+    @contextmanager
+    def reading(table: Comparison) -> Iterator[None]:
+        try:
+            yield
+        except Unreadable as error:
+            tables.remove(table)
+            report.add(Verdict.UNKNOWN, "", f"{table.name} was not compared, because {error}")
+
+    def recheck(table: Comparison) -> None:
+        started = time.monotonic()
+        with reading(table):
+            for text in table.recheck(progress):
+                report.add(Verdict.DIFFERENT, table.name, text)
+        spent_s[table] += time.monotonic() - started
+
+    spent_s = dict.fromkeys(tables, 0.0)
+    for table in list(tables):
+        with reading(table):
+            table.scan()
+    for _ in range(2):  # A difference takes two rounds to prove, however long they take.
+        for table in [each for each in tables if each.suspects]:
+            recheck(table)
+    spent_s = dict.fromkeys(tables, 0.0)
+    deadline = time.monotonic() + wait_s
+    while time.monotonic() < deadline and (waiting := [each for each in tables if each.suspects]):
+        # Tables get equal time, because a row that changes all the time needs many samples.
+        recheck(min(waiting, key=spent_s.__getitem__))
+        time.sleep(_PAUSE_S)

@@ -1,0 +1,77 @@
+"""`totalorder cdc verify`: compares a replica with its source."""
+
+import sys
+from typing import Annotated
+
+import typer
+
+from totalorder.cli.extras import require
+from totalorder.cli.options import escape_controls
+from totalorder.errors import Error
+
+HELP = """Compare a replica with its source, and name the rows that differ.
+
+Both databases may be in use. A row is reported as different only if lag cannot explain it. The exit code is 0 if
+everything is equal, 1 if something differs, and otherwise 2, which means that something could not be compared.
+"""
+_UNKNOWN = 2
+
+
+def run(
+    source: Annotated[
+        str, typer.Option("--source", metavar="URL", help="The source: postgresql://USER@HOST/DATABASE.")
+    ],
+    to: Annotated[str, typer.Option("--to", metavar="URL", help="The target of `cdc apply`.")],
+    tables: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--table", metavar="SCHEMA.TABLE", help="A table to compare. Repeatable.  [default: all of both databases]"
+        ),
+    ] = None,
+    excluded: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--exclude-table", metavar="SCHEMA.TABLE", help="A table to leave out; * matches any text. Repeatable."
+        ),
+    ] = None,
+    excluded_columns: Annotated[
+        list[str] | None,
+        typer.Option("--exclude-column", metavar="SCHEMA.TABLE.COLUMN", help="A column to leave out. Repeatable."),
+    ] = None,
+    wait_s: Annotated[
+        int,
+        typer.Option("--wait", min=0, metavar="SECONDS", help="After the scan, wait this long for rows that may lag."),
+    ] = 60,
+    caught_up: Annotated[
+        bool,
+        typer.Option("--caught-up", help="Assume that the replica does not lag. Use it only while the source is idle."),
+    ] = False,
+    id: Annotated[  # noqa: A002
+        str | None, typer.Option("--id", help="The id of `cdc apply`, if several ids have written to the replica.")
+    ] = None,
+    most_rows: Annotated[
+        int,
+        typer.Option("--show", min=0, metavar="ROWS", help="Name this many rows of each table, and count the rest."),
+    ] = 20,
+) -> None:
+    """Prints one line per difference. No failure exits with 1, which means "different"."""
+    try:
+        require("cdc")
+        from totalorder.cdc.verify.run import verify
+
+        verdict = verify(
+            source,
+            to,
+            lambda line: print(escape_controls(line), flush=True),
+            tables=tables or (),
+            excluded=excluded or (),
+            excluded_columns=excluded_columns or (),
+            id=id,
+            caught_up=caught_up,
+            wait_s=wait_s,
+            most_rows=most_rows,
+        )
+    except Error as error:
+        print(escape_controls(f"totalorder: {error}"), file=sys.stderr)
+        raise typer.Exit(_UNKNOWN) from None
+    raise typer.Exit(verdict.value)
