@@ -2,12 +2,19 @@
 
 from totalorder.errors import Error
 
+NEW_SNAPSHOT = (
+    "stop the connector, delete its offsets and its replication slot, and resume it with snapshot.mode=initial"
+)
+"""How to make the connector take a snapshot."""
+RESYNC = f"To continue from a new snapshot, note the time, {NEW_SNAPSHOT}. Then start with resync=TIME (--resync TIME)"
+"""The remedy for any damage to the records or the results."""
+
 
 class IncompleteTransaction(Error):
     """A transaction or snapshot cannot be delivered exactly, because its records do not match their counts.
 
     Attributes:
-        id: The value for `skip` that discards it.
+        id: The value for `skip` that discards it, or empty if only `resync` helps.
     """
 
     def __init__(self, what: str, *, remedy: str = "", id: str = "") -> None:  # noqa: A002

@@ -1,0 +1,82 @@
+"""Decides which connectors must wait for a snapshot when a stream starts, and where reading then begins."""
+
+from collections.abc import Collection, Mapping
+from datetime import UTC, datetime
+
+from totalorder.errors import SettingsError
+from totalorder.subscriber.start import Start, ms_of
+
+ANY_TIME = 1
+"""The mark `awaits` of a new id, for which a snapshot of any age will do."""
+_EXAMPLE = "Give a time just before the new snapshot started, with its zone, such as 2026-05-04T09:30:00Z"
+_OLDEST = datetime(2000, 1, 1, tzinfo=UTC)
+
+
+def parse_time(text: str) -> datetime:
+    """Parse the value of --resync. Raises SettingsError."""
+    try:
+        return _checked(datetime.fromisoformat(text))
+    except ValueError:
+        raise SettingsError(f"Invalid resync: {text!r:.100} is not a time", remedy=_EXAMPLE) from None
+
+
+def _checked(time: object) -> datetime:
+    if not isinstance(time, datetime) or time.utcoffset() is None:
+        raise SettingsError(f"Invalid resync: {time!s:.100} is not a time with a zone", remedy=_EXAMPLE)
+    if not _OLDEST <= time <= datetime.now(UTC):
+        when = f"before {_OLDEST.year}" if time < _OLDEST else "in the future"
+        raise SettingsError(f"Invalid resync: {time.isoformat()} is {when}", remedy=_EXAMPLE)
+    return time
+
+
+class Resync:
+    """The arguments `resync` and `require_snapshot` of Transactions. Raises SettingsError if they are invalid.
+
+    Args:
+        prefixes: The stream's connectors.
+        times: The argument `resync`.
+        required: The connectors for which a new id needs a snapshot.
+        has_events: Whether the stream has ordinary topics.
+    """
+
+    def __init__(
+        self, prefixes: Collection[str], times: object, required: Collection[str], *, has_events: bool
+    ) -> None:
+        given = times if isinstance(times, Mapping) else dict.fromkeys(() if times is None else prefixes, times)
+        if unknown := [prefix for prefix in given if prefix not in prefixes]:
+            raise SettingsError(f"Invalid resync: unknown prefix {unknown[0]!r:.100}", remedy="Use a key of `tables`")
+        self.times = {prefix: _checked(time) for prefix, time in given.items()}
+        self._prefixes, self._required, self._has_events = prefixes, required, has_events
+
+    def first_marks(self) -> dict[str, int]:
+        """Return the marks of a new id."""
+        return {f"awaits/{prefix}": ANY_TIME for prefix in self._required}
+
+    def unfinished(self, marks: Mapping[str, int]) -> list[str]:
+        """Return the connectors whose requested snapshot is not delivered yet."""
+        return [prefix for prefix, time in self.times.items() if marks.get(f"started/{prefix}", 0) < ms_of(time)]
+
+    def _new(self, marks: Mapping[str, int]) -> list[str]:
+        return [each for each in self.unfinished(marks) if marks.get(f"awaits/{each}") != ms_of(self.times[each])]
+
+    def start(self, marks: Mapping[str, int]) -> Start | None:
+        """Return where to start in place of the saved position, if nothing at that position is needed any more."""
+        if self._has_events:
+            return None
+        if len(self._new(marks)) == len(self._prefixes):
+            return min(self.times.values())
+        is_waiting = all(marks.get(f"awaits/{prefix}") == ANY_TIME for prefix in self._prefixes)
+        return "earliest" if is_waiting and not (self._required or self.times) else None
+
+    def marks(self, saved: Mapping[str, int]) -> Mapping[str, int]:
+        """Return the marks to start with."""
+        if self.start(saved) == "earliest":
+            return {}
+        marks = saved
+        for prefix in self._new(saved):
+            since_ms = ms_of(self.times[prefix])
+            cleared = {f"{name}/{prefix}": 0 for name in ("commit", "committed", "sent")}
+            marks = {**marks, **cleared, f"awaits/{prefix}": since_ms}
+            if (key := f"snapshot/{prefix}") in marks:
+                marks = {**marks, key: min(marks[key], since_ms)}
+        return marks
