@@ -11,7 +11,13 @@ from totalorder.cdc.replica.target import Columns, Rows, Target
 
 _TABLES = r"SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\'"
 _COLUMNS = "SELECT name, type, pk, hidden FROM pragma_table_xinfo(?)"
-_FOREIGN_KEYS = 'SELECT id, "table", on_update, "to" FROM pragma_foreign_key_list(?) ORDER BY id'
+_FOREIGN_KEYS = 'SELECT id, "table", on_update, on_delete, "to" FROM pragma_foreign_key_list(?) ORDER BY id'
+_UNIQUE = """
+SELECT i.name, i.partial, c.name FROM pragma_index_list(?) AS i, pragma_index_info(i.name) AS c WHERE i."unique" ORDER BY 1
+"""
+_ACTIONS = {"CASCADE": "delete", "SET NULL": "update", "SET DEFAULT": "update"}
+_AFFINITIES = {"int": "numeric", "char|clob|text": "text", "blob|^$": "blob", "real|floa|doub": "real", "": "numeric"}
+"""SQLite's rules for declared types. The first match counts, and integer affinity stores values as numeric does."""
 _MODIFIERS = re.compile(r"\s*\(\s*(\d+)\s*(?:,\s*(-?\d+)\s*)?\)")
 _KINDS = {
     "numeric": ("numeric", "decimal"),
@@ -20,7 +26,7 @@ _KINDS = {
     "time": ("time", "time without time zone"),
     "timestamp": ("timestamp", "timestamp without time zone", "datetime"),
     "timestamptz": ("timestamptz", "timestamp with time zone"),
-    **{name: (name,) for name in ("date", "interval", "money")},
+    **{name: (name,) for name in ("date", "interval", "money", "xml", "name", "tsquery", "jsonpath", "pg_lsn")},
 }
 _KIND_OF = {name: kind for kind, names in _KINDS.items() for name in names}
 
@@ -38,31 +44,57 @@ class SqliteTarget(Target):
 
     def read_tables(self) -> list[Table]:
         execute = self.connection.exec_driver_sql
+        version = self._version()
         found = {name: execute(_COLUMNS, (name,)).all() for (name,) in self.run(_TABLES).all()}
         keys = {name: frozenset(column.name for column in columns if column.pk) for name, columns in found.items()}
         spelled = {name.lower(): name for name in found}
         tables = []
         for name, columns in found.items():
             links = []
-            for (_, written, on_update), parts in groupby(execute(_FOREIGN_KEYS, (name,)), lambda row: row[:3]):
+            for (_, written, on_update, on_delete), parts in groupby(
+                execute(_FOREIGN_KEYS, (name,)), lambda row: row[:4]
+            ):
                 if parent := spelled.get(written.lower()):
                     links.append(
                         ForeignKey(
                             parent=_source_name(parent),
                             parent_columns=frozenset(part.to for part in parts if part.to) or keys[parent],
-                            follows=on_update not in ("NO ACTION", "RESTRICT"),
+                            follows=on_update in _ACTIONS,
+                            on_delete=_ACTIONS.get(on_delete, ""),
                         )
                     )
+            unique, partly_unique = self._unique_indexes(name)
+            identities = (names for index, names in unique.items() if index.endswith("replica_identity"))
+            identity_key = next(identities, frozenset())
             tables.append(
                 Table(
                     name=_source_name(name),
                     path=("main", name),
                     columns={each.name: _column(each.name, each.type, is_computed=each.hidden > 0) for each in columns},
                     key=keys[name],
+                    unique=tuple(filter(None, dict.fromkeys((keys[name], *unique.values())))),
+                    partly_unique=tuple(partly_unique),
+                    identity="index" if identity_key else "default",
+                    identity_key=identity_key,
+                    version=version,
                     foreign_keys=tuple(links),
                 )
             )
         return tables
+
+    def _unique_indexes(self, table: str) -> tuple[dict[str, frozenset[str]], list[frozenset[str]]]:
+        """Returns the columns of the plain unique indexes by name, and those of the other unique indexes."""
+        plain, others = {}, []
+        for (index, is_partial), rows in groupby(self.connection.exec_driver_sql(_UNIQUE, (table,)), lambda r: r[:2]):
+            names = frozenset(row[2] for row in rows)
+            if is_partial or None in names:
+                others.append(names - {None})
+            else:
+                plain[index] = names
+        return plain, others
+
+    def _version(self) -> str:
+        return str(self.run("PRAGMA schema_version").scalar())
 
     def begin(self) -> None:
         self.run("BEGIN IMMEDIATE")
@@ -110,4 +142,15 @@ def _column(name: str, declared: str, *, is_computed: bool) -> Column:
     words = " ".join(_MODIFIERS.sub(" ", declared).lower().removesuffix("[]").split())
     kind = _KIND_OF.get(words, "text")
     digits = None if modifiers is None else int(modifiers[2] or 0) if kind == "numeric" else int(modifiers[1])
-    return Column(name=name, kind=kind, digits=digits, is_array=declared.endswith("[]"), is_computed=is_computed)
+    affinity = next(affinity for pattern, affinity in _AFFINITIES.items() if re.search(pattern, declared.lower()))
+    length = int(modifiers[1]) if modifiers and kind == "numeric" else None
+    return Column(
+        name=name,
+        kind=kind,
+        declared=declared,
+        length=length,
+        affinity=affinity,
+        digits=digits,
+        is_array=declared.endswith("[]"),
+        is_computed=is_computed,
+    )

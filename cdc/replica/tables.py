@@ -1,7 +1,11 @@
 """Describes the target's tables, and orders them by their foreign keys."""
 
-from collections.abc import Mapping
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+
+_PLAIN_NAME = re.compile(r"[a-z_][a-z0-9_]*")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -10,7 +14,11 @@ class Column:
 
     Attributes:
         kind: PostgreSQL's short name of the type, or of an array's elements, such as "int4" or "timestamptz". Every
-            enum is "enum", every range is "range", and a domain has the kind of its base type.
+            enum is "enum", every built-in range is "range", and a domain has the kind of its base type.
+        declared: The type as SQL writes it.
+        length: The most characters of a text, or digits of a number, if the type declares them.
+        dimensions: The declared dimensions of an array.
+        affinity: SQLite's type affinity: "text", "numeric", "real" or "blob". It is empty for PostgreSQL.
         digits: The digits after the decimal point of a number or a time, if the type declares them.
         cast: The type to which PostgreSQL converts a value's text. It has no length, because a cast would truncate.
         is_computed: Whether the target generates the value, so that it cannot be written.
@@ -19,8 +27,14 @@ class Column:
 
     name: str
     kind: str
+    declared: str = ""
+    length: int | None = None
+    dimensions: int = 0
+    affinity: str = ""
     digits: int | None = None
     is_array: bool = False
+    is_domain: bool = False
+    has_domain_elements: bool = False
     cast: str = ""
     is_computed: bool = False
     is_fixed: bool = False
@@ -28,11 +42,17 @@ class Column:
 
 @dataclass(frozen=True, kw_only=True)
 class ForeignKey:
-    """A reference to the table `parent`. `follows` says whether updating the parent's columns changes this table."""
+    """A reference to the table `parent`.
+
+    Attributes:
+        follows: Whether updating the parent's columns changes this table.
+        on_delete: What deleting the parent does to its rows here: "delete", "update", or "" for nothing.
+    """
 
     parent: str
     parent_columns: frozenset[str]
     follows: bool
+    on_delete: str = ""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -43,7 +63,14 @@ class Table:
         name: The source's name for it, such as "public.orders".
         path: The parts of its name in the target, unquoted.
         key: The columns of its primary key, if it has one.
-        triggers: The triggers that would run and that are not marked as meant for a replica.
+        unique: The sets of columns that are unique at all times. A deferrable key is not among them.
+        partly_unique: The columns of each unique index that has a condition or an expression.
+        identity: Its replica identity: "default", "full", "index" or "nothing".
+        identity_key: The columns of that index.
+        partition_of: The table of which it is a partition.
+        heirs: The tables that inherit from it and are not partitions.
+        version: A text that changes when its columns do.
+        triggers: The triggers and rules that would run and that are not marked as meant for a replica.
         is_writable: Whether this user may read and change its rows.
     """
 
@@ -51,10 +78,31 @@ class Table:
     path: tuple[str, ...]
     columns: Mapping[str, Column]
     key: frozenset[str] = frozenset()
+    unique: tuple[frozenset[str], ...] = ()
+    partly_unique: tuple[frozenset[str], ...] = ()
+    identity: str = "default"
+    identity_key: frozenset[str] = frozenset()
+    partition_of: str | None = None
+    heirs: tuple[str, ...] = ()
+    version: str = ""
     foreign_keys: tuple[ForeignKey, ...] = ()
     triggers: tuple[str, ...] = ()
     is_partitioned: bool = False
     is_writable: bool = True
+
+    @property
+    def sql_name(self) -> str:
+        """The source's name for it, quoted where PostgreSQL needs that."""
+        parts = self.name.split(".", 1)
+        return ".".join(part if _PLAIN_NAME.fullmatch(part) else '"' + part.replace('"', '""') + '"' for part in parts)
+
+
+def with_partitions(names: Iterable[str], tables: Mapping[str, Table]) -> set[str]:
+    """Returns the named tables and their partitions at every level."""
+    found = set(names)
+    while more := {name for name, table in tables.items() if table.partition_of in found} - found:
+        found |= more
+    return found
 
 
 class Dependencies:
@@ -66,17 +114,19 @@ class Dependencies:
         cyclic: The tables that are in a cycle of several tables, or that depend on one.
         referenced: The tables that a foreign key refers to.
         recursive: The tables that refer to themselves.
-        following: The tables whose rows the target changes when a parent is updated.
         leading: The tables in which an update can change other rows, even if it keeps the primary key.
+        cascades: For a table and an operation, the tables and operations that the target's cascades may add.
     """
 
     def __init__(self, tables: Mapping[str, Table]) -> None:
         links = [(name, link) for name, table in tables.items() for link in table.foreign_keys if link.parent in tables]
         self.referenced = {link.parent for _, link in links}
         self.recursive = {name for name, link in links if name == link.parent}
-        self.following = {name for name, link in links if link.follows}
+        self.cascades = _cascades(links)
         self.leading = {
-            link.parent for _, link in links if link.follows and link.parent_columns != tables[link.parent].key
+            link.parent
+            for _, link in links
+            if link.follows and link.parent_columns != (tables[link.parent].identity_key or tables[link.parent].key)
         }
         waiting: dict[str, set[str]] = {name: set() for name in sorted(tables)}
         for name, link in links:
@@ -92,3 +142,16 @@ class Dependencies:
             done = set(ready)
             waiting = {name: parents - done for name, parents in waiting.items() if name not in done}
         self.rank = {name: index for index, name in enumerate(self.order)}
+
+
+def _cascades(links: Iterable[tuple[str, ForeignKey]]) -> dict[tuple[str, str], set[tuple[str, str]]]:
+    effects: dict[tuple[str, str], set[tuple[str, str]]] = defaultdict(set)
+    for name, link in links:
+        if link.follows:
+            effects[link.parent, "update"].add((name, "update"))
+        if link.on_delete:
+            effects[link.parent, "delete"].add((name, link.on_delete))
+    for found in effects.values():
+        while more := {further for effect in found for further in effects.get(effect, ())} - found:
+            found.update(more)
+    return dict(effects)

@@ -207,7 +207,7 @@ class Writer:
         assigned = self._encoder(table, self._writable(table, list(after), change.schema), change.schema)
         matched = self._encoder(table, list(key), change.schema)
         # If the new key is in use, the target's own cascade has already moved the row.
-        for old in (new_key(change), key) if table.name in self._dependencies.following else (key,):
+        for old in (new_key(change), key) if any(link.follows for link in table.foreign_keys) else (key,):
             values = [*assigned.encode([after])[0], *matched.encode([old])[0]]
             if self._target.update(table, assigned.columns, matched.columns, [values]):
                 return True
