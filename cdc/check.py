@@ -63,12 +63,15 @@ _EXACT: dict[str, tuple[tuple[str, ...], str]] = {
 _HARMFUL_BY_DEFAULT = ("plugin.name", "event.converting.failure.handling.mode")
 _HARMFUL_IF_SET = {
     r"column\.(mask|truncate)\..*": "alters values",
-    r"snapshot\.select\.statement\.overrides|snapshot\.include\.collection\.list": "omits rows from snapshots",
+    r"snapshot\.include\.collection\.list": "omits rows from snapshots",
     r"message\.key\.columns": "replaces the keys by which rows are identified",
     r"post\.processors": "alters rows, or reads their values from a later state of the source",
     r"converters": "replaces the encoding of values",
 }
 _STREAMS = "snapshot.mode.configuration.based.start.stream"
+_OVERRIDES = "snapshot.select.statement.overrides"
+_OWN_ROWS = re.compile(r'select\s+\*\s+from\s+only\s+([\w.]|"[^"]*")+;?', re.IGNORECASE)
+_FILTERS = [f"{kind}.{mode}.list" for kind in ("schema", "table", "column") for mode in ("include", "exclude")]
 _SAMPLE = 20
 
 
@@ -136,6 +139,16 @@ def check_settings(settings: Mapping[str, str], prefix: str) -> Iterator[Finding
     for pattern, effect in _HARMFUL_IF_SET.items():
         for name in (name for name in settings if value(name) and re.fullmatch(pattern, name)):
             yield Finding(f"{name.partition('.with.salt.')[0]} {effect}. Remove it")
+    for table in _items(value(_OVERRIDES)):
+        if not _OWN_ROWS.fullmatch(value(f"{_OVERRIDES}.{table}")):
+            yield Finding(f"{_OVERRIDES} for {table} may omit rows from snapshots. Remove it")
+    for name in (name for name in settings if name.startswith(f"{_OVERRIDES}.")):
+        if (table := name.removeprefix(f"{_OVERRIDES}.")) not in _items(value(_OVERRIDES)):
+            yield Finding(f"{name} has no effect. Add {table} to the comma-separated list {_OVERRIDES}")
+    if value("replica.identity.autoset.values"):
+        yield Finding(
+            "replica.identity.autoset.values changes the source's identities. Check again after it has", False
+        )
     if re.search(r"origin\s*=\s*none", value("slot.stream.params"), re.IGNORECASE):
         yield Finding("slot.stream.params omits the changes that the source replicates from elsewhere. Remove it")
     if (mode := value("snapshot.mode", "initial").lower()) == "initial_only":
@@ -176,18 +189,31 @@ def _items(text: str) -> list[str]:
 
 def check_tables(settings: Mapping[str, str], tables: Sequence[str]) -> Iterator[Finding]:
     """Name the tables that the connector's filters leave out."""
-    for kind in ("schema", "table"):
-        for mode in ("include", "exclude"):
-            name = f"{kind}.{mode}.list"
-            try:
-                patterns = [re.compile(each, re.IGNORECASE) for each in _items(settings.get(name, ""))]
-            except re.error as error:
-                yield Finding(f"{name} was not checked: {error}", is_problem=False)
-                continue
-            for table in tables if patterns else ():
-                text = table if kind == "table" else table.partition(".")[0]
-                if any(pattern.fullmatch(text) for pattern in patterns) == (mode == "exclude"):
-                    yield Finding(f"Table {table} is not captured, because of {name}. Add it, or leave it out")
+    for name in _FILTERS:
+        try:
+            left_out = [table for table in tables if _leaves_out(settings, name, table, "")]
+        except re.error as error:
+            yield Finding(f"{name} was not checked: {error}", is_problem=False)
+            continue
+        for table in left_out:
+            yield Finding(f"Table {table} is not captured, because of {name}. Add it, or leave it out")
+
+
+def is_filtered(settings: Mapping[str, str], table: str, column: str = "") -> bool:
+    """Return whether the connector's filters leave out a table, or its column filters leave out `column`."""
+    try:
+        return any(_leaves_out(settings, name, table, column) for name in _FILTERS)
+    except re.error:
+        return False  # check_tables reports it
+
+
+def _leaves_out(settings: Mapping[str, str], name: str, table: str, column: str) -> bool:
+    kind, mode, _ = name.split(".")
+    patterns = [re.compile(each, re.IGNORECASE) for each in _items(settings.get(name, ""))]
+    if not patterns or (kind == "column") != bool(column):
+        return False
+    text = {"schema": table.partition(".")[0], "table": table, "column": f"{table}.{column}"}[kind]
+    return any(pattern.fullmatch(text) for pattern in patterns) == (mode == "exclude")
 
 
 def check_topics(

@@ -1,28 +1,29 @@
 """Reads the tables, the publication and the replication settings of a source."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from totalorder.cdc.replica.tables import Table
 from totalorder.cdc.replica.target import Target
 
-# A deferrable primary key is no replica identity, and neither is an index that was dropped.
+_USER = """
+SELECT rolname, quote_ident(rolname) FROM pg_roles WHERE rolname IN (%s, current_user) ORDER BY rolname = current_user
+"""
 _TABLES = """
-SELECT n.nspname, c.relname, c.oid, c.relreplident = 'f', c.relpersistence = 'p', row_security_active(c.oid),
-    has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'),
-    array(SELECT attname::text FROM pg_index JOIN pg_attribute ON attrelid = indrelid
-        AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1]) WHERE indrelid = c.oid AND indimmediate AND indisvalid
-        AND CASE c.relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END),
-    array(SELECT nspname || '.' || relname FROM pg_inherits JOIN pg_class child ON child.oid = inhrelid
-        JOIN pg_namespace s ON s.oid = child.relnamespace WHERE inhparent = c.oid ORDER BY 1),
-    quote_ident(n.nspname) || '.' || quote_ident(c.relname)
-FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p')
+SELECT n.nspname, c.relname, c.oid, quote_ident(n.nspname) AS schema, c.relpersistence = 'p' AS is_logged,
+    has_schema_privilege(r.oid, n.oid, 'USAGE') AND has_table_privilege(r.oid, c.oid, 'SELECT') AS is_readable,
+    c.relrowsecurity AND NOT (r.rolsuper OR r.rolbypassrls)
+        AND (c.relforcerowsecurity OR NOT pg_has_role(r.oid, c.relowner, 'USAGE')) AS hides_rows,
+    EXISTS (SELECT FROM pg_inherits JOIN pg_foreign_table ON ftrelid = inhrelid WHERE inhparent = c.oid)
+        AS has_foreign_parts
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_roles r ON rolname = coalesce(%s, current_user)
+WHERE c.relkind IN ('r', 'p')
 """
 # As JSON, because later releases of PostgreSQL have more columns.
-_PUBLICATION = "SELECT to_jsonb(p), quote_ident(pubname) FROM pg_publication p WHERE pubname = %s"
+_PUBLICATION = "SELECT to_jsonb(p) FROM pg_publication p WHERE pubname = %s"
 _PUBLISHED = "SELECT to_jsonb(t) FROM pg_publication_tables t WHERE pubname = %s"
 _SLOT = "SELECT to_jsonb(s) FROM pg_replication_slots s WHERE slot_name = %s"
-_SERVER = "SELECT current_setting('wal_level'), current_setting('server_encoding'), current_database()"
+_SERVER = "SELECT current_setting('wal_level'), current_setting('server_encoding'), current_database(), quote_ident(%s)"
 OPERATIONS = ("insert", "update", "delete", "truncate")
 
 
@@ -31,19 +32,15 @@ class SourceTable:
     """A table of the source.
 
     Attributes:
-        quoted: Its name in SQL.
-        is_full: Whether it has REPLICA IDENTITY FULL.
-        identity: Otherwise, the columns that identify the row of an update or delete.
-        children: Its partitions, or the tables that inherit from it.
-        hides_rows: Whether row-level security applies to this user.
+        schema: Its schema's name in SQL.
+        hides_rows: Whether row-level security applies to the connector's user.
+        has_foreign_parts: Whether a foreign table is its partition, or inherits from it.
     """
 
     table: Table
     oid: int
-    quoted: str
-    is_full: bool
-    identity: frozenset[str]
-    children: tuple[str, ...]
+    schema: str
+    has_foreign_parts: bool
     is_logged: bool
     is_readable: bool
     hides_rows: bool
@@ -58,7 +55,6 @@ class Publication:
         filtered: The tables that have a row filter.
     """
 
-    quoted: str
     operations: frozenset[str]
     via_root: bool
     columns: Mapping[str, list[str] | None]
@@ -67,45 +63,41 @@ class Publication:
 
 @dataclass(frozen=True, kw_only=True)
 class Catalog:
-    """The facts about a source that decide what its connector sends. `slot` is a row of pg_replication_slots."""
+    """The facts about a source that decide what its connector sends.
+
+    `user` and `publication_name` are quoted for SQL, and `slot` is a row of pg_replication_slots.
+    """
 
     database: str
     wal_level: str
     encoding: str
     tables: Mapping[str, SourceTable]
+    user: str
+    publication_name: str
     publication: Publication | None
     slot: Mapping[str, object] | None
 
 
-def read_tables(source: Target) -> dict[str, SourceTable]:
-    """Returns the source's tables, sorted by name."""
+def read_tables(source: Target, user: str | None = None) -> dict[str, SourceTable]:
+    """Returns the source's tables, sorted by name, with the privileges of `user` or else of the current user."""
     tables, found = {table.path: table for table in source.read_tables()}, {}
-    for schema, name, oid, is_full, is_logged, hides_rows, is_readable, identity, children, quoted in source.run(
-        _TABLES
-    ):
-        if table := tables.get((schema, name)):
-            found[table.name] = SourceTable(
-                table=table,
-                oid=oid,
-                quoted=quoted,
-                is_full=is_full,
-                identity=frozenset(identity),
-                children=tuple(children),
-                is_logged=is_logged,
-                is_readable=is_readable,
-                hides_rows=hides_rows,
-            )
+    for facts in map(dict, source.connection.exec_driver_sql(_TABLES, (user,)).mappings()):
+        if table := tables.get((facts.pop("nspname"), facts.pop("relname"))):
+            found[table.name] = SourceTable(table=table, **facts)
     return dict(sorted(found.items()))
 
 
-def read_catalog(source: Target, *, publication: str, slot: str) -> Catalog:
-    """Returns the catalog, with the named publication and replication slot if they exist."""
-    wal_level, encoding, database = source.run(_SERVER).one()
+def read_catalog(source: Target, *, publication: str, slot: str, user: str) -> Catalog:
+    """Returns the catalog for a connector's publication, slot and user. The current user replaces an unknown one."""
+    wal_level, encoding, database, publication_name = source.connection.exec_driver_sql(_SERVER, (publication,)).one()
+    user, quoted_user = source.connection.exec_driver_sql(_USER, (user,)).all()[0]
     return Catalog(
         database=database,
         wal_level=wal_level,
         encoding=encoding,
-        tables=read_tables(source),
+        user=quoted_user,
+        tables=read_tables(source, user),
+        publication_name=publication_name,
         publication=_read_publication(source, publication),
         slot=source.connection.exec_driver_sql(_SLOT, (slot,)).scalar(),
     )
@@ -113,22 +105,12 @@ def read_catalog(source: Target, *, publication: str, slot: str) -> Catalog:
 
 def _read_publication(source: Target, name: str) -> Publication | None:
     execute = source.connection.exec_driver_sql
-    if (found := execute(_PUBLICATION, (name,)).first()) is None:
+    if (options := execute(_PUBLICATION, (name,)).scalar()) is None:
         return None
-    options, quoted = found
     tables = {f"{row['schemaname']}.{row['tablename']}": row for row in execute(_PUBLISHED, (name,)).scalars()}
     return Publication(
-        quoted=quoted,
         operations=frozenset(operation for operation in OPERATIONS if options[f"pub{operation}"]),
         via_root=options.get("pubviaroot", False),
         columns={table: row.get("attnames") for table, row in tables.items()},
         filtered=frozenset(table for table, row in tables.items() if row.get("rowfilter")),
     )
-
-
-def partitions(tables: Mapping[str, SourceTable], name: str) -> Iterator[str]:
-    """Yields a table's partitions at every level. A foreign partition is not in `tables`."""
-    if name in tables and tables[name].table.is_partitioned:
-        for child in tables[name].children:
-            yield child
-            yield from partitions(tables, child)

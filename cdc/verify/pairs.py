@@ -3,9 +3,8 @@
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from totalorder.cdc.replica.tables import Table
-from totalorder.cdc.source.catalog import SourceTable, partitions
-from totalorder.cdc.source.choice import choose
+from totalorder.cdc.replica.tables import Table, with_partitions
+from totalorder.cdc.source.selection import Selection
 from totalorder.errors import SettingsError
 
 CURSORS = "totalorder_cursors"
@@ -27,48 +26,41 @@ class Plan:
     Attributes:
         pairs: The tables to compare. A partitioned table is compared whole if possible, so its layouts may differ.
         differences: A description of each table and column that is on one side only.
-        oids: The source's tables under whose names the changes of the pairs may be published.
+        published: The source's tables under whose names the changes of the pairs may be published.
     """
 
-    def __init__(
-        self,
-        source: Mapping[str, SourceTable],
-        replica: Mapping[str, Table],
-        replica_partitions: Mapping[str, Collection[str]],
-        *,
-        tables: Collection[str],
-        excluded: Collection[str],
-        excluded_columns: Collection[str],
-    ) -> None:
+    def __init__(self, source: Mapping[str, Table], replica: Mapping[str, Table], selection: Selection) -> None:
         self.pairs: list[Pair] = []
         self.differences: list[str] = []
-        self._excluded_columns = excluded_columns
-        below = {name: set(partitions(source, name)) for name in source}
-        left = choose(source, tables, excluded, others=replica)
-        self.oids = [each.oid for name, each in source.items() if name in left or below[name] & left]
+        below = {
+            name: with_partitions([name], source) - {name} if table.is_partitioned else set()
+            for name, table in source.items()
+        }
+        left = selection.choose({**replica, **source})
+        self.published = [name for name in source if name in left or below[name] & left]
         for name in sorted(left & source.keys(), key=lambda name: (-len(below[name]), name)):
-            table, copy = source[name].table, replica.get(name)
+            table, copy = source[name], replica.get(name)
             if name not in left:
                 continue
             left.remove(name)
             if copy and below[name] <= left and (copy.is_partitioned or not below[name] & replica.keys()):
-                left -= {*below[name], *replica_partitions.get(name, ())}
-                self._add(table, copy)
+                left -= below[name] | (with_partitions([name], replica) - source.keys())
+                self._add(table, copy, selection.columns_left_out(name, source))
             elif not table.is_partitioned:
                 self._lacks("replica", name)
         for name in sorted(left):
-            self._lacks("source" if name in replica else "replica", name)
+            self._lacks("source", name)
         if not (self.pairs or self.differences):
             raise SettingsError("There is no table to compare", remedy="Check --source, --table and --exclude-table")
 
     def _lacks(self, side: str, name: str) -> None:
         self.differences.append(f"The {side} has no table {name}. If that is intended, give --exclude-table {name}")
 
-    def _add(self, table: Table, copy: Table) -> None:
+    def _add(self, table: Table, copy: Table, excluded: Collection[str]) -> None:
         common = []
         for column in {**table.columns, **copy.columns}:
             name = f"{table.name}.{column}"
-            if name in self._excluded_columns or name.removeprefix("public.") in self._excluded_columns:
+            if column in excluded:
                 continue
             if column in table.columns and column in copy.columns:
                 common.append(column)

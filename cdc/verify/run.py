@@ -5,7 +5,8 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
 from totalorder.cdc.replica.database import connected
-from totalorder.cdc.source.catalog import partitions, read_tables
+from totalorder.cdc.source.catalog import read_tables
+from totalorder.cdc.source.selection import Selection
 from totalorder.cdc.verify.pairs import CURSORS, Plan
 from totalorder.cdc.verify.progress import Progress
 from totalorder.cdc.verify.readers import PostgresReader, Reader, Unreadable, reader_of
@@ -49,9 +50,7 @@ def verify(
     replica_url: str,
     write: Callable[[str], None],
     *,
-    tables: Collection[str],
-    excluded: Collection[str],
-    excluded_columns: Collection[str],
+    selection: Selection,
     id: str | None,  # noqa: A002
     caught_up: bool,
     wait_s: float,
@@ -63,12 +62,12 @@ def verify(
         originals, source = read_tables(first), reader_of(first, "source")
         with connected(replica_url) as second, scratch_file() as scratch:
             copies = {table.name: table for table in second.read_tables()}
-            tree = read_tables(second) if any(table.is_partitioned for table in copies.values()) else {}
-            below, replica = {name: list(partitions(tree, name)) for name in tree}, reader_of(second, "replica")
+            replica = reader_of(second, "replica")
             _check_servers(source, replica)
-            plan = Plan(originals, copies, below, tables=tables, excluded=excluded, excluded_columns=excluded_columns)
+            plan = Plan({name: each.table for name, each in originals.items()}, copies, selection)
+            oids = [originals[name].oid for name in plan.published]
             cursors = next((table for table in copies.values() if table.path[-1] == CURSORS), None)
-            progress = Progress(source, replica, plan.oids, cursors=cursors, id=id, caught_up=caught_up)
+            progress = Progress(source, replica, oids, cursors=cursors, id=id, caught_up=caught_up)
             for text in plan.differences:
                 report.add(Verdict.DIFFERENT, "", text)
             compared = [Comparison(pair, number, source, replica, scratch) for number, pair in enumerate(plan.pairs)]

@@ -196,7 +196,8 @@ def test_partitions_and_inheriting_tables_are_compared_once(both):
 @pytest.mark.parametrize("name", ["t", "part"])
 def test_a_plain_table_stands_for_a_partitioned_table_or_its_partition(both, name):
     both.create(
-        "CREATE TABLE t (n int) PARTITION BY LIST (n); CREATE TABLE part PARTITION OF t DEFAULT; INSERT INTO t SELECT 1",
+        "CREATE TABLE t (n int) PARTITION BY LIST (n); CREATE TABLE part PARTITION OF t DEFAULT; "
+        "INSERT INTO t VALUES (1)",
         f"CREATE TABLE {name} (n int); INSERT INTO {name} VALUES (1)",
     )
     assert both.verify() == 0

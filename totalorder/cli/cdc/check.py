@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from totalorder.cli.cdc.options import ExcludedColumns, ExcludedTables
 from totalorder.cli.extras import require
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
@@ -19,7 +20,7 @@ from totalorder.cli.options import (
 )
 from totalorder.errors import SettingsError
 
-HELP = """Check a connector's settings, its topics and a replica's tables, before anything runs.
+HELP = """Check a source's tables, a connector's settings and topics, and a replica's tables, before anything runs.
 
 It changes nothing. The exit code is 1 if there is a problem. Warnings do not change it.
 """
@@ -45,9 +46,21 @@ def run(
         typer.Option(
             "--table",
             metavar="SCHEMA.TABLE",
-            help="A table to check. Repeatable.  [default: those of --to, or else all that have a topic]",
+            help="A table to check. Repeatable.  [default: those of --source or --to, or else all that have a topic]",
         ),
     ] = None,
+    source: Annotated[
+        str | None,
+        typer.Option(
+            "--source", metavar="URL", help="The source, to check its tables, columns, identities and publication."
+        ),
+    ] = None,
+    publication: Annotated[
+        str | None,
+        typer.Option("--publication", metavar="NAME", help="The source's publication.  [default: the connector's]"),
+    ] = None,
+    excluded_tables: ExcludedTables = None,
+    excluded_columns: ExcludedColumns = None,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
@@ -55,17 +68,23 @@ def run(
     """Prints one line per finding."""
     require("cdc")
     from totalorder.cdc.check import Finding, check_settings, check_tables, check_topics, parse_settings
-    from totalorder.cdc.replica.database import check_target
+    from totalorder.cdc.source.databases import check_databases
+    from totalorder.cdc.source.selection import Selection
     from totalorder.cdc.topics import checked_tables
     from totalorder.kafka.factory import transport_of
     from totalorder.kafka.kafka_python import clients
     from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 
     settings = {key: value for name in connector or () for key, value in parse_settings(_read(name), name).items()}
-    prefix = prefix or settings.get("topic.prefix")
-    if not prefix:
+    prefix = prefix or settings.get("topic.prefix", "")
+    if not prefix and (connector or source is None):
         raise SettingsError("The topic prefix is unknown", remedy="Give --prefix, or --connector with topic.prefix")
-    chosen, client, problems = checked_tables({prefix: tables})[prefix] if tables else [], kafka_settings(kafka), 0
+    if source is None and (publication or excluded_columns):
+        raise SettingsError("--publication and --exclude-column describe the source", remedy="Give --source too")
+    selection = Selection(
+        tables=tables or (), excluded_tables=excluded_tables or (), excluded_columns=excluded_columns or ()
+    )
+    client, problems, has_database = kafka_settings(kafka), 0, source is not None or to is not None
 
     def report(*findings: Finding) -> None:
         nonlocal problems
@@ -76,26 +95,30 @@ def run(
     if connector:
         report(*check_settings(settings, prefix))
     else:
-        report(Finding("The connector's settings were not checked. Give --connector", is_problem=False))
-    if to is not None:
-        chosen, texts = check_target(to, chosen)
-        report(*(Finding(text.removesuffix(".")) for text in texts))
-    report(*check_tables(settings, chosen))
-    with closing(transport_of("kafka-python")(bootstrap_servers, client)) as transport:
-        if to is None and not tables:
-            with clients.kafka_errors(bootstrap_servers), clients.admin(bootstrap_servers, client) as admin:
-                names = [
-                    name.removeprefix(f"{prefix}.") for name in admin.list_topics() if name.startswith(f"{prefix}.")
-                ]
-            chosen = sorted(name for name in names if "." in name)
-        read = DomainTopicList(domain, bootstrap_servers, client).look_up(transport)
-        if read is None:
-            report(
-                Finding(f"The topics of domain {domain!r} are unknown until its sequencer has run", is_problem=False)
+        report(
+            Finding(
+                f"The connector's settings{'' if prefix else ' and topics'} were not checked. Give --connector", False
             )
-        elif read.topic_by not in (None, "topic"):
-            report(Finding(f"Domain {domain!r} has topic_by={read.topic_by}. Use a domain with topic_by=topic"))
-        report(*check_topics(transport, prefix, chosen, None if read is None else read.names))
+        )
+    if has_database:
+        chosen, findings = check_databases(source, to, selection, settings if connector else None, publication)
+        report(*findings)
+    else:
+        chosen = checked_tables({prefix: tables})[prefix] if tables else []
+    report(*check_tables(settings, chosen))
+    if prefix:
+        with closing(transport_of("kafka-python")(bootstrap_servers, client)) as transport:
+            if not has_database and not tables:
+                with clients.kafka_errors(bootstrap_servers), clients.admin(bootstrap_servers, client) as admin:
+                    topics = [topic for topic in admin.list_topics() if topic.startswith(f"{prefix}.")]
+                names = (topic.removeprefix(f"{prefix}.") for topic in topics)
+                chosen = sorted(name for name in names if "." in name and not selection.excludes(name))
+            read = DomainTopicList(domain, bootstrap_servers, client).look_up(transport)
+            if read is None:
+                report(Finding(f"The topics of domain {domain!r} are unknown until its sequencer has run", False))
+            elif read.topic_by not in (None, "topic"):
+                report(Finding(f"Domain {domain!r} has topic_by={read.topic_by}. Use a domain with topic_by=topic"))
+            report(*check_topics(transport, prefix, chosen, None if read is None else read.names))
     print(f"Tables checked: {len(chosen)}. Problems: {problems}.")
     if problems:
         raise typer.Exit(1)

@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from totalorder.cli.cdc.options import ExcludedColumns, ExcludedTables
 from totalorder.cli.extras import require
 from totalorder.cli.options import escape_controls
 from totalorder.errors import Error
@@ -28,16 +29,8 @@ def run(
             "--table", metavar="SCHEMA.TABLE", help="A table to compare. Repeatable.  [default: all of both databases]"
         ),
     ] = None,
-    excluded: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--exclude-table", metavar="SCHEMA.TABLE", help="A table to leave out; * matches any text. Repeatable."
-        ),
-    ] = None,
-    excluded_columns: Annotated[
-        list[str] | None,
-        typer.Option("--exclude-column", metavar="SCHEMA.TABLE.COLUMN", help="A column to leave out. Repeatable."),
-    ] = None,
+    excluded_tables: ExcludedTables = None,
+    excluded_columns: ExcludedColumns = None,
     wait_s: Annotated[
         int,
         typer.Option("--wait", min=0, metavar="SECONDS", help="After the scan, wait this long for rows that may lag."),
@@ -57,15 +50,16 @@ def run(
     """Prints one line per difference. No failure exits with 1, which means "different"."""
     try:
         require("cdc")
+        from totalorder.cdc.source.selection import Selection
         from totalorder.cdc.verify.run import verify
 
         verdict = verify(
             source,
             to,
             lambda line: print(escape_controls(line), flush=True),
-            tables=tables or (),
-            excluded=excluded or (),
-            excluded_columns=excluded_columns or (),
+            selection=Selection(
+                tables=tables or (), excluded_tables=excluded_tables or (), excluded_columns=excluded_columns or ()
+            ),
             id=id,
             caught_up=caught_up,
             wait_s=wait_s,

@@ -1,0 +1,153 @@
+"""`totalorder cdc check --source` on a real catalog. Each test follows the advice that it gets."""
+
+import re
+
+import pytest
+
+from totalorder.cdc.check import check_settings
+from totalorder.cdc.source.databases import check_databases
+from totalorder.cdc.source.selection import Selection
+from totalorder.cli.app import main
+
+pytestmark = pytest.mark.slow
+
+SOURCE = "checked"
+TABLE = "CREATE TABLE t (id int PRIMARY KEY, n numeric(8,2));"
+PARTS = "CREATE TABLE t (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF t DEFAULT;"
+PUBLISH = "CREATE PUBLICATION dbz_publication"
+
+
+@pytest.fixture(scope="module")
+def url(postgres):
+    postgres.create(SOURCE, "CREATE ROLE connector")
+    return postgres.url(SOURCE)
+
+
+@pytest.fixture
+def sql(postgres, url):
+    postgres.sql(SOURCE, "DROP PUBLICATION IF EXISTS dbz_publication; DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+    return lambda statements: postgres.sql(SOURCE, statements)
+
+
+@pytest.fixture
+def check(url, capsys):
+    def run(*flags):
+        with pytest.raises(SystemExit) as end:
+            main(["cdc", "check", "--source", url, *flags])
+        found = re.findall(r"^problem: (.*)\.$", capsys.readouterr().out, re.MULTILINE)
+        assert end.value.code == bool(found)
+        return found
+
+    return run
+
+
+def problems(url, settings):
+    return [each.text for each in check_databases(url, None, Selection(), settings, None)[1] if each.is_problem]
+
+
+def advised_sql(problem):
+    return problem.partition("In the source, run ")[2]
+
+
+@pytest.mark.parametrize(
+    ("schema", "named"),
+    [
+        ('CREATE TABLE "No key" (n int)', "public.No key has no replica identity"),
+        (TABLE + "ALTER TABLE t ADD v real[]", "public.t.v (real[])"),
+        (TABLE + "ALTER TABLE t SET UNLOGGED", "public.t is unlogged"),
+        (TABLE + PUBLISH, "public.t is not in publication"),
+        (PARTS + PUBLISH, "public.part is not in publication"),
+        (f"{PARTS} {PUBLISH} WITH (publish_via_partition_root)", "public.t is not in publication"),
+        (f"{TABLE} {PUBLISH} FOR ALL TABLES WITH (publish = 'insert, update')", "delete and truncate"),
+        (f"{TABLE} {PUBLISH} FOR TABLE t WHERE (id > 5)", "omits rows of public.t"),
+        (f"{TABLE} {PUBLISH} FOR TABLE t (id)", "omits the column n of public.t"),
+    ],
+)
+def test_the_advised_statement_corrects_the_source(sql, check, schema, named):
+    sql(schema)
+    [problem] = check()
+    assert named in problem
+    sql(advised_sql(problem))
+    assert not check()
+
+
+def test_the_connectors_user_and_publication_are_checked(sql, url):
+    sql(TABLE + "ALTER TABLE t ENABLE ROW LEVEL SECURITY; INSERT INTO t VALUES (1)")
+    settings = {"database.user": "connector", "publication.autocreate.mode": "disabled"}
+    for problem, named in zip(problems(url, settings), ("no publication", "cannot be read", "row-level"), strict=True):
+        assert named in problem
+        sql(advised_sql(problem))
+    assert not problems(url, settings)
+    sql("SET ROLE connector; SELECT 1 / count(*) FROM t")
+
+
+def test_another_database_and_a_slot_of_another_plugin_are_refused(postgres, sql, url):
+    sql(TABLE)
+    with postgres.connect(SOURCE) as session:
+        session.execute("SELECT pg_create_logical_replication_slot('taken', 'test_decoding', true)")
+        database, slot = problems(url, {"database.dbname": "other", "slot.name": "taken"})
+        assert "reads the database 'other'" in database
+        assert "Choose another slot.name" in slot
+        assert not problems(url, {"database.dbname": SOURCE, "slot.name": "free"})
+
+
+def test_what_the_connector_leaves_out_is_not_checked_unless_it_is_a_key(sql, url):
+    sql(TABLE + "ALTER TABLE t ADD p point; CREATE TABLE keyless (n int)")
+    assert len(problems(url, {})) == 2
+    assert not problems(url, {"table.include.list": "public.t", "column.exclude.list": r".*\.p"})
+    [problem] = problems(url, {"table.include.list": "public.t", "column.include.list": "public.t.n"})
+    assert "public.t.id identifies the rows" in problem
+
+
+def test_the_settings_advised_for_inheritance_are_accepted(sql, url):
+    sql(TABLE + "CREATE TABLE heir (PRIMARY KEY (id)) INHERITS (t)")
+    [problem] = problems(url, {})
+    settings = dict(re.findall(r"(snapshot\.\S+)=(.*?public\.t)", problem))
+    assert not problems(url, settings)
+    findings = check_settings({"connector.class": "PostgresConnector", **settings}, "shop")
+    assert not [each for each in findings if "overrides" in each.text]
+
+
+def test_tables_whose_topics_collide_are_named(sql, check):
+    sql('CREATE TABLE "a b" (id int PRIMARY KEY); CREATE TABLE a_b (id int PRIMARY KEY)')
+    assert check() == ["Tables public.a b and public.a_b get topic names that collide. Rename one"]
+    sql("ALTER TABLE a_b RENAME TO ab")
+    assert not check()
+
+
+def test_what_the_target_lacks_is_named_until_it_is_excluded(sql, check, new_target):
+    sql(TABLE + "ALTER TABLE t ADD extra int; CREATE TABLE other (id int PRIMARY KEY)")
+    target = new_target(TABLE)
+    advice = [word for problem in check("--to", target) for word in problem.split()[-2:]]
+    assert advice == ["--exclude-table", "public.other", "--exclude-column", "public.t.extra"]
+    assert not check("--to", target, *advice)
+
+
+def test_a_plain_target_needs_the_changes_of_a_partitioned_table_under_its_root(sql, check, new_target):
+    sql(PARTS)
+    flags = ("--to", new_target("CREATE TABLE t (id int PRIMARY KEY)"), "--table", "t")
+    [problem] = check(*flags)
+    assert "no table public.part" in problem
+    sql(f"{PUBLISH} FOR ALL TABLES WITH (publish_via_partition_root)")
+    assert not check(*flags)
+
+
+@pytest.mark.parametrize("kind", ["postgresql"])
+@pytest.mark.parametrize(
+    ("columns", "named"),
+    [
+        ("id int PRIMARY KEY, n numeric(8,1)", "has the type numeric(8,1)"),
+        ("id int, n numeric(8,2) PRIMARY KEY", "another primary key"),
+        ("id int PRIMARY KEY, n numeric(8,2) GENERATED ALWAYS AS (id) STORED", "generated on one side"),
+    ],
+)
+def test_a_target_with_another_definition_is_refused(sql, check, new_target, columns, named):
+    sql(TABLE)
+    [problem] = check("--to", new_target(f"CREATE TABLE t ({columns})"))
+    assert named in problem
+    assert not check("--to", new_target(TABLE))
+
+
+@pytest.mark.usefixtures("sql")
+def test_an_empty_source_does_not_pass(check):
+    assert "no table to replicate" in check()[0]
