@@ -20,7 +20,8 @@ SELECT c.oid, n.nspname, c.relname, c.relkind = 'p' AS is_partitioned, c.relrepl
     (SELECT inhparent FROM pg_inherits WHERE inhrelid = c.oid AND c.relispartition) AS partition_of,
     array(SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = c.oid AND c.relkind = 'r') AS heirs,
     array(SELECT tgname::text FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal AND tgenabled = 'O'
-        UNION ALL SELECT 'the rule ' || rulename FROM pg_rewrite WHERE ev_class = c.oid AND ev_enabled = 'O') AS triggers,
+        UNION ALL SELECT 'the rule ' || rulename FROM pg_rewrite WHERE ev_class = c.oid AND ev_enabled = 'O'
+    ) AS triggers,
     has_schema_privilege(n.oid, 'USAGE') AND (SELECT bool_and(has_table_privilege(c.oid, needed))
         FROM unnest(array['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS needed) AS is_writable
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -39,7 +40,7 @@ WITH RECURSIVE found AS (
         coalesce(element_domain, CASE WHEN typtype = 'd' AND is_array THEN type END)
     FROM found JOIN pg_type t ON t.oid = type WHERE typtype = 'd' OR typcategory = 'A'
 )
-SELECT found.*, attname, attndims, attgenerated, attidentity, format_type(atttypid, atttypmod) AS declared,
+SELECT found.*, attname, attndims, atthasdef, attgenerated, attidentity, format_type(atttypid, atttypmod) AS declared,
     format_type(coalesce(element_domain, type), -1) AS bare,
     CASE WHEN typtype = 'e' THEN 'enum' WHEN typtype = 'r' AND typnamespace = 'pg_catalog'::regnamespace THEN 'range'
         ELSE typname::text END AS kind
@@ -123,6 +124,7 @@ def _column(row: Any) -> Column:
         digits=digits,
         dimensions=row.attndims,
         is_array=row.is_array,
+        has_default=row.atthasdef,
         is_domain=row.is_domain,
         has_domain_elements=row.element_domain is not None,
         cast="::".join(f"{cast}[]" if row.is_array else cast for cast in casts),

@@ -73,11 +73,12 @@ def choose_tables(target: Target, names: Iterable[str] = ()) -> tuple[dict[str, 
     chosen = {name: table for name, table in found.items() if (name in wanted if wanted else not table.is_partitioned)}
     for name, table in chosen.items():
         if not table.is_writable:
-            problems.append(f"This user may not change {name}. Grant it SELECT, INSERT, UPDATE, DELETE and TRUNCATE")
+            problems.append(f"This user may not change {name}. Grant it SELECT, INSERT, UPDATE and DELETE")
         if table.triggers:
             problems.append(
                 f"{name} has triggers that would repeat the source's work: {few(table.triggers, _MOST_NAMED)}. Run "
                 "ALTER TABLE … DISABLE TRIGGER USER, or ENABLE ALWAYS TRIGGER for one that is meant for the replica"
+                + (". For a rule, use DISABLE RULE" if table.triggers[-1].startswith("the rule ") else "")
             )
     return {name: chosen[name] for name in Dependencies(chosen).order}, problems
 

@@ -3,8 +3,10 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from totalorder.cdc.errors import RESYNC
+from totalorder.cdc.replica.exactness import arrives_as_null, leave_out
 from totalorder.cdc.replica.tables import Table
-from totalorder.cdc.replica.values import FAILURES, UnknownEncoding, converter
+from totalorder.cdc.replica.values import FAILURES, Altered, UnknownEncoding, converter
 from totalorder.errors import Error
 
 Schema = Mapping[str, Mapping[str, Any]] | None
@@ -12,10 +14,6 @@ Schema = Mapping[str, Mapping[str, Any]] | None
 
 class Mismatch(Error):
     """A change does not fit the target. The writer adds the table and the transaction to the message."""
-
-
-class MissingColumn(Mismatch):
-    """A change has a column that the target's table lacks."""
 
 
 class Encoder:
@@ -27,12 +25,14 @@ class Encoder:
 
     def __init__(self, table: Table, names: Sequence[str], schema: Schema, *, as_text: bool) -> None:
         if missing := [name for name in names if name not in table.columns]:
-            raise MissingColumn(
+            raise Mismatch(
                 f"the target lacks the column {', '.join(map(repr, missing))}",
-                remedy="Add it to the target's table, and start again",
+                remedy=f"Add it to the target's table, and start again. {leave_out(table, missing[0])}",
             )
         self._names, self._schema = names, schema  # The reference keeps the schema's id, a cache key, in use.
         self.columns = [table.columns[name] for name in names]
+        self._table = table
+        self._lossy = [at for at, column in enumerate(self.columns) if arrives_as_null(column)]
         converters = [converter(column, (schema or {}).get(column.name), as_text=as_text) for column in self.columns]
         self._converters = [(at, convert) for at, convert in enumerate(converters) if convert is not None]
 
@@ -40,15 +40,31 @@ class Encoder:
         """Returns the values of each row. Raises Mismatch if one cannot be converted exactly."""
         names = self._names
         encoded = [[row[name] for name in names] for row in rows]
+        for at in self._lossy:
+            if any(values[at] is None for values in encoded):
+                raise Mismatch(
+                    f"the connector sends null for every value of the column {names[at]!r}, whose type is "
+                    f"{self.columns[at].declared}",
+                    remedy=f"Give it another type on both sides. {RESYNC}. {leave_out(self._table, names[at])}",
+                )
         for at, convert in self._converters:
             try:
                 for values in encoded:
                     if (value := values[at]) is not None:
                         values[at] = convert(value)
+            except Altered as error:
+                column = self.columns[at]
+                fix = "Declare the column as text" if column.affinity else "Give the column the source's type"
+                needs = ". A number in a text column needs the converter's schemas"
+                raise Mismatch(
+                    f"the column {column.name!r} of type {column.declared} would alter the value {error.args[0]!r:.80}",
+                    remedy=f"{fix}, and start again{needs if column.affinity and self._schema is None else ''}",
+                ) from None
             except (UnknownEncoding, *FAILURES) as error:
                 remedy = "Give the column the source's type, and check the connector with `totalorder cdc check`"
                 raise Mismatch(
                     f"unknown encoding in the column {names[at]!r}, whose value is {value!r:.80}",
-                    remedy=str(error) if isinstance(error, UnknownEncoding) else remedy,
+                    remedy=f"{error if isinstance(error, UnknownEncoding) else remedy}. "
+                    f"{leave_out(self._table, names[at])}",
                 ) from None
         return encoded

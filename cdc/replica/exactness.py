@@ -32,7 +32,7 @@ INLINE_DIGITS = 32
 
 def is_unknown(column: Column) -> bool:
     """Returns whether the connector sends a column only with include.unknown.datatypes, as the bytes of its text."""
-    return column.has_domain_elements or (column.kind not in _SUPPORTED and column.kind not in _UNSUPPORTED)
+    return column.has_domain_elements or column.kind not in _SUPPORTED | _UNSUPPORTED
 
 
 def may_be_omitted(column: Column) -> bool:
@@ -62,19 +62,19 @@ def full_identity(table: Table) -> str:
     return f"In the source, run ALTER TABLE {table.sql_name} REPLICA IDENTITY FULL"
 
 
-def same_identity(columns: frozenset[str]) -> str:
-    """Returns the advice for a source whose identity is an index on `columns`."""
-    return (
-        "Give the target's table the source's REPLICA IDENTITY. In SQLite, create a unique index on "
-        f"({', '.join(sorted(columns))}) whose name ends with replica_identity"
-    )
+SAME_IDENTITY = (
+    "give the target's table the source's REPLICA IDENTITY. In SQLite, that is a unique index whose name ends with "
+    "replica_identity"
+)
+"""The advice for a source whose identity is an index."""
 
 
 def own_rows_only(table: Table) -> str:
     """Returns the advice for a table from which others inherit."""
+    select = f"SELECT * FROM ONLY {table.sql_name}"  # noqa: S608
     setting = "snapshot.select.statement.overrides"
     return (
-        f"Give the connector {setting}={table.name} and {setting}.{table.name}=SELECT * FROM ONLY {table.sql_name}, "
+        f"Give the connector {setting}={table.name} and {setting}.{table.name}={select}, "
         f"and in the target run ALTER TABLE … NO INHERIT {table.sql_name} for {', '.join(table.heirs)}"
     )
 
@@ -108,7 +108,8 @@ def _identity_problems(source: Table, target: Table | None) -> Iterator[tuple[st
     if target is None:
         return
     if source.identity_key not in (frozenset(), source.key, target.identity_key):
-        yield f"Table {source.name} is identified by an index. {same_identity(source.identity_key)}", True
+        names = ", ".join(sorted(source.identity_key))
+        yield f"Table {source.name} is identified by an index on ({names}), so {SAME_IDENTITY}", True
     if source.key and source.key not in source.unique and source.key in target.unique:
         what = "has a deferrable primary key. Make the target's DEFERRABLE too, or replace it with a plain index"
         yield f"Table {source.name} {what}", True
@@ -121,8 +122,8 @@ def _column_problems(table: Table, column: Column, settings: Mapping[str, str] |
     is_known, without = settings is not None, leave_out(table, column.name)
     is_plain = has("value.converter.schemas.enable", "false")
     if is_unknown(column):
-        if not has("include.unknown.datatypes", "true"):
-            yield f"is sent only with include.unknown.datatypes=true. Set that. {without}", True
+        if is_plain or not has("include.unknown.datatypes", "true"):
+            yield f"needs include.unknown.datatypes=true and JSON with schemas. Set both. {without}", True
     elif column.kind in _UNSUPPORTED or may_be_omitted(column) or arrives_as_null(column):
         yield f"has a type that cannot be replicated. Change its type. {without}", True
         return

@@ -6,7 +6,7 @@ effect depends on the exact order ends the run of merged changes.
 """
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from totalorder.cdc.changes import Change, Op
@@ -16,8 +16,10 @@ MAX_CHANGES = 5_000
 MAX_CHARS = 8_000_000
 """A run of merged changes ends at either limit. The second counts text and binary values."""
 
-Entry = tuple[str, Change]
-"""A change, after the id of its transaction."""
+Entry = tuple[str, Change, int, Sequence[str]]
+"""The id of a transaction, one of its changes, flags, and the columns whose null may stand for an unchanged value."""
+CASCADED, REKEYED, SHARED = 1, 2, 4
+"""Flags: the target's cascade may have made the change; its key is not the table's; other rows may have its key."""
 Row = tuple[Change, Mapping[str, Any]]
 """The last change of a row, and the values to write or, for a delete, the key."""
 
@@ -39,6 +41,8 @@ class Merged:
 
     def __init__(self, dependencies: Dependencies) -> None:
         self.entries: list[Entry] = []
+        self.doubtful: dict[tuple[str, str, int], list[Change]] = defaultdict(list)
+        """The updates with a doubtful null that would replace a stored value, by table, column and schema."""
         self._dependencies = dependencies
         self._chars = 0
         self._rows: dict[str, tuple[dict[Hashable, Row], ...]] = defaultdict(lambda: ({}, {}, {}))
@@ -51,6 +55,8 @@ class Merged:
             return False
         inserted, updated, deleted = self._rows[change.table]
         key = identity(change.key) if change.key else len(self.entries)
+        if entry[2] & SHARED and (key in inserted or key in updated or key in deleted):
+            return False
         if change.op == "delete":
             if key in deleted and key not in inserted:
                 return False
@@ -59,7 +65,7 @@ class Merged:
                 deleted[key] = change, change.key or {}
         elif change.op == "update":
             rows = inserted if key in inserted else updated
-            if rows is updated and key in deleted:
+            if (rows is updated and key in deleted) or (entry[3] and not self._note_doubts(entry, rows.get(key))):
                 return False
             after = change.after or {}
             # An update omits the large values that it did not change.
@@ -71,6 +77,16 @@ class Merged:
         if change.after:
             self._chars += size_of(change.after)
         self.entries.append(entry)
+        return True
+
+    def _note_doubts(self, entry: Entry, earlier: Row | None) -> bool:
+        """Returns False if a doubtful null follows a value that is not stored yet."""
+        change, values = entry[1], {} if earlier is None else earlier[1]
+        if any(values.get(name) is not None for name in entry[3]):
+            return False
+        for name in entry[3]:
+            if name not in values:
+                self.doubtful[change.table, name, id(change.schema)].append(change)
         return True
 
     def statements(self) -> Iterator[tuple[str, Op, Mapping[Hashable, Row]]]:
@@ -99,7 +115,7 @@ def steps_of(entries: Iterable[Entry], dependencies: Dependencies) -> Iterator[M
         if truncates and change.op != "truncate":
             yield Truncation(truncates)
             truncates = []
-        can_merge = _can_merge(change, dependencies)
+        can_merge = not entry[2] & REKEYED and _can_merge(change, dependencies)
         if can_merge and merged.add(entry):
             continue
         if merged.entries:

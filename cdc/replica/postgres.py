@@ -1,21 +1,22 @@
 """PostgreSQL as the target. A statement takes all its rows as one JSON array, and the server converts the values."""
 
 import json
-from collections.abc import Sequence
+import logging
+from collections.abc import Collection, Sequence
 
 from sqlalchemy.exc import IntegrityError, ProgrammingError
 
 from totalorder.cdc.replica import catalog
 from totalorder.cdc.replica.encoding import Mismatch
 from totalorder.cdc.replica.tables import Column, Table
-from totalorder.cdc.replica.target import Columns, Rows, Target
+from totalorder.cdc.replica.target import Columns, Rows, Target, message_of
 from totalorder.errors import SettingsError
 
-# The partitioned tables that have a foreign key, and whose partitions are all among the named tables.
-_WHOLE = """
-SELECT oid::regclass::text FROM pg_class c
-WHERE relkind = 'p' AND EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype = 'f')
-    AND (SELECT bool_and(relid = ANY (%s::text[]::regclass[])) FROM pg_partition_tree(c.oid) WHERE isleaf)
+_LOG = logging.getLogger("totalorder.cdc")
+_SET_NEXT = """
+SELECT setval(coalesce(pg_get_serial_sequence(t, c), pg_get_serial_sequence(pg_partition_root(t::regclass)::text, c)),
+    %s, false)
+FROM (VALUES (%s::text, %s::text)) AS given(t, c)
 """
 _ROWS = "jsonb_array_elements(%s::jsonb) AS r(v)"
 
@@ -59,27 +60,60 @@ class PostgresTarget(Target):
         into = f"{self._name(table)} ({self._names(columns)}) {self._OVERRIDING}"
         self._run_with(f"INSERT INTO {into} SELECT {values} FROM {_ROWS}", rows)
 
-    def update(self, table: Table, assigned: Columns, matched: Columns, rows: Rows, *, keyless: bool = False) -> int:
-        values = ", ".join(f"{self._quote(column.name)} = {_value(column, at)}" for at, column in enumerate(assigned))
-        where = self._where(table, matched, len(assigned), keyless=keyless)
+    def update(
+        self, table: Table, assigned: Columns, matched: Columns, rows: Rows, *, one_of: Collection[str] | None = None
+    ) -> int:
+        for at, column in enumerate(assigned):
+            if column.is_fixed:  # It accepts only the next value of its sequence.
+                self.connection.exec_driver_sql(_SET_NEXT, (rows[0][at], self._bound_name(table), column.name))
+        values = ", ".join(
+            f"{self._quote(column.name)} = {'DEFAULT' if column.is_fixed else _value(column, at)}"
+            for at, column in enumerate(assigned)
+        )
+        where = self._where(table, matched, len(assigned), one_of)
         return self._run_with(f"UPDATE {self._own_rows(table)} AS t SET {values} FROM {_ROWS} WHERE {where}", rows)
 
-    def delete(self, table: Table, matched: Columns, rows: Rows, *, keyless: bool = False) -> int:
-        where = self._where(table, matched, 0, keyless=keyless)
+    def delete(self, table: Table, matched: Columns, rows: Rows, *, one_of: Collection[str] | None = None) -> int:
+        where = self._where(table, matched, 0, one_of)
         return self._run_with(f"DELETE FROM {self._own_rows(table)} AS t USING {_ROWS} WHERE {where}", rows)
 
-    def truncate(self, tables: Sequence[Table]) -> None:
+    def count(self, table: Table, matched: Columns, rows: Rows, *, large: Column | None = None) -> int:
+        where = f"{self._where(table, matched, 0, None)} AND {self._is_large(large)}"
+        query = f"SELECT count(*) FROM {self._own_rows(table)} AS t, {_ROWS} WHERE {where}"
+        return int(self.connection.exec_driver_sql(query, (_encode(rows),)).scalar_one())
+
+    def versions(self, tables: Sequence[Table]) -> list[str]:
+        return catalog.read_versions(self.connection, list(map(self._bound_name, tables)))
+
+    def clear(self, tables: Sequence[Table]) -> None:
+        # TRUNCATE would block readers, and show empty tables to those with an older snapshot.
+        is_unchecked = self.foreign_keys and any(table.foreign_keys for table in tables) and self._stop_checking()
+        self._run_together([f"DELETE FROM {self._own_rows(table)}" for table in tables])
+        if is_unchecked:
+            self.run("SET LOCAL session_replication_role = DEFAULT")
+
+    def _stop_checking(self) -> bool:
+        """Turns foreign keys off if this user may. Without an index, each deleted parent scans all its children."""
         try:
             with self.connection.begin_nested():
-                self.run("SET CONSTRAINTS ALL IMMEDIATE")  # A table with pending checks cannot be truncated.
-        except IntegrityError:  # The source's transaction has yet to satisfy a deferred constraint.
-            self._run_together([f"DELETE FROM {self._own_rows(table)}" for table in tables])
-            return
-        # PostgreSQL empties a referenced table only together with its children, and partitions do not count as those.
-        names = [self._name(table).replace("%%", "%") for table in tables]
-        whole = [name.replace("%", "%%") for (name,) in self.connection.exec_driver_sql(_WHOLE, (names,))]
-        self.run(f"TRUNCATE {', '.join([*map(self._own_rows, tables), *whole])}")
-        self.begin()
+                self.run("SET LOCAL session_replication_role = replica")
+        except ProgrammingError:
+            _LOG.warning(
+                "Emptying tables with their foreign keys enforced. If that is slow, index the referring columns, or "
+                "run GRANT SET ON PARAMETER session_replication_role TO the user"
+            )
+            return False
+        return True
+
+    def violation(self) -> str | None:
+        try:
+            self.run("SET CONSTRAINTS ALL IMMEDIATE")
+        except IntegrityError as error:
+            return message_of(error)
+        return None
+
+    def _bound_name(self, table: Table) -> str:
+        return self._name(table).replace("%%", "%")
 
     def _run_together(self, statements: Sequence[str]) -> None:
         *others, last = statements
@@ -89,12 +123,14 @@ class PostgresTarget(Target):
     def _own_rows(self, table: Table) -> str:
         return self._name(table) if table.is_partitioned else f"ONLY {self._name(table)}"
 
-    def _where(self, table: Table, matched: Columns, first: int, *, keyless: bool) -> str:
-        pairs = [(self._quote(column.name), _value(column, at)) for at, column in enumerate(matched, first)]
-        if not keyless:
-            return " AND ".join(f"t.{name} = {value}" for name, value in pairs)
-        # Some types, such as json, have no equality.
-        same = " AND ".join(f"o.{name}::text IS NOT DISTINCT FROM {value}::text" for name, value in pairs)
+    def _where(self, table: Table, matched: Columns, first: int, one_of: Collection[str] | None) -> str:
+        parts = [(column, self._quote(column.name), _value(column, at)) for at, column in enumerate(matched, first)]
+        if one_of is None:
+            return " AND ".join(f"t.{name} = {value}" for _, name, value in parts)
+        same = " AND ".join(
+            f"o.{name} = {value}" if column.name in one_of else _is_same(column, f"o.{name}", value)
+            for column, name, value in parts
+        )
         first_equal = f"SELECT o.tableoid, o.ctid FROM {self._own_rows(table)} AS o WHERE {same} LIMIT 1"
         return f"(t.tableoid, t.ctid) = (SELECT * FROM ({first_equal}) AS found)"
 
@@ -104,3 +140,9 @@ class PostgresTarget(Target):
 
 def _value(column: Column, at: int) -> str:
     return f"(r.v->>{at})::{column.cast}"
+
+
+def _is_same(column: Column, stored: str, value: str) -> str:
+    """Compares texts, because some types, such as json, have no equality. A declared scale adds zeros to the text."""
+    cast = "" if column.kind == "numeric" else "::text"
+    return f"{stored}{cast} IS NOT DISTINCT FROM {value}{cast}"

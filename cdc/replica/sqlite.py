@@ -1,8 +1,9 @@
 """SQLite as the target. A column's declared type is read as the name of a PostgreSQL type."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import groupby
+from typing import Any
 
 from sqlalchemy.exc import IntegrityError
 
@@ -10,10 +11,11 @@ from totalorder.cdc.replica.tables import Column, ForeignKey, Table
 from totalorder.cdc.replica.target import Columns, Rows, Target
 
 _TABLES = r"SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\'"
-_COLUMNS = "SELECT name, type, pk, hidden FROM pragma_table_xinfo(?)"
+_COLUMNS = "SELECT name, type, pk, hidden, dflt_value FROM pragma_table_xinfo(?)"
 _FOREIGN_KEYS = 'SELECT id, "table", on_update, on_delete, "to" FROM pragma_foreign_key_list(?) ORDER BY id'
 _UNIQUE = """
-SELECT i.name, i.partial, c.name FROM pragma_index_list(?) AS i, pragma_index_info(i.name) AS c WHERE i."unique" ORDER BY 1
+SELECT i.name, i.partial, c.name FROM pragma_index_list(?) AS i, pragma_index_info(i.name) AS c
+WHERE i."unique" ORDER BY 1
 """
 _ACTIONS = {"CASCADE": "delete", "SET NULL": "update", "SET DEFAULT": "update"}
 _AFFINITIES = {"int": "numeric", "char|clob|text": "text", "blob|^$": "blob", "real|floa|doub": "real", "": "numeric"}
@@ -22,6 +24,9 @@ _MODIFIERS = re.compile(r"\s*\(\s*(\d+)\s*(?:,\s*(-?\d+)\s*)?\)")
 _KINDS = {
     "numeric": ("numeric", "decimal"),
     "float8": ("real", "float", "float4", "float8", "double", "double precision"),
+    "int2": ("int2", "smallint"),
+    "bool": ("bool", "boolean"),
+    **{name: (name,) for name in ("oid", "timetz", "inet", "cidr", "macaddr", "citext", "ltree", "tsvector")},
     "bytea": ("bytea", "blob"),
     "time": ("time", "time without time zone"),
     "timestamp": ("timestamp", "timestamp without time zone", "datetime"),
@@ -70,7 +75,7 @@ class SqliteTarget(Target):
                 Table(
                     name=_source_name(name),
                     path=("main", name),
-                    columns={each.name: _column(each.name, each.type, is_computed=each.hidden > 0) for each in columns},
+                    columns={each.name: _column(each) for each in columns},
                     key=keys[name],
                     unique=tuple(filter(None, dict.fromkeys((keys[name], *unique.values())))),
                     partly_unique=tuple(partly_unique),
@@ -104,24 +109,39 @@ class SqliteTarget(Target):
         try:
             self.run("COMMIT")
         except IntegrityError:  # The transaction is still open, and the error names no table.
-            child, _, parent, _ = self.run("SELECT * FROM pragma_foreign_key_check LIMIT 1").one()
-            return f"a row of {_source_name(child)} violates its foreign key to {_source_name(parent)}"
+            return self.violation() or "a foreign key is violated"
         return super().commit()
+
+    def violation(self) -> str | None:
+        row = self.run('SELECT "table", parent FROM pragma_foreign_key_check LIMIT 1').first()
+        if row is None:
+            return None
+        return f"a row of {_source_name(row.table)} violates its foreign key to {_source_name(row.parent)}"
+
+    def versions(self, tables: Sequence[Table]) -> list[str]:
+        return [self._version()] * len(tables)
+
+    def count(self, table: Table, matched: Columns, rows: Rows, *, large: Column | None = None) -> int:
+        where = f"{self._where(table, matched, keyless=False)} AND {self._is_large(large)}"
+        query = f"SELECT count(*) FROM {self._name(table)} AS t WHERE {where}"
+        return sum(self.connection.exec_driver_sql(query, tuple(row)).scalar_one() for row in rows)
 
     def insert(self, table: Table, columns: Columns, rows: Rows) -> None:
         marks = ", ".join("?" * len(columns))
         self._run_with(f"INSERT OR ABORT INTO {self._name(table)} ({self._names(columns)}) VALUES ({marks})", rows)
 
-    def update(self, table: Table, assigned: Columns, matched: Columns, rows: Rows, *, keyless: bool = False) -> int:
+    def update(
+        self, table: Table, assigned: Columns, matched: Columns, rows: Rows, *, one_of: Collection[str] | None = None
+    ) -> int:
         values = ", ".join(f"{self._quote(column.name)} = ?" for column in assigned)
-        where = self._where(table, matched, keyless=keyless)
+        where = self._where(table, matched, keyless=one_of is not None)
         return self._run_with(f"UPDATE OR ABORT {self._name(table)} SET {values} WHERE {where}", rows)
 
-    def delete(self, table: Table, matched: Columns, rows: Rows, *, keyless: bool = False) -> int:
-        where = self._where(table, matched, keyless=keyless)
+    def delete(self, table: Table, matched: Columns, rows: Rows, *, one_of: Collection[str] | None = None) -> int:
+        where = self._where(table, matched, keyless=one_of is not None)
         return self._run_with(f"DELETE FROM {self._name(table)} WHERE {where}", rows)
 
-    def truncate(self, tables: Sequence[Table]) -> None:
+    def clear(self, tables: Sequence[Table]) -> None:
         for table in reversed(tables):
             self.run(f"DELETE FROM {self._name(table)}")
 
@@ -137,7 +157,8 @@ def _source_name(name: str) -> str:
     return name if "." in name else f"public.{name}"
 
 
-def _column(name: str, declared: str, *, is_computed: bool) -> Column:
+def _column(row: Any) -> Column:
+    name, declared = row.name, row.type
     modifiers = _MODIFIERS.search(declared)
     words = " ".join(_MODIFIERS.sub(" ", declared).lower().removesuffix("[]").split())
     kind = _KIND_OF.get(words, "text")
@@ -152,5 +173,6 @@ def _column(name: str, declared: str, *, is_computed: bool) -> Column:
         affinity=affinity,
         digits=digits,
         is_array=declared.endswith("[]"),
-        is_computed=is_computed,
+        has_default=row.dflt_value is not None,
+        is_computed=row.hidden > 0,
     )

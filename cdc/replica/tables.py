@@ -5,6 +5,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from totalorder.errors import SettingsError
+
 _PLAIN_NAME = re.compile(r"[a-z_][a-z0-9_]*")
 
 
@@ -33,6 +35,7 @@ class Column:
     affinity: str = ""
     digits: int | None = None
     is_array: bool = False
+    has_default: bool = False
     is_domain: bool = False
     has_domain_elements: bool = False
     cast: str = ""
@@ -102,6 +105,26 @@ def with_partitions(names: Iterable[str], tables: Mapping[str, Table]) -> set[st
     found = set(names)
     while more := {name for name, table in tables.items() if table.partition_of in found} - found:
         found |= more
+    return found
+
+
+def excluded_columns(names: Iterable[str], tables: Mapping[str, Table]) -> dict[str, set[str]]:
+    """Returns the columns that --exclude-column names, for every table. Raises SettingsError."""
+    found: dict[str, set[str]] = {name: set() for name in tables}
+    for given in names:
+        owners = [
+            (name, whole) for whole in (given, f"public.{given}") for name in tables if whole.startswith(f"{name}.")
+        ]
+        if not owners:
+            raise SettingsError(
+                f"--exclude-column {given!r} names no replicated table", remedy="Write SCHEMA.TABLE.COLUMN"
+            )
+        owner, whole = max(owners)
+        column = whole.removeprefix(f"{owner}.")
+        if column in tables[owner].key | tables[owner].identity_key:
+            raise SettingsError(f"--exclude-column {given!r} names a part of the key", remedy="Exclude the whole table")
+        for name in with_partitions([owner], tables):
+            found[name].add(column)
     return found
 
 

@@ -1,12 +1,13 @@
 """The statements that change a target. Names are quoted, and values are bound."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, ClassVar
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
+from totalorder.cdc.replica.exactness import INLINE_DIGITS
 from totalorder.cdc.replica.tables import Column, Table
 
 Columns = Sequence[Column]
@@ -55,19 +56,41 @@ class Target(ABC):
         """Inserts rows."""
 
     @abstractmethod
-    def update(self, table: Table, assigned: Columns, matched: Columns, rows: Rows, *, keyless: bool = False) -> int:
+    def update(
+        self, table: Table, assigned: Columns, matched: Columns, rows: Rows, *, one_of: Collection[str] | None = None
+    ) -> int:
         """Updates rows, and returns how many it found. Each row has the values of `assigned`, then those of `matched`.
 
-        With `keyless`, there is one row, its nulls match too, and only one of several equal rows is changed.
+        With `one_of`, there is one row, its nulls match too, and only one of several equal rows is changed. It names
+        the columns that an index can find. A fixed column can also be assigned only for one row.
         """
 
     @abstractmethod
-    def delete(self, table: Table, matched: Columns, rows: Rows, *, keyless: bool = False) -> int:
-        """Deletes rows, and returns how many it found. `keyless` is as for `update`."""
+    def delete(self, table: Table, matched: Columns, rows: Rows, *, one_of: Collection[str] | None = None) -> int:
+        """Deletes rows, and returns how many it found. `one_of` is as for `update`."""
 
     @abstractmethod
-    def truncate(self, tables: Sequence[Table]) -> None:
-        """Empties tables, which are listed parents first."""
+    def count(self, table: Table, matched: Columns, rows: Rows, *, large: Column | None = None) -> int:
+        """Counts matching rows, or those in which `large` has a value that PostgreSQL may store out of line."""
+
+    @abstractmethod
+    def versions(self, tables: Sequence[Table]) -> list[str]:
+        """Returns the current `version` of each table."""
+
+    @abstractmethod
+    def clear(self, tables: Sequence[Table]) -> None:
+        """Empties tables, which are listed parents first. No row of another table may refer to them."""
+
+    @abstractmethod
+    def violation(self) -> str | None:
+        """Describes a deferred constraint that is violated now, if any. The transaction must then be rolled back."""
+
+    def _is_large(self, column: Column | None) -> str:
+        """Returns the condition for an array with elements, or a long number, in the row `t`."""
+        if column is None:
+            return "1 = 1"
+        text = f"CAST(t.{self._quote(column.name)} AS text)"
+        return f"length({text}) > CASE WHEN substr({text}, 1, 1) IN ('{{', '[') THEN 2 ELSE {INLINE_DIGITS} END"
 
     def commit(self) -> str | None:
         """Commits. Returns a description of the deferred constraint that prevents it, or None."""

@@ -13,10 +13,13 @@ from decimal import Decimal
 from functools import partial
 from typing import Any
 
+from totalorder.cdc.errors import RESYNC
+from totalorder.cdc.replica.exactness import INTEGERS, STRINGS, is_unknown
+from totalorder.cdc.replica.fitting import Fits, fits
 from totalorder.cdc.replica.tables import Column
 
 Convert = Callable[[Any], Any]
-"""Converts a value that is not None. Raises UnknownEncoding, or one of FAILURES if it is malformed."""
+"""Converts a value that is not None. Raises UnknownEncoding, Altered, or one of FAILURES if it is malformed."""
 FAILURES = (ValueError, TypeError, KeyError, AttributeError, ArithmeticError)
 
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
@@ -28,15 +31,18 @@ _INFINITE_DAYS |= {-2147472691: "-infinity", -625821272: "-infinity"}
 """Debezium's numbers for infinite dates. They differ between releases, and between the snapshot and the stream."""
 _INFINITE_US = 9_223_372_036_000_000_000
 _SIGNED_YEAR = re.compile(r"([+-]\d{4,})(-.*)")
-_PLAIN_KINDS = frozenset(
-    "int2 int4 int8 oid bool text varchar bpchar char name citext uuid json jsonb xml enum range inet cidr macaddr "  # noqa: SIM905
-    "macaddr8 ltree timetz".split()
-)
+_PLAIN_KINDS = STRINGS | INTEGERS | {"bool"}
+_JAVA_ARRAY = re.compile(r"\[+L[\w.]+;@[0-9a-f]+")
+"""What the connector sends for an inner array of strings."""
 _DEFAULT_MODES = "Without schemas, the connector needs its default {}, and the column needs the source's type"
 
 
 class UnknownEncoding(Exception):
     """A value cannot be converted exactly. The argument is the remedy."""
+
+
+class Altered(Exception):
+    """The target's column would not store a value exactly. The argument is the value."""
 
 
 def converter(column: Column, field: Mapping[str, Any] | None, *, as_text: bool) -> Convert | None:
@@ -51,32 +57,54 @@ def converter(column: Column, field: Mapping[str, Any] | None, *, as_text: bool)
     if is_array:
         items = None if field is None else field["items"]
         element = _scalar(column, items, as_text=as_text, in_array=True)
-        return partial(_array_text if as_text and column.is_array else _array_json, element)
+        if as_text and column.is_array:
+            return partial(_array_text, _checked(element, fits(column, items)))
+        return partial(_array_json, element)
     convert = _scalar(column, field, as_text=as_text, in_array=False)
-    return _for_sqlite if convert is None and field is None and not as_text else convert
+    if convert is None and field is None and not as_text:
+        return partial(_for_sqlite, fits(column, None), column.affinity == "text")
+    return _checked(convert, fits(column, field))
+
+
+def _checked(convert: Convert | None, is_exact: Fits | None) -> Convert | None:
+    if is_exact is None:
+        return convert
+
+    def check(value: Any) -> Any:
+        if not is_exact(converted := value if convert is None else convert(value)):
+            raise Altered(converted)
+        return converted
+
+    return check
 
 
 def _scalar(column: Column, field: Mapping[str, Any] | None, *, as_text: bool, in_array: bool) -> Convert | None:
-    binary, real = _hex if as_text or in_array else _bytes, str if as_text else _float
+    binary = _hex if as_text or in_array else _bytes
+    # SQLite would turn a float into text with only 15 digits.
+    real = str if as_text or (column.affinity == "text" and not in_array) else _float
+    if is_unknown(column) and field is not None and field["type"] == "bytes" and "name" not in field:
+        return _text
     if field is None:
         return _by_column(column, binary, real)
     name = field.get("name")
     if name == "org.apache.kafka.connect.data.Decimal":
         return partial(_decimal, int(field["parameters"]["scale"]))
     if name is not None:
-        return _NAMED.get(name, partial(_refuse, f"The encoding {name} is not supported. {_LEAVE_OUT}"))
+        return _NAMED.get(name, partial(_refuse, f"The encoding {name} is not supported"))
     if field["type"] == "bytes" and (column.kind == "bytea" or not as_text):
         return binary
     if column.kind == "bytea" and as_text:
-        return partial(_refuse, "Set binary.handling.mode=bytes, and give the column the source's type")
+        return partial(_refuse, f"Give the column the source's type, or set binary.handling.mode=bytes. {RESYNC}")
     if field["type"] in ("bytes", "struct", "map"):
-        return partial(_refuse, f"Give the column the source's type. If it has that type: {_LEAVE_OUT}")
+        return partial(_refuse, "Give the column the source's type")
     if column.kind == "numeric" and field["type"] == "string":
         return _decimal_string
     return real if field["type"] in ("float", "double") else None
 
 
 def _by_column(column: Column, binary: Convert, real: Convert) -> Convert | None:
+    if is_unknown(column):
+        return partial(_refuse, f"This type needs value.converter.schemas.enable=true. {RESYNC}")
     if column.kind in _PLAIN_KINDS:
         return None
     unit_us = 1000 if column.digits is not None and column.digits <= 3 else 1
@@ -92,21 +120,26 @@ def _by_column(column: Column, binary: Convert, real: Convert) -> Convert | None
         "timestamptz": _iso,
         "interval": _interval,
     }
-    return known.get(column.kind, partial(_refuse, f"The type {column.kind} is not supported. {_LEAVE_OUT}"))
+    return known.get(column.kind, partial(_refuse, f"The type {column.kind} is not supported"))
 
 
 def _refuse(remedy: str, _value: Any) -> None:
     raise UnknownEncoding(remedy)
 
 
-def _for_sqlite(value: Any) -> Any:
-    if type(value) in (int, str, bool, bytes):
+def _for_sqlite(is_exact: Fits | None, is_text: bool, value: Any) -> Any:
+    """Converts a value whose encoding neither a schema nor the column's type shows."""
+    if type(value) in (int, bool, bytes):
         return value
     if isinstance(value, dict):
         raise UnknownEncoding("Declare the column with the source's type, or enable the converter's schemas")
-    return (
-        _array_json(None, value) if isinstance(value, list) else _float(value) if type(value) is float else str(value)
-    )
+    if isinstance(value, list):
+        return _array_json(None, value)
+    if type(value) is float and not is_text:
+        return _float(value)
+    if is_exact is not None and not is_exact(str(value)):
+        raise Altered(value)
+    return str(value)
 
 
 def _array_text(element: Convert | None, values: list[Any]) -> str:
@@ -125,11 +158,17 @@ def _array_json(element: Convert | None, values: list[Any]) -> str:
 def _list(values: Any) -> list[Any]:
     if not isinstance(values, list):
         raise UnknownEncoding("The value is not an array. Give the column the source's type")
+    if values and type(values[0]) is str and _JAVA_ARRAY.fullmatch(values[0]):
+        raise UnknownEncoding("The connector cannot send an array of several dimensions")
     return values
 
 
 def _bytes(value: Any) -> bytes:
     return value if isinstance(value, bytes) else b64decode(value, validate=True)
+
+
+def _text(value: Any) -> str:
+    return _bytes(value).decode()
 
 
 def _hex(value: Any) -> str:
@@ -208,13 +247,12 @@ def _iso(value: Any) -> str:
 
 def _interval(value: Any) -> str:
     if not isinstance(value, str):
-        raise UnknownEncoding("Set interval.handling.mode=string, because the default mode only approximates months")
+        raise UnknownEncoding(f"Set interval.handling.mode=string, because the default approximates months. {RESYNC}")
     return value
 
 
-_LEAVE_OUT = "Leave the column out with the connector's column.exclude.list, or the table with --table"
 _NAMED: dict[str, Convert | None] = {
-    **{f"io.debezium.data.{name}": None for name in ("Uuid", "Json", "Xml", "Enum", "Ltree")},
+    **{f"io.debezium.data.{name}": None for name in ("Uuid", "Json", "Xml", "Enum", "Ltree", "Tsvector")},
     "io.debezium.data.VariableScaleDecimal": partial(_decimal, None),
     **{
         f"io.debezium.time.{name}": _iso

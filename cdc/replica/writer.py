@@ -1,37 +1,38 @@
 """Writes whole source transactions to the target, inside one of its transactions."""
 
-import logging
-from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import groupby
-from typing import Any
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
-from totalorder.cdc.changes import Change, Op, Transaction
-from totalorder.cdc.replica.encoding import Encoder, Mismatch, MissingColumn, Schema
+from totalorder.cdc.assembly.rows import unique
+from totalorder.cdc.changes import Change, Transaction
+from totalorder.cdc.errors import RESYNC
+from totalorder.cdc.replica.encoding import Mismatch
+from totalorder.cdc.replica.exactness import SAME_IDENTITY, own_rows_only
+from totalorder.cdc.replica.keys import Image, Seen, SnapshotKeys, Values, doubtful_nulls, key_of, undeclared_key
 from totalorder.cdc.replica.merging import (
+    CASCADED,
+    REKEYED,
+    SHARED,
     Alone,
     Entry,
     Merged,
-    Row,
     changes_key,
     halves,
     identity,
     new_key,
     steps_of,
 )
-from totalorder.cdc.replica.tables import Dependencies, Table
-from totalorder.cdc.replica.target import Target, message_of
+from totalorder.cdc.replica.statements import REBUILD, TableWriter
+from totalorder.cdc.replica.tables import Dependencies, Table, excluded_columns, with_partitions
+from totalorder.cdc.replica.target import Columns, Target, message_of
 from totalorder.errors import Error, StoreUnavailable
 
-_LOG = logging.getLogger("totalorder.cdc")
-_MAX_ENCODERS = 10_000
-_REBUILD = (
-    "If the target's rows were changed, or it lacks the source's initial rows, correct them or take a new snapshot"
-)
-_CONSTRAINT = f"Check that the source has this constraint too. {_REBUILD}"
+_CONSTRAINT = f"Check that the source has this constraint too. {REBUILD}"
 
 
 class CannotApply(Error):
@@ -39,52 +40,144 @@ class CannotApply(Error):
 
 
 class _NotFound(Exception):
-    """A merged update found fewer rows than it had."""
+    """A merged statement found fewer rows than it had."""
 
 
 class Writer:
-    """Applies transactions to `tables`.
+    """Applies transactions to `tables`, without the columns that `exclude_columns` names as SCHEMA.TABLE.COLUMN.
+
+    Writers that replace each other during a snapshot must share `seen`.
 
     Attributes:
-        changes: The number of changes so far.
+        changes: The number of committed changes so far.
     """
 
-    def __init__(self, target: Target, tables: Mapping[str, Table]) -> None:
-        self._target, self._tables = target, dict(tables)
-        self._dependencies = Dependencies(tables)
-        self._encoders: dict[Hashable, Encoder] = {}
+    def __init__(
+        self,
+        target: Target,
+        tables: Mapping[str, Table],
+        *,
+        exclude_columns: Iterable[str] = (),
+        seen: dict[str, Seen] | None = None,
+    ) -> None:
+        self._target, self._excluded = target, excluded_columns(exclude_columns, tables)
         self._unfound: dict[tuple[str, Hashable], Entry] = {}
         """Updates that found no row. That is right only if a cascade deleted it and the source's delete follows."""
-        self._warned: set[str] = set()
-        self.changes = 0
+        self._touched: set[str] = set()
+        self._seen = {} if seen is None else seen
+        self.changes = self._written = 0
+        self._describe(tables)
+
+    def _describe(self, tables: Mapping[str, Table]) -> None:
+        self._tables, self._dependencies = tables, Dependencies(tables)
+        self._writers = {name: TableWriter(self._target, table, self._excluded[name]) for name, table in tables.items()}
+        self._keys = {
+            name: SnapshotKeys(table, self._excluded[name], self._seen.setdefault(name, Seen()))
+            for name, table in tables.items()
+        }
+
+    def _refresh(self) -> bool:
+        """Reads the tables again, between transactions. Returns whether their columns have changed."""
+        current = {each.name: each for each in self._target.read_tables() if each.name in self._tables}
+        self._target.connection.rollback()
+        has_changed = any(each.version != self._tables[name].version for name, each in current.items())
+        self._describe({**self._tables, **current})
+        return has_changed
+
+    def rekey(self, table: str, op: str, key: Values | None, before: Values | None, after: Values | None) -> Image:
+        """Prepares a row of a snapshot, or a change that overlaps it, for the assembler. Raises CannotApply."""
+        try:
+            return self._keys[table](op, key, before, after)
+        except Mismatch as error:
+            raise CannotApply(f"Cannot apply the snapshot to {table}: {error.what}", remedy=error.remedy) from None
 
     def commit(self, transactions: Sequence[Transaction], acknowledge: Callable[[Connection], object]) -> None:
         """Commits the changes together with what `acknowledge` writes, or nothing.
 
         Raises CannotApply, or StoreUnavailable if the database fails.
         """
+        if any(transaction.is_snapshot for transaction in transactions):
+            self._refresh()
+        while True:  # It repeats only after an ALTER TABLE in the target.
+            try:
+                with self._uncommitted(transactions):
+                    # The changes have locked these tables, so their columns stay as they are until the commit.
+                    touched = [self._tables[name] for name in self._touched]
+                    if self._target.versions(touched) == [table.version for table in touched]:
+                        acknowledge(self._target.connection)
+                        violation = self._target.commit()
+                        break
+            except CannotApply:
+                if not self._refresh():
+                    raise
+            else:
+                if not self._refresh():
+                    raise CannotApply("A replicated table was replaced in the target", remedy="Start again")
+        if violation is not None:
+            raise self._deferred_failure(transactions, violation)
+        self.changes += self._written
+
+    @contextmanager
+    def _uncommitted(self, transactions: Iterable[Transaction]) -> Iterator[None]:
+        """Writes the changes, and rolls them back unless the block commits."""
+        self._unfound, self._touched, self._written = {}, set(), 0
         try:
             self._target.begin()
-            self._write_all(transactions)
-            acknowledge(self._target.connection)
-            violation = self._target.commit()
+            for is_snapshot, group in groupby(transactions, lambda transaction: transaction.is_snapshot):
+                if is_snapshot:
+                    for snapshot in group:
+                        self._load(snapshot)
+                else:
+                    self._write(self._entries((each.id, each.changes) for each in group))
+                for entry in self._unfound.values():
+                    raise self._no_row(entry)
+            yield
         finally:
-            self._unfound.clear()
             self._target.connection.rollback()
-        if violation is not None:
-            first, last = transactions[0].id, transactions[-1].id
-            named = f"transaction {first}" if first == last else f"the transactions from {first} to {last}"
-            raise CannotApply(f"Cannot apply {named}: {violation}", remedy=_CONSTRAINT)
 
-    def _write_all(self, transactions: Iterable[Transaction]) -> None:
-        for is_snapshot, group in groupby(transactions, lambda transaction: transaction.is_snapshot):
-            if is_snapshot:
-                for snapshot in group:
-                    self._load(snapshot)
-            else:
-                self._write((transaction.id, change) for transaction in group for change in transaction.changes)
-            for entry in self._unfound.values():
-                raise _cannot_apply(entry, f"the target has no row with the key {entry[1].key!r:.200}", _REBUILD)
+    def _deferred_failure(self, transactions: Sequence[Transaction], violation: str) -> CannotApply:
+        """Finds the transaction that violates a deferred constraint, by writing shorter prefixes."""
+        last = len(transactions) - 1
+        found: dict[int, str | None] = {last: violation}
+
+        def is_violated(at: int) -> bool:
+            with self._uncommitted(transactions[: at + 1]):
+                found[at] = self._target.violation()
+            return found[at] is not None
+
+        at = bisect_left(range(last), 1, key=is_violated)
+        return CannotApply(f"Cannot apply transaction {transactions[at].id}: {found[at]}", remedy=_CONSTRAINT)
+
+    def _entries(self, transactions: Iterable[tuple[str, Iterable[Change]]]) -> Iterator[Entry]:
+        """Gives each change the key that identifies its row in the target, and its flags."""
+        cascades = self._dependencies.cascades if self._target.foreign_keys else {}
+        tables, writers = self._tables, self._writers
+        for id, changes in transactions:  # noqa: A001
+            cascaded: set[tuple[str, str]] = set()
+            for change in changes:
+                name, op, key, before, after, schema = change
+                table, flags = tables[name], 0
+                doubtful: Sequence[str] = ()
+                if table.identity_key or not table.key:
+                    key = unique(key_of(table, key, before, after))
+                if key and before:
+                    if other := undeclared_key(table, key, before, schema):
+                        key, flags = other, REKEYED
+                    elif key.keys() not in table.unique:
+                        flags = SHARED
+                if key and op == "update" and (fragile := writers[name].fragile(schema)):
+                    doubtful = doubtful_nulls(fragile, before, after or {})
+                keyed = change if key is change.key else change._replace(key=key)
+                if cascades:
+                    if (name, op) in cascaded or (not key and op == "update" and (name, "delete") in cascaded):
+                        flags |= CASCADED
+                    if op != "update" or name in self._dependencies.leading or not key or changes_key(keyed):
+                        cascaded.update(cascades.get((name, op), ()))
+                yield id, keyed, flags, doubtful
+
+    def _writer(self, name: str) -> TableWriter:
+        self._touched.add(name)
+        return self._writers[name]
 
     def _write(self, entries: Iterable[Entry]) -> None:
         for step in steps_of(entries, self._dependencies):
@@ -99,9 +192,13 @@ class Writer:
         """Writes merged changes. If their order matters after all, or one is wrong, it narrows them down by halves."""
         self._target.run("SAVEPOINT merged")
         try:
+            for (name, column, _), changes in step.doubtful.items():
+                self._writer(name).check_nulls(column, [change.key or {} for change in changes], changes[0].schema)
             for name, op, rows in step.statements():
-                if self._write_rows(self._tables[name], op, rows.values()) < len(rows) and op == "update":
-                    raise _NotFound
+                if self._writer(name).write(op, rows.values()) < len(rows):
+                    flags = (entry[2] for entry in step.entries if entry[1][:2] == (name, op))
+                    if op == "update" or not all(each & CASCADED for each in flags):
+                        raise _NotFound
         except (IntegrityError, DataError, Mismatch, _NotFound):
             self._target.run("ROLLBACK TO SAVEPOINT merged")
             self._target.run("RELEASE SAVEPOINT merged")
@@ -109,145 +206,69 @@ class Writer:
             raise _failure(next(entry for entry in step.entries if entry[1].table == name), error) from None
         else:
             self._target.run("RELEASE SAVEPOINT merged")
-            self.changes += len(step.entries)
-            for _, change in step.entries if self._unfound else ():
-                self._note_written(change)
+            self._written += len(step.entries)
+            for entry in step.entries if self._unfound else ():
+                self._note_written(entry[1])
             return
         for half in halves(step.entries):
             self._write(half)
 
     def _write_one(self, entry: Entry) -> None:
-        change = entry[1]
-        table = self._tables[change.table]
+        _, change, flags, _ = entry
+        writer = self._writer(change.table)
         try:
-            if change.op != "insert" and not change.key:
-                self._write_keyless(table, change)
-            elif change.op == "update" and changes_key(change):
-                self._unfound.pop((table.name, identity(change.key or {})), None)
-                if not self._move(table, change):
-                    self._unfound[table.name, identity(new_key(change))] = entry
-            elif not self._write_rows(table, change.op, [(change, change.after or change.key or {})]):
-                self._unfound[table.name, identity(change.key or {})] = entry
+            if not flags & REKEYED:
+                writer.check_key(change.key or ())
+            if change.op == "insert":
+                is_found = bool(writer.write("insert", [(change, change.after or {})]))
+            else:
+                is_found = writer.write_one(change, may_be_cascaded=bool(flags & CASCADED))
         except (DBAPIError, Mismatch) as error:
             raise _failure(entry, error) from None
+        if not is_found and change.key and change.op == "update":
+            first = self._unfound.pop((change.table, identity(change.key)), entry)
+            self._unfound[change.table, identity(new_key(change))] = first
+        elif not is_found and not flags & CASCADED:
+            raise self._no_row(self._unfound.get((change.table, identity(change.key or {})), entry))
         self._note_written(change)
-        self.changes += 1
+        self._written += 1
+
+    def _no_row(self, entry: Entry) -> CannotApply:
+        change, remedy = entry[1], REBUILD
+        table = self._tables[change.table]
+        if len(table.unique) > 1:
+            remedy = f"If the source's identity is an index, {SAME_IDENTITY}. {remedy}"
+        if self._target.foreign_keys and any(link.on_delete or link.follows for link in table.foreign_keys):
+            remedy = f"If a cascade in the target has changed the row, give --no-foreign-keys. {remedy}"
+        named = f"key {change.key!r:.200}" if change.key else f"values {change.before!r:.200}"
+        return _cannot_apply(entry, f"the target has no row with the {named}", remedy)
 
     def _note_written(self, change: Change) -> None:
         if change.op == "delete":
             self._unfound.pop((change.table, identity(change.key or {})), None)
 
     def _truncate(self, entries: Sequence[Entry]) -> None:
-        names = sorted({change.table for _, change in entries}, key=self._dependencies.rank.__getitem__)
+        target = self._target
+        names = sorted({entry[1].table for entry in entries}, key=self._dependencies.rank.__getitem__)
         try:
-            # TRUNCATE would block readers until the commit, which a first snapshot does not need.
-            if not all(self._target.is_empty(self._tables[name]) for name in names):
-                self._target.truncate([self._tables[name] for name in names])
+            if filled := [self._tables[name] for name in names if not target.is_empty(self._tables[name])]:
+                if target.foreign_keys:
+                    self._check_children(entries, [table.name for table in filled])
+                target.clear(filled)
         except DBAPIError as error:
             raise _failure(entries[0], error) from None
-        self.changes += len(entries)
+        self._written += len(entries)
 
-    # --- statements ---------------------------------------------------------------------------------------------------
-
-    def _write_rows(self, table: Table, op: Op, rows: Iterable[Row], into: "_Stages | None" = None) -> int:
-        """Writes rows with one statement for each set of columns, and returns how many were inserted or found."""
-        shapes: dict[Hashable, list[Row]] = defaultdict(list)
-        for row in rows:
-            shapes[id(row[0].schema), *row[1]].append(row)
-        count = 0
-        for group in shapes.values():
-            change, names = group[0][0], list(group[0][1])
-            key, values = list(change.key or ()), [values for _, values in group]
-            if key and table.key and table.key != set(key):
-                raise Mismatch(
-                    f"the source's key is {sorted(key)}, but the target's is {sorted(table.key)}",
-                    remedy="Give the target's table the source's primary key, and do not set message.key.columns",
-                )
-            if op == "insert":
-                self._insert(table, names, change.schema, values, into)
-                found = len(group)
-            elif op == "delete":
-                encoder = self._encoder(table, key, change.schema)
-                found = self._target.delete(table, encoder.columns, encoder.encode(values))
-            else:
-                if not set(key) <= set(names):  # A large key is omitted like any other unchanged value.
-                    values = [{**(last.key or {}), **row} for last, row in group]
-                found = self._update(table, names, key, change.schema, values)
-            if found > len(group):
-                raise Mismatch(f"several rows have one value of the key {key}", remedy=_REBUILD)
-            count += found
-        return count
-
-    def _insert(
-        self, table: Table, names: list[str], schema: Schema, rows: list[Mapping[str, Any]], into: "_Stages | None"
-    ) -> None:
-        encoder = self._encoder(table, self._writable(table, names, schema), schema)
-        if table.name not in self._warned:
-            self._warned.add(table.name)
-            if absent := [name for name, column in table.columns.items() if not (name in names or column.is_computed)]:
-                _LOG.warning("The source does not send %s of %s, so new rows get the default", absent, table.name)
-        self._target.insert(into.of(table, encoder) if into else table, encoder.columns, encoder.encode(rows))
-
-    def _update(
-        self, table: Table, names: list[str], key: list[str], schema: Schema, rows: list[Mapping[str, Any]]
-    ) -> int:
-        others = [name for name in self._writable(table, names, schema) if name not in key]
-        # A value that cannot be updated must match, so that a different one is not lost.
-        fixed = [name for name in others if self._tables[table.name].columns[name].is_fixed]
-        assigned = [name for name in others if name not in fixed]
-        if not assigned:
-            return len(rows)
-        encoder = self._encoder(table, [*assigned, *key, *fixed], schema)
-        columns, count = encoder.columns, len(assigned)
-        return self._target.update(table, columns[:count], columns[count:], encoder.encode(rows))
-
-    def _move(self, table: Table, change: Change) -> bool:
-        """Gives a row its new primary key, in one update because a delete would cascade. Returns whether it exists."""
-        after, key = {**(change.key or {}), **(change.after or {})}, change.key or {}
-        assigned = self._encoder(table, self._writable(table, list(after), change.schema), change.schema)
-        matched = self._encoder(table, list(key), change.schema)
-        # If the new key is in use, the target's own cascade has already moved the row.
-        for old in (new_key(change), key) if any(link.follows for link in table.foreign_keys) else (key,):
-            values = [*assigned.encode([after])[0], *matched.encode([old])[0]]
-            if self._target.update(table, assigned.columns, matched.columns, [values]):
-                return True
-        return False
-
-    def _write_keyless(self, table: Table, change: Change) -> None:
-        if not change.before:
-            raise Mismatch(
-                f"the {change.op} has neither a key nor the old row",
-                remedy="Give the source's table a primary key, or REPLICA IDENTITY FULL",
-            )
-        matched = self._encoder(table, self._writable(table, list(change.before), change.schema), change.schema)
-        (old,) = matched.encode([change.before])
-        if change.after is None:
-            self._target.delete(table, matched.columns, [old], keyless=True)
-            return
-        names = self._writable(table, list(change.after), change.schema)
-        columns = self._tables[table.name].columns
-        names = [name for name in names if not columns[name].is_fixed or change.after[name] != change.before.get(name)]
-        assigned = self._encoder(table, names, change.schema)
-        values = [*assigned.encode([change.after])[0], *old]
-        found = self._target.update(table, assigned.columns, matched.columns, [values], keyless=True)
-        if not found and not table.foreign_keys:  # A cascade may have changed the row already.
-            raise Mismatch(f"the target has no row with the values {change.before!r:.200}", remedy=_REBUILD)
-
-    def _writable(self, table: Table, names: list[str], schema: Schema) -> list[str]:
-        return [column.name for column in self._encoder(table, names, schema).columns if not column.is_computed]
-
-    def _encoder(self, table: Table, names: Sequence[str], schema: Schema) -> Encoder:
-        key = (table.name, id(schema), *names)
-        if key not in self._encoders:
-            if len(self._encoders) >= _MAX_ENCODERS:
-                self._encoders.clear()
-            try:
-                encoder = Encoder(self._tables[table.name], names, schema, as_text=self._target.takes_text)
-            except MissingColumn:  # It may have been added since the start.
-                self._tables |= {each.name: each for each in self._target.read_tables() if each.name == table.name}
-                encoder = Encoder(self._tables[table.name], names, schema, as_text=self._target.takes_text)
-            self._encoders[key] = encoder
-        return self._encoders[key]
+    def _check_children(self, entries: Sequence[Entry], names: Sequence[str]) -> None:
+        """Refuses to empty a table while another, which is not emptied, may refer to its rows."""
+        tables = {each.name: each for each in self._target.read_tables()}
+        emptied = with_partitions(names, tables)
+        for child in (table for name, table in tables.items() if name not in emptied and not table.is_partitioned):
+            parents = emptied & {link.parent for link in child.foreign_keys}
+            if parents and not self._target.is_empty(child):
+                entry = next((entry for entry in entries if entry[1].table in parents), entries[0])
+                remedy = "Drop that foreign key in the target, or give --no-foreign-keys"
+                raise _cannot_apply(entry, f"the table must be emptied, but {child.name} refers to it", remedy)
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
@@ -258,17 +279,20 @@ class Writer:
         """
         dependencies, stages = self._dependencies, _Stages(self._target)
         staged = dependencies.cyclic | dependencies.recursive if self._target.foreign_keys else set()
-        for (op, name), changes in groupby(snapshot.changes, _part_of_snapshot):
-            entries = ((snapshot.id, change) for change in changes)
-            if op != "insert" or name not in staged:
+        for name, changes in groupby(snapshot.changes, lambda change: change.table if change.op == "insert" else ""):
+            entries = self._entries([(snapshot.id, changes)])
+            if name and (table := self._tables[name]).heirs:
+                cause = "its snapshot may include the rows of the tables that inherit from it"
+                raise _cannot_apply(next(entries), cause, f"{own_rows_only(table)}. {RESYNC}")
+            if name not in staged:
                 stages.move()
                 self._write(entries)
                 continue
             for step in steps_of(entries, dependencies):
                 stages.last = step.entries[0]
-                rows = [(change, change.after or {}) for _, change in step.entries]
+                rows = [(change, change.after or {}) for _, change, _, _ in step.entries]
                 try:
-                    self.changes += self._write_rows(self._tables[name], op, rows, stages)
+                    self._written += self._writer(name).write("insert", rows, stages.of)
                 except (DBAPIError, Mismatch) as error:
                     raise _failure(stages.last, error) from None
         stages.move()
@@ -284,10 +308,10 @@ class _Stages:
         self._target = target
         self._stages: dict[Hashable, tuple[Table, Table]] = {}
 
-    def of(self, table: Table, encoder: Encoder) -> Table:
-        key = (table.name, *encoder.columns)
+    def of(self, table: Table, columns: Columns) -> Table:
+        key = (table.name, *columns)
         if key not in self._stages:
-            self._stages[key] = self._target.stage(table, encoder.columns, len(self._stages)), table
+            self._stages[key] = self._target.stage(table, columns, len(self._stages)), table
         return self._stages[key][0]
 
     def move(self) -> None:
@@ -299,10 +323,6 @@ class _Stages:
             self._stages.clear()
 
 
-def _part_of_snapshot(change: Change) -> tuple[Op, str]:
-    return change.op, "" if change.op == "truncate" else change.table
-
-
 def _cannot_apply(entry: Entry, cause: str, remedy: str) -> CannotApply:
     return CannotApply(f"Cannot apply transaction {entry[0]} to {entry[1].table}: {cause}", remedy=remedy)
 
@@ -311,7 +331,10 @@ def _failure(entry: Entry, error: DBAPIError | Mismatch) -> Error:
     if isinstance(error, Mismatch):
         return _cannot_apply(entry, error.what, error.remedy)
     if isinstance(error, IntegrityError):
-        remedy = f"If it is a foreign key, make it DEFERRABLE or give --no-foreign-keys. {_CONSTRAINT}"
+        remedy = (
+            "If it is a foreign key, make it DEFERRABLE or give --no-foreign-keys. If it is a key that the source "
+            f"defers, make it DEFERRABLE or replace it with a plain index. {_CONSTRAINT}"
+        )
     elif isinstance(error, DataError):
         remedy = "Give the target's columns the source's types, and start again"
     else:

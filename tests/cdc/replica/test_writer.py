@@ -276,8 +276,8 @@ def test_identity_generated_and_partitioned_tables(new_target):
         replica.commit([insert("z_low", id=1), insert("z_low", id=2), insert("items", id=5, part=1, serial=8, twice=2)])
         replica.commit([update("items", 5, part=2, serial=8, twice=4)])
         assert replica.rows("items") == [(5, 2, 8, 4)]
-        with pytest.raises(CannotApply, match="no row"):
-            replica.commit([update("items", 5, part=2, serial=9, twice=4)])
+        replica.commit([update("items", 5, part=2, serial=9, twice=4)])
+        assert replica.rows("items") == [(5, 2, 9, 4)]
 
 
 @only_postgresql
