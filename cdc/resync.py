@@ -3,11 +3,11 @@
 from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 
-from totalorder.errors import SettingsError
+from totalorder.cdc.assembly.progress import ANY_TIME
+from totalorder.cdc.errors import RESYNC
+from totalorder.errors import EventsLost, SettingsError
 from totalorder.subscriber.start import Start, ms_of
 
-ANY_TIME = 1
-"""The mark `awaits` of a new id, for which a snapshot of any age will do."""
 _EXAMPLE = "Give a time just before the new snapshot started, with its zone, such as 2026-05-04T09:30:00Z"
 _OLDEST = datetime(2000, 1, 1, tzinfo=UTC)
 
@@ -35,18 +35,29 @@ class Resync:
     Args:
         prefixes: The stream's connectors.
         times: The argument `resync`.
-        required: The connectors for which a new id needs a snapshot.
+        skip: The argument `skip`.
+        is_required: Whether a new id needs a snapshot.
         has_events: Whether the stream has ordinary topics.
     """
 
     def __init__(
-        self, prefixes: Collection[str], times: object, required: Collection[str], *, has_events: bool
+        self, prefixes: Collection[str], times: object, skip: Collection[str], *, is_required: bool, has_events: bool
     ) -> None:
         given = times if isinstance(times, Mapping) else dict.fromkeys(() if times is None else prefixes, times)
         if unknown := [prefix for prefix in given if prefix not in prefixes]:
             raise SettingsError(f"Invalid resync: unknown prefix {unknown[0]!r:.100}", remedy="Use a key of `tables`")
         self.times = {prefix: _checked(time) for prefix, time in given.items()}
-        self._prefixes, self._required, self._has_events = prefixes, required, has_events
+        if skipped := [prefix for prefix in given if f"{prefix}:snapshot" in skip]:
+            raise SettingsError(
+                "resync needs a snapshot, but skip discards them all", remedy=f"Remove {skipped[0]}:snapshot from skip"
+            )
+        self._required = [prefix for prefix in prefixes if is_required and f"{prefix}:snapshot" not in skip]
+        self._prefixes, self._has_events = prefixes, has_events
+
+    def advise(self, lost: EventsLost) -> EventsLost:
+        """Return the error with a remedy for a stream of transactions, which refuses those for a Subscriber."""
+        also = ', and once with start="earliest" (--start earliest --reset), which repeats ordinary events'
+        return EventsLost(lost.what, remedy=RESYNC + also * self._has_events, gone=lost.gone)
 
     def first_marks(self) -> dict[str, int]:
         """Return the marks of a new id."""

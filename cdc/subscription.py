@@ -1,6 +1,6 @@
 """The Subscriber below `Transactions`. It starts at the saved cursor, which a standby reads only when it is active."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -20,9 +20,15 @@ FindStart = Callable[[Transport], Start]
 
 
 class _Stamped(StampedSubscriptionSource):
-    def __init__(self, options: Options, guard: CallGuard, find_start: FindStart) -> None:
-        self._find_start = find_start
+    def __init__(self, options: Options, guard: CallGuard, topics: TopicFilter, find_start: FindStart) -> None:
+        self._chosen, self._find_start = topics, find_start
         super().__init__(options, guard)
+
+    def choose(self, topics: Iterable[str] | None, pattern: str | None) -> TopicFilter:
+        """Return both the listed topics and the pattern, after the usual checks of each."""
+        super().choose(topics, pattern)
+        super().choose(self._chosen.topics, None)
+        return self._chosen
 
     def _start(self, options: Options, choice: TopicFilter) -> None:
         transport = self._connect()
@@ -49,13 +55,13 @@ class CursorSubscriber(Subscriber[Event]):
     hold: Hold | None = None
     is_stalled = False
 
-    def __init__(self, topics: list[str], find_start: FindStart, **options: Any) -> None:
-        self._find_start = find_start
-        super().__init__(topics, **options)
+    def __init__(self, topics: TopicFilter, find_start: FindStart, **options: Any) -> None:
+        self._chosen, self._find_start = topics, find_start
+        super().__init__(None if topics.pattern else sorted(topics.topics), pattern=topics.pattern, **options)
 
     def _new_source(self, options: Options) -> SubscriptionSource:
         self._id, self._store = options.id, None
-        return (_Live if options.live else _Stamped)(options, self._guard, self._find_start)
+        return (_Live if options.live else _Stamped)(options, self._guard, self._chosen, self._find_start)
 
     def metrics(self) -> Metrics:
         """See Subscriber."""

@@ -4,21 +4,33 @@ import os
 import secrets
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 from inspect import signature
 from types import TracebackType
 from typing import Any, Literal, Self
 
-from totalorder.cdc.assembly.assembler import MAX_MEMORY_BYTES, Assembler, Item, topics_of
+from totalorder.cdc.assembly.assembler import MAX_MEMORY_BYTES, Assembler, Item
 from totalorder.cdc.assembly.backlog import Point
+from totalorder.cdc.assembly.choice import Choice
 from totalorder.cdc.assembly.records import Deserializer
 from totalorder.cdc.assembly.spill import Spill
 from totalorder.cdc.changes import Transaction
 from totalorder.cdc.cursor import Cursor
 from totalorder.cdc.cursor_store import KafkaCursors, SqlCursors
+from totalorder.cdc.resync import Resync
 from totalorder.cdc.subscription import CursorSubscriber
-from totalorder.cdc.topics import checked_tables, names, topic_problems
-from totalorder.cdc.watch import Watch
-from totalorder.errors import BrokerUnavailable, Error, Fenced, ForeignEvent, LimitExceeded, SettingsError, StateError
+from totalorder.cdc.topics import check_schemas, checked_tables, names, subscribed, topic_problems
+from totalorder.cdc.watch import LOG, Watch
+from totalorder.errors import (
+    BrokerUnavailable,
+    Error,
+    EventsLost,
+    Fenced,
+    ForeignEvent,
+    LimitExceeded,
+    SettingsError,
+    StateError,
+)
 from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.event_stream import ITERATE_S
 from totalorder.subscriber.api.subscriber import Subscriber
@@ -55,7 +67,8 @@ class Transactions:
 
     Args:
         tables: The chosen tables of each connector, by its `topic.prefix`. A snapshot delivers them in this order, so
-            list parents first.
+            list parents first. In a name, `*` matches any text, also in tables that are created later.
+        exclude: Tables that a name with `*` does not choose. These names may have `*` too.
         also: Ordinary topics, whose events are delivered between the transactions.
         id: The name of the subscription, as for a Subscriber.
         domain: The name of the domain.
@@ -65,6 +78,9 @@ class Transactions:
             `totalorder_cursors`, so each item takes effect exactly once. Without it, `ack` saves the cursor in Kafka,
             and items after the saved cursor are delivered again after a crash.
         skip: The ids of transactions or records to discard, as errors name them. Each is logged when it is discarded.
+        resync: Discard all transactions up to the first complete snapshot that started at or after this time. It has
+            no effect once that snapshot is acknowledged. For only some connectors, map their prefixes to times.
+        require_snapshot: Whether a new id discards transactions until it has a complete snapshot.
         deserializer: A function from an Event to its value as a dict, if the connector does not write JSON. Ordinary
             events are then TypedEvents.
         key_deserializer: The same for keys. It is required with `deserializer`.
@@ -79,19 +95,22 @@ class Transactions:
             several partitions. Subscriber lists the other errors.
     """
 
-    _keeps_records = _wants_all = False
-    """See Assembler. An export sets them."""
+    _keeps_records = False
+    """See Assembler. An export sets it."""
 
     def __init__(
         self,
         tables: Mapping[str, Sequence[str]],
         *,
+        exclude: Iterable[str] = (),
         also: Iterable[str] = (),
         id: str,  # noqa: A002
         domain: str,
         start: Cursor | Literal["saved", "earliest"] = "saved",
         positions: PositionStore | None = None,
         skip: Iterable[str] = (),
+        resync: datetime | Mapping[str, datetime] | None = None,
+        require_snapshot: bool = False,
         deserializer: Deserializer | None = None,
         key_deserializer: Deserializer | None = None,
         max_memory_bytes: int = MAX_MEMORY_BYTES,
@@ -99,7 +118,10 @@ class Transactions:
         **options: Any,
     ) -> None:
         also, skip, disk = names("also", also), names("skip", skip), Spill(spill_dir)
-        self._tables = checked_tables(tables, also, may_be_empty=self._wants_all)
+        self._tables = checked_tables(tables, also)
+        check_schemas(exclude := names("exclude", exclude))
+        self._choices = {prefix: self._new_choice(chosen, exclude) for prefix, chosen in self._tables.items()}
+        self._resync = Resync(self._tables, resync, skip, is_required=require_snapshot, has_events=bool(also))
         self._start, self._deserializer = start, deserializer
         _check_arguments(start, deserializer, key_deserializer, options)
         check_positions(positions)
@@ -109,19 +131,27 @@ class Transactions:
         self._store = self._new_cursors(positions, id, domain, nonce)
         self._kafka = KafkaCursors(id=id, domain=domain)
         self._loaded: Cursor | None = None
-        topics = [*topics_of(self._tables), *also]
-        subscriber = CursorSubscriber(topics, self._find_start, id=id, domain=domain, nonce=nonce, **options)
+        topics = subscribed(self._tables, exclude, also)
+        try:
+            subscriber = CursorSubscriber(topics, self._find_start, id=id, domain=domain, nonce=nonce, **options)
+        except EventsLost as lost:
+            raise self._resync.advise(lost) from None
         self._started = subscriber  # the name under which SubscriberCollector finds it
         self._options = subscriber._source.options
         try:
-            first = self._saved = self._claim()
+            first = self._claim()
         except BaseException:
             subscriber.__exit__(Error, Error(""), None)
             raise
+        marks = self._resync.marks(first.marks)
+        self._saved = Cursor(position=first.position, marks=marks)
         self._partition_counts: dict[str, tuple[float, int]] = {}
+        resyncing = self._resync.unfinished(first.marks)
+        for prefix in self._resync.times.keys() - resyncing:
+            LOG.warning("resync has no effect on %s: a snapshot from after that time is already delivered", prefix)
         self._assembler = Assembler(
-            self._tables,
-            first.marks,
+            self._choices,
+            marks,
             disk=disk,
             partitions=self._partitions,
             max_memory_bytes=max_memory_bytes,
@@ -130,7 +160,8 @@ class Transactions:
             if deserializer is None or key_deserializer is None
             else (deserializer, key_deserializer),
             keeps_records=self._keeps_records,
-            wants_all=self._wants_all,
+            also=also,
+            resyncing=resyncing,
         )
         self._watch = Watch(self._assembler, subscriber, self._options.stalled_after_s, self._options.on_stalled)
         self._delivered = self._acknowledged = 0
@@ -148,6 +179,14 @@ class Transactions:
         self._check_at = self._save_at = self._idle_save_at = self._options.clock()
         self._token = object()
 
+    def _new_choice(self, tables: Sequence[str], exclude: Sequence[str]) -> Choice:
+        """Return the rules for one connector's tables."""
+        if exclude and not any("*" in table for chosen in self._tables.values() for table in chosen):
+            raise SettingsError(
+                "Nothing to exclude: all tables are listed by name", remedy="Remove the table from the list instead"
+            )
+        return Choice(tables, exclude)
+
     def _new_cursors(self, positions: PositionStore | None, id: str, domain: str, nonce: str) -> SqlCursors | None:  # noqa: A002
         """Return the store that `ack` writes to with `within`."""
         return None if positions is None else SqlCursors(positions, id=id, domain=domain, nonce=nonce)
@@ -162,18 +201,20 @@ class Transactions:
             self._loaded = self._kafka.load(transport)
         if isinstance(self._start, Cursor):
             self._loaded = self._start
-        return "earliest" if self._loaded is None else self._loaded.position
+        return "earliest" if self._loaded is None else self._resync.start(self._loaded.marks) or self._loaded.position
 
     def _claim(self) -> Cursor:
         """Return where this process started, with everything that previous ones have delivered."""
         subscriber = self._started
-        start = self._loaded or Cursor(position=subscriber.position)
+        start = self._loaded or Cursor(position=subscriber.position, marks=self._resync.first_marks())
+        is_moved = self._loaded is not None and self._resync.start(start.marks) is not None
+        position = subscriber.position if is_moved else start.position  # it is saved only with the marks of the resync
         if self._store is not None:
             claimed = self._store.claim(start, subscriber.metrics().generation, resets=self._start != "saved")
-            return Cursor(position=start.position, marks=claimed.marks)
+            return Cursor(position=position, marks=claimed.marks)
         if self._loaded is None or self._start != "saved":
             self._kafka.write(subscriber._transport, start)
-        return start
+        return Cursor(position=position, marks=start.marks)
 
     def _partitions(self, topic: str) -> int:
         now = self._options.clock()
@@ -232,7 +273,11 @@ class Transactions:
 
     def _read(self, timeout_s: float) -> None:
         subscriber = self._started
-        batch = subscriber.poll_batch(_FEED, timeout_s)
+        try:
+            batch = subscriber.poll_batch(_FEED, timeout_s)
+        except EventsLost as lost:
+            subscriber._guard.failure = advised = self._resync.advise(lost)
+            raise advised from None
         with subscriber._guard:
             self._assembler.feed(batch, is_last=len(batch) < _FEW)
         if batch.sequence - self._passed > _MOST_UNSAVED:
@@ -405,6 +450,11 @@ class Transactions:
         """The last cursor that is known to be saved. With `positions`, it may lag your commits by a second."""
         return self._saved
 
+    @property
+    def awaits_snapshot(self) -> bool:
+        """Whether a connector's transactions are discarded until a snapshot is complete, as with `resync`."""
+        return any(connector.progress.awaited_ms for connector in self._assembler.connectors.values())
+
     def metrics(self) -> Metrics:
         """Return the subscriber's metrics, which count records. `hold` and `stalled` also cover transactions."""
         return self._started.metrics()
@@ -429,7 +479,7 @@ class Transactions:
         if subscriber._closed or subscriber._guard.is_forked:
             return
         with subscriber:
-            self._watch.report_skipped()
+            self._watch.report_notices()
             failure = subscriber._guard.failure
             if not isinstance(failure, Fenced | StateError | BrokerUnavailable):
                 self._save()

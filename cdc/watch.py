@@ -37,17 +37,17 @@ class Watch:
         self._waited_s = self._report_at_s = 0.0
 
     def check(self, now: float) -> None:
-        """Report what was skipped and what is stalled, and end the wait of a snapshot whose connector is silent."""
+        """Report warnings and what is stalled, and end the wait of a snapshot whose connector is silent."""
         step_s = 0.0 if self._checked_at is None else min(now - self._checked_at, _STEP_S)
         self._checked_at = now
-        self.report_skipped()
+        self.report_notices()
         self._check_silence(step_s)
         self._check_wait(step_s)
 
-    def report_skipped(self) -> None:
-        """Log what `skip` has discarded."""
-        for what in dict.fromkeys(self._assembler.skipped()):
-            LOG.warning("Discarded %s, as `skip` requests", what)
+    def report_notices(self) -> None:
+        """Log the assembler's warnings."""
+        for what in dict.fromkeys(self._assembler.notices()):
+            LOG.warning("%s", what)
 
     def _check_silence(self, step_s: float) -> None:
         for prefix, connector in self._assembler.connectors.items():

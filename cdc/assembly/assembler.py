@@ -6,11 +6,13 @@ not depend on the chosen tables.
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from totalorder.cdc.assembly import problems
 from totalorder.cdc.assembly.backlog import Backlog, Events, Point
+from totalorder.cdc.assembly.choice import Choice
 from totalorder.cdc.assembly.connector import Connector
 from totalorder.cdc.assembly.pending import Held, Pending
 from totalorder.cdc.assembly.records import (
@@ -19,15 +21,17 @@ from totalorder.cdc.assembly.records import (
     Deserializer,
     Envelope,
     JsonDecoder,
+    Named,
     Notification,
     Schema,
     drop_placeholders,
     record_id,
     topic_of,
 )
-from totalorder.cdc.assembly.rows import MOVES, PARTIAL, Disk, identity
-from totalorder.cdc.assembly.snapshot import Scan, Snapshot
+from totalorder.cdc.assembly.rows import MOVES, PARTIAL, Disk, identity, unique
+from totalorder.cdc.assembly.snapshot import CLOCK_SKEW_MS, Scan, Snapshot
 from totalorder.cdc.changes import Transaction
+from totalorder.cdc.errors import UnsupportedRecord
 from totalorder.errors import Error
 from totalorder.subscriber.event import Event
 
@@ -42,9 +46,9 @@ _ROW_BYTES, _COLUMN_BYTES = 400, 80
 
 
 def topics_of(tables: Mapping[str, Sequence[str]]) -> list[str]:
-    """Return the topics that the assembler needs."""
+    """Return the topics that the assembler needs, except those of names with `*`."""
     names = ((prefix, name) for prefix, chosen in tables.items() for name in ("transaction", "notification", *chosen))
-    return [topic_of(*each) for each in names]
+    return [topic_of(*each) for each in names if "*" not in each[1]]
 
 
 class Assembler:
@@ -59,12 +63,13 @@ class Assembler:
         deserializers: The deserializers of values and of keys, unless the records are JSON.
         keeps_records: Whether each row keeps its raw events. Overlapping transactions then follow a snapshot's rows
             instead of being merged by key, because a merged row has no record.
-        wants_all: Whether `take` raises OtherTables when the connector announces rows of a table that is not chosen.
+        also: The ordinary topics. Without wildcards, every topic of no table counts as one.
+        resyncing: The connectors whose next snapshot must have all listed tables.
     """
 
     def __init__(
         self,
-        tables: Mapping[str, Sequence[str]],
+        tables: Mapping[str, Sequence[str] | Choice],
         marks: Mapping[str, int],
         *,
         disk: Disk,
@@ -73,7 +78,8 @@ class Assembler:
         skip: Collection[str] = (),
         deserializers: tuple[Deserializer, Deserializer] | None = None,
         keeps_records: bool = False,
-        wants_all: bool = False,
+        also: Collection[str] = (),
+        resyncing: Collection[str] = (),
     ) -> None:
         self._backlog = Backlog(marks, disk, max_memory_bytes)
         self._skip, self._deserializers, self._keeps_records = frozenset(skip), deserializers, keeps_records
@@ -81,25 +87,37 @@ class Assembler:
         self._ready: deque[Item] = deque()
         self._failure: Error | None = None
         self._read = 0
-        self._is_idle = False
+        self._is_idle = self._is_stuck = False
         self._handlers: dict[str, Handler] = {}
-        self._skipped: list[str] = []
+        self._notices: list[str] = []
+        self._owners: dict[str, Connector] = {}
+        """The connector of each table's topic."""
         self.connectors: dict[str, Connector] = {}
         for prefix, chosen in tables.items():
             connector = self.connectors[prefix] = Connector(
                 prefix,
-                chosen,
+                chosen if isinstance(chosen, Choice) else Choice(chosen),
                 self._backlog,
                 schemas=self._schemas,
                 skip=self._skip,
-                partitions=partitions,
+                partition_count=partitions,
                 merges_by_key=not keeps_records,
-                wants_all=wants_all,
+                is_resyncing=prefix in resyncing,
             )
-            self._handlers |= {topic_of(prefix, table): self._row_handler(connector, table) for table in chosen}
+            for table in connector.choice.listed:
+                self._add_table(connector, table)
             self._handlers[topic_of(prefix, "transaction")] = self._boundary_handler(connector)
             notification = partial(self._notification, connector, self._decoder(Notification))
             self._handlers[topic_of(prefix, "notification")] = notification
+        self._foreign: set[str] = set()
+        self._also, self._decode_name = frozenset(also), self._decoder(Named)
+        self._has_wildcards = any(each.choice.wildcards for each in self.connectors.values())
+
+    def _add_table(self, connector: Connector, table: str) -> Handler:
+        topic = topic_of(connector.prefix, table)
+        self._owners[topic] = connector
+        self._handlers[topic] = self._row_handler(connector, table) if connector.collects(table) else lambda _: None
+        return self._handlers[topic]
 
     def _decoder(self, kind: Any, *, is_key: bool = False) -> JsonDecoder | CustomDecoder:
         if self._deserializers is None:
@@ -116,12 +134,16 @@ class Assembler:
         try:
             for event in events:
                 handler = handlers.get(event.topic)
-                if handler is None:
+                if handler is None and (not self._has_wildcards or event.topic in self._also):
                     self._ordinary(event)
                 elif skip and record_id(event) in skip:
-                    self._skipped.append(f"record {record_id(event)}")
+                    self._notices.append(f"Discarded record {record_id(event)}, as `skip` requests")
                 elif event.value is not None:  # END does not count tombstones
-                    handler(event)
+                    try:
+                        (handler or self._first_row)(event)
+                    except UnsupportedRecord:
+                        if event.topic not in self._owners or not self._owners[event.topic].is_discarding:
+                            raise
                 backlog.last = event
                 read += 1
                 if backlog.size > backlog.max_bytes:
@@ -129,6 +151,24 @@ class Assembler:
         except Error as error:
             self._failure = error
         self._read, self._is_idle = read, is_last
+
+    def _first_row(self, event: Event) -> None:
+        """Take a record of a topic that a wildcard matches, and whose table is not known yet.
+
+        The topic may be another producer's. If a row is passed here by mistake, its transaction's counts are not met.
+        """
+        connectors = [each for each in self.connectors.values() if event.timestamp_ms >= each.progress.since_ms]
+        tables = [(each, table) for each in connectors for table in each.latest]
+        with suppress(UnsupportedRecord):
+            source = self._decode_name(event).source if connectors else None
+            tables += [(each, f"{source.schema}.{source.table}") for each in connectors if source is not None]
+        for connector, table in tables:
+            if topic_of(connector.prefix, table) == event.topic:
+                self._add_table(connector, table)(event)
+                return
+        if connectors and event.topic not in self._foreign:
+            self._foreign.add(event.topic)
+            self._notices.append(f"Ignored record {record_id(event)}: it is no Debezium row of a table with that topic")
 
     def _ordinary(self, event: Event) -> None:
         backlog, key = self._backlog, _offset_key(event)
@@ -148,26 +188,42 @@ class Assembler:
         )
 
     def _boundary_handler(self, connector: Connector) -> Handler:
-        decode, take = self._decoder(Boundary).__call__, connector.boundary
-        return lambda event: take(event, decode(event))
+        decode, take, progress = self._decoder(Boundary).__call__, connector.boundary, connector.progress
+
+        def handle(event: Event) -> None:
+            if progress.awaited_ms and connector.is_discarding:
+                connector.discard_boundary(event.timestamp_ms)
+            elif event.timestamp_ms >= progress.since_ms:
+                take(event, decode(event))
+            elif not progress.awaited_ms:
+                # The snapshot does not replace a later commit, even if a worker with a slow clock has sent it.
+                with suppress(UnsupportedRecord):
+                    if (value := decode(event)).ts_ms > progress.since_ms + CLOCK_SKEW_MS:
+                        take(event, value)
+
+        return handle
 
     def _notification(self, connector: Connector, decode: Callable[[Event], Notification], event: Event) -> None:
+        if event.timestamp_ms < connector.progress.since_ms:
+            return
         value = decode(event)
-        if value.type == "STARTED":
-            self._advance(None, None)  # what a new snapshot replaces must not depend on the sizes of the batches
+        if value.type in ("STARTED", "SKIPPED"):
+            self._advance(None, None)  # what a new run replaces or repeats must not depend on the sizes of the batches
         connector.notification(event, value)
 
     def _row_handler(self, connector: Connector, table: str) -> Handler:
         """Return the function for the records of one table. It runs for every row, so it avoids calls."""
         decoder, backlog, keeps_records = self._decoder(Envelope), self._backlog, self._keeps_records
         decode, decode_key = decoder.__call__, self._decoder(dict[str, Any] | None, is_key=True).__call__
-        transactions, latest = connector.open, connector.latest[table]
+        transactions, latest, progress = connector.open, connector.latest[table], connector.progress
         headers: object = None
         run: bytes | None = None
         moves = 0
 
         def handle(event: Event) -> None:
             nonlocal headers, run, moves
+            if event.timestamp_ms < progress.since_ms:
+                return None
             value: Envelope = decode(event)
             source, block, after, sent_ms = value.source, value.transaction, value.after, event.timestamp_ms
             if event.headers != headers:
@@ -188,6 +244,8 @@ class Assembler:
                 rows = connector.scanned(table, lsn, run, sent_ms, size)
                 if rows is None:
                     return None
+                key, _, after = connector.choice.rekey(table, "read", key, None, after)
+                key = unique(key)
                 order, number = identity(after if key is None else key), 0
             else:
                 if block is None or lsn is None:
@@ -195,10 +253,10 @@ class Assembler:
                 xid = block.id.partition(":")[0]
                 rows = transactions.get(xid)
                 if rows is None or rows.previous is None:
+                    if run not in progress.runs:
+                        progress.streams(run, sent_ms)
                     if (rows := _opened(connector, rows, xid, source.sequence, lsn, event)) is None:
                         return None
-                    if run not in connector.runs:
-                        connector.runs[run] = sent_ms
                 latest[event.partition] = (rows.previous or 0, run, sent_ms)
                 if after is not None and (op == "update" or moves) and drop_placeholders(after):
                     flags |= PARTIAL
@@ -215,7 +273,7 @@ class Assembler:
     def _incremental(self, connector: Connector, table: str, event: Event) -> None:
         if f"{connector.prefix}:incremental" not in self._skip:
             raise problems.incremental(connector.prefix, table, event)
-        self._skipped.append(f"a row of an incremental snapshot of {table}")
+        connector.report_skipped(f"a row of an incremental snapshot of {table}")
 
     # --- output -------------------------------------------------------------------------------------------------------
 
@@ -237,6 +295,13 @@ class Assembler:
         return items
 
     def _advance(self, most: int | None, read: int | None) -> None:
+        """Make items ready. After an error the head of the queue may be half processed, so it is not tried again."""
+        if not self._is_stuck:
+            self._is_stuck = True
+            self._release(most, read)
+            self._is_stuck = False
+
+    def _release(self, most: int | None, read: int | None) -> None:
         backlog, ready, connectors = self._backlog, self._ready, self.connectors
         queue = backlog.queue
         while queue and (most is None or len(ready) < most):
@@ -283,6 +348,9 @@ class Assembler:
     def waiting(self) -> tuple[str, str] | None:
         """Return the id of the transaction that delivery or the cursor is waiting for, and what has arrived of it."""
         backlog = self._backlog
+        for connector in self.connectors.values():
+            if (found := connector.describe_discarding()) is not None:
+                return found
         head: Held | None = backlog.queue[0] if backlog.queue else next(iter(backlog.held), None)
         if isinstance(head, Pending | Snapshot | Scan) and not head.is_gone:
             return self.connectors[head.prefix].describe(head)
@@ -297,10 +365,10 @@ class Assembler:
         """Whether nothing is waiting."""
         return not (self._backlog.held or self._ready or self._failure)
 
-    def skipped(self) -> list[str]:
-        """Return descriptions of what `skip` has discarded since the last call."""
+    def notices(self) -> list[str]:
+        """Return the warnings since the last call."""
         found = []
-        for each in (self._skipped, *(connector.skipped for connector in self.connectors.values())):
+        for each in (self._notices, *(connector.notices for connector in self.connectors.values())):
             found += each
             each.clear()
         return found
@@ -318,15 +386,19 @@ def _opened(
     Row LSNs are not in commit order, but `sequence` starts with the LSN of the commit before the row's own. That is
     null in the first transaction after a snapshot, whose repeats are kept until another END shows what they are.
     """
-    previous = None
+    previous, progress = None, connector.progress
+    if progress.awaited_ms and connector.is_discarding:
+        return None
     if sequence is None or not sequence.startswith("[null"):
         text = (sequence or "")[2:].partition('"')[0]
         if not text.isdecimal():
             raise problems.malformed(event.topic, event, f"the sequence {sequence!r:.100}")
         previous = int(text)
-        if entry is None and previous < connector.done:
+        if previous < progress.ended and connector.follows_snapshot(event.timestamp_ms):
+            previous = None  # it may be from another cluster
+        elif entry is None and previous < progress.done:
             return None
-    elif lsn >= connector.done:
+    elif lsn >= (progress.ended if connector.follows_snapshot(event.timestamp_ms) else progress.done):
         previous = lsn  # it is not a repeat, and its commit is later than this
     if entry is None:
         entry = connector.new(xid, event.timestamp_ms)

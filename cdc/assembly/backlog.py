@@ -6,6 +6,7 @@ from itertools import chain
 
 from totalorder.cdc.assembly.pending import Held
 from totalorder.cdc.assembly.rows import Disk
+from totalorder.cdc.errors import RESYNC
 from totalorder.errors import LimitExceeded
 from totalorder.subscriber.event import Event
 
@@ -103,5 +104,5 @@ class Backlog:
         """Return the error for a full backlog."""
         return LimitExceeded(
             f"Too many waiting transactions: {len(self.held)} are held back by {cause}",
-            remedy="Check that the connector is running, and then start again with a larger max_memory_bytes",
+            remedy=f"Check that the connector is running, and start again with a larger max_memory_bytes. {RESYNC}",
         )

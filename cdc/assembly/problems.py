@@ -1,11 +1,14 @@
 """The messages for records that cannot be assembled. Each names the table, the transaction and the remedy."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime
+from shlex import quote
 
 from totalorder.cdc.assembly.pending import Pending
+from totalorder.cdc.assembly.progress import ANY_TIME
 from totalorder.cdc.assembly.records import CONNECTOR, Boundary, other_connector, record_id, skip_hint
 from totalorder.cdc.assembly.snapshot import Snapshot
-from totalorder.cdc.errors import IncompleteTransaction, UnsupportedRecord
+from totalorder.cdc.errors import NEW_SNAPSHOT, RESYNC, IncompleteTransaction, UnsupportedRecord
 from totalorder.subscriber.event import Event
 from totalorder.text import few
 
@@ -33,7 +36,7 @@ def missing_rows(id: str, table: str, found: int, expected: int) -> IncompleteTr
         id,
         f"Rows are missing from {id}: {table} has {found} of {expected} rows, and all its partitions have later ones",
         "Either reading started inside it because of retention, or rows were dropped by a transform or by "
-        "errors.tolerance=all. Correct that, and let the connector take a new snapshot",
+        "errors.tolerance=all. Correct that",
     )
 
 
@@ -46,7 +49,7 @@ def interrupted(entry: Pending, found: Mapping[str, int], *, adds_up: bool) -> I
             f"skip=['{entry.id}:begin'] (--skip {entry.id}:begin)"
         )
     else:
-        remedy += f"let it take a new snapshot. {skip_hint(entry.id, 'this transaction')}"
+        remedy += f"the transaction cannot be delivered. {skip_hint(entry.id, 'this transaction')}"
     return IncompleteTransaction(
         f"Cannot determine whether transaction {entry.id} is whole: the connector restarted inside it, so "
         f"its counts are ambiguous ({shortfall(found, entry.expected or {})})",
@@ -70,7 +73,7 @@ def no_begin(entry: Pending) -> IncompleteTransaction:
     return _incomplete(
         entry.id,
         f"Reading started inside transaction {entry.id} (rows of {_tables(entry.copies())}): it has no BEGIN record",
-        "Start earlier. If retention has deleted its first records, let the connector take a new snapshot",
+        "Retention may have deleted its first records",
     )
 
 
@@ -89,8 +92,8 @@ def no_notifications(prefix: str, tables: Iterable[str]) -> IncompleteTransactio
     return _incomplete(
         f"{prefix}:snapshot",
         f"Snapshot {prefix}:snapshot has rows of {_tables(tables)}, but no notifications that count them",
-        f"Set notification.enabled.channels=sink and notification.sink.topic.name={prefix}.notification, check that "
-        "the domain reads that topic, and let the connector take a new snapshot",
+        f"Set notification.enabled.channels=sink and notification.sink.topic.name={prefix}.notification, and check "
+        "that the domain reads that topic",
     )
 
 
@@ -108,8 +111,97 @@ def overtaken_snapshot(snapshot: Snapshot) -> IncompleteTransaction:
     return _incomplete(
         snapshot.id,
         f"Snapshot {snapshot.id} of {_tables(snapshot.expected)} is ordered after a transaction that followed it",
-        "Check the brokers of the notification topic and the workers' clocks, and let the connector take a new "
-        "snapshot",
+        "Check the brokers of the notification topic and the workers' clocks",
+    )
+
+
+def failed_snapshot(snapshot: Snapshot, why: str) -> IncompleteTransaction:
+    """A snapshot has ended, but cannot give the source's state."""
+    return _incomplete(snapshot.id, f"Snapshot {snapshot.id} is not usable: {why}", "Check the connector's log")
+
+
+def shared_key(snapshot: Snapshot, table: str, columns: Sequence[str]) -> IncompleteTransaction:
+    """The key that Debezium has chosen is not unique."""
+    return _incomplete(
+        snapshot.id,
+        f"Different rows of {table} in {snapshot.id} have one value of the key {columns}",
+        "Give the table a primary key, and do not set message.key.columns. If other tables inherit from it, read it "
+        "with FROM ONLY in snapshot.select.statement.overrides",
+    )
+
+
+def unidentified(entry: Pending, table: str, op: str) -> IncompleteTransaction:
+    """A change that overlaps a snapshot does not say which row it means."""
+    return _incomplete(
+        entry.id,
+        f"Cannot merge transaction {entry.id} into the snapshot: its {op} of {table} has neither a key nor the old row",
+        "Give the table a primary key, or REPLICA IDENTITY FULL",
+    )
+
+
+def partial_snapshot(snapshot: Snapshot, absent: Sequence[str]) -> IncompleteTransaction:
+    """A snapshot has not read some chosen tables."""
+    return IncompleteTransaction(
+        f"Snapshot {snapshot.id} lacks the chosen tables {_tables(absent)}, so it does not replace their rows",
+        remedy=f"If the source has no such table, do not choose it (--exclude-table {quote(absent[0])}). Otherwise "
+        f"check table.include.list and snapshot.include.collection.list. {RESYNC}",
+    )
+
+
+def copies(snapshot: Snapshot, found: Mapping[str, Sequence[str]]) -> IncompleteTransaction:
+    """Some tables of a snapshot have the rows of others."""
+    pairs = few([f"{table} has the rows of {_tables(parts)}" for table, parts in found.items()], _NAMED)
+    flags, skip = " ".join(f"--exclude-table {quote(table)}" for table in found), f"{snapshot.prefix}:copies"
+    return IncompleteTransaction(
+        f"Snapshot {snapshot.id} has rows twice: {pairs}",
+        remedy="Debezium reads a partitioned table and also its partitions. Leave out the parent, as with "
+        f"exclude={list(found)} ({flags}), or the partitions if the connector has publish.via.partition.root. If "
+        f"these are separate tables, deliver all with skip=[{skip!r}] (--skip {skip})",
+        id=skip,
+    )
+
+
+def unchosen_partitions(table: str, parts: Sequence[str]) -> str:
+    """A chosen table seems to be the parent of tables that are not chosen."""
+    return (
+        f"{table} has as many rows as {_tables(parts)}, which are not chosen. If these are its partitions, its "
+        "changes arrive only with publish.via.partition.root. Otherwise choose the partitions in its place"
+    )
+
+
+def awaited(since_ms: int) -> str:
+    """No snapshot has started yet that would end the wait."""
+    time = datetime.fromtimestamp(since_ms / 1000, UTC).isoformat(timespec="seconds")
+    what = "Kafka has no whole snapshot" if since_ms == ANY_TIME else f"no snapshot has started since {time}"
+    return f"{what}, so transactions are discarded. To get one, {NEW_SNAPSHOT}"
+
+
+def gone_back(entry: Pending, commit: int, last: int) -> IncompleteTransaction:
+    """A new commit has an old LSN, and no snapshot precedes it."""
+    return IncompleteTransaction(
+        f"The source's LSNs went back: transaction {entry.id} committed at {commit}, after another at {last}. The "
+        "source was restored or replaced, and the connector took no snapshot",
+        remedy=RESYNC,
+    )
+
+
+def behind(last: int) -> str:
+    """Commits have old LSNs, and the cursor has no commit time to compare them with."""
+    return (
+        f"the connector sends commits below the LSN {last}, which count as repeats. If the source was restored or "
+        f"replaced, they are not. {RESYNC}"
+    )
+
+
+def no_counts(id: str) -> IncompleteTransaction:  # noqa: A002
+    """END has a total, but names no tables."""
+    return _incomplete(id, f"The END record of {id} has no counts per table", "Remove transforms that change it")
+
+
+def shared_topic(topic: str, one: str, other: str) -> UnsupportedRecord:
+    """Two names differ only in characters that a topic's name cannot have."""
+    return UnsupportedRecord(
+        f"The tables {one} and {other} share the topic {topic}", remedy=f"Rename one in the source. {RESYNC}"
     )
 
 
@@ -141,8 +233,7 @@ def no_transaction(table: str, event: Event) -> UnsupportedRecord:
     """A streamed row has no transaction block or no LSN."""
     return UnsupportedRecord(
         f"Record {record_id(event)} of {table} has no transaction metadata",
-        remedy="Set provide.transaction.metadata=true, and let the connector take a new snapshot. "
-        + skip_hint(record_id(event), "this record"),
+        remedy="Set provide.transaction.metadata=true. " + skip_hint(record_id(event), "this record"),
     )
 
 

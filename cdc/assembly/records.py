@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
-from totalorder.cdc.errors import UnsupportedRecord
+from totalorder.cdc.errors import RESYNC, UnsupportedRecord
 from totalorder.errors import EnvironmentProblem, PayloadError
 from totalorder.subscriber.event import Event, describe_error
 
@@ -60,6 +60,17 @@ class Envelope(msgspec.Struct, gc=False):
     after: dict[str, Any] | None = None
 
 
+class _TableName(msgspec.Struct):
+    schema: str
+    table: str
+
+
+class Named(msgspec.Struct):
+    """The part of an Envelope that names its table."""
+
+    source: _TableName
+
+
 class Count(msgspec.Struct, gc=False):
     """The number of rows that a transaction has in one table."""
 
@@ -73,6 +84,7 @@ class Boundary(msgspec.Struct, gc=False):
     status: str
     id: str
     ts_ms: int = 0
+    event_count: int | None = None
     data_collections: list[Count] | None = None
 
 
@@ -225,5 +237,5 @@ def _unexpected(event: Event, value: object, error: Exception) -> UnsupportedRec
 
 
 def skip_hint(id: str, what: str) -> str:  # noqa: A002
-    """Return the sentence that tells an operator how to skip something."""
-    return f"To discard {what}, pass skip=[{id!r}] (--skip {id})"
+    """Return the sentences that tell an operator how to repair the results, or to skip something."""
+    return f"{RESYNC}. To discard {what} instead, pass skip=[{id!r}] (--skip {id})"

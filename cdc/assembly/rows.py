@@ -76,6 +76,11 @@ def identity(row: dict[str, Any] | None) -> str:
     return repr(row)
 
 
+def unique(key: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Return a key if it identifies a row. Without a primary key Debezium takes a unique index, which allows nulls."""
+    return None if key is None or None in key.values() else key
+
+
 def groups(rows: Iterable[Row]) -> Iterator[list[Row]]:
     """Yield the consecutive rows that have the same ORDER."""
     group: list[Row] = []
@@ -105,7 +110,7 @@ def distinct(copies: list[Row], numbered_until_ms: int) -> list[Row]:
     for rows in same.values():
         rows.sort(key=itemgetter(SENT_MS), reverse=True)
         sets: dict[object, dict[int, Row]] = {}
-        if len(rows) > 1 and rows[0][KEY] is None:
+        if len(rows) > 1 and unique(rows[0][KEY]) is None:
             for row in rows:
                 if row[RUN] is not None:
                     sets.setdefault(row[RUN], {}).setdefault(row[NUMBER], row)
@@ -119,12 +124,12 @@ def distinct(copies: list[Row], numbered_until_ms: int) -> list[Row]:
 
 def most_distinct(copies: list[Row]) -> Iterable[str]:
     """Return a table name for each row that the copies with one LSN may stand for. It is an upper bound."""
-    rows = {(row[TABLE], row[OP], _content(row), row[NUMBER] if row[KEY] is None else 0) for row in copies}
+    rows = {(row[TABLE], row[OP], _content(row), row[NUMBER] if unique(row[KEY]) is None else 0) for row in copies}
     return (row[0] for row in rows)
 
 
 def _content(row: Row) -> str:
-    return identity(row[KEY]) if row[KEY] is not None else identity(row[BEFORE]) + identity(row[AFTER])
+    return identity(row[KEY]) if unique(row[KEY]) is not None else identity(row[BEFORE]) + identity(row[AFTER])
 
 
 def in_order(copies: list[Row], found: list[Row]) -> list[Row]:

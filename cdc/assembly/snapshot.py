@@ -16,11 +16,11 @@ from totalorder.cdc.assembly.rows import (
     BEFORE,
     FLAGS,
     KEY,
-    MOVES,
     NUMBER,
     OP,
     ORDER,
     PARTIAL,
+    RUN,
     SCHEMA,
     SENT_MS,
     TABLE,
@@ -30,6 +30,7 @@ from totalorder.cdc.assembly.rows import (
     groups,
     identity,
     order_of,
+    unique,
 )
 from totalorder.subscriber.event import Event
 
@@ -63,9 +64,16 @@ class Scan(Held):
             for table, rows in self.tables.items()
         }
 
+    def shared_key(self, table: str) -> dict[str, Any] | None:
+        """Return a key that different rows of a table have, which `count` takes for repeats."""
+        clashes = (
+            group for group in groups(self.tables.get(table, ())) if len({identity(r[AFTER]) for r in group}) > 1
+        )
+        return next((group[0][KEY] for group in clashes), None)
+
 
 class _Overlap(Rows):
-    """The merged changes of one table, by key. NUMBER gives their order, and is positive."""
+    """The merged changes of one table, by key. NUMBER gives their order, and is positive. RUN is their commit."""
 
     __slots__ = ("linked", "truncated_at")
 
@@ -81,7 +89,10 @@ class Snapshot(Held):
 
     Attributes:
         since_ms: The time of STARTED. It is None if an END and a row overtook that notification.
-        expected: The number of rows in each chosen table that was scanned.
+        scanned: The number of rows in each table that was scanned.
+        expected: The same for the tables that it replaces.
+        streamed: The tables that the merged transactions change. It is None until the snapshot is first in the queue.
+        failure: Why it must not be delivered even if it completes.
         completed_ms: The timestamp of COMPLETED, once it has arrived.
         until_ms: Transactions that committed up to this time are merged.
         scan: The rows, once they are known to be whole.
@@ -98,7 +109,10 @@ class Snapshot(Held):
         self.prefix, self.id = prefix, f"{prefix}:snapshot"
         self.since_ms: int | None = None
         self.completed_ms: int | None = None
+        self.scanned: dict[str, int] = {}
         self.expected: dict[str, int] = {}
+        self.streamed: set[str] | None = None
+        self.failure = ""
         self.scan: Scan | None = None
         self.is_placed = self.is_closed = self.is_abandoned = False
         self.until_ms = self.placed_ms = self.preceding_ms = self._changes = 0
@@ -113,12 +127,12 @@ class Snapshot(Held):
             rows.spill(disk)
         self.size = 0
 
-    def add(self, row: Row, size: int, *, by_key: bool) -> None:
+    def add(self, row: Row, size: int, commit: int, *, by_key: bool) -> None:
         """Merge the next change of an overlapping transaction. Without `by_key`, it just follows the snapshot."""
         self._changes += 1
         self.size += size
         table, op, key, before, after = row[:SCHEMA]
-        rest = (self._changes, *row[SENT_MS:])
+        rest = (self._changes, row[SENT_MS], commit, *row[FLAGS:])
         if table not in self.expected or not by_key:
             self._others.recent.append((*row[:ORDER], self._changes, *rest))
             self._others.size += size
@@ -130,16 +144,17 @@ class Snapshot(Held):
             overlap.truncated_at = self._changes
             return
         new_key = key and after and {name: after.get(name, value) for name, value in key.items()}
-        old, new = (identity(before), identity(after)) if key is None else (identity(key), identity(new_key))
-        if op == "update" and row[FLAGS] == MOVES | PARTIAL:
+        key, new_key = unique(key), unique(new_key)
+        old, new = identity(key or before), identity(new_key or after)
+        if op == "update" and row[FLAGS] & PARTIAL and key and old != new:
             overlap.linked |= {old, new}
             overlap.recent.append((table, "move", new_key, old, after, row[SCHEMA], new, *rest))
             return
         if op == "delete" or (op == "update" and (key is None or old != new)):
-            overlap.recent.append((table, "delete", key, None, None, 0, old, *rest))
+            overlap.recent.append((table, "delete", key, before, None, 0, old, *rest))
         if op != "delete":
-            op = op if old == new else "insert"
-            overlap.recent.append((table, op, new_key, None, after, row[SCHEMA], new, *rest))
+            op = op if key and old == new else "insert"
+            overlap.recent.append((table, op, new_key, before, after, row[SCHEMA], new, *rest))
 
     def rows(self, tables: Sequence[str]) -> Iterator[Row]:
         """Yield a truncate for each scanned table, last table first, and then the rows of each."""
@@ -197,18 +212,24 @@ def _unseen(rows: list[Row]) -> list[Row]:
 
 
 def _replayed(rows: list[Row]) -> Iterator[Row]:
+    """Yield the rows that remain after the changes.
+
+    Inside a transaction, a deferrable key may have several rows. If one has several after it, the scan had already
+    seen the transaction, and the newest row is right.
+    """
     state: dict[str, list[Row]] = {}
+    commits: dict[str, object] = {}
     for row in sorted(rows, key=itemgetter(NUMBER)):
-        present = state.setdefault(row[ORDER], [])
-        if row[OP] == "delete":
-            del present[-1:]
-            continue
-        old = state.pop(row[BEFORE], []) if row[OP] == "move" else []
-        after: dict[str, Any] = row[AFTER]
-        if row[FLAGS] & PARTIAL and row[KEY] is not None and (source := old or present):
-            after = source[0][AFTER] | after
-        if row[KEY] is not None:
-            present.clear()
-        present.append((row[TABLE], "insert", row[KEY], None, after, *row[SCHEMA:]))
+        present, op = state.setdefault(row[ORDER], []), row[OP]
+        if row[KEY] is not None and commits.get(row[ORDER]) != row[RUN]:
+            commits[row[ORDER]] = row[RUN]
+            del present[:-1]
+        old = state.pop(row[BEFORE], []) or present if op == "move" else []
+        if present and op in ("update", "delete"):
+            same = (at for at, each in enumerate(present) if each[AFTER] == row[BEFORE])
+            old = [present.pop(next(same, 0 if op == "delete" else -1))]
+        if op != "delete":
+            after = old[-1][AFTER] | row[AFTER] if old and row[FLAGS] & PARTIAL else row[AFTER]
+            present.append((row[TABLE], "insert", row[KEY], None, after, *row[SCHEMA:]))
     for present in state.values():
-        yield from present
+        yield from present[-1:] if present and present[-1][KEY] is not None else present

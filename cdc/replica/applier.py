@@ -8,8 +8,12 @@ from typing import Any
 from prometheus_client.core import Metric
 from sqlalchemy import inspect, text
 
+from totalorder.cdc.assembly.choice import Choice
+from totalorder.cdc.assembly.progress import ANY_TIME
 from totalorder.cdc.changes import Transaction
-from totalorder.cdc.replica.database import choose_tables, connected
+from totalorder.cdc.errors import NEW_SNAPSHOT
+from totalorder.cdc.replica.coverage import Coverage
+from totalorder.cdc.replica.database import connected
 from totalorder.cdc.replica.tables import Table
 from totalorder.cdc.replica.target import Target
 from totalorder.cdc.replica.writer import Writer
@@ -28,6 +32,18 @@ _MAX_TRANSACTIONS = 2_000
 _POLL_S = 0.5
 _MOST_NAMED = 10
 _CURSORS = "totalorder_cursors"
+_WAITING = "waiting for a snapshot"
+
+
+class _Stream(Transactions):
+    """The transactions of the tables that a Coverage chooses."""
+
+    def __init__(self, prefix: str, coverage: Coverage, **options: Any) -> None:
+        self._coverage = coverage
+        super().__init__({prefix: coverage.names}, exclude=coverage.excluded, **options)
+
+    def _new_choice(self, *_: object) -> Choice:
+        return self._coverage
 
 
 class Applier:
@@ -37,7 +53,9 @@ class Applier:
         url: The target's database URL.
         prefix: The connector's topic prefix.
         tables: The tables to replicate, or none for all that the target has.
-        adopt: Whether a new id may start on tables that have rows.
+        exclude: The tables to leave out. In a name, `*` matches any text.
+        exclude_columns: The columns to leave out.
+        adopt: Whether a new id takes the target's rows as they are, and does not wait for a snapshot.
         foreign_keys: Whether the target enforces its foreign keys.
         options: The arguments of Transactions, with `id` and `domain`.
     """
@@ -50,12 +68,15 @@ class Applier:
         prefix: str,
         *,
         tables: Sequence[str] = (),
+        exclude: Sequence[str] = (),
+        exclude_columns: Sequence[str] = (),
         adopt: bool = False,
         foreign_keys: bool = True,
         **options: Any,
     ) -> None:
         self._url, self._prefix, self._names, self._options = url, prefix, tables, options
         self._adopt, self._foreign_keys = adopt, foreign_keys
+        self._exclude, self._exclude_columns = exclude, exclude_columns
         self.families = Families(domain=options["domain"])
         self._subscribers = SubscriberCollector()
         self._stream: Transactions | None = None
@@ -67,7 +88,8 @@ class Applier:
     def run(self) -> None:
         """Applies transactions until `stop` is called."""
         with connected(self._url, foreign_keys=self._foreign_keys) as target:
-            tables = self._check(target)
+            coverage = Coverage(target, self._names, self._exclude, self._exclude_columns)
+            self._check_rows(target, coverage.tables)
             target.prepare()
             target.connection.invalidate()  # A standby may wait for longer than a connection or the schema lasts.
             store = SqlAlchemyPositions(target.connection.engine)
@@ -76,20 +98,28 @@ class Applier:
                 "the active process to stop, or for the sequencer" if self._state == "standby" else "the sequencer"
             )
             with when_long(lambda: _LOG.info("Waiting for %s", awaited)):
-                stream = Transactions({self._prefix: list(tables)}, positions=store, **self._options)
+                stream = _Stream(
+                    self._prefix, coverage, positions=store, require_snapshot=not self._adopt, **self._options
+                )
             with stream:
                 target.prepare()
-                writer = Writer(target, {each.name: each for each in target.read_tables() if each.name in tables})
-                target.connection.rollback()
-                self._stream, self._state = stream, "ok"
-                self._subscribers.add(stream)
-                _LOG.info("Replicating %s", few(list(tables), _MOST_NAMED))
-                while not stream.stopped:
-                    if batch := stream.poll_batch(_MAX_TRANSACTIONS, _POLL_S):
-                        self._commit(stream, writer, batch)
-                        self._state = "ok"
-                    else:
-                        self._state = "stalled" if stream.metrics().stalled else "ok"
+                coverage.refresh()
+                self._follow(stream, coverage)
+
+    def _follow(self, stream: Transactions, coverage: Coverage) -> None:
+        self._stream = stream
+        self._subscribers.add(stream)
+        _LOG.info("Replicating %s", few(list(coverage.tables), _MOST_NAMED))
+        if stream.awaits_snapshot:
+            is_new = stream.cursor.marks[f"awaits/{self._prefix}"] == ANY_TIME
+            adopt = ". If the target needs no initial rows, give --adopt" * is_new
+            _LOG.info("Waiting for a snapshot. If none arrives, %s%s", NEW_SNAPSHOT, adopt)
+        is_stalled = False
+        while not stream.stopped:
+            self._state = _WAITING if stream.awaits_snapshot else "stalled" if is_stalled else "ok"
+            if batch := stream.poll_batch(_MAX_TRANSACTIONS, _POLL_S):
+                self._commit(stream, coverage.writer, batch)
+            is_stalled = not batch and stream.metrics().stalled
 
     def stop(self) -> bool:
         """Makes `run` return after its current commit. Returns False if it has not started to deliver."""
@@ -97,10 +127,9 @@ class Applier:
             self._stream.stop()
         return self._stream is not None
 
-    def _check(self, target: Target) -> Mapping[str, Table]:
-        tables, problems = choose_tables(target, self._names)
-        if problems:
-            raise SettingsError("The target is not ready:\n" + "\n".join(f"- {problem}" for problem in problems))
+    def _check_rows(self, target: Target, tables: Mapping[str, Table]) -> None:
+        if self._adopt and not (self._options.get("resync") or self._has_cursor(target)):
+            _LOG.warning("Unless Kafka has a snapshot, --adopt takes the target's rows as they are. Run `cdc verify`")
         filled = [] if self._adopt else [name for name, table in tables.items() if not target.is_empty(table)]
         # An active process writes its cursor before any row, so the cursor is looked up second.
         if filled and not self._has_cursor(target):
@@ -110,7 +139,6 @@ class Applier:
                 remedy="Check --to and --id. Empty the tables, or give --adopt to let a snapshot replace their rows",
             )
         target.connection.rollback()
-        return tables
 
     def _has_cursor(self, target: Target) -> bool:
         if not inspect(target.connection).has_table(_CURSORS):
@@ -123,13 +151,13 @@ class Applier:
         transactions: list[Transaction] = batch  # There are no other events without `also`.
         if has_snapshot := any(transaction.is_snapshot for transaction in transactions):
             _LOG.info("Loading a snapshot")
-        self._writing_since = time.monotonic()
+        self._writing_since, before = time.monotonic(), writer.changes
         writer.commit(transactions, lambda connection: stream.ack(batch, within=connection))
         if has_snapshot:
             _LOG.info("Committed the snapshot after %.1f s", time.monotonic() - self._writing_since)
         self._writing_since = None
         self._transactions += len(transactions)
-        self._changes, self._commits = writer.changes, self._commits + 1
+        self._changes, self._commits = self._changes + writer.changes - before, self._commits + 1
         self._source_s = transactions[-1].timestamp_ms / 1000
 
     def health(self) -> Health:

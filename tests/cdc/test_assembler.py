@@ -1,13 +1,16 @@
 """The assembler's rules, one case at a time."""
 
 import json
+from contextlib import suppress
+from datetime import UTC, datetime
 from random import Random
 from types import SimpleNamespace
 
 import pytest
 from debezium import model
-from debezium.assembling import assembled, assembler_for, deliveries, drain
+from debezium.assembling import assembled, assembler_for, deliveries, drain, repaired
 from debezium.model import CHILD, KEYLESS, PARENT, PLACEHOLDER, Commit, Debezium, Write, events_of
+from debezium.scripted import Script, contents
 
 import totalorder as to
 from totalorder.cdc import Cursor, IncompleteTransaction, UnsupportedRecord
@@ -255,6 +258,36 @@ def with_source(**fields):
     return lambda row: rewritten(row, lambda value: value | {"op": "r", "source": value["source"] | fields})
 
 
+def with_notification(kind, change):
+    def records(shop):
+        commits = commits_of([], spread(2001))
+        snapshot = [rewritten(each, change) if kind in each.value else each for each in shop.snapshot(commits, 0)]
+        return [*snapshot, shop.notification("SKIPPED"), *stream(shop, commits, 2)]
+
+    return records
+
+
+def with_scan(**data):
+    return with_notification(b"TABLE_SCAN", lambda value: value | {"additional_data": value["additional_data"] | data})
+
+
+def uncounted(shop):
+    begin, row, end, *later = stream(shop, commits_of([insert(1001, CHILD, 1)], spread(2001)), 1, 2)
+    return [begin, rewritten(end, lambda value: value | {"data_collections": None}), *later, row]
+
+
+def shared_key(shop):
+    commits = commits_of([], spread(2001))
+    commits[0].state[PARENT].append({"id": 1, "large": "other"})
+    return shop.snapshot(commits, 0) + stream(shop, commits, 2)
+
+
+def unidentified(shop):
+    commits = commits_of([Write(1001, KEYLESS, "delete")], spread(2001))
+    commits[2].time_ms += 5_000
+    return shop.snapshot(commits, 0) + stream(shop, commits, 1, 2)
+
+
 ROW = r"shop\.public\.child:\d:0"
 BAD_INPUT = {
     "missing row": (missing_row, r"missing from shop:1: public\.child has 0 of 1 rows"),
@@ -266,6 +299,13 @@ BAD_INPUT = {
     "missing snapshot row": (snapshot_without_its_row, r"missing from shop:snapshot: public\.child has 0 of 1"),
     "blocking snapshot": (blocking_snapshot, "started by a signal"),
     "overtaken snapshot": (overtaken_snapshot, "ordered after a transaction that followed it"),
+    "failed scan": (with_scan(status="SQL_EXCEPTION"), "not usable.*SQL_EXCEPTION"),
+    "scan without a count": (with_scan(total_rows_scanned=""), "not usable.*'' rows"),
+    "aborted snapshot": (with_notification(b'"COMPLETED"', lambda value: value | {"type": "ABORTED"}), "aborted"),
+    "END without tables": (uncounted, "shop:1 has no counts per table"),
+    "key that is not unique": (shared_key, r"Different rows of public\.parent"),
+    "overlapping delete of no row": (unidentified, "neither a key nor the old row"),
+    "insert of no row": (with_bad_row(lambda row: rewritten(row, lambda v: v | {"after": None})), "without a new row"),
     "flattened": (with_bad_row(lambda row: rewritten(row, lambda v: v["after"])), f"{ROW}.*ExtractNewRecordState"),
     "incremental": (with_bad_row(with_source(snapshot="incremental")), r"public\.child is from an incremental"),
     "no metadata": (
@@ -286,6 +326,32 @@ def test_bad_input_stops_delivery_until_the_operator_skips_what_the_error_names(
         assembled(events, TABLES)
     named = str(caught.value).rpartition("--skip ")[2].removesuffix(")")
     assert keys(assembled(events, TABLES, skip=[named])[-1]) == list(range(100, 120))
+
+
+DAMAGE = {name: records for name, (records, _) in BAD_INPUT.items()}
+DAMAGE["ambiguous counts"] = lambda shop: three_runs(shop, restarts=False)[0]
+
+
+@pytest.mark.parametrize("case", DAMAGE)
+def test_a_resync_repairs_each_kind_of_bad_input(shop, case):
+    records, source = DAMAGE[case](shop), Script(shop)
+    with pytest.raises((IncompleteTransaction, UnsupportedRecord), match=r"--resync TIME|:begin"):
+        assembled(events_of(records), TABLES, must_finish=True)
+    time = source.now()
+    records += source.snapshot(parent=[1], child=[2], keyless=[]) + source.insert(child=[3])
+    assert contents(repaired(events_of(records), TABLES, time)) == {"parent": [1], "child": [2, 3]}
+
+
+@pytest.mark.parametrize("case", BAD_INPUT)
+def test_a_restart_from_the_cursor_stops_at_the_same_bad_input(shop, case):
+    events, assembler, point = events_of(BAD_INPUT[case][0](shop)), assembler_for(TABLES), (None, {})
+    with suppress(IncompleteTransaction, UnsupportedRecord):
+        for event in events:
+            assembler.feed([event])
+            drain(assembler)
+            point = assembler.point()
+    with pytest.raises((IncompleteTransaction, UnsupportedRecord), match=BAD_INPUT[case][1]):
+        assembled(events, TABLES, point=point)
 
 
 def test_transactions_before_a_bad_record_are_delivered_first(shop):
@@ -311,6 +377,7 @@ def test_other_connectors_are_refused_by_name(shop, name):
     row = rewritten(row, lambda value: value | {"after": after, "source": source})
     with pytest.raises(UnsupportedRecord, match=f"Debezium's {name} connector"):
         assembled(events_of([row]), TABLES)
+    assert assembled(events_of([row]), {"shop": [PARENT]}, also=[row.topic]) == events_of([row])
 
 
 @pytest.mark.parametrize("foreign", ["file=mysql-bin.000003,pos=4", "00000025:00000d08:0025", "571"])
@@ -318,6 +385,7 @@ def test_transaction_ids_of_other_connectors_are_refused(shop, foreign):
     begin = rewritten(stream(shop, commits_of([]), 1)[0], lambda value: value | {"id": foreign})
     with pytest.raises(UnsupportedRecord, match="Only the PostgreSQL connector"):
         assembled(events_of([begin]), TABLES)
+    assert assembled(events_of([begin]), {"bank": [PARENT]}, also=[begin.topic]) == events_of([begin])
 
 
 def test_memory_is_bounded_while_transactions_and_events_wait(shop, monkeypatch):
@@ -333,11 +401,13 @@ def test_memory_is_bounded_while_transactions_and_events_wait(shop, monkeypatch)
     monkeypatch.setattr(backlog, "_LEAST_HELD", 50)
     with pytest.raises(to.LimitExceeded, match=r"held back by shop:1: public\.child has 0 of 1"):
         assembled(events[:-1], TABLES, also=["clicks"], max_memory_bytes=5_000)
+    assert len(assembled(events, TABLES, also=["clicks"], max_memory_bytes=50_000)) == 121
 
 
 def test_an_unusable_spill_directory_is_named(tmp_path):
     with pytest.raises(to.EnvironmentProblem, match=r"absent.*spill_dir"):
         Spill(tmp_path / "absent").check()
+    assert list(Spill(tmp_path).write([1, 2], 100)) == [1, 2]
 
 
 def test_a_version_1_cursor_is_read_and_a_later_one_is_refused():
@@ -359,6 +429,13 @@ def test_a_version_1_cursor_is_read_and_a_later_one_is_refused():
         ({"tables": {"shop": ["orders"]}}, "public.orders"),
         ({"also": ["shop.public.parent"]}, "chosen twice"),
         ({"skip": "shop:1"}, "Invalid skip"),
+        ({"exclude": ["public.child"]}, "Nothing to exclude"),
+        ({"tables": {"shop": ["*"]}, "exclude": ["child"]}, "public.child"),
+        ({"resync": True}, "not a time"),
+        ({"resync": datetime.fromisoformat("2020-01-01")}, "not a time with a zone"),
+        ({"resync": datetime(9000, 1, 1, tzinfo=UTC)}, "in the future"),
+        ({"resync": {"bank": datetime(2020, 1, 1, tzinfo=UTC)}}, "unknown prefix"),
+        ({"resync": datetime(2020, 1, 1, tzinfo=UTC), "skip": ["shop:snapshot"]}, "Remove shop:snapshot"),
         ({"start": "now"}, "inside a transaction"),
         ({"start": "earliest", "standby": True}, "standby cannot have a start"),
         ({"on_lost": "skip"}, "omit or reorder"),

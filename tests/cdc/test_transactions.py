@@ -4,12 +4,14 @@ import logging
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import UTC, datetime
 
 import pytest
 import sqlalchemy
 from debezium import model
 from debezium.checker import check, expected_changes
-from debezium.published import WAIT_S, poll_until, published, take
+from debezium.published import WAIT_S, delete_records, poll_until, published, take
+from debezium.scripted import Script, contents
 
 import totalorder as to
 from totalorder.cdc import Cursor, IncompleteTransaction, Transaction, Transactions, transactions, watch
@@ -171,6 +173,43 @@ def test_a_transaction_may_exceed_the_limit_on_unacknowledged_events(source, mon
     with source.stream(max_buffered=20, max_memory_bytes=100_000) as stream:
         (transaction,) = take(stream, 1)
     assert [change[:5] for change in transaction.changes] == expected_changes(commit, model.TABLES)
+
+
+@pytest.mark.parametrize(("live", "has_events"), [(False, False), (True, False), (False, True)])
+def test_a_resync_passes_deleted_records_and_continues_without_its_argument(source, live, has_events):
+    script = Script(source.connector)
+    options = {"tables": {source.name: ["*"]}, "live": live, "also": [source.clicks] * has_events}
+    source.send(script.insert(parent=[1]))
+    with source.stream(**options) as stream:
+        stream.ack(take(stream, 1))
+    source.send(script.insert(parent=[2]))
+    with source.stream(id="stamped") as stream:
+        take(stream, 2)
+    delete_records(source.servers, source.topics)
+    with pytest.raises(to.EventsLost, match="--resync TIME") as caught, source.stream(**options) as stream:
+        take(stream, 1)
+    time, start = datetime.now(UTC), "earliest" if 'start="earliest"' in caught.value.remedy else "saved"
+    with source.stream(resync=time, start=start, **options) as stream:
+        assert stream.awaits_snapshot
+    source.connector.now_ms = round(time.timestamp() * 1000)
+    source.send(script.insert(parent=[3]) + script.snapshot(parent=[1, 2, 3]) + script.insert(child=[4]))
+    with source.stream(**options) as stream:
+        stream.ack(items := take(stream, 2))
+    source.send(script.insert(child=[5]))
+    with source.stream(resync=time, **options) as stream:
+        assert contents(items + take(stream, 1)) == {"parent": [1, 2, 3], "child": [4, 5]}
+
+
+@pytest.mark.parametrize("live", [False, True])
+def test_a_cursor_of_the_last_release_continues_under_a_wildcard(source, live):
+    script = Script(source.connector)
+    with source.stream(tables={source.name: [model.PARENT]}, live=live) as stream:
+        source.send(script.insert(parent=[1]))
+        (first,) = take(stream, 1)
+        cursor = Cursor(position=stream.cursor_after(first).position, marks={f"commit/{source.name}": first.lsn})
+    source.send(script.insert(parent=[2], child=[3]))
+    with source.stream(tables={source.name: ["*"]}, live=live, start=cursor, require_snapshot=True) as stream:
+        assert contents(take(stream, 1)) == {"parent": [2], "child": [3]}
 
 
 def test_unsuitable_topics_are_refused_together(broker, kafka_admin, unique_name):

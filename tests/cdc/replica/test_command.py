@@ -79,7 +79,8 @@ class Shop:
         self._send("transaction", {"id": end["id"]}, end)
         return f"{self._name}:{xid}"
 
-    def apply(self, *flags):
+    def apply(self, *flags, adopt=True):
+        flags += ("--adopt",) * adopt
         words = ["--prefix", self._name, "--id", "replica", "--to", f"sqlite:///{self.file}", *map(str, flags)]
         command = [sys.executable, "-m", "totalorder.cli", "cdc", "apply", "-d", self._name, "-b", self._servers]
         process = self._stack.enter_context(subprocess.Popen([*command, *words], stderr=subprocess.PIPE, text=True))
@@ -142,6 +143,29 @@ def test_avro_records_are_applied(shop):
         shop.insert(id=1, price=Decimal("-12.34"))
         shop.until(shop.apply("--schema-registry", shop.registry.url), [1])
     assert sql(shop.file, "SELECT price FROM orders") == [(-12.34,)]
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_a_replica_without_a_snapshot_waits_until_it_is_started_with_adopt(shop):
+    shop.insert(id=1)
+    waiting = shop.apply("--metrics-port", port := free_port(), adopt=False)
+    wait_until(lambda: readiness(port) == "waiting for a snapshot", "the process waits", bound_s=BOUND_S)
+    passed = "SELECT 1 FROM totalorder_cursors WHERE state LIKE '%sent/%'"
+    wait_until(lambda: sql(shop.file, passed), "the cursor passes the transaction", bound_s=BOUND_S)
+    waiting.terminate()
+    assert "give --adopt" in waiting.stderr.read()
+    assert sql(shop.file, "SELECT id FROM orders") == []
+    shop.until(shop.apply(), [1])
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_tables_with_rows_are_adopted_as_the_error_advises(shop):
+    sql(shop.file, "INSERT INTO orders VALUES (1, 2)")
+    shop.insert(id=2)
+    assert "give --adopt" in shop.apply(adopt=False).communicate(timeout=BOUND_S)[1]
+    shop.until(shop.apply(), [1, 2])
 
 
 def test_a_new_id_refuses_tables_with_rows(tmp_path, capsys):

@@ -104,6 +104,7 @@ class Run:
 
     def start_applier(self, name, *flags):
         flags += ("--live",) * (name == "three")
+        flags += tuple(f"--table={table}" for table in THREE if name != "whole")
         url = f"sqlite:///{self.sqlite_file}" if name == "file" else None
         self.appliers[name] = self.shop.start_applier(name, *flags, url=url)
 

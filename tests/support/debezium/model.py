@@ -17,7 +17,7 @@ from totalorder import Event, Position
 PARENT, CHILD, KEYLESS = TABLES = ("public.parent", "public.child", "public.keyless")
 PARTITIONS = 3
 PLACEHOLDER = "__debezium_unavailable_value"
-START_MS = 1_800_000_000_000
+START_MS = 1_700_000_000_000
 ORIGIN = Position("model", "log", 0)
 
 

@@ -4,6 +4,8 @@ import time
 from contextlib import contextmanager
 from random import Random
 
+from confluent_kafka import OFFSET_END, TopicPartition
+from confluent_kafka.admin import AdminClient
 from harness.thread_sequencer import ThreadSequencer
 from waiting import wait_until
 
@@ -74,6 +76,15 @@ def published(broker, admin, name, *, seed=1, commits=30):
     sequencer = source.sequencer = ThreadSequencer(source.servers, name, source.topics)
     with sequencer, clients.producer(source.servers) as source.producer:
         yield source
+
+
+def delete_records(servers, topics):
+    """Empty topics, as retention would."""
+    admin = AdminClient({"bootstrap.servers": servers})
+    known = admin.list_topics(timeout=WAIT_S).topics
+    ends = [TopicPartition(topic, number, OFFSET_END) for topic in topics for number in known[topic].partitions]
+    for future in admin.delete_records(ends).values():
+        future.result(WAIT_S)
 
 
 def poll_until(stream, condition, handle=None):

@@ -43,9 +43,34 @@ def run(
             "--table", metavar="SCHEMA.TABLE", help="A table to replicate. Repeatable.  [default: all of the target]"
         ),
     ] = None,
+    exclude: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--exclude-table",
+            metavar="SCHEMA.TABLE",
+            help="A table to leave out, with its partitions. * matches any text. Repeatable.",
+        ),
+    ] = None,
+    exclude_columns: Annotated[
+        list[str] | None,
+        typer.Option("--exclude-column", metavar="SCHEMA.TABLE.COLUMN", help="A column to leave out. Repeatable."),
+    ] = None,
     adopt: Annotated[
-        bool, typer.Option("--adopt", help="Let a new id start on tables that have rows. A snapshot replaces them.")
+        bool,
+        typer.Option(
+            "--adopt",
+            help="Let a new id start from the target's rows. A snapshot replaces them, but none is awaited.",
+        ),
     ] = False,
+    resync: Annotated[
+        str | None,
+        typer.Option(
+            "--resync",
+            metavar="TIME",
+            help="Discard everything up to the first complete snapshot that started after this time, such as "
+            "2026-05-04T09:30:00Z. It has no effect once that snapshot is loaded.",
+        ),
+    ] = None,
     foreign_keys: Annotated[
         bool,
         typer.Option(
@@ -98,6 +123,7 @@ def run(
     """Runs until a signal or an error. Stopping at any moment loses nothing and applies nothing twice."""
     require("cdc")
     from totalorder.cdc.replica.applier import Applier
+    from totalorder.cdc.resync import parse_time
     from totalorder.control_keys import read_keys
     from totalorder.monitoring.server import serving
 
@@ -105,6 +131,8 @@ def run(
         to,
         prefix,
         tables=tables or (),
+        exclude=exclude or (),
+        exclude_columns=exclude_columns or (),
         adopt=adopt,
         foreign_keys=foreign_keys,
         id=id,
@@ -113,6 +141,7 @@ def run(
         kafka=kafka_settings(kafka),
         control_key=read_keys(control_key_file)[0] if control_key_file else None,
         skip=skip or (),
+        resync=None if resync is None else parse_time(resync),
         live=live,
         standby=standby,
         lease_s=lease_s,
