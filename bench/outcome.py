@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, TypeVar
@@ -79,9 +79,11 @@ class Request:
         say: The progress callback.
         out: The directory for plots and data, which is created when first needed.
         beside: The Python of another installation, for benchmarks that can compare with one.
+        flags: The flags that only this benchmark has, as far as they were given.
     """
 
     size: Size
     say: Say
     out: Path
     beside: Path | None = None
+    flags: Mapping[str, Any] = field(default_factory=dict)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, Consumer, Producer, TopicPartition
 
-from totalorder.bench.live.load import _note
+from totalorder.bench.live.load import note_arrivals
 from totalorder.jars import jar_paths
 from totalorder.java import find_java
 from totalorder.subscriber import Reader
@@ -97,7 +97,9 @@ def bare_loop(_: Connection, servers: str, topics: Sequence[str], to: str) -> No
 def receive_live(pipe: Connection, servers: str, topics: Sequence[str], domain: str) -> None:
     """Receives the topics with a live Reader."""
     with Reader(topics, domain=domain, bootstrap_servers=servers, start="now", live=True, client="confluent") as reader:
-        _note(pipe, lambda: [value for value in reader.poll_batch(_AT_ONCE, _POLL_S).value if value is not None])
+        note_arrivals(
+            pipe, lambda: [value for value in reader.poll_batch(_AT_ONCE, _POLL_S).value if value is not None]
+        )
 
 
 def receive_exported(pipe: Connection, servers: str, topic: str, isolation: str) -> None:
@@ -110,4 +112,4 @@ def receive_exported(pipe: Connection, servers: str, topic: str, isolation: str)
         came = [] if first is None else [first, *consumer.consume(_AT_ONCE, 0)]
         return [value for record in came if record.error() is None and (value := record.value()) is not None]
 
-    _note(pipe, values)
+    note_arrivals(pipe, values)

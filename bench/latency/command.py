@@ -15,29 +15,19 @@ import numpy as np
 import psutil
 
 from totalorder.bench.job.command import delays_between, percentiles_ms
-from totalorder.bench.live.load import (
-    Floats,
-    Receiver,
-    Worker,
-    publish_paced,
-    receive_live,
-    receive_ordered,
-    receive_plain,
-)
+from totalorder.bench.live.load import Floats, Receiver
 from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
-from totalorder.broker import LocalBroker
-from totalorder.demo.processes import Process, Processes
-from totalorder.demo.run import SEQUENCER_READY
+from totalorder.bench.rates.deployment import Deployment, deployed
+from totalorder.bench.rates.producer import JavaProducer
+from totalorder.bench.rates.ramp import arrivals
+from totalorder.bench.rates.readers import receive
+from totalorder.demo.processes import Process
 from totalorder.errors import Error
 from totalorder.java import SHORT_RUN
 from totalorder.kafka.factory import CLIENTS, Client
-from totalorder.kafka.kafka_python.clients import admin
 from totalorder.streaming.standby import READY as SAMPLER_READY
-from totalorder.subscriber import Subscriber
 
-TOPICS = ("a", "b", "c", "d")
-DOMAIN = "bench"
-_START_S, _ARRIVAL_S, _END_S = 300.0, 120.0, 60.0
+_PARTITIONS = 4
 _PLAIN, _LIVE = "plain", ("live-1", "live-2")
 _READERS, _READERS_RATE = (1, 6), 500
 _SPARING = ("--trigger-ms", "5000", "--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}")
@@ -67,88 +57,65 @@ def run(request: Request) -> Outcome:
     """Measures with the job running, while it is killed and restarted, with the standby alone, and with neither."""
     plan = Plan.of(request.size)
     request.say("Starting a broker, the job and a standby sampler")
-    with LocalBroker() as broker, Processes("totalorder.bench.latency.worker") as processes:
-        data = _Run(plan, broker.bootstrap_servers, processes, request.say).measured()
+    with deployed(_PARTITIONS) as deployment, JavaProducer(deployment.servers) as producer:
+        data = _Run(plan, deployment, producer, request.say).measured()
     return Outcome(data=data, tables=tables(data))
 
 
 class _Run:
     """The phases of one run."""
 
-    def __init__(self, plan: Plan, servers: str, processes: Processes, say: Say) -> None:
-        self._plan, self._servers, self._processes, self._say = plan, servers, processes, say
+    def __init__(self, plan: Plan, deployment: Deployment, producer: JavaProducer, say: Say) -> None:
+        self._plan, self._deployment, self._producer, self._say = plan, deployment, producer, say
         self._delays: dict[tuple[str, int, str], list[Floats]] = {}
         """The latencies by case, rate and kind of receiver."""
         self._cpu: dict[tuple[str, int, str], list[float]] = {}
         """The share of a core that each receiver took in each phase, by the same keys."""
         self._receivers: dict[str, Receiver] = {}
-        self._sent = self._started = 0
+        self._sent = 0
 
     def measured(self) -> dict[str, Any]:
         """Runs all phases and returns the JSON output."""
         plan = self._plan
-        with admin(self._servers) as client:
-            client.create_topics({name: {"num_partitions": 1} for name in TOPICS})
-            client.wait_for_topics(TOPICS)
-        job = self._start_job()
-        sampler = self._start("sample", SAMPLER_READY)
+        job = self._deployment.start_job()
+        sampler = self._deployment.start("sample", SAMPLER_READY)
         for number, client_name in enumerate(CLIENTS[::-1]):
             with self._receiving(client_name):
                 self._publish(plan.rates[-1], plan.warm_up_s if number == 0 else plan.phase_s / 4)
                 self._phases(client_name, plan.rates)
         idle = {"job": self._idle(job), "passive_standby": self._idle(sampler)}
-        self._stop(job)
-        job = self._start_job(*_SPARING)
+        self._deployment.stop(job)
+        job = self._deployment.start_job(*_SPARING)
         for count in _READERS:
             with self._reading(count):
                 self._publish(_READERS_RATE, plan.phase_s)
                 self._phases(f"readers_{count}", [_READERS_RATE])
         with self._receiving("confluent"):
             pause_s, job = self._restart(job)
-            self._stop(job)
+            self._deployment.stop(job)
             self._phases("standby", plan.rates)
         idle["active_standby"] = self._idle(sampler)
-        self._stop(sampler)
+        self._deployment.stop(sampler)
         with self._receiving(None):
             self._phases("nothing", sorted({*plan.rates, _READERS_RATE}))
         return summary(self._delays, self._cpu, idle, pause_s)
 
-    # --- processes ----------------------------------------------------------------------------------------------------
-
-    def _start(self, command: str, ready: str, *more: str) -> Process:
-        self._started += 1
-        arguments = ["--domain", DOMAIN, "--bootstrap-servers", self._servers, *more]
-        process = self._processes.start(f"{command}-{self._started}", command, arguments=arguments)
-        self._processes.until(lambda: ready in process.log_text(), what=f"Starting {command}", timeout_s=_START_S)
-        return process
-
-    def _start_job(self, *more: str) -> Process:
-        folder = str(self._processes.folder / "checkpoint")
-        return self._start("sequence", SEQUENCER_READY, "--topics", ",".join(TOPICS), "--checkpoint-dir", folder, *more)
-
-    def _stop(self, process: Process) -> None:
-        process.terminate()
-        self._processes.dismiss([process], timeout_s=_END_S)
-
     def _receiving(self, client: Client | None) -> ExitStack:
         """Starts a plain consumer, and two new live subscribers with this client."""
         with ExitStack() as stack:
-            self._receivers = {_PLAIN: stack.enter_context(Receiver(receive_plain, self._servers, TOPICS))}
+            self._receivers = {_PLAIN: stack.enter_context(Receiver(receive, self._deployment.reading("plain")))}
             for name in _LIVE if client else ():
-                self._started += 1
-                arguments = (self._servers, TOPICS, DOMAIN, client, True, f"{name}-{self._started}")
-                self._receivers[name] = stack.enter_context(Receiver(receive_ordered, *arguments))
+                reading = self._deployment.reading("subscriber", client)
+                self._receivers[name] = stack.enter_context(Receiver(receive, reading))
             self._sent = 0
             return stack.pop_all()
 
     def _reading(self, count: int) -> ExitStack:
         """Starts a plain consumer and a number of live Readers, which begin after the last stamp."""
-        Subscriber(  # Its grant comes after all earlier events.
-            TOPICS, id=f"barrier-{count}", domain=DOMAIN, bootstrap_servers=self._servers, start_timeout_s=_START_S
-        ).close()
+        self._deployment.wait_until_stamped()
         with self._receiving(None) as stack:
             for number in range(1, count + 1):
-                reader = Receiver(receive_live, self._servers, TOPICS, DOMAIN)
+                reader = Receiver(receive, self._deployment.reading("live", "confluent"))
                 self._receivers[f"live-{number}"] = stack.enter_context(reader)
             return stack.pop_all()
 
@@ -159,14 +126,10 @@ class _Run:
     ) -> tuple[float, dict[str, Floats]]:
         """Publishes events. Returns the start time, and each receiver's rows so far once all have arrived."""
         started = time.time()
-        with Worker(publish_paced, self._servers, TOPICS, rate, seconds) as publisher:
-            meanwhile()
-            if not publisher.ended(3 * seconds + _ARRIVAL_S):
-                raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
-        self._sent += round(rate * seconds)
-        rows = {name: receiver.all_of(self._sent, _ARRIVAL_S) for name, receiver in self._receivers.items()}
-        if short := [name for name, found in rows.items() if len(found) != self._sent]:
-            raise Error(f"Events missing or repeated: {short[0]} has {len(rows[short[0]])} of {self._sent}")
+        self._producer.start(self._deployment.topics, self._deployment.each, rate, round(rate * seconds))
+        meanwhile()
+        self._sent += self._producer.finish().events
+        rows = arrivals(self._receivers, self._sent)
         if _LIVE[1] in rows and not np.array_equal(rows[_LIVE[0]][:, 0], rows[_LIVE[1]][:, 0]):
             raise Error("The live subscribers disagree on the order", remedy="Please report this as a bug")
         return started, rows
@@ -196,8 +159,8 @@ class _Run:
 
         def restart() -> None:
             time.sleep(2)
-            self._processes.crash(job)
-            jobs.append(self._start_job())
+            self._deployment.processes.crash(job)
+            jobs.append(self._deployment.start_job())
 
         started, rows = self._publish(rate, 4 + 3 * self._plan.phase_s, restart)
         return max(longest_pause_s(rows[name], started) for name in _LIVE), jobs[0]

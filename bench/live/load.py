@@ -7,9 +7,9 @@ import random
 import signal
 import struct
 import time
+from array import array
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
-from statistics import median
 from types import TracebackType
 from typing import Any, Self
 
@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from totalorder.errors import EnvironmentProblem, Error
 from totalorder.kafka.factory import Client
-from totalorder.subscriber import Reader, Subscriber
+from totalorder.subscriber import Subscriber
 
 Floats = npt.NDArray[np.float64]
 VALUE_BYTES = 200
@@ -94,31 +94,21 @@ def publish_backlog(_: Connection, servers: str, topics: Sequence[str], keys: Se
     _flush(producer)
 
 
-def publish_paced(
-    pipe: Connection, servers: str, topics: Sequence[str], rate: int, seconds: float, partitions: int = 1
-) -> None:
-    """Publishes events at a steady rate, round-robin over the topics and their partitions.
+def publish_paced(_: Connection, servers: str, topics: Sequence[str], rate: int, seconds: float) -> None:
+    """Publishes events at a steady rate, round-robin over the topics.
 
     Each value starts with its send time. Pacing is accurate to 1 ms, because waking up for every event would take a
-    tenth of a core from the system under test. At the end, sends the median seconds to acknowledgement over the pipe.
+    tenth of a core from the system under test.
     """
     producer, padding = fast_producer(servers), _padding()
     started = time.time()
-    acknowledged_s: list[float] = []
-
-    def acknowledged(_: object, record: Any) -> None:
-        acknowledged_s.append(time.time() - _SENT.unpack_from(record.value())[0])
-
     for number in range(round(rate * seconds)):
         producer.poll(0)
         pause_s = started + number / rate - time.time()
         if pause_s > _GRAIN_S:
             time.sleep(pause_s)
-        turn, topic = divmod(number, len(topics))
-        value = _SENT.pack(time.time()) + padding[number % len(padding)]
-        _send(producer, topics[topic], value, 0, partition=turn % partitions, on_delivery=acknowledged)
+        _send(producer, topics[number % len(topics)], _SENT.pack(time.time()) + padding[number % len(padding)], 0)
     _flush(producer)
-    pipe.send(median(acknowledged_s))
 
 
 def _padding() -> list[bytes]:
@@ -140,20 +130,10 @@ def fast_producer(servers: str, **more: object) -> Any:
     return Producer({"bootstrap.servers": servers, "queue.buffering.max.messages": 1_000_000, **more})
 
 
-def _send(
-    producer: Any,
-    topic: str,
-    value: bytes,
-    timestamp_ms: int,
-    key: str | None = None,
-    partition: int = 0,
-    on_delivery: Callable[..., None] | None = None,
-) -> None:
+def _send(producer: Any, topic: str, value: bytes, timestamp_ms: int, key: str | None = None) -> None:
     while True:
         try:
-            producer.produce(
-                topic, value=value, key=key, partition=partition, timestamp=timestamp_ms, on_delivery=on_delivery
-            )
+            producer.produce(topic, value=value, key=key, partition=0, timestamp=timestamp_ms)
             return
         except BufferError:
             producer.poll(_POLL_S)
@@ -196,13 +176,13 @@ class Receiver(Worker):
         return rows
 
 
-def receive_plain(pipe: Connection, servers: str, topics: Sequence[str], partitions: int = 1) -> None:
+def receive_plain(pipe: Connection, servers: str, topics: Sequence[str]) -> None:
     """Reads topics as fast as a plain consumer can."""
     from confluent_kafka import Consumer, TopicPartition
 
     settings = {"bootstrap.servers": servers, "group.id": "bench", "enable.auto.commit": "false"}
     consumer = Consumer(settings | {"fetch.wait.max.ms": "5"})
-    sources = [TopicPartition(topic, partition) for topic in topics for partition in range(partitions)]
+    sources = [TopicPartition(topic, 0) for topic in topics]
     for source in sources:
         _, source.offset = consumer.get_watermark_offsets(source, timeout=READY_TIMEOUT_S)
     consumer.assign(sources)
@@ -212,7 +192,7 @@ def receive_plain(pipe: Connection, servers: str, topics: Sequence[str], partiti
         came = [] if first is None else [first, *consumer.consume(_AT_ONCE, 0)]
         return [value for record in came if record.error() is None and (value := record.value()) is not None]
 
-    _note(pipe, values)
+    note_arrivals(pipe, values)
 
 
 def receive_ordered(
@@ -222,7 +202,6 @@ def receive_ordered(
     domain: str,
     client: Client = "confluent",
     live: bool = False,
-    name: str = "bench",
 ) -> None:
     """Receives the topics with a Subscriber that polls batches, like the plain consumer.
 
@@ -230,7 +209,7 @@ def receive_ordered(
     """
     with Subscriber(
         topics,
-        id=name,
+        id="bench",
         live=live,
         domain=domain,
         bootstrap_servers=servers,
@@ -244,33 +223,26 @@ def receive_ordered(
             subscriber.ack(batch)
             return [value for value in batch.value if value is not None]
 
-        _note(pipe, values)
+        note_arrivals(pipe, values)
 
 
-def receive_live(
-    pipe: Connection, servers: str, topics: Sequence[str], domain: str, client: Client = "confluent"
-) -> None:
-    """Receives the topics with a live Reader that polls batches."""
-    with Reader(topics, start="now", live=True, domain=domain, bootstrap_servers=servers, client=client) as reader:
-        _note(pipe, lambda: [value for value in reader.poll_batch(_AT_ONCE, _POLL_S).value if value is not None])
-
-
-def _note(pipe: Connection, values: Callable[[], list[bytes]]) -> None:
+def note_arrivals(pipe: Connection, values: Callable[[], Sequence[bytes]]) -> None:
     """Records each value's arrival time until the parent closes the pipe.
 
     Responds to each request with all rows so far, once the expected number has arrived or the request has timed out.
     """
     gc.freeze()  # Otherwise a collection scans all imported objects, which takes 0.1 s on busy cores.
     pipe.send("ready")
-    rows: list[tuple[float, float]] = []
+    sent, received = array("d"), array("d")
     expected, deadline, check_at = None, float("inf"), 0.0
     with contextlib.suppress(EOFError, ConnectionError):
         while True:
             found = values()
             now = time.time()
-            rows.extend((_SENT.unpack_from(value)[0], now) for value in found)
-            if expected is not None and (len(rows) >= expected or time.monotonic() >= deadline):
-                pipe.send(np.array(rows).reshape(-1, 2))
+            sent.extend([_SENT.unpack_from(value)[0] for value in found])
+            received.extend([now] * len(found))
+            if expected is not None and (len(sent) >= expected or time.monotonic() >= deadline):
+                pipe.send(np.column_stack((sent, received)))
                 expected = None
             if expected is None and now >= check_at:
                 check_at = now + _POLL_S

@@ -7,7 +7,7 @@ to catch up. If it does not, the benchmark reports that and skips its higher rat
 import math
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -15,21 +15,17 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.bench.job.command import delays_between
 from totalorder.bench.live.cluster import Cluster, copy_of
-from totalorder.bench.live.load import Receiver, Worker, publish_paced, receive_ordered, receive_plain
+from totalorder.bench.live.load import Receiver
 from totalorder.bench.live.memory import memory_of
 from totalorder.bench.live.progress import BatchTimes
 from totalorder.bench.outcome import Outcome, Request, Say, Size, write_page
 from totalorder.bench.partitions.page import KINDS, Measured, Phase, page, summary, tables
+from totalorder.bench.rates.producer import JavaProducer
+from totalorder.bench.rates.readers import Reading, receive
 from totalorder.config import Settings
 from totalorder.errors import Error
 
 MOST_IN_TOPIC = 64
-_INDEXED_EVENTS = 20
-"""The number of events after which a broker writes a partition's first index entry. That write takes milliseconds and
-happens once, but a thousand partitions that reach it together stall the broker for half a minute."""
-_FILL_RATE = 2_000
-_LOOK_S = 0.2
-_BUSY_S = 60.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,38 +126,31 @@ def run(request: Request) -> Outcome:
     layouts = plan.layouts
     found = {layout.name: {kind: Measured() for kind in KINDS} for layout in layouts}
     request.say("Starting a broker and Spark")
-    with Cluster(layouts[0].topics, partitions=layouts[0].each) as cluster:
+    with Cluster(layouts[0].topics, partitions=layouts[0].each) as cluster, JavaProducer(cluster.servers) as producer:
         for layout in layouts[1:]:
             cluster.make_topics([*layout.topics, *map(copy_of, layout.topics)], layout.each)
         for kind in KINDS:
             request.say(f"Warming up, {KINDS[kind]}: {plan.warm_up_s:g} s at {plan.rates[0]} events/s")
-            _Turn(cluster, plan, layouts[0], kind, request.say).warm_up()
+            _Turn(cluster, producer, plan, layouts[0], kind, request.say).warm_up()
         for layout in layouts:
-            _fill(cluster, layout)
+            topics, each = layout.load
+            producer.prime(topics, each)
+            producer.prime([copy_of(topic) for topic in topics], layout.each)
             for kind in KINDS:
-                _Turn(cluster, plan, layout, kind, request.say).run(found[layout.name][kind])
+                _Turn(cluster, producer, plan, layout, kind, request.say).run(found[layout.name][kind])
     data = summary(plan.rates, found)
     write = partial(write_page, request.out, "partitions", data, page(data))
     return Outcome(data=data, tables=tables(data), write=write)
 
 
-def _fill(cluster: Cluster, layout: Layout) -> None:
-    """Publishes unmeasured events, so that the broker writes the first index entries before any query starts."""
-    topics, partitions = layout.load
-    seconds = _INDEXED_EVENTS * len(topics) * partitions / _FILL_RATE
-    for names in (topics, tuple(map(copy_of, topics))):
-        with Worker(publish_paced, cluster.servers, names, _FILL_RATE, seconds, partitions) as publisher:
-            if not publisher.ended(3 * seconds + _BUSY_S):
-                raise Error(
-                    f"Publisher cannot keep up: {layout.name} partitions", remedy="Try again on an idle machine"
-                )
-
-
 class _Turn:
-    """One trial of one query on one layout, with a receiver and a publisher for each rate."""
+    """One trial of one query on one layout, with one receiver for all rates."""
 
-    def __init__(self, cluster: Cluster, plan: Plan, layout: Layout, kind: str, say: Say) -> None:
+    def __init__(
+        self, cluster: Cluster, producer: JavaProducer, plan: Plan, layout: Layout, kind: str, say: Say
+    ) -> None:
         self._cluster = cluster
+        self._producer = producer
         self._plan = plan
         self._layout = layout
         self._kind = kind
@@ -213,9 +202,10 @@ class _Turn:
 
     def _receiver(self, domain: str) -> Receiver:
         layout, servers = self._layout, self._cluster.servers
-        if self._kind == "job":
-            return Receiver(receive_ordered, servers, layout.topics, domain)
-        return Receiver(receive_plain, servers, [copy_of(topic) for topic in layout.topics], layout.each)
+        is_job = self._kind == "job"
+        way, topics = ("stamps-subscriber", layout.topics) if is_job else ("plain", tuple(map(copy_of, layout.topics)))
+        reading = Reading(way=way, servers=servers, topics=topics, each=layout.each, domain=domain, client="confluent")
+        return Receiver(receive, reading)
 
     def _phase(self, query: StreamingQuery, receiver: Receiver, rate: int, seconds: float) -> Phase:
         times = BatchTimes(query)
@@ -233,12 +223,12 @@ class _Turn:
 
     def _publish(self, times: BatchTimes, rate: int, seconds: float) -> float:
         """Publishes for `seconds` and returns the median time to the broker's acknowledgement, in seconds."""
-        (topics, partitions), deadline = self._layout.load, time.monotonic() + 3 * seconds + _BUSY_S
-        arguments = (self._cluster.servers, topics, rate, seconds, partitions)
-        with Worker(publish_paced, *arguments) as publisher:
-            while not publisher.ended(_LOOK_S):
+        self._producer.start(*self._layout.load, rate, round(rate * seconds))
+
+        def collect() -> None:
+            with suppress(Error):  # The producer must finish before the next trial. `_phase` reports a failed query.
                 times.look()
-                if time.monotonic() > deadline:
-                    raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
-            self._sent += round(rate * seconds)
-            return float(publisher.hear("publish", _LOOK_S))
+
+        published = self._producer.finish(collect)
+        self._sent += published.events
+        return published.acknowledged_s

@@ -18,16 +18,16 @@ _HEAD = """# Partitions
 
 This benchmark measures how the number of event partitions affects latency. It runs the job and two stateless Spark
 baselines ([ADR 12](../adr/0012-two-copies.md)) alternately, in one Spark session against one local broker. Topics have
-up to 64 partitions each, and events of 200 random bytes go to the partitions in rotation. The last layout writes to
+up to 64 partitions each, and keyed events of 200 bytes go to the partitions in rotation. The last layout writes to
 only a few partitions, to show the cost of idle ones.
 
 Latency is measured as on the [job's page](job.md), from the producer's call to delivery. A plain consumer reads from
-the baselines, and a `Subscriber` of all topics reads from the job and acknowledges each event. *Behind* means that some
+the baselines, and a `Subscriber` of all topics reads from the job and acknowledges each batch. *Behind* means that some
 events had not arrived by the deadline, and gives the share that had. Higher rates are then skipped (-).
 
 With default settings, Spark's Kafka source polls each drained partition for 0.5 s in turn, which dominates the
-baseline's batches. The publisher uses librdkafka, which sends one request per partition. With many partitions that is
-one request per event. If the broker cannot keep up, all latencies reflect the publisher's queue.
+baseline's batches. The publisher is Java's producer without compression, as in [`bench rates`](rates.md), which covers
+live delivery. If the broker cannot keep up, all latencies reflect the publisher's queue.
 """
 
 _MEMORY = """## Memory

@@ -5,22 +5,17 @@ import multiprocessing
 import os
 import struct
 import threading
-from collections.abc import Callable
-from contextlib import closing
 
 import numpy as np
 import pytest
-from kafka import TopicPartition
 from waiting import wait_until
 
-from totalorder.bench.live.load import Receiver, Worker, _note, publish_paced, receive_plain
+from totalorder.bench.live.load import note_arrivals
 from totalorder.bench.live.memory import Memory, descendants
 from totalorder.bench.live.progress import WHOLE, BatchTime
 from totalorder.bench.outcome import Size
 from totalorder.bench.partitions.command import Layout, Plan
 from totalorder.bench.partitions.page import KINDS, Measured, Phase, page, summary, tables
-from totalorder.broker import LocalBroker
-from totalorder.kafka.kafka_python import clients as kafka_clients
 
 _BOUND_S = 30.0
 
@@ -122,7 +117,7 @@ def test_a_layout_of_which_nothing_was_seen_has_a_row_of_dashes() -> None:
 def test_a_receiver_may_be_asked_again_and_ends_when_nobody_listens() -> None:
     ours, theirs = multiprocessing.Pipe()
     left = iter([[struct.pack("<d", float(number))] for number in (0, 1, 2, 0, 1, 2)])
-    thread = threading.Thread(target=_note, args=(theirs, lambda: next(left, [])), daemon=True)
+    thread = threading.Thread(target=note_arrivals, args=(theirs, lambda: next(left, [])), daemon=True)
     thread.start()
     assert ours.recv() == "ready"
     ours.send((2, _BOUND_S))
@@ -133,15 +128,3 @@ def test_a_receiver_may_be_asked_again_and_ends_when_nobody_listens() -> None:
     assert len(ours.recv()) == 6, "the request timed out"
     ours.close()
     wait_until(lambda: not thread.is_alive(), "the receiver ends")
-
-
-def test_a_receiver_says_what_comes_on_any_partition(broker: LocalBroker, new_topic: Callable[..., str]) -> None:
-    topics = [new_topic("copies", partitions=4), new_topic("copies", partitions=4)]
-    with Receiver(receive_plain, broker.bootstrap_servers, topics, 4) as receiver:
-        with Worker(publish_paced, broker.bootstrap_servers, topics, 1_000, 0.08, 4) as publisher:
-            assert publisher.ended(_BOUND_S)
-            assert 0 < publisher.hear("publish", _BOUND_S) < _BOUND_S
-        assert len(receiver.all_of(80, _BOUND_S)) == 80
-    with closing(kafka_clients.consumer(broker.bootstrap_servers)) as consumer:
-        sources = [TopicPartition(topic, partition) for topic in topics for partition in range(4)]
-        assert set(consumer.end_offsets(sources).values()) == {10}

@@ -53,7 +53,7 @@ EXCEPTIONS = {
     "totalorder.streaming.job imports totalorder.cli.app",
     "totalorder.sinks.job imports totalorder.cli.app",
     "totalorder.demo.worker imports totalorder.cli.app",
-    "totalorder.bench.latency.worker imports totalorder.cli.app",
+    "totalorder.bench.rates.worker imports totalorder.cli.app",
     # The edge demo is a program too, and shares the main demo's process supervisor.
     "totalorder.edge.demo.cluster imports totalorder.demo.processes",
     "totalorder.edge.demo.run imports totalorder.demo.processes",

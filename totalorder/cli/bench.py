@@ -3,7 +3,7 @@
 import json
 import signal
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from totalorder.cli.extras import require
+from totalorder.cli.jobs.options import given_flags
 from totalorder.cli.options import on_hangup
 from totalorder.errors import Error, SettingsError
 
@@ -25,6 +26,7 @@ _BENCHMARKS = {
     "kernel": "Stamps per second of the compiled kernel, compared with a Python version.",
     "job": "Throughput and latency of the sequencer job, compared with Spark queries that only copy.",
     "latency": "Live delivery, compared with a plain consumer, and its pause while the job restarts.",
+    "rates": "The highest rate, CPU time and memory of each way of reading, compared with a plain consumer.",
     "bytes": "Broker storage that stamps use per event.",
     "growth": "Cost of an event and of a subscription as topics and subscriptions grow.",
     "shards": "The sequencer job with 1, 2 and 4 shards on separate executors.",
@@ -65,7 +67,7 @@ def register(app: typer.Typer) -> None:
     """Add the group, with one command per benchmark."""
     group = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
     for name, text in _BENCHMARKS.items():
-        group.command(name, help=text)(_command(name))
+        group.command(name, help=text)(_rates if name == "rates" else _command(name))
     app.add_typer(group, name="bench", help="Run benchmarks on this machine (docs/performance/README.md).")
 
 
@@ -86,7 +88,57 @@ def _command(name: str) -> Callable[..., None]:
     return run_writing if name in _WRITING else run
 
 
-def _measure(name: str, out: Path, *, quick: bool, smoke: bool, as_json: bool, beside: Path | None = None) -> None:
+def _rates(
+    quick: Quick = False,
+    smoke: Smoke = False,
+    as_json: Json = False,
+    parts: Annotated[str | None, typer.Option("--parts", metavar="NAME,…", help="Any of backlog and latency.")] = None,
+    ways: Annotated[
+        str | None,
+        typer.Option("--ways", metavar="NAME,…", help="Any of plain, stamps, live, subscriber, iterator and export."),
+    ] = None,
+    partitions: Annotated[
+        str | None, typer.Option("--partitions", metavar="N,…", help="Total numbers of event partitions.")
+    ] = None,
+    compression: Annotated[
+        str | None, typer.Option("--compression", metavar="NAME,…", help="Any of lz4 and none.")
+    ] = None,
+    rates: Annotated[
+        str | None, typer.Option("--rates", metavar="N,…", help="Events per second at which to measure latency.")
+    ] = None,
+    seconds: Annotated[
+        int | None, typer.Option("--seconds", min=1, max=600, metavar="N", help="Duration of each rate.")
+    ] = None,
+    events: Annotated[
+        int | None, typer.Option("--events", min=1, max=10**9, metavar="N", help="Events in the backlog.")
+    ] = None,
+    backlog_rate: Annotated[
+        int | None,
+        typer.Option("--backlog-rate", min=1, metavar="N", help="Events per second at which to publish the backlog."),
+    ] = None,
+    client: Annotated[
+        str | None,
+        typer.Option("--client", metavar="NAME", help="Kafka client of Readers and Subscribers, if not the default."),
+    ] = None,
+    trigger_ms: Annotated[
+        int | None,
+        typer.Option("--trigger-ms", min=0, max=30_000, metavar="N", help="The job's trigger, if not the default."),
+    ] = None,
+) -> None:
+    flags = given_flags(locals(), without=("quick", "smoke", "as_json"))
+    _measure("rates", Path(), quick=quick, smoke=smoke, as_json=as_json, flags=flags)
+
+
+def _measure(
+    name: str,
+    out: Path,
+    *,
+    quick: bool,
+    smoke: bool,
+    as_json: bool,
+    beside: Path | None = None,
+    flags: Mapping[str, object] = {},
+) -> None:
     if quick and smoke:
         raise SettingsError("--quick and --smoke cannot be combined", remedy="Give only one")
     require("bench")
@@ -97,7 +149,7 @@ def _measure(name: str, out: Path, *, quick: bool, smoke: bool, as_json: bool, b
     size = Size.QUICK if quick else Size.SMOKE if smoke else Size.FULL
     module = import_module(f"totalorder.bench.{'job.beside' if beside is not None else f'{name}.command'}")
     with _ended_by_signals():
-        outcome: Outcome = module.run(Request(size=size, say=_say, out=out, beside=beside))
+        outcome: Outcome = module.run(Request(size=size, say=_say, out=out, beside=beside, flags=flags))
     if as_json:
         print(json.dumps(outcome.data), flush=True)
     else:

@@ -1,4 +1,4 @@
-"""Runs a `totalorder` command as a process of the benchmark: `python -m totalorder.bench.latency.worker COMMAND`."""
+"""Runs a `totalorder` command as a process of the benchmark: `python -m totalorder.bench.rates.worker COMMAND`."""
 
 import sys
 

@@ -1,0 +1,105 @@
+"""Measures the CPU time and memory with which each way of reading takes a stamped backlog."""
+
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import psutil
+from kafka import TopicPartition
+from kafka.admin import OffsetSpec
+
+from totalorder.bench.live.load import Worker
+from totalorder.bench.outcome import Say
+from totalorder.bench.rates.deployment import Deployment
+from totalorder.bench.rates.plan import SPARSE_PARTITIONS, Plan
+from totalorder.bench.rates.producer import JavaProducer
+from totalorder.bench.rates.readers import SUBSCRIBING, Cost, Reading, peak_mb, read_backlog
+from totalorder.errors import Error
+from totalorder.kafka.kafka_python.clients import admin
+
+_STALL_S, _CHECK_S = 300.0, 0.05
+
+
+def measure(deployment: Deployment, plan: Plan, compression: str, say: Say) -> list[dict[str, Any]]:
+    """Publishes a backlog to empty topics while the job runs, and returns the figures of each way."""
+    partitions = len(deployment.topics) * deployment.each
+    events, rate = plan.backlog(partitions)
+    baselines = dict.fromkeys(map(_baseline, plan.ways))
+    readings = {way: deployment.reading(way, plan.client, events) for way in (*baselines, *plan.ways)}
+    for way, reading in readings.items():  # Events from before a subscription would cost no receipts.
+        if way in SUBSCRIBING:
+            deployment.subscribe(reading.id)
+        elif way == "export":
+            with deployment.exporting(reading):
+                pass
+    say(f"Publishing a backlog of {events:,} events")
+    with JavaProducer(deployment.servers, compression, batched=partitions < SPARSE_PARTITIONS) as producer:
+        producer.start(deployment.topics, deployment.each, rate, events)
+        producer.finish(deployment.processes.check)
+    deployment.wait_until_stamped()
+    costs = {}
+    for way, reading in readings.items():
+        trial = _export if way == "export" else _read
+        repeats = plan.baseline_trials if way in baselines else 1
+        trials = sorted((trial(deployment, reading) for _ in range(repeats)), key=lambda cost: cost.cpu_s)
+        costs[way] = trials[repeats // 2]
+        say(f"{way}: {costs[way].cpu_s / events * 1e6:.2f} µs per event, {costs[way].peak_mb:.0f} MB")
+    return figures(costs, events)
+
+
+def _baseline(way: str) -> str:
+    return "poll" if way in ("iterator", "poll") else "plain"
+
+
+def _read(deployment: Deployment, reading: Reading) -> Cost:
+    with Worker(read_backlog, reading) as worker:
+        heard: int | Cost = 0
+        while not isinstance(heard, Cost):
+            try:
+                heard = worker.hear(f"{reading.id} has read {heard:,} of {reading.backlog:,} events", _STALL_S)
+            finally:
+                deployment.processes.check()
+    if not heard.is_complete:
+        raise Error(f"Events missing or repeated: {reading.id} on a backlog", remedy="Please report this as a bug")
+    return heard
+
+
+def _export(deployment: Deployment, reading: Reading) -> Cost:
+    with deployment.exporting(reading) as (process, target):
+        usage = psutil.Process(process.pid)
+        started, cpu_s = time.monotonic(), sum(usage.cpu_times()[:2])
+        _wait_until_written(deployment, target)
+        cpu_s, seconds = sum(usage.cpu_times()[:2]) - cpu_s, time.monotonic() - started
+        return replace(_read(deployment, target), cpu_s=cpu_s, seconds=seconds, peak_mb=peak_mb(process.pid))
+
+
+def _wait_until_written(deployment: Deployment, target: Reading) -> None:
+    """Follows a topic's end offsets. They include a few transaction markers, which are negligible."""
+    places = {TopicPartition(target.topics[0], at): OffsetSpec.LATEST for at in range(target.each)}
+    before, deadline = -1, 0.0
+    with admin(target.servers) as client:
+        while (written := sum(end.offset for end in client.list_partition_offsets(places).values())) < target.backlog:
+            deployment.processes.check()
+            if written > before:
+                before, deadline = written, time.monotonic() + _STALL_S
+            elif time.monotonic() > deadline:
+                raise Error(f"The export has stalled after {written:,} of {target.backlog:,} events")
+            time.sleep(_CHECK_S)
+
+
+def figures(costs: Mapping[str, Cost], events: int) -> list[dict[str, Any]]:
+    """Returns each way's figures, with their ratios to those of its baseline."""
+    return [
+        {
+            "way": way,
+            "baseline": _baseline(way),
+            "events": events,
+            "events_per_s": events / cost.seconds,
+            "cpu_us_per_event": cost.cpu_s / events * 1e6,
+            "cpu_ratio": cost.cpu_s / costs[_baseline(way)].cpu_s,
+            "peak_mb": cost.peak_mb,
+            "memory_ratio": cost.peak_mb / costs[_baseline(way)].peak_mb,
+        }
+        for way, cost in costs.items()
+    ]

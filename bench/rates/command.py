@@ -1,0 +1,77 @@
+"""`totalorder bench rates`: compares each way of reading with a plain consumer (docs/performance/rates.md)."""
+
+from collections.abc import Mapping, Sequence
+from itertools import product
+from typing import Any
+
+from totalorder.bench.outcome import Outcome, Request, Size, Table
+from totalorder.bench.rates import backlog, ramp
+from totalorder.bench.rates.deployment import deployed
+from totalorder.bench.rates.plan import Plan
+from totalorder.java import SHORT_RUN
+
+Columns = Sequence[tuple[str, str, int]]
+"""The heading, JSON key and decimal places of each column."""
+_BACKLOG: Columns = (
+    ("events/s", "events_per_s", 0),
+    ("CPU µs", "cpu_us_per_event", 2),
+    ("CPU ratio", "cpu_ratio", 2),
+    ("peak MB", "peak_mb", 0),
+    ("MB ratio", "memory_ratio", 2),
+)
+_STEPS: Columns = (
+    ("events/s", "rate", 0),
+    ("p50", "p50_ms", 1),
+    ("plain", "plain_p50_ms", 1),
+    ("p99", "p99_ms", 0),
+    ("plain", "plain_p99_ms", 0),
+    ("behind", "behind", 0),
+)
+_HIGHEST: Columns = (
+    ("keeps up", "highest_rate", 0),
+    ("p50 within twice plain + 25 ms", "highest_rate_within_bound", 0),
+)
+
+
+def run(request: Request) -> Outcome:
+    """Measures each number of partitions and each compression with a new broker and job."""
+    plan = Plan.of(request.size, request.flags)
+    flags = [] if plan.trigger_ms is None else ["--trigger-ms", str(plan.trigger_ms)]
+    if request.size is Size.SMOKE:
+        flags += ["--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}"]
+    data: dict[str, Any] = {"client": plan.client, "trigger_ms": plan.trigger_ms, "backlog": [], "latency": []}
+    for partitions, compression in product(plan.partitions, plan.compression):
+        request.say(f"Starting a broker and the job: {partitions:,} partitions, compression {compression}")
+        case = {"partitions": partitions, "compression": compression}
+        with deployed(partitions) as deployment:
+            deployment.start_job(*flags)
+            if "backlog" in plan.parts:
+                data["backlog"] += [case | row for row in backlog.measure(deployment, plan, compression, request.say)]
+            if "latency" in plan.parts:
+                data["latency"] += [case | row for row in ramp.measure(deployment, plan, compression, request.say)]
+    return Outcome(data=data, tables=tables(data))
+
+
+def tables(data: Mapping[str, Any]) -> list[Table]:
+    """Formats the parts that were measured."""
+    parts = (
+        ("Backlog, with ratios to plain, or for the iterator to poll", _BACKLOG, data["backlog"]),
+        ("Latency, ms", _STEPS, [row | step for row in data["latency"] for step in row["steps"]]),
+        ("Highest rate, events/s", _HIGHEST, data["latency"]),
+    )
+    return [_table(title, columns, rows) for title, columns, rows in parts if rows]
+
+
+def _table(title: str, columns: Columns, rows: Sequence[Mapping[str, Any]]) -> Table:
+    return Table(
+        title=title,
+        columns=("partitions, way", *(heading for heading, _, _ in columns)),
+        rows=[
+            ("{partitions} {compression} {way}".format_map(row), *(_cell(row[key], at) for _, key, at in columns))
+            for row in rows
+        ],
+    )
+
+
+def _cell(value: float | str | None, places: int) -> str:
+    return "-" if value is None else value if isinstance(value, str) else f"{value:,.{places}f}"

@@ -1,0 +1,79 @@
+"""What a run measures: the defaults of each size, narrowed by flags."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from totalorder.bench.outcome import Size
+from totalorder.errors import SettingsError
+from totalorder.kafka.factory import CLIENTS
+
+PARTS = ("backlog", "latency")
+WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "export")
+COMPRESSIONS = ("lz4", "none")
+SPARSE_PARTITIONS = 100
+"""From this many partitions, a backlog has about one record per Kafka batch."""
+_SPARSE_SHARE = 5
+"""Such a backlog costs the broker more, so by default it is this many times smaller and slower."""
+_BACKLOG_RATE = 50_000
+_CHOICES = {"parts": PARTS, "ways": WAYS, "compression": COMPRESSIONS}
+_MOST = {"partitions": 10_000, "rates": 1_000_000}
+_ONLY_FOR = {"rates": "latency", "seconds": "latency", "events": "backlog", "backlog_rate": "backlog"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The size of a run. The fields after the first three are the command's flags."""
+
+    warm_up_s: float
+    backlog_s: float
+    """The time for which a backlog of the default size and rate is published."""
+    baseline_trials: int = 3
+    """Every ratio of a backlog depends on a plain consumer's short trial, so the median of several is used."""
+    seconds: float
+    parts: tuple[str, ...] = PARTS
+    ways: tuple[str, ...] = WAYS
+    partitions: tuple[int, ...] = (4, 300, 1_000)
+    compression: tuple[str, ...] = COMPRESSIONS
+    rates: tuple[int, ...] = (200, 1_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000)
+    events: int | None = None
+    backlog_rate: int | None = None
+    client: str | None = None
+    trigger_ms: int | None = None
+
+    @classmethod
+    def of(cls, size: Size, flags: Mapping[str, Any]) -> "Plan":
+        """Applies the flags that were given. Raises SettingsError for an invalid one, or one without an effect."""
+        small = cls(warm_up_s=10, backlog_s=10, seconds=5, partitions=(4,), compression=("lz4",))
+        plan = size.pick(
+            smoke=replace(small, warm_up_s=0.5, backlog_s=0.1, baseline_trials=1, seconds=1, rates=(200,)),
+            quick=replace(small, ways=("stamps", "live"), rates=(200, 5_000, 20_000, 50_000)),
+            full=cls(warm_up_s=60, backlog_s=40, seconds=10),
+        )
+        plan = replace(plan, **{name: _parsed(name, value) for name, value in flags.items()})
+        for name, part in _ONLY_FOR.items():
+            if name in flags and part not in plan.parts:
+                raise SettingsError(f"--{name.replace('_', '-')} needs the part {part}", remedy="Add it to --parts")
+        if plan.client not in (None, *CLIENTS):
+            raise SettingsError(f"Invalid --client: {plan.client!r}", remedy=f"Use one of: {', '.join(CLIENTS)}")
+        return plan
+
+    def backlog(self, partitions: int) -> tuple[int, int]:
+        """Returns the number of events in a backlog, and the rate at which they are published."""
+        rate = _BACKLOG_RATE // (_SPARSE_SHARE if partitions >= SPARSE_PARTITIONS else 1)
+        return self.events or round(rate * self.backlog_s), self.backlog_rate or rate
+
+
+def _parsed(name: str, value: Any) -> Any:
+    words = tuple(dict.fromkeys(word.strip() for word in str(value).split(",")))
+    if name in _CHOICES:
+        if not set(words) <= set(_CHOICES[name]):
+            raise SettingsError(f"Invalid --{name}: {value!r}", remedy=f"Choose from: {','.join(_CHOICES[name])}")
+        return words
+    if name in _MOST:
+        if not all(word.isdecimal() and word[0] != "0" and 1 <= float(word) <= _MOST[name] for word in words):
+            raise SettingsError(
+                f"Invalid --{name}: {value!r}", remedy=f"Give numbers from 1 to {_MOST[name]}, such as 300,1000"
+            )
+        return tuple(sorted(map(int, words)))
+    return value

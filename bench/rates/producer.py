@@ -1,0 +1,96 @@
+"""Publishes with Kafka's Java producer, which sends all of a broker's partitions in one request."""
+
+import contextlib
+import os
+import select
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from importlib.resources import files
+from typing import Self
+
+import numpy as np
+
+from totalorder.bench.live.load import VALUE_BYTES
+from totalorder.errors import Error
+from totalorder.jars import jar_paths, spark_home
+from totalorder.java import SHORT_RUN, find_java
+
+VALUE = np.dtype({"names": ["sent_s", "number"], "formats": ["<f8", "<u8"], "itemsize": VALUE_BYTES})
+"""The start of a value. A producer numbers its events from 0, and gives each a different send time."""
+_INDEXED_EVENTS, _PRIMING_RATE = 20, 2_000
+_TICK_S, _SPARE_S = 0.2, 180.0
+_SLOWEST_RATE = 1_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class Published:
+    """The number of events, the rate that was reached, and the median time until the broker acknowledged one."""
+
+    events: int
+    events_per_s: float
+    acknowledged_s: float
+
+
+class JavaProducer:
+    """A producer process with default settings, which lives for a `with` block.
+
+    `batched=False` gives each Kafka batch about one record, as many producers with low rates would.
+    """
+
+    def __init__(self, servers: str, compression: str = "none", *, batched: bool = True) -> None:
+        self._settings = [f"bootstrap.servers={servers}", f"compression.type={compression}"]
+        self._settings += [] if batched else ["batch.size=1"]
+        self._events = self._rate = 0
+
+    def __enter__(self) -> Self:
+        jars = [path for path in jar_paths("broker") if path.name.startswith(("kafka-clients", "lz4", "slf4j-api"))]
+        # A Java runtime may have no compiler, but Spark includes Janino.
+        jars += [path for name in ("janino", "commons-compiler") for path in spark_home().glob(f"jars/{name}-*.jar")]
+        with contextlib.ExitStack() as stack:
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="totalorder-bench-"))
+            self._log = stack.enter_context(tempfile.TemporaryFile())
+            command = [
+                *(str(find_java().executable), "-Xmx512m", *SHORT_RUN.split(), f"-Djava.io.tmpdir={folder}"),
+                *("-XX:-UsePerfData", "-cp", os.pathsep.join(map(str, jars)), "org.codehaus.janino.SimpleCompiler"),
+                *(str(files("totalorder") / "data" / "BenchProducer.java"), "BenchProducer", str(VALUE_BYTES)),
+                *self._settings,
+            ]
+            self._process = stack.enter_context(
+                subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._log)
+            )
+            stack.callback(self._process.kill)
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def prime(self, topics: Sequence[str], each: int) -> None:
+        """Publishes until every partition has an index entry. Many first entries at once would stall the broker."""
+        self.start(topics, each, _PRIMING_RATE, _INDEXED_EVENTS * len(topics) * each)
+        self.finish()
+
+    def start(self, topics: Sequence[str], each: int, rate: int, events: int) -> None:
+        """Starts to publish at a steady rate, in rotation over the topics and the first `each` of their partitions."""
+        assert self._process.stdin is not None
+        self._events, self._rate = events, rate
+        with contextlib.suppress(BrokenPipeError):  # `finish` reports the cause.
+            self._process.stdin.write(f"{','.join(topics)} {each} {rate} {events}\n".encode())
+
+    def finish(self, tick: Callable[[], object] = lambda: None) -> Published:
+        """Waits until the broker has acknowledged the events, and calls `tick` meanwhile. Raises Error if it fails."""
+        assert self._process.stdout is not None
+        deadline = time.monotonic() + self._events / min(self._rate, _SLOWEST_RATE) + _SPARE_S
+        while not select.select([self._process.stdout], [], [], _TICK_S)[0]:
+            tick()
+            if time.monotonic() > deadline:
+                self._process.kill()
+                raise Error(f"Publisher cannot keep up: {self._rate} events/s", remedy="Try again on an idle machine")
+        if not (line := self._process.stdout.readline()):
+            self._log.seek(0)
+            raise Error("Java's producer has exited", remedy=f"Its log:\n{self._log.read().decode(errors='replace')}")
+        seconds, acknowledged_s = map(float, line.split())
+        return Published(events=self._events, events_per_s=self._events / seconds, acknowledged_s=acknowledged_s)

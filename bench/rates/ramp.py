@@ -1,0 +1,120 @@
+"""Raises the rate until a way of reading falls behind, and measures its latency beside a plain consumer's."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import numpy as np
+
+from totalorder.bench.live.load import Floats, Receiver
+from totalorder.bench.outcome import Say
+from totalorder.bench.rates.deployment import Deployment
+from totalorder.bench.rates.plan import Plan
+from totalorder.bench.rates.producer import JavaProducer, Published
+from totalorder.bench.rates.readers import BY_STAMPS, receive
+from totalorder.errors import Error
+
+_STALL_S = 120.0
+_BEHIND_S, _BEHIND_STAMPS_S = 1.0, 5.0
+"""A reader is behind if the last quarter of a step has a higher median latency."""
+_REACHED_SHARE = 0.9
+_BOUND_FACTOR, _BOUND_MS = 2, 25
+_WARM_UP_RATE = 1_000
+
+
+def measure(deployment: Deployment, plan: Plan, compression: str, say: Say) -> Iterator[dict[str, Any]]:
+    """Yields the steps and the highest rates of each way."""
+    with JavaProducer(deployment.servers, compression) as producer:
+        say("Warming up")
+        producer.prime(deployment.topics, deployment.each)
+        _publish(deployment, producer, _WARM_UP_RATE, plan.warm_up_s)
+        for way in plan.ways:
+            deployment.wait_until_stamped()  # A new Reader starts after the last stamp.
+            steps = _steps(deployment, producer, plan, way, say)
+            yield {"way": way, "steps": steps, **highest(steps)}
+
+
+def _publish(deployment: Deployment, producer: JavaProducer, rate: int, seconds: float) -> Published:
+    producer.start(deployment.topics, deployment.each, rate, max(1, round(rate * seconds)))
+    return producer.finish(deployment.processes.check)
+
+
+def _steps(deployment: Deployment, producer: JavaProducer, plan: Plan, way: str, say: Say) -> list[dict[str, Any]]:
+    behind_s = _BEHIND_STAMPS_S + (plan.trigger_ms or 0) / 1_000 if way in BY_STAMPS else _BEHIND_S
+    readings = {name: deployment.reading(name, plan.client) for name in ("plain", way)}
+    with ExitStack() as stack:
+        if way == "export":
+            _, readings[way] = stack.enter_context(deployment.exporting(readings[way]))
+        receivers = {name: stack.enter_context(Receiver(receive, reading)) for name, reading in readings.items()}
+        sent = _publish(deployment, producer, min(plan.rates[0], _WARM_UP_RATE), plan.seconds / 3).events
+        arrivals(receivers, sent)
+        steps = []
+        for rate in plan.rates:
+            published = _publish(deployment, producer, rate, plan.seconds)
+            rows = arrivals(receivers, sent + published.events)
+            steps.append(found := step(rate, published, rows[way][sent:], rows["plain"][sent:], behind_s))
+            sent += published.events
+            say(f"{way}, {rate:,} events/s: p50 {found['p50_ms']:,.1f} ms, plain {found['plain_p50_ms']:,.1f} ms")
+            if found["behind"]:
+                break
+    return steps
+
+
+def arrivals(receivers: Mapping[str, Receiver], events: int) -> dict[str, Floats]:
+    """Returns each receiver's (sent, received) rows, and waits for them as long as it makes progress.
+
+    Raises Error unless all have received the same `events` events, once each.
+    """
+    found, expected = {}, None
+    for name, receiver in receivers.items():
+        before = -1
+        while before < len(rows := receiver.all_of(events, _STALL_S)) < events:
+            before = len(rows)
+        distinct = np.unique(rows[:, 0])
+        expected = distinct if expected is None else expected
+        if not len(rows) == len(distinct) == events or not np.array_equal(distinct, expected):
+            raise Error(
+                f"Events missing or repeated: {name} has {np.isin(distinct, expected).sum():,} of {events:,}, "
+                f"in {len(rows):,} deliveries",
+                remedy="Please report this as a bug",
+            )
+        found[name] = rows
+    return found
+
+
+def step(rate: int, published: Published, rows: Floats, plain_rows: Floats, behind_s: float) -> dict[str, Any]:
+    """Returns the figures at one rate. `behind` names the first stage that did not keep up, if any."""
+    (p50, p99, last), (plain_p50, plain_p99, plain_last) = _latencies_ms(rows), _latencies_ms(plain_rows)
+    stages = {
+        "producer": published.events_per_s < _REACHED_SHARE * rate,
+        "plain": plain_last > _BEHIND_S * 1_000,
+        "reader": last > behind_s * 1_000,
+    }
+    behind = next((name for name, is_behind in stages.items() if is_behind), None)
+    return {
+        "rate": rate,
+        "events": published.events,
+        "published_per_s": published.events_per_s,
+        "p50_ms": p50,
+        "p99_ms": p99,
+        "plain_p50_ms": plain_p50,
+        "plain_p99_ms": plain_p99,
+        "p50_ratio": p50 / plain_p50,
+        "behind": behind,
+        "within_bound": behind is None and p50 <= _BOUND_FACTOR * plain_p50 + _BOUND_MS,
+    }
+
+
+def _latencies_ms(rows: Floats) -> tuple[float, float, float]:
+    """Returns the median, the 99th percentile, and the median of the last quarter."""
+    latencies = (rows[:, 1] - rows[:, 0]) * 1_000
+    p50, p99 = np.percentile(latencies, (50, 99))
+    return float(p50), float(p99), float(np.median(latencies[len(rows) * 3 // 4 :]))
+
+
+def highest(steps: Sequence[Mapping[str, Any]]) -> dict[str, int | None]:
+    """Returns the highest rate that the reader kept up with, and the highest at which its latency was in the bound."""
+    return {
+        "highest_rate": max((one["rate"] for one in steps if not one["behind"]), default=None),
+        "highest_rate_within_bound": max((one["rate"] for one in steps if one["within_bound"]), default=None),
+    }
