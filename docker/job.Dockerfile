@@ -10,7 +10,8 @@ COPY constraints.txt pyproject.toml README.md ./
 # Install the dependencies first: they change less often than the code and make up most of the image.
 RUN pip install --no-cache-dir -c constraints.txt setuptools \
     && python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-extras = [r for e in ('spark', 'relay', 'filter', 'msk', 'cdc') for r in p['optional-dependencies'][e] if '[filter]' not in r]; \
+extras = [r for e in ('spark', 'relay', 'filter', 'msk', 'cdc', 'registry') \
+for r in p['optional-dependencies'][e] if '[filter]' not in r]; \
 print('\n'.join(p['dependencies'] + extras))" > requirements.txt \
     && pip install --no-cache-dir --no-build-isolation -c constraints.txt -r requirements.txt
 

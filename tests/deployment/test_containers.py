@@ -17,6 +17,8 @@ from pathlib import Path
 import pytest
 import typer
 import yaml
+from debezium import model
+from debezium.published import published
 from managed.keys import Keys, MutualTlsBroker
 from operations.domain import free_port, get, publish, scrape
 from operations.programs import program
@@ -25,6 +27,8 @@ from waiting import wait_until
 from totalorder import RelayReader, Subscriber
 from totalorder.cli.app import build_app
 from totalorder.config import load_settings
+from totalorder.demo import processes as demo
+from totalorder.demo.cdc.postgres import Postgres
 from totalorder.kafka.kafka_python import clients
 from totalorder.relay.tokens import generate_keys
 from totalorder.sinks.settings import load_lineage_settings
@@ -74,7 +78,7 @@ def test_compose_publishes_ports_on_loopback_only():
 
 def test_the_image_has_the_extras_of_its_commands_and_logins():
     (extras,) = re.findall(r"for e in \((.*?)\)", (ROOT / "docker" / "job.Dockerfile").read_text())
-    assert set(re.findall(r"\w+", extras)) >= {"spark", "relay", "filter", "msk"}
+    assert set(re.findall(r"\w+", extras)) >= {"spark", "relay", "filter", "msk", "cdc", "registry"}
 
 
 def test_the_spark_application_has_valid_arguments():
@@ -214,6 +218,41 @@ class Processes(ExitStack):
             return all(get(self.ports[name], "/readyz")[0] == 200 for name in names)
 
         self.until(f"{names} are ready", is_ready)
+
+
+@pytest.mark.long
+@pytest.mark.broker
+def test_the_charts_replica_runs_with_a_standby(broker, kafka_admin, unique_name, tmp_path):
+    name = unique_name("chart")
+    with ExitStack() as stack:
+        postgres = stack.enter_context(Postgres(stack.enter_context(demo.Processes("totalorder.demo.cdc.worker"))))
+        postgres.create("shop", "CREATE TABLE parent (id int PRIMARY KEY, n int, large text)")
+        url = postgres.url("shop")
+        replica = {"prefix": name, "to": url.replace(f":{postgres.password}@", "@"), "passwordSecret": "db"}
+        replica |= {"keysSecret": "key", "args": ["--table=parent"]}
+        for wrong, message in (({"to": url}, "Remove the password"), ({"to": "sqlite:///a"}, "PostgreSQL URL")):
+            assert message in helm(tmp_path, VALUES | {"cdcReplicas": {"x": replica | wrong}}, "template").stderr
+        values = VALUES | {"domain": name, "cdcReplicas": {"reports": replica}}
+        assert helm(tmp_path, values, "lint", "--strict").returncode == 0
+        (container,) = rendered(tmp_path, values)[0]["cdc-reports"]["containers"]
+        (variable,) = container["env"]
+        assert variable["valueFrom"] == {"secretKeyRef": {"name": "db", "key": "password"}}
+
+        (tmp_path / "client.properties").write_text("security.protocol=PLAINTEXT\n")
+        (tmp_path / "control-key").write_text("k" * 32)
+        paths = {each["mountPath"]: tmp_path for each in container["volumeMounts"] if each.get("readOnly")}
+        source = stack.enter_context(published(broker, kafka_admin, name))
+        source.send(source.connector.snapshot(source.commits, 0) + source.records(*range(1, 31)))
+        processes = stack.enter_context(Processes(tmp_path, broker.bootstrap_servers, paths))
+        processes.start("active", container["args"], {variable["name"]: postgres.password})
+        processes.until_ready("active")
+        processes.start("standby", container["args"], {variable["name"]: postgres.password})
+        probe = container["readinessProbe"]["httpGet"]["path"]
+        processes.until("the standby's probe passes", lambda: get(processes.ports["standby"], probe)[0] == 200)
+        processes.running["active"].terminate()
+        processes.until_ready("standby")
+        rows = sorted(tuple(row.values()) for row in source.commits[-1].state[model.PARENT])
+        processes.until("the rows arrive", lambda: postgres.sql("shop", "SELECT * FROM parent ORDER BY id") == rows)
 
 
 @pytest.fixture

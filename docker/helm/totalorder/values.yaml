@@ -99,6 +99,20 @@ exports: {}
 #    args: [--partitions=12]
 #    resources: {requests: {cpu: 500m, memory: 384Mi}, limits: {cpu: "2", memory: 512Mi}}
 
+# Database replicas (docs/guides/cdc-replica.md). Each entry is a Deployment of `cdc apply`, with keys as for `exports`.
+cdcReplicas: {}
+#  reports:
+#    prefix: shop
+#    # Without the password, because the pod's arguments are not secret.
+#    to: postgresql://replica@reports-db/shop
+#    # The name of a Secret with the key `password`.
+#    passwordSecret: ""
+#    replicas: 2
+#    # The name of a Secret with the file control-key, if the domain requires signatures.
+#    keysSecret: ""
+#    args: [--exclude-table=public.audit]
+#    resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {cpu: "2", memory: 1Gi}}
+
 lineage:
   enabled: false
   # Settings as in conf/lineage.toml. Without `tables`, the tables are on the volume.

@@ -26,7 +26,7 @@ labels:
 {{- end }}
 {{- end }}
 
-{{/* The pod of a component, whose command starts with "args". An export passes its values as "component". */}}
+{{/* The pod of a component, whose command starts with "args". An export or a replica passes its values as "component". */}}
 {{- define "totalorder.pod" -}}
 {{- $values := .root.Values }}
 {{- $component := .component | default (index $values .name) }}
@@ -97,7 +97,7 @@ spec:
         timeoutSeconds: 5
         failureThreshold: 6
       readinessProbe:
-        {{- /* A standby export is not ready, and a rollout would wait for it for ever. */}}
+        {{- /* A standby is not ready, and a rollout would wait for it for ever. */}}
         httpGet: {path: {{ ternary "/healthz" "/readyz" (hasKey . "component") }}, port: metrics}
         periodSeconds: 5
         timeoutSeconds: 5
@@ -137,4 +137,19 @@ spec:
         defaultMode: 288  # 0440
     {{- end }}
     {{- end }}
+{{- end }}
+
+{{/* A Deployment whose pods stand by for each other. It takes the same dict as the pod. */}}
+{{- define "totalorder.standbys" -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "totalorder.metadata" . | nindent 2 }}
+spec:
+  replicas: {{ dig "replicas" 2 .component }}
+  selector:
+    matchLabels:
+      {{- include "totalorder.selector" . | nindent 6 }}
+  template:
+    {{- include "totalorder.pod" . | nindent 4 }}
 {{- end }}

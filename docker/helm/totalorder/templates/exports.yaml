@@ -15,15 +15,5 @@
 {{- end }}
 {{- $context := dict "root" $ "name" (print "export-" $id) "args" $args "component" $component }}
 ---
-apiVersion: apps/v1
-kind: Deployment
-metadata:
-  {{- include "totalorder.metadata" $context | nindent 2 }}
-spec:
-  replicas: {{ dig "replicas" 2 $given }}
-  selector:
-    matchLabels:
-      {{- include "totalorder.selector" $context | nindent 6 }}
-  template:
-    {{- include "totalorder.pod" $context | nindent 4 }}
+{{ include "totalorder.standbys" $context }}
 {{- end }}
