@@ -159,6 +159,14 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
             raise SettingsError(f"{error.what}, at site {site!r}", remedy=error.remedy) from None
         return writer
 
+    def unpark(self, event: Any) -> None:
+        """See SubscriptionSource."""
+
+        def write(site: str, client: SiteClient) -> None:
+            self._writer(self._dead_letters, site, client).unpark(event)
+
+        self.stream.directory.gather([event.site], write, self.options.outage_timeout_s, skips=False)
+
     def park(self, event: Any, error: Exception, attempts: int) -> str:
         """See SubscriptionSource."""
         site, stamp, deadline = event.site, event._delivery.item.stamp, self.clock() + _STAMP_WAIT_S

@@ -1,8 +1,9 @@
 """A subscriber's position and its encoding as a record on `<domain>.positions`."""
 
 import json
+import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import pairwise
 from typing import Any
@@ -50,7 +51,8 @@ class Progress:
     `topics` (id → name) is the topic set in effect since `switched_g`, and `clock` holds the last delivered sequence
     number of each topic (the paper's sub_LC). `pending` lists the later subscription changes. `g` is the last position
     passed in the total order. `sources` and `stamps` give the offsets from which to resume each partition, at or before
-    the oldest record that is still needed.
+    the oldest record that is still needed. `patterns` has the pattern of each set that was chosen by one, under the g
+    after which it applies.
     """
 
     generation: int
@@ -64,19 +66,30 @@ class Progress:
     stamps_partitions: int
     min_subscriptions: int
     topic_by: str
+    patterns: Mapping[int, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.clock.keys() != self.topics.keys():
             raise ValueError("the clock does not match the subscribed topics")
         if not 1 <= self.stamps_partitions <= MAX_STAMPS_PARTITIONS or self.min_subscriptions not in (1, 2):
             raise ValueError("stamps_partitions or min_subscriptions is out of range")
-        if partitions_of(self.topics.values(), self.stamps_partitions) - self.stamps.keys():
+        needed = partitions_of(self.topics.values(), self.stamps_partitions)
+        if self.min_subscriptions == 1 and self.pattern_g is not None:
+            needed = set(range(self.stamps_partitions))
+        if needed - self.stamps.keys():
             raise ValueError("a stamps partition is missing")
 
+    @property
+    def pattern_g(self) -> int | None:
+        """The key of `patterns` for the set in effect, or None if its topics were listed."""
+        return next((g for g in self.patterns if not self.pending or g < self.pending[0].g), None)
+
     @classmethod
-    def at(cls, grant: Grant) -> "Progress":
+    def at(cls, grant: Grant, pattern: str | None = None) -> "Progress":
         """Returns the initial position of a subscription that starts at its grant."""
         needed = partitions_of(grant.topics, grant.stamps_partitions)
+        if pattern is not None and grant.min_subscriptions == 1:
+            needed = set(range(grant.stamps_partitions))
         return cls(
             generation=grant.generation,
             switched_g=grant.g,
@@ -89,6 +102,7 @@ class Progress:
             stamps_partitions=grant.stamps_partitions,
             min_subscriptions=grant.min_subscriptions,
             topic_by=grant.topic_by,
+            patterns={} if pattern is None else {grant.g: pattern},
         )
 
 
@@ -164,6 +178,8 @@ def encode_saved(saved: SavedPosition) -> bytes:
         "min_subscriptions": position.min_subscriptions,
         "topic_by": position.topic_by,
     } | {name: True for name, is_set in flags.items() if is_set}
+    if position.patterns:
+        record["patterns"] = sorted(position.patterns.items())
     return json.dumps(record, separators=(",", ":"), sort_keys=True).encode()
 
 
@@ -186,7 +202,7 @@ def decode_saved(value: bytes) -> SavedPosition:
         )
     try:
         return _saved(record)
-    except (KeyError, ValueError, TypeError, AttributeError, RecursionError) as error:
+    except (KeyError, ValueError, TypeError, AttributeError, RecursionError, OverflowError, re.error) as error:
         raise WireError(f"Saved position is damaged: {error}", remedy=_REMEDY) from None
 
 
@@ -221,6 +237,7 @@ def _saved(record: Mapping[str, Any]) -> SavedPosition:
         stamps_partitions=number(record["stamps_partitions"]),
         min_subscriptions=number(record["min_subscriptions"]),
         topic_by=text(record["topic_by"]),
+        patterns={number(g): re.compile(text(pattern)).pattern for g, pattern in record.get("patterns", ())},
     )
     if record.get("stored", True) is not True or record.get("anew", True) is not True:
         raise ValueError("stored or anew is not true")

@@ -47,7 +47,11 @@ class DeadLetterHeader:
     @property
     def key(self) -> bytes:
         """The key of the dead-letter record and of its tombstone."""
-        return "/".join((self.id, self.kafka_topic, self.topic_id, str(self.partition), str(self.offset))).encode()
+        return _key(self.id, self)
+
+
+def _key(subscriber: str, event: DeadLetterHeader | Event) -> bytes:
+    return "/".join((subscriber, event.kafka_topic, event.topic_id, str(event.partition), str(event.offset))).encode()
 
 
 _TEXTS = ("domain", "id", "topic", "kafka_topic", "topic_id", "error")
@@ -168,6 +172,11 @@ class DeadLetterWriter:
                 "expire unnoticed",
                 remedy="Create a dedicated topic: totalorder parked create NAME",
             )
+
+    def unpark(self, event: Event) -> None:
+        """Delete the event's dead-letter record, if it has one."""
+        assert self._at is not None, "open() must be called before unpark()"
+        self._transport.send(self._at, _key(self._id, event), None)
 
     def park(self, event: Event | Lost, error: Exception, attempts: int) -> str:
         """Write the event to the dead-letter topic. Returns the record's location once it is durable."""

@@ -160,16 +160,14 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         """See SubscriptionSource."""
         return self._dead_letters.park(event, error, attempts)
 
+    def unpark(self, event: Event) -> None:
+        """See SubscriptionSource."""
+        self._dead_letters.unpark(event)
+
     # --- the subscription ---------------------------------------------------------------------------------------------
 
     def choose(self, topics: Iterable[str] | None, pattern: str | None) -> TopicFilter:
         """See SubscriptionSource."""
-        if pattern is not None and self.options.positions is not None and not self.options.positions._allows_patterns:
-            raise SettingsError(
-                "pattern= cannot be used with positions=: a topic can join at any time, and that change locks the "
-                "stored position, so it would wait for the application's own open transaction",
-                remedy="List the topics, and call subscribe() between transactions to change them",
-            )
         return checked_choice("a Subscriber", topics, pattern)
 
     def subscribe(self, choice: TopicFilter) -> None:

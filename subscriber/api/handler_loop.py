@@ -41,6 +41,8 @@ class HandlerLoop:
         self._store: PositionStore | None = self._owned._store
         self._uncertain: Event | Lost | None = None
         """The last event whose commit was tried. The database may have committed it although the call failed."""
+        self._resumed: set[str | None] = set()
+        """The sites from which an event has been committed. A single domain counts as the site None."""
 
     async def run(self, *, signals: bool) -> None:
         """Handle events until the subscriber stops. Ending with an unacknowledged event makes it unusable."""
@@ -56,6 +58,7 @@ class HandlerLoop:
                     if not await self._handle(event):
                         return
                     current.clear()
+                    self._resumed.add(getattr(event, "site", None))
             finally:
                 for event in current:
                     self._owned._leave(event)
@@ -79,32 +82,39 @@ class HandlerLoop:
                     raise
                 failure = error
             if (wait_s := _after(event, failure, attempts, self._plan)) is None:
-                where = await self._do(partial(self._owned._park, event, failure, attempts))
-                _LOG.warning(
-                    "parked %s as %s after attempt %d: %s", place(event), where, attempts, describe_error(failure)
-                )
-                await self._attempt(event, None)
+                await self._attempt(event, attempts, parks=failure)
                 return True
             await self._result(self._subscriber._rest(wait_s))
             if self._subscriber.stopped:
                 return False
 
-    async def _attempt(self, event: Event | Lost, attempt: int | None) -> Exception | None:
-        """Call the handler, unless `attempt` is None. Return its exception, or else acknowledge the event."""
+    async def _attempt(self, event: Event | Lost, attempt: int, parks: Exception | None = None) -> Exception | None:
+        """Call the handler, or park the event with the error `parks`. Return the handler's error, or acknowledge."""
         if self._store is not None:
-            return await self._attempt_in_transaction(self._store, event, attempt)
-        if attempt is not None and (failure := await self._call(attempt, event)) is not None:
+            return await self._attempt_in_transaction(self._store, event, attempt, parks)
+        if parks is not None:
+            await self._park(event, parks, attempt)
+        elif (failure := await self._call(attempt, event)) is not None:
             return failure
         await self._result(self._subscriber.ack(event))
         return None
 
+    async def _park(self, event: Event | Lost, failure: Exception, attempts: int) -> None:
+        where = await self._do(partial(self._owned._park, event, failure, attempts))
+        _LOG.warning("parked %s as %s after attempt %d: %s", place(event), where, attempts, describe_error(failure))
+
+    def _may_be_parked(self, event: Event | Lost) -> bool:
+        """Return whether a previous process may have parked the event and then failed to commit its position."""
+        is_first = getattr(event, "site", None) not in self._resumed
+        return is_first and self._plan.park is not None and isinstance(event, Event) and event.tag is not None
+
     async def _attempt_in_transaction(
-        self, store: PositionStore, event: Event | Lost, attempt: int | None
+        self, store: PositionStore, event: Event | Lost, attempt: int, parks: Exception | None
     ) -> Exception | None:
         with store._wrapping_errors("start a transaction"):
             connection, is_open = await self._result(store._transaction(is_async=self._is_async))
         try:
-            if attempt is not None and (failure := await self._call(attempt, event, connection)) is not None:
+            if parks is None and (failure := await self._call(attempt, event, connection)) is not None:
                 return failure
             if not is_open():
                 raise SettingsError(
@@ -113,6 +123,13 @@ class HandlerLoop:
                     "The event will be redelivered, so undo what the handler has committed",
                 )
             await self._result(self._subscriber.ack(event, within=connection))
+            if parks is not None or self._may_be_parked(event):
+                # The write shows that the store works, this process holds the id, and the event has not taken effect.
+                await self._do(store._flush)
+                if parks is not None:
+                    await self._park(event, parks, attempt)
+                else:
+                    await self._do(partial(self._owned._unpark, event))
             self._uncertain = event
             with store._wrapping_errors("commit"):
                 await self._result(connection.commit())
@@ -120,8 +137,13 @@ class HandlerLoop:
             if self._uncertain is not event:
                 raise
         finally:
-            with suppress(*store._failures):
-                await self._result(connection.close())  # this rolls back whatever is not committed
+            # sqlite3 keeps a closed connection's lock while a traceback still refers to one of its cursors.
+            try:
+                with suppress(*store._failures):
+                    await self._result(connection.rollback())
+            finally:
+                with suppress(*store._failures):
+                    await self._result(connection.close())
         return None
 
     async def _call(self, attempt: int, event: Event | Lost, *connection: object) -> Exception | None:

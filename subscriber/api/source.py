@@ -201,5 +201,9 @@ class SubscriptionSource(Source):
         """Select the dead-letter topic. Raises SettingsError, and changes nothing, if it is unsuitable."""
 
     @abstractmethod
+    def unpark(self, event: Event) -> None:
+        """Delete an event's dead-letter record, if it has one."""
+
+    @abstractmethod
     def park(self, event: Event, error: Exception, attempts: int) -> str:
         """Write an event to the dead-letter topic. Returns the record's location once it is durable."""

@@ -60,10 +60,10 @@ class Subscriber(EventStream[Handed]):
     Args:
         topics: The names of the topics, which need not exist yet. Give either `topics` or `pattern`.
         pattern: A regular expression that must match the whole name of a Kafka topic. At least one topic that the
-            domain reads must match at the start. A topic that appears later is announced by the domain's next batch and
-            joins a batch or two after that, as if by `subscribe`, without interrupting delivery. Its earlier events are
-            not delivered, and the log gives their number. A topic that leaves the domain is dropped at the next change
-            of the set. Not available with `positions`, or if the domain takes topics from keys or headers (`topic_by`).
+            domain reads must match at the start. A topic that appears later is delivered from its first event and in
+            order, even if no process was running then. With `min_subscriptions = 2`, its events before the next grant
+            are a loss (`on_lost`). A topic that leaves the domain is dropped at the next change of the set. Not
+            available if the domain takes topics from keys or headers (`topic_by`).
         id: The name of the subscription. One process holds it at a time: the newest takes over, and the older one stops
             with Fenced.
         domain: The name of the domain.
@@ -333,6 +333,12 @@ class Subscriber(EventStream[Handed]):
         self._check()
         with self._guard:
             return self._source.park(event, error, attempts)
+
+    def _unpark(self, event: Event) -> None:
+        """Delete the event's dead-letter record, if it has one."""
+        self._check()
+        with self._guard:
+            self._source.unpark(event)
 
     def _leave(self, event: Event | Lost) -> None:
         """Stop delivering, because acknowledging any later event would also acknowledge this one."""

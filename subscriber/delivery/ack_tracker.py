@@ -8,6 +8,7 @@ from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.position import Progress
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.events import Events
+from totalorder.subscriber.delivery.pattern_scope import PatternScope, granted
 from totalorder.subscriber.delivery.rows import Rows, counts, groups
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
@@ -32,6 +33,8 @@ class AckTracker:
         self._sets, self._stamps, self._events = sets, stamps, events
         self.generation = self.switched_g = self.g = 0
         self.topics: Mapping[int, str] = {}
+        """The granted topics. A later process finds the others that match `scope` in the stamps again."""
+        self.scope: PatternScope | None = None
         self.clock: dict[int, int] = {}
         self.sources: dict[Source, int] = {}
         self.delivered = 0
@@ -53,6 +56,7 @@ class AckTracker:
         """Resume from a saved position."""
         self.generation, self.switched_g, self.g = position.generation, position.switched_g, position.g
         self.topics, self.clock, self.sources = position.topics, dict(position.clock), dict(position.sources)
+        self.scope = self._sets.scope
 
     def count_on(self, delivered: int) -> None:
         """Continue numbering after the `delivered` deliveries of a previous machine."""
@@ -136,6 +140,7 @@ class AckTracker:
         self.sequence = self._settled = self.delivered
         self.generation, self.switched_g, self.g = generation, g, g
         self.topics, self.clock, self.sources = {}, {}, {}
+        self.scope = None
 
     def resume_offsets(self) -> dict[Source, int]:
         """Return each event partition's resume offset: the oldest unacknowledged record, or else the stamped frontier.
@@ -144,7 +149,10 @@ class AckTracker:
         """
         frontiers = self._stamps.frontiers
         offsets = {}
+        names = None if self.scope is None else set(self.topics.values())
         for source, acked_to in self.sources.items():
+            if names is not None and source.topic not in names:
+                continue
             known = min((frontier.get(source, 0) for frontier in frontiers), default=0)
             owed = self._events.oldest_pending(source)
             if source in self._events.closed and owed is None:
@@ -171,7 +179,8 @@ class AckTracker:
         if not changes:
             reached = dict(self.clock)
             for topic, count in counts(self.rows.topic):
-                reached[topic] += count
+                reached[topic] = reached.get(topic, 0) + count
+            reached |= {topic: clock[topic] for topic in self._sets.early}
             assert reached == dict(clock), f"the delivered clock is {dict(clock)}, but the rows give {reached}"
 
     def _settle(self, item: Rows | Skipped) -> None:
@@ -181,7 +190,8 @@ class AckTracker:
             return
         self.g = max(self.g, int(item.g.max()))
         for topic, at in groups(item.topic):
-            self.clock[topic] = int(item.n[at][-1])
+            if topic in self.clock:
+                self.clock[topic] = int(item.n[at][-1])
         for number, at in groups(item.source):
             offsets = item.offset[at]
             self.sources[self._events.sources[number]] = int(offsets[-1]) + 1
@@ -192,7 +202,8 @@ class AckTracker:
         self.passed.popleft()
         self.generation, self.switched_g = switch.answer.generation, switch.g
         self.g = max(self.g, switch.g)
-        self.topics, self.clock = switch.topics, {topic: switch.clock[topic] for topic in switch.topics}
+        self.topics, self.scope = granted(switch.topics, switch.scope), switch.scope
+        self.clock = {topic: switch.clock[topic] for topic in self.topics}
         for source, offset in switch.next_offsets.items():
             self.sources[source] = max(self.sources.get(source, 0), offset)
         if self._sets.topic_by == "topic":

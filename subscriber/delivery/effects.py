@@ -17,13 +17,13 @@ class Deliveries:
     Event r is row r of `rows` and has delivery number `first + r`. Delivery numbers start at 1 and also count
     DeliverLost and DeliverCompacted. `handles[r]` is the object that was passed in with the event. `sources` lists the
     event partitions by number and `names` the topics by id. A previous process may have delivered events up to g
-    `delivered_through`.
+    `delivered_through`. `early` has the ids of topics that match the pattern and are not granted at these positions.
 
     A row's gates are its stamp's entries for the subscription's other topics. They are delta-coded: an omitted topic
     has not advanced since the previous event of the row's topic.
     """
 
-    __slots__ = ("delivered_through", "first", "handles", "names", "rows", "sources")
+    __slots__ = ("delivered_through", "early", "first", "handles", "names", "rows", "sources")
 
     def __init__(
         self,
@@ -34,7 +34,9 @@ class Deliveries:
         sources: Sequence[Source],
         names: Mapping[int, str],
         delivered_through: int,
+        early: frozenset[int] = frozenset(),
     ) -> None:
+        self.early = early
         self.rows, self.handles, self.first = rows, handles, first
         self.sources, self.names, self.delivered_through = sources, names, delivered_through
 
@@ -50,6 +52,7 @@ class Deliveries:
             sources=self.sources,
             names=self.names,
             delivered_through=self.delivered_through,
+            early=self.early,
         )
 
 
@@ -65,6 +68,7 @@ class DeliverCompacted:
     first: int
     sources: Sequence[Source]
     names: Mapping[int, str]
+    early: frozenset[int] = frozenset()
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -91,7 +95,8 @@ class DeliverLost(NamedTuple):
 
     For a stamped event that Kafka has deleted, `n` is its topic sequence number. For records that were never stamped,
     `n` is 0, and `topic` is None if they could belong to any pub/sub topic. For lost stamps, `passed_over` is set.
-    `found` is the offset at which reading resumed, or GONE if the Kafka topic was deleted.
+    `found` is the offset at which reading resumed, or GONE if the Kafka topic was deleted. `is_early` means
+    that the stamped event precedes the grant of its topic.
     """
 
     topic: str | None
@@ -104,6 +109,7 @@ class DeliverLost(NamedTuple):
     sequence: int
     found: int
     passed_over: PassedOver | None = None
+    is_early: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -178,6 +184,8 @@ class Granted:
     generation: int
     g: int
     lease_s: int
+    covered: frozenset[str] = frozenset()
+    """The granted topics whose events before `g` are delivered because they match the previous set's pattern."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -259,6 +259,14 @@ class Events:
             # Events of the new topics were discarded when they were first read.
             self.begin(source, min(offset, int(state.held[0, 0])) if state.handles else offset)
 
+    def seek_stamped(self, topic: str) -> None:
+        """Read a topic's partitions from their next stamped events, because no grant gives their offsets."""
+        for source in [source for source in self.read if source.topic == topic]:
+            if (offset := self.read[source].owed.next) is None:
+                self._stop(source)
+            else:
+                self.begin(source, offset)
+
     def forget_dropped(self) -> None:
         """Stop reading partitions that no set needs."""
         if self._sets.topic_by == "topic":

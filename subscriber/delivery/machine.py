@@ -2,6 +2,7 @@
 
 from bisect import insort
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -38,6 +39,7 @@ from totalorder.subscriber.delivery.events import (
     runs,
 )
 from totalorder.subscriber.delivery.order import Found, Line, Order, Pool
+from totalorder.subscriber.delivery.pattern_scope import if_all_match, is_open, patterns_of
 from totalorder.subscriber.delivery.rows import Rows, groups
 from totalorder.subscriber.delivery.stamp_gap import DeliveryProgress, Hole, StampsAfterGap, leap
 from totalorder.subscriber.delivery.stamps import Stamps
@@ -67,6 +69,9 @@ class DeliveryMachine:
     this process's first grant. A previous process may have delivered events up to g `delivered_through`. A partition is
     paused when it buffers `max_buffered` events or `max_waiting` stamps.
 
+    `pattern_of` returns the pattern with which this process requested a generation, or else its current one, or None
+    for listed topics. `skips_unordered` allows a pattern to miss the first events of a topic with m = 2.
+
     A deleted event is reported in its place as DeliverLost. With m = 2, subscribers may disagree on that place, so the
     caller must not continue after it. If an event is missing from within its log (`missing`), delivery waits until the
     caller gives the reason (`removed`). An event that compaction has removed is reported as DeliverCompacted.
@@ -82,7 +87,10 @@ class DeliveryMachine:
         delivered_through: int = 0,
         max_buffered: int = 1_000,
         max_waiting: int = 50_000,
+        pattern_of: Callable[[int], str | None] = lambda _: None,
+        skips_unordered: bool = False,
     ) -> None:
+        self._pattern_of, self._skips_unordered = pattern_of, skips_unordered
         self._id, self._nonce, self._domain = id, nonce, domain
         self._delivered_through = delivered_through
         self._effects: list[Effect] = []
@@ -232,6 +240,8 @@ class DeliveryMachine:
             domain=self._domain,
             position=position,
             delivered_through=self._delivered_through,
+            pattern_of=self._pattern_of,
+            skips_unordered=self._skips_unordered,
             **self._limits,
         )
         if passed_over is not None:
@@ -250,6 +260,8 @@ class DeliveryMachine:
             clock=self._clock,
             sources={source: state.delivered_to for source, state in self._events.read.items()},
             topic_by=self.topic_by,
+            scope=self._sets.scope,
+            retired=[one for one in self._of_topics if isinstance(one, Retired) and one.g > self._g],
         )
 
     def _passing(self, passed_over: PassedOver, g: int) -> DeliverLost:
@@ -286,7 +298,17 @@ class DeliveryMachine:
     @property
     def topics(self) -> tuple[str, ...]:
         """The active set, sorted."""
-        return tuple(sorted(self._sets.topics.values()))
+        return tuple(sorted(self._sets.awaiting.union(self._sets.topics.values())))
+
+    @property
+    def pattern(self) -> str | None:
+        """The pattern that chose the active set, or None if its topics were listed."""
+        return None if self._sets.scope is None else self._sets.scope.pattern
+
+    @property
+    def needs_all_stamps(self) -> bool:
+        """Whether the active set or an upcoming one can gain topics."""
+        return any(is_open(interval.scope) for interval in self._sets.intervals())
 
     @property
     def g(self) -> int:
@@ -399,7 +421,7 @@ class DeliveryMachine:
         acked, sets = self._acked, self._sets
         acked.settle()
         switches = [*acked.passed, *sets.switches]
-        partitions, marks = self._stamps.resume(acked.topics, switches)
+        partitions, marks = self._stamps.resume(acked.topics, acked.scope, switches)
         return Progress(
             generation=acked.generation,
             switched_g=acked.switched_g,
@@ -412,6 +434,7 @@ class DeliveryMachine:
             stamps_partitions=partitions,
             min_subscriptions=sets.min_subscriptions,
             topic_by=sets.topic_by,
+            patterns=patterns_of([acked.scope, *(switch.scope for switch in switches)]),
         )
 
     # --- the chain of sets --------------------------------------------------------------------------------------------
@@ -427,7 +450,7 @@ class DeliveryMachine:
         for source, offset in position.sources.items():
             self._events.begin(source, offset).delivered_to = offset
         for link in position.pending:
-            self._link(link)
+            self._link(link, position.patterns.get(link.g))
 
     def _take_link(self, answer: Link) -> None:
         own = answer.nonce == self._nonce
@@ -445,13 +468,32 @@ class DeliveryMachine:
                 self._late_end = answer
             return
         self._require_ahead(answer)
+        scope, pattern = self._sets.last.scope, self._pattern_for(answer)
         if self._sets.generation:
-            self._link(answer)
+            self._link(answer, pattern)
         elif isinstance(answer, Grant) and own:
-            self._begin(Progress.at(answer))
+            self._begin(Progress.at(answer, pattern))
         if own and isinstance(answer, Grant):
             self._live = True
-            self._effects.append(Granted(generation=answer.generation, g=answer.g, lease_s=answer.lease_s))
+            covered = frozenset(filter(scope.admits, answer.topics) if scope else ())
+            self._effects.append(
+                Granted(generation=answer.generation, g=answer.g, lease_s=answer.lease_s, covered=covered)
+            )
+
+    def _pattern_for(self, answer: Link) -> str | None:
+        """Return the pattern that chose a grant's topics.
+
+        If a previous process died before it saved its grant, assume that it kept the pattern of the set before. If
+        there was no set, assume that it had this process's pattern.
+        """
+        if not isinstance(answer, Grant):
+            return None
+        pattern, last = self._pattern_of(answer.generation), self._sets.last
+        if answer.nonce == self._nonce:
+            return pattern
+        if last.topics:
+            pattern = None if last.scope is None else last.scope.pattern
+        return if_all_match(pattern, answer.topics)
 
     def _require_ahead(self, answer: Link | Skipped) -> None:
         """Raise Contradiction if stamps past this response were already released, which means that no gap was open."""
@@ -467,9 +509,9 @@ class DeliveryMachine:
         """Return whether another process was granted the id. Compaction may have left only the end of its grant."""
         return isinstance(answer, Grant) or answer.reason == "expired" or answer.generation > self._sets.generation + 1
 
-    def _link(self, answer: Link) -> None:
+    def _link(self, answer: Link, pattern: str | None) -> None:
         """Append a set change and start reading the partitions that it adds."""
-        switch, joined = self._sets.link(answer)
+        switch, joined = self._sets.link(answer, pattern)
         if not isinstance(answer, Grant):
             return
         self._stamps.join(switch)
@@ -503,6 +545,8 @@ class DeliveryMachine:
         for topic in sets.topics.keys() & switch.topics.keys():
             if self._clock[topic] != switch.clock[topic]:
                 raise self._contradicts(f"{sets.topics[topic]!r} has {self._clock[topic]} events at {switch.g}")
+        if not self._skips_unordered:
+            sets.check_joined(self._id)
         sets.take_switch()
         self._g = max(self._g, switch.g)
         self._clock = {topic: switch.clock[topic] for topic in switch.topics}
@@ -511,10 +555,23 @@ class DeliveryMachine:
         self._acked.switch(switch)
         self._stamps.forget_dropped(sets.forget_dropped())
         self._events.forget_dropped()
+        if self.needs_all_stamps:
+            self._seek_matching(switch)
         self._events.switched(switch.g, switch.next_offsets)
         self._order.switch(self._clock)
         self._settle()  # the set of partitions being read has changed
         self._emit_switch(switch)
+
+    def _seek_matching(self, switch: TopicSetChange) -> None:
+        """After a change, read granted topics from the grant's offsets and the others from their stamps."""
+        sets, retired = self._sets, [one for one in self._of_topics if isinstance(one, Retired)]
+        sets.awaiting -= {one.topic for one in retired if one.g < switch.g}
+        retired_ids = {one.topic_id for one in retired}
+        for source, offset in switch.next_offsets.items():
+            if source.topic_id not in retired_ids:
+                self._events.join(source, offset, again=False)
+        for topic in sorted({topic for one in sets.intervals() if one.scope for topic in one.scope.early}):
+            self._events.seek_stamped(sets.names[topic])
 
     def _emit_switch(self, switch: TopicSetChange) -> None:
         if not switch.topics and not self._sets.switches:
@@ -553,11 +610,24 @@ class DeliveryMachine:
         moved = False
         for partition, batch, rows in self._stamps.release(self._answers_g, self._events.number):
             moved = True
+            if self._sets.admitted:
+                self._follow_admitted()
             if len(rows):
                 self._events.owe(rows, batch)
                 self._order.add(partition, rows)
         if self._stamps.follow_split() or moved:
             self._settle()
+
+    def _follow_admitted(self) -> None:
+        """Prepare for the first rows of topics that a pattern has added to a set."""
+        admitted, self._sets.admitted = self._sets.admitted, []
+        assert isinstance(self._order, Line), "a pattern adds topics before their grant only with m = 1"
+        for topic, clock in admitted:
+            self._events.seek_stamped(self._sets.names[topic])
+            if clock is not None:
+                self._clock[topic] = clock
+                self._order.admit(topic, clock)
+                self._effects.append(Switched(g=self._g, topics=self.topics))
 
     def _settle(self) -> None:
         """Update the order after new stamps or a set change."""
@@ -598,7 +668,11 @@ class DeliveryMachine:
                 self._effects.append(self._loss(run, first + start, after[start]))
             else:
                 sources, names = self._events.sources, self._sets.names
-                self._effects.append(DeliverCompacted(rows=run, first=first + start, sources=sources, names=names))
+                self._effects.append(
+                    DeliverCompacted(
+                        rows=run, first=first + start, sources=sources, names=names, early=self._sets.early
+                    )
+                )
         self._events.go_on(partitions)
         self._stamps.deliver(rows.mark)
 
@@ -627,6 +701,7 @@ class DeliveryMachine:
             sources=self._events.sources,
             names=self._sets.names,
             delivered_through=self._delivered_through,
+            early=self._sets.early,
         )
 
     def _loss(self, row: Rows, sequence: int, found: int) -> DeliverLost:
@@ -641,6 +716,7 @@ class DeliveryMachine:
             tag=self._tag(g),
             sequence=sequence,
             found=found,
+            is_early=topic in self._sets.early,
         )
 
     def _tag(self, g: int) -> Tag | None:
@@ -661,7 +737,9 @@ class DeliveryMachine:
 
     def _concerns(self, notice: Skipped) -> bool:
         """Return whether a loss may affect the active set. Any loss may if topics come from keys or headers."""
-        topics = self._sets.topics
+        topics, scope = self._sets.topics, self._sets.scope
+        if scope is not None and notice.g > scope.after_g and scope.admits(notice.topic):
+            return True
         return bool(topics) and (self._sets.topic_by != "topic" or notice.topic in topics.values())
 
     def _is_due(self, notice: Skipped) -> bool:

@@ -133,6 +133,10 @@ class Line:
         """See Order."""
         self._unplaced.setdefault(partition, deque()).append(rows)
 
+    def admit(self, topic: int, clock: int) -> None:
+        """Add a topic to the active set."""
+        self._clock[topic] = clock
+
     def switch(self, clock: Clock) -> None:
         """See Order."""
         self._clock = dict(clock)

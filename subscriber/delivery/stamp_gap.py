@@ -4,12 +4,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from totalorder.sequencer.wire.control import Skipped
-from totalorder.sequencer.wire.position import Progress, StampsMark, partitions_of
+from totalorder.sequencer.wire.control import Retired, Skipped
+from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import PassedOver
 from totalorder.subscriber.delivery.events import ranges
-from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, topics_within
+from totalorder.subscriber.delivery.pattern_scope import PatternScope, granted, is_open, patterns_of
+from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, before_split, needed_partitions
 
 
 class Hole(NamedTuple):
@@ -31,6 +32,9 @@ class DeliveryProgress:
     clock: Mapping[int, int]
     sources: Mapping[Source, int]
     topic_by: str
+    scope: PatternScope | None
+    retired: Sequence[Retired]
+    """The topics that were retired after `g`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,7 +72,10 @@ def leap(
     found = _clock_at(beyond, known)
     missed |= _missed(topics, clock, found, _within(losses, since, beyond.g), reached.topic_by)
     offsets = {**_next_offsets(known), **beyond.first_offsets}
-    needed = partitions_of(topics_within(beyond.partitions, topics, ahead), beyond.partitions)
+    scopes = [reached.scope, *(switch.scope for switch in passed)]
+    missed |= _missed_by_pattern(reached, passed, known, _within(losses, reached.g, beyond.g), found)
+    topics = granted(topics, scopes[-1])
+    needed = needed_partitions(beyond.partitions, topics, scopes[-1], before_split(beyond.partitions, ahead))
     position = Progress(
         generation=passed[-1].answer.generation if passed else reached.generation,
         switched_g=passed[-1].g if passed else reached.switched_g,
@@ -82,7 +89,11 @@ def leap(
         stamps_partitions=beyond.partitions,
         min_subscriptions=1,
         topic_by=reached.topic_by,
+        patterns=patterns_of([scopes[-1], *(switch.scope for switch in ahead)]),
     )
+    if not missed and any(map(is_open, scopes)):
+        # Only the stamps could show that no unknown topic had an event.
+        missed = set(reached.topics.values()).union(*(switch.topics.values() for switch in passed))
     if not missed or beyond.g == reached.g:
         return position, None
     begins = _begins(reached, passed, _within(losses, reached.g, beyond.g))
@@ -105,6 +116,23 @@ def _missed(
     if lossy and topic_by != "topic":
         return set(topics.values())
     return {name for topic, name in topics.items() if behind.get(topic) != before[topic] or name in lossy}
+
+
+def _missed_by_pattern(
+    reached: DeliveryProgress,
+    passed: Sequence[TopicSetChange],
+    later: Sequence[TopicSetChange],
+    losses: Sequence[Skipped],
+    clock: Mapping[int, int],
+) -> set[str]:
+    """Return the known topics that may have had events in the gap, while they matched a pattern without a grant."""
+    names = {name for one in (*passed, *later) for topic, name in one.topics.items() if clock.get(topic) != 0}
+    names |= {one.topic for one in reached.retired} | {one.topic for one in losses}
+    missed: set[str] = set()
+    for topics, scope in [(reached.topics, reached.scope), *((one.topics, one.scope) for one in passed)]:
+        if scope is not None:
+            missed.update(filter(scope.admits, names - set(topics.values())))
+    return missed
 
 
 def _clock_at(beyond: StampsAfterGap, later: Sequence[TopicSetChange]) -> dict[int, int]:
@@ -133,7 +161,10 @@ def _begins(
     """
     held = set(reached.topics.values())
     begins = offsets_of(reached.sources, held, reached.topic_by)
+    scopes = [reached.scope]
     for switch in passed:
+        held |= {name for name in switch.topics.values() for scope in scopes if scope and scope.admits(name)}
+        scopes.append(switch.scope)
         begins = dict.fromkeys(offsets_of(switch.next_offsets, held, reached.topic_by), 0) | begins
         begins = dict(switch.next_offsets) | begins
         held |= set(switch.topics.values())

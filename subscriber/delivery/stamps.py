@@ -10,12 +10,13 @@ import numpy.typing as npt
 from totalorder.sequencer.wire.arrays import spans
 from totalorder.sequencer.wire.control import Grant
 from totalorder.sequencer.wire.names import stamps_partition
-from totalorder.sequencer.wire.position import StampsMark, partitions_of
+from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch, StampRows
 from totalorder.subscriber.delivery.effects import Effect, PauseStamps, ReadStamps, ResumeStamps, StopStamps
 from totalorder.subscriber.delivery.partition import BatchMark, StampsPartition
+from totalorder.subscriber.delivery.pattern_scope import PatternScope
 from totalorder.subscriber.delivery.rows import Rows, among, counts, groups
-from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, topics_within
+from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, before_split, needed_partitions
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 Ints = npt.NDArray[np.int64]
@@ -52,7 +53,7 @@ class Stamps:
     def join(self, switch: TopicSetChange) -> None:
         """Read the partitions that an upcoming set needs. For a set after a split, `_split` calls this again."""
         if isinstance(switch.answer, Grant) and switch.stamps_partitions <= self._sets.stamps_partitions:
-            for number in sorted(self._sets.partitions_of(switch.topics)):
+            for number in sorted(needed_partitions(self._sets.stamps_partitions, switch.topics, switch.scope)):
                 self.begin(number, StampsMark.of(switch.answer, number))
 
     def forget_dropped(self, needed: set[int]) -> None:
@@ -70,7 +71,7 @@ class Stamps:
 
     def set_changed(self) -> None:
         """Update `of_set` after a set change."""
-        self.of_set = [self.parts[number] for number in self._sets.partitions_of(self._sets.topics)]
+        self.of_set = [self.parts[number] for number in self._sets.partitions]
 
     def release(self, answers_g: int, number_of: Callable[[Source], int]) -> Iterator[tuple[int, int, Rows]]:
         """Yield the partition, batch number and pending rows (in g order) of each batch whose responses are known.
@@ -101,14 +102,16 @@ class Stamps:
 
     def _pending_rows(self, batch: StampedBatch, number_of: Callable[[Source], int]) -> Rows:
         rows = batch.rows
-        wanted = np.flatnonzero(among(rows.topic, self._sets.names))
-        if not len(wanted):
+        if not len(rows):
             return Rows.empty()
-        g, parts, before = rows.g[wanted], [], -1.0
-        for through, topics in self._sets.intervals():
+        parts, before = [], -1.0
+        for interval in self._sets.intervals():
+            self._sets.admit(batch, interval)
+            wanted = np.flatnonzero(among(rows.topic, interval.topics))
+            g, through = rows.g[wanted], interval.through
             within = wanted[(g > before) & (g <= through)]
             if len(within):
-                parts.append(self._of(rows, within, topics))
+                parts.append(self._of(rows, within, interval.topics))
             before = through
         owed = Rows.joined([part for part in parts if len(part)])
         if len(owed):
@@ -150,7 +153,7 @@ class Stamps:
 
     def _split(self, partitions: int) -> None:
         sets, before = self._sets, self._sets.stamps_partitions
-        needed = partitions_of(topics_within(before, sets.topics, sets.switches), partitions)
+        needed = needed_partitions(partitions, sets.topics, sets.scope, before_split(before, sets.switches))
         parents = {number: self.parts[number % before] for number in sorted(needed)}
         marks = {number: parent.after_split(number) for number, parent in parents.items()}
         self.forget_dropped(set())
@@ -163,7 +166,7 @@ class Stamps:
         self.set_changed()
 
     def resume(
-        self, topics: Mapping[int, str], switches: Sequence[TopicSetChange]
+        self, topics: Mapping[int, str], scope: PatternScope | None, switches: Sequence[TopicSetChange]
     ) -> tuple[int, dict[int, StampsMark]]:
         """Return the partition count and marks from which a later process resumes, for this set and later changes.
 
@@ -171,7 +174,7 @@ class Stamps:
         """
         found = None
         for count, parts in (self._former | {self._sets.stamps_partitions: self.parts}).items():
-            needed = partitions_of(topics_within(count, topics, switches), count)
+            needed = needed_partitions(count, topics, scope, before_split(count, switches))
             if needed <= parts.keys():
                 found = count, {number: parts[number].resume_mark() for number in needed}
             if count in self._former and not all(part.is_acknowledged for part in parts.values()):
@@ -247,7 +250,7 @@ class Stamps:
         outstanding = {number: mark.outstanding for number, (_, mark) in self._marks.items()}
         assert dict(counts(unacknowledged)) == outstanding, "the batches' counts of unacknowledged rows are wrong"
         of_set = {part.partition for part in self.of_set}
-        assert of_set == self._sets.partitions_of(self._sets.topics), "the set has stamps in other partitions"
+        assert of_set == self._sets.partitions, "the set has stamps in other partitions"
         assert all(part.reading for part in self.of_set), "a stamps partition of the active set is not read"
 
     def regulate(self, part: StampsPartition) -> None:

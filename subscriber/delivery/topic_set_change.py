@@ -4,7 +4,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from totalorder.sequencer.wire.control import Ended, Grant, Link
+from totalorder.sequencer.wire.position import partitions_of
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery.pattern_scope import PatternScope, is_open
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -13,12 +15,14 @@ class TopicSetChange:
 
     `exact` means that the stamps before `g` have the entries to order the previous set, and that `clock` covers all its
     topics. Otherwise (the lease had expired, or an earlier change is missing) those events are ordered by frontiers.
+    If a pattern chose the set, it has a `scope`, and `topics` and `clock` grow as stamps show more matching topics.
     """
 
     answer: Link
-    topics: Mapping[int, str]
-    clock: Mapping[int, int]
+    topics: dict[int, str]
+    clock: dict[int, int]
     exact: bool
+    scope: PatternScope | None = None
 
     @property
     def g(self) -> int:
@@ -58,7 +62,19 @@ def switch_of(answer: Link, *, generation: int, topics: Mapping[int, str]) -> To
     )
 
 
-def topics_within(partitions: int, topics: Mapping[int, str], switches: Iterable[TopicSetChange]) -> set[str]:
-    """Return the topic names of a set and of the later sets that start before a split beyond `partitions`."""
-    ahead = (switch.topics.values() for switch in switches if switch.stamps_partitions <= partitions)
-    return set(topics.values()).union(*ahead)
+def needed_partitions(
+    count: int,
+    topics: Mapping[int, str],
+    scope: PatternScope | None,
+    switches: Iterable[TopicSetChange] = (),
+) -> set[int]:
+    """Return which of `count` stamps partitions a set and these later sets need."""
+    sets = [(topics, scope), *((switch.topics, switch.scope) for switch in switches)]
+    if any(is_open(each) for _, each in sets):
+        return set(range(count))
+    return partitions_of((name for each, _ in sets for name in each.values()), count)
+
+
+def before_split(partitions: int, switches: Iterable[TopicSetChange]) -> list[TopicSetChange]:
+    """Return the changes that come before a split beyond `partitions`."""
+    return [switch for switch in switches if switch.stamps_partitions <= partitions]

@@ -3,6 +3,8 @@
 import math
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -12,9 +14,19 @@ from totalorder.sequencer.wire.control import Link
 from totalorder.sequencer.wire.names import is_split
 from totalorder.sequencer.wire.position import Progress, partitions_of
 from totalorder.sequencer.wire.stamps import StampedBatch
-from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, switch_of
+from totalorder.subscriber.delivery.pattern_scope import PatternScope, is_open
+from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, needed_partitions, switch_of
 
 Ints = npt.NDArray[np.int64]
+
+
+class Interval(NamedTuple):
+    """A set that applies through g `through`. `switch` starts it, or is None for the active set."""
+
+    through: float
+    topics: dict[int, str]
+    scope: PatternScope | None
+    switch: TopicSetChange | None
 
 
 class TopicSets:
@@ -33,8 +45,15 @@ class TopicSets:
         """The partition count at the batches being read. A split increases it."""
         self.min_subscriptions = 1
         self.topic_by = "topic"
-        self.topics: Mapping[int, str] = {}
+        self.topics: dict[int, str] = {}
         """The active set."""
+        self.scope: PatternScope | None = None
+        """The pattern of the active set."""
+        self.admitted: list[tuple[int, int | None]] = []
+        """The topics that `admit` has added, until the caller removes them. Those of the active set have a clock."""
+        self.awaiting: set[str] = set()
+        """The names of topics that joined an earlier set by its pattern, still match and have no grant yet."""
+        self._begin_g = 0
         self.switches: deque[TopicSetChange] = deque()
         self.names: dict[int, str] = {}
         """The topic names of all sets, by id."""
@@ -52,10 +71,16 @@ class TopicSets:
         self.topics = dict(position.topics)
         self._expected = {topic: n + 1 for topic, n in position.clock.items()}
         self._name(self.topics)
+        self._begin_g = position.g
+        if (after_g := position.pattern_g) is not None:
+            self.scope = self._scope(position.patterns[after_g], after_g)
+
+    def _scope(self, pattern: str | None, after_g: int) -> PatternScope | None:
+        return None if pattern is None else PatternScope(pattern, after_g, is_open=self.min_subscriptions == 1)
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
-    def link(self, answer: Link) -> tuple[TopicSetChange, set[int]]:
+    def link(self, answer: Link, pattern: str | None = None) -> tuple[TopicSetChange, set[int]]:
         """Append a change to the chain. Returns it with the topics that it adds."""
         if self.switches and self.switches[-1].lapse and self.min_subscriptions == 1:
             # The id subscribed again after its lease expired. Nothing is lost: the old set continues until this change.
@@ -63,6 +88,9 @@ class TopicSets:
         assert answer.g > self.chain_g, f"the change at g {answer.g} is added after the one at {self.chain_g}"
         former = self.switches[-1].topics if self.switches else self.topics
         switch = switch_of(answer, generation=self.generation, topics=former)
+        # Entries do not cover a topic before its grant.
+        exact = switch.exact and not is_open(self.last.scope)
+        switch = replace(switch, exact=exact, scope=self._scope(pattern, answer.g))
         if not switch.exact and former and self.min_subscriptions > 1:
             raise self._unordered(answer.id, "some of its grants are missing", switch.g)
         self.generation, self.chain_g = answer.generation, answer.g
@@ -73,10 +101,33 @@ class TopicSets:
             self._joins.setdefault(topic, deque()).append((switch.g, switch.clock[topic]))
         return switch, joined
 
+    def admit(self, batch: StampedBatch, interval: Interval) -> None:
+        """Add the topics that have rows in an interval and match its pattern. Count the earlier rows first."""
+        scope, rows = interval.scope, batch.rows
+        if scope is None:
+            return
+        after_g = max(scope.after_g, self._begin_g)
+        for topic, name in batch.names.items():
+            if topic in interval.topics or not scope.admits(name):
+                continue
+            numbers = rows.n[(rows.topic == topic) & (rows.g > after_g) & (rows.g <= interval.through)]
+            if len(numbers):
+                clock = int(numbers[0]) - 1
+                interval.topics[topic] = name
+                scope.early |= {topic}
+                self._name({topic: name})
+                self._join(topic, after_g + 1)
+                self._expected[topic] = clock + 1
+                if interval.switch is not None:
+                    interval.switch.clock[topic] = clock
+                self.admitted.append((topic, clock if interval.switch is None else None))
+
     def take_switch(self) -> TopicSetChange:
         """Activate the next set."""
         switch = self.switches.popleft()
-        self.topics = switch.topics
+        early = self.awaiting.union(self.topics[topic] for topic in self.early)
+        self.topics, self.scope = switch.topics, switch.scope
+        self.awaiting = set(filter(self.scope.admits, early - set(self.topics.values()))) if self.scope else set()
         for topic in self.topics:
             # A partition that is reread may still return stamps from before the change. This marks them as old.
             self._join(topic, switch.g + 1)
@@ -88,7 +139,7 @@ class TopicSets:
         self.names, self.ids = {}, {}
         self._name(wanted)
         self._expected = {topic: n for topic, n in self._expected.items() if topic in wanted}
-        return self.partitions_of(wanted)
+        return needed_partitions(self.stamps_partitions, self.topics, self.scope, self.switches)
 
     def check_healed(self, id: str) -> None:  # noqa: A002
         """Raise EventsLost if another change follows a lease expiry, which cannot be bridged with m = 2.
@@ -98,6 +149,22 @@ class TopicSets:
         """
         if len(self.switches) > 1:
             raise self._unordered(id, f"the lease expired at g {self.switches[0].g}", self.switches[1].g)
+
+    def check_joined(self, id: str) -> None:  # noqa: A002
+        """Raise EventsLost if the next change adds a topic whose first events the pattern has missed (m = 2)."""
+        scope, switch = self.scope, self.switches[0]
+        if scope is None or scope.is_open or switch.scope is None or switch.scope.pattern != scope.pattern:
+            return
+        written = {source.topic for source, offset in switch.next_offsets.items() if offset}
+        for topic, name in switch.topics.items():
+            if topic not in self.topics and switch.clock[topic] and name in written:
+                raise EventsLost(
+                    f"Cannot order events for subscriber {id!r}: topic {name!r} matches its pattern and had events "
+                    f"before its grant at g {switch.g}. With min_subscriptions = 2, they have no order that all "
+                    "subscribers share",
+                    remedy='on_lost="skip" (--on-lost skip) continues without them, and a Reader can read them. To '
+                    "prevent this, list the topics before they are created",
+                )
 
     def _unordered(self, id: str, why: str, g: int) -> EventsLost:  # noqa: A002
         return EventsLost(
@@ -112,25 +179,39 @@ class TopicSets:
     @property
     def in_frontier_order(self) -> bool:
         """Whether events before the next change must be ordered by frontiers, because entries cannot be trusted."""
-        return bool(self.switches) and not self.switches[0].exact
+        return is_open(self.scope) or (bool(self.switches) and not self.switches[0].exact)
+
+    @property
+    def early(self) -> frozenset[int]:
+        """The topics of the active set that its grant does not list."""
+        return frozenset() if self.scope is None else self.scope.early
+
+    @property
+    def last(self) -> Interval:
+        """The set that the next change replaces."""
+        return self.intervals()[-1]
+
+    @property
+    def partitions(self) -> set[int]:
+        """The stamps partitions that the active set needs."""
+        return needed_partitions(self.stamps_partitions, self.topics, self.scope)
 
     def partitions_of(self, *sets: Mapping[int, str]) -> set[int]:
         """Return the stamps partitions that hold the stamps of these sets."""
         return partitions_of((name for topics in sets for name in topics.values()), self.stamps_partitions)
 
-    def intervals(self) -> list[tuple[float, Mapping[int, str]]]:
+    def intervals(self) -> list[Interval]:
         """Return the active and upcoming sets, each with the last g at which it applies.
 
         The old set continues after a lease expiry, because a new grant to this process or a later one gets its events.
         """
-        found: list[tuple[float, Mapping[int, str]]] = []
-        in_force = self.topics
+        found = [Interval(math.inf, self.topics, self.scope, None)]
         for switch in self.switches:
             if switch.lapse:
                 break
-            found.append((switch.g, in_force))
-            in_force = switch.topics
-        return [*found, (math.inf, in_force)]
+            found[-1] = found[-1]._replace(through=switch.g)
+            found.append(Interval(math.inf, switch.topics, switch.scope, switch))
+        return found
 
     def count(self, topic: int, n: Ints, g: Ints) -> npt.NDArray[np.bool_]:
         """Count a topic's stamps, given in g order, and return which are new. Raises EventsLost if some are missing."""

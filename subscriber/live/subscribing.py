@@ -14,6 +14,7 @@ from totalorder.subscriber.live.session import LOG, LiveSession
 from totalorder.subscriber.live_position import scope_of
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.options import Options
+from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.deadline import WAIT_S
 from totalorder.subscriber.session.session import Session
 
@@ -35,14 +36,16 @@ class LiveSubscription(LiveSession[Session]):
     and the "redelivered" tag work as they do with stamps, whichever release the next process has.
 
     With a position store, the application commits events before their stamps. Any difference between the two is then
-    a Contradiction, because the next process could not tell a removed event from a different order.
+    a Contradiction, because the next process could not tell a removed event from a different order. The exception is
+    the deletion of a whole topic, which cannot change the order of the others.
     """
 
     def __init__(self, stamped: Session, transport: Transport, options: Options) -> None:
         super().__init__(stamped, transport, options)
         self.is_draining = False
         """Whether only what is already stamped is to be delivered."""
-        self._topics: tuple[str, ...] | None = None
+        self._topics: tuple[str, ...] | str | None = None
+        """The topics that the machine selects, or their pattern."""
         self._ahead = _LEAST_AHEAD
         self._rate_since = self._clock(), 0
         self._active_until, self._follow_until = self._clock() + _ACTIVE_S, -math.inf
@@ -85,13 +88,14 @@ class LiveSubscription(LiveSession[Session]):
         return found
 
     def _select(self) -> None:
-        grant, topics = self._stamped.subscription.grant, self._stamped.machine.topics
+        grant, topics = self._stamped.subscription.grant, self._stamped.machine.pattern or self._stamped.machine.topics
         if grant is None or self.machine.landmarks_g < grant.g or topics == self._topics:
             return
         if self._topics is not None:
             self._feed.restart()
-        self._topics, self._places.scope = topics, scope_of(frozenset(topics), None)
-        self.machine.select(frozenset(topics).__contains__)
+        choice = TopicFilter(pattern=topics) if isinstance(topics, str) else TopicFilter(topics)
+        self._topics, self._places.scope = topics, scope_of(choice.topics, choice.pattern)
+        self.machine.select(choice.topics.__contains__ if choice.pattern is None else choice.selects)
 
     def _open(self) -> None:
         if self._topics is not None:

@@ -59,6 +59,15 @@ class PositionCommitter:
         else:
             self._open_store(granted, resets_store=False)
 
+    def extended(self, granted: Granted, next_g: Callable[[], int]) -> None:
+        """Save under a grant that a pattern requested in the background, without waiting for the store.
+
+        The application may have a transaction open. The row keeps this process's earlier generation, which is still
+        above that of every previous process and below that of every later one.
+        """
+        self._generation = granted.generation
+        self.save(next_g, always=False, timeout_s=None)
+
     def save(self, next_g: Callable[[], int], *, always: bool, timeout_s: float | None, carries: bool = False) -> None:
         """Write the position if it has changed, or with `always`. The same record reserves events up to `next_g()`.
 

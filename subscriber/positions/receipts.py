@@ -93,6 +93,19 @@ class ReceiptLog:
         """Record that events `start:end` of a block, or a loss, are being delivered under `generation`."""
         if self._partition is None or (self.after_g and _g(item, start) <= self.after_g):
             return
+        if isinstance(item, DeliverLost):
+            if not item.is_early:
+                self._note(item, start, end, generation)
+        elif item.early:
+            # Like events before the subscription, those before their topic's grant get no receipts.
+            is_granted = np.isin(item.rows.topic[start:end], list(item.early), invert=True)
+            edges = start + np.flatnonzero(np.diff(is_granted, prepend=False, append=False))
+            for first, until in edges.reshape(-1, 2).tolist():
+                self._note(item, first, until, generation)
+        else:
+            self._note(item, start, end, generation)
+
+    def _note(self, item: _Item, start: int, end: int, generation: int) -> None:
         if not self._count:
             self._send_at = self._clock() + _SEND_AFTER_S
         self._count += end - start
@@ -105,7 +118,8 @@ class ReceiptLog:
 
     def note_next(self, item: Deliveries | DeliverLost, at: int, generation: int) -> None:
         """Record one event. If it directly follows the previous one in its block, reuse that delivery time."""
-        if self._last is item and self._end == at and self._generation == generation and not self.after_g:
+        is_plain = not self.after_g and isinstance(item, Deliveries) and not item.early
+        if self._last is item and self._end == at and self._generation == generation and is_plain:
             self._end += 1
             self._count += 1
         else:

@@ -50,7 +50,7 @@ class Execute(Protocol):
 
 
 class Transaction(NamedTuple):
-    """A transaction that `run` opens for a handler. The connection's `commit` and `close` may return awaitables."""
+    """A transaction that `run` opens for a handler. The connection's methods may return awaitables."""
 
     connection: Any
     is_open: Callable[[], bool]
@@ -101,11 +101,12 @@ class PositionStore(ABC):
     """
 
     adopt: bool
-    _allows_patterns = False
-    """Whether `_end_transaction` always can, so that the topics may change during any poll."""
 
     def _end_transaction(self) -> None:  # noqa: B027
         """Commit the application's open transaction, if the store is allowed to. A new grant would wait for it."""
+
+    def _flush(self) -> None:  # noqa: B027
+        """Send the position of the open transaction, if `write` only buffers it. Raises if it is refused."""
 
     @abstractmethod
     def _prepare(self) -> None:

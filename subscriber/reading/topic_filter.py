@@ -7,6 +7,8 @@ from totalorder.sequencer.wire.position import partitions_of
 
 ALL_TOPICS = "(?s).*"
 """The pattern that selects every topic."""
+NO_TOPIC = "(?!)"
+"""The pattern that selects no topic. Like any other, it makes a filter need every stamps partition."""
 
 
 class TopicFilter:

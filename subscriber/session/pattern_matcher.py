@@ -68,10 +68,11 @@ class PatternMatcher:
         """Return the topics to request, given those already `held`. Raises SettingsError for none or too many.
 
         A retired topic is left out, unless it was recreated under the same name or no other topic would remain.
+        Topics that the filter also lists are always included. They need not exist, but must match its pattern.
         """
         there = {topic.name for topic in self._named} - self._own
         gone = {topic.name for topic in self._retired} - there
-        chosen = {name for name in {*there, *held} - gone if choice.selects(name)}
+        chosen = {name for name in {*there, *held} - gone if choice.selects(name)} | choice.topics
         if not chosen and held:
             return tuple(sorted(held))
         if not chosen:
@@ -90,10 +91,10 @@ class PatternMatcher:
             )
         return tuple(sorted(chosen))
 
-    def log_joined(self, grant: Grant) -> None:
-        """Warn about events that topics had before they joined the subscription, which are not delivered."""
+    def log_joined(self, grant: Grant, covered: Collection[str] = ()) -> None:
+        """Warn about events that topics had before they joined the subscription, except the `covered` topics."""
         joined = sorted(set(grant.topics) - set(grant.former)) if grant.former else []
-        missed = [name for name in joined if grant.clock[name]]
+        missed = [name for name in joined if grant.clock[name] and name not in covered]
         for name in missed[:_MOST_NAMED]:
             _LOG.warning(
                 'topic "%s" matches the pattern and joined at g %d: its %d earlier events are not delivered (use a '

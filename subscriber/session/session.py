@@ -550,6 +550,9 @@ class Session(StampedSession[DeliveryMachine]):
     def _granted(self, granted: Granted) -> None:
         self.subscription.granted(granted)
         self.ready.origin = self._origin if self._machine.follows_order else None
+        if self.stored is not None and granted.generation == self.subscription.followed:
+            self._committer.extended(granted, self._reservations.next_g)
+            return
         # Save before delivering under this grant, so that a crash leaves a position that includes the grant.
         self._committer.granted(granted, self.ready.origin)
         if not self._committer.must_reset_store:

@@ -10,7 +10,7 @@ from totalorder.subscriber.delivery.stamp_gap import StampsAfterGap
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import Others
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.reading.topic_filter import ALL_TOPICS, TopicFilter
 from totalorder.subscriber.session.subscription import SubscriptionManager
 
 _MOST_ATTEMPTS = 5
@@ -52,7 +52,8 @@ class StampGapRecovery:
             raise self.stop("retention deleted more stamps during every search for a restart point")
         topics = sorted(set(self._machine.topics).union(*(change.topics.values() for change in changes)))
         partitions = len(self._subscription.stamps_ends())
-        locator = StartLocator(self._transport, self._options.domain, TopicFilter(tuple(topics)), partitions, others)
+        choice = TopicFilter(tuple(topics), ALL_TOPICS if self._machine.needs_all_stamps else None)
+        locator = StartLocator(self._transport, self._options.domain, choice, partitions, others)
         try:
             return locator.beyond(self._machine.g, [change.answer for change in changes])
         except SequencerUnavailable:

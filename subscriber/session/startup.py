@@ -1,14 +1,17 @@
 """Starts a process: sends its first request and builds a machine that resumes where previous processes stopped."""
 
+import re
+from dataclasses import replace
 from datetime import datetime
 from typing import Literal, NamedTuple
 
-from totalorder.errors import SettingsError
+from totalorder.errors import EventsLost, SettingsError
 from totalorder.kafka.transport import Partition, Record, Transport
-from totalorder.sequencer.wire.control import Answer, Grant
+from totalorder.sequencer.wire.control import Answer, Grant, Retired
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Progress, SavedPosition, before_subscription
 from totalorder.subscriber.delivery.machine import DeliveryMachine
+from totalorder.subscriber.delivery.pattern_scope import if_all_match
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.live_position import AnyPosition, LivePosition
 from totalorder.subscriber.options import Options
@@ -18,7 +21,7 @@ from totalorder.subscriber.positions.committer import PositionCommitter, Previou
 from totalorder.subscriber.positions.kafka_log import KafkaPositionLog
 from totalorder.subscriber.positions.receipts import ReceiptLog
 from totalorder.subscriber.positions.store_sync import StoreSync, without_store
-from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.reading.topic_filter import NO_TOPIC, TopicFilter
 from totalorder.subscriber.session.deadline import RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
 from totalorder.subscriber.session.subscription import SubscriptionManager
@@ -107,16 +110,16 @@ class Takeover:
         saved, reserved_g = self._saved_before(self._subscription.subscribe(topics, self._ends), positions)
         grant = self._subscription.grant
         assert grant is not None
-        progress = None if start in ("saved", "now") else self._progress_at(start, grant)
+        progress = None if start in ("saved", "now") else self._progress_at(start, grant, choice)
         answers = history.answers if progress is None else history.without_former(grant)
         position, resets_store = progress, self._stored is not None and start != "saved"
         if start == "saved":
             granted = history.never_saved()
             if saved is not None:
-                position = saved.position
+                position = self._with_new_topics(saved.position, reserved_g, grant, choice)
                 resets_store = saved.anew
             elif granted is not None:
-                position = Progress.at(granted)
+                position = Progress.at(granted, if_all_match(choice.pattern, granted.topics))
         resumed = start if isinstance(start, LivePosition) else None
         if self._stored is not None and not resets_store and grant.min_subscriptions == 1:
             resumed = self._resolve_stored(self._stored, origin.at(grant.g), grant, position)
@@ -129,6 +132,8 @@ class Takeover:
             delivered_through=reserved_g,
             max_buffered=self._options.max_buffered,
             max_waiting=_MOST_WAITING,
+            pattern_of=self._subscription.pattern_of,
+            skips_unordered=self._options.on_lost == "skip",
         )
         former = PreviousProgress(g=None if position is None else position.g, reserved_g=reserved_g)
         committer = PositionCommitter(
@@ -145,7 +150,9 @@ class Takeover:
             own = [one for one in self._history.answers if isinstance(one, Grant) and one.id == grant.id]
             sets = [grant.topics, *(one.topics for one in own), *([tuple(saved.topics.values())] if saved else [])]
             resolver = self._waiting.resolver(self._history.answers)
-            stored.resolved = {str(live): resolver.resolve(live, [TopicFilter(topics) for topics in sets])}
+            patterns = saved.patterns.values() if saved else ()
+            choices = [*map(TopicFilter, sets), *(TopicFilter(pattern=pattern) for pattern in patterns)]
+            stored.resolved = {str(live): resolver.resolve(live, choices)}
             self._waiting.restart()
         return live
 
@@ -171,7 +178,39 @@ class Takeover:
             raise without_store(self._options.id)
         return saved, reserved_g
 
-    def _progress_at(self, place: AnyPosition | datetime | Literal["earliest"], grant: Grant) -> Progress | None:
+    def _with_new_topics(self, saved: Progress, reserved_g: int, grant: Grant, choice: TopicFilter) -> Progress:
+        """Extend a position that records no pattern by the matching topics whose first event comes after it.
+
+        Earlier releases saved no pattern. Other topics start at the grant, as after any change of the subscription.
+        """
+        held = set(saved.topics.values())
+        new = tuple(name for name in grant.topics if name not in held and grant.clock[name])
+        is_plain = bool(held) and not saved.patterns and not saved.pending and grant.min_subscriptions == 1
+        if not new or not is_plain or if_all_match(choice.pattern, held) is None:
+            return saved
+        locator, after = self._locator(TopicFilter(new, NO_TOPIC), grant), max(saved.g, reserved_g)
+        try:
+            marks = locator.marks_after(min(mark.batch for mark in saved.stamps.values()))
+            found = locator.progress(marks, after, grant)
+        except EventsLost:
+            return saved  # the machine reports missing stamps, and the grant the topics that start late
+        finally:
+            locator.log.stop()
+            self._waiting.restart()
+        whole = [name for name in new if found.clock[grant.ids[name]] == 0]
+        if not whole or found.stamps_partitions != saved.stamps_partitions:
+            return saved
+        unwritten = [name for name in grant.topics if not grant.clock[name]]
+        pattern = "|".join(map(re.escape, sorted({*held, *whole, *unwritten})))
+        return replace(saved, stamps=found.stamps, patterns={saved.g: pattern})
+
+    def _locator(self, choice: TopicFilter, grant: Grant) -> StartLocator:
+        domain, partitions = self._options.domain, grant.stamps_partitions
+        return StartLocator(self._transport, domain, choice, partitions, self._waiting.meanwhile)
+
+    def _progress_at(
+        self, place: AnyPosition | datetime | Literal["earliest"], grant: Grant, choice: TopicFilter
+    ) -> Progress | None:
         """Return the progress from which events between `place` and the grant are delivered too, using stored stamps.
 
         Returns None if `place` is the current end of the order. Responses that arrive during the search are added to
@@ -184,14 +223,9 @@ class Takeover:
                 remedy='Use start="now" to start with new events',
             )
         if isinstance(place, LivePosition):
-            place = self._waiting.resolver(self._history.answers).resolve(place, [TopicFilter(grant.topics)])
-        locator = StartLocator(
-            self._transport,
-            self._options.domain,
-            TopicFilter(grant.topics),
-            grant.stamps_partitions,
-            self._waiting.meanwhile,
-        )
+            listed = () if choice.pattern is None else (grant.topics, grant.former)  # earlier releases issued these
+            place = self._waiting.resolver(self._history.answers).resolve(place, [choice, *map(TopicFilter, listed)])
+        locator = self._locator(TopicFilter(grant.topics, None if choice.pattern is None else NO_TOPIC), grant)
         marks, after = locator.find(place, self._history.answers)
         if isinstance(place, Position) and after > grant.g:
             raise SettingsError(
@@ -201,4 +235,9 @@ class Takeover:
             return None
         progress = locator.progress(marks, after, grant)
         self._waiting.restart()
-        return progress
+        if choice.pattern is None:
+            return progress
+        if place == "earliest":  # only what Kafka still has, so without the topics that were deleted
+            retired = (one for one in self._history.answers if isinstance(one, Retired) and one.g < grant.g)
+            after = max([after, *(one.g for one in retired if choice.selects(one.topic))])
+        return replace(progress, patterns={after: choice.pattern})

@@ -36,6 +36,10 @@ class SubscriptionManager:
         """This process's generation, or 0 before its first grant."""
         self.grant: Grant | None = None
         """This process's latest grant."""
+        self.followed = 0
+        """The generation that `follow` requested last."""
+        self._patterns: dict[int, str | None] = {}
+        """The pattern of each requested generation, until its grant is processed."""
         self.ending = False
         """Whether this process has ended the subscription."""
         self.renew_at = math.inf
@@ -67,16 +71,28 @@ class SubscriptionManager:
         """Subscribe, wait for the grant and return its generation."""
         return self._requests.request(self._request(topics, ends))
 
-    def _request(self, topics: tuple[str, ...], ends: dict[int, int]) -> Callable[[int], Subscribe]:
+    def _request(
+        self, topics: tuple[str, ...], ends: dict[int, int], *, follows: bool = False
+    ) -> Callable[[int], Subscribe]:
         """Return a function that builds the request for a given generation."""
-        return lambda generation: Subscribe(
-            id=self._options.id,
-            generation=generation,
-            nonce=self._nonce,
-            topics=topics,
-            lease_s=self._options.lease_s,
-            stamps_ends=ends,
-        )
+
+        def make(generation: int) -> Subscribe:
+            self._patterns[generation] = self.selector.pattern
+            self.followed = generation if follows else 0
+            return Subscribe(
+                id=self._options.id,
+                generation=generation,
+                nonce=self._nonce,
+                topics=topics,
+                lease_s=self._options.lease_s,
+                stamps_ends=ends,
+            )
+
+        return make
+
+    def pattern_of(self, generation: int) -> str | None:
+        """Return the pattern with which a generation was requested, or else the current one."""
+        return self._patterns.get(generation, self.selector.pattern)
 
     def change(self, topics: tuple[str, ...]) -> None:
         """Subscribe to another set and wait for the grant. Pending events of the old set are delivered first."""
@@ -92,7 +108,7 @@ class SubscriptionManager:
         return self._requests.is_open
 
     def follow(self, is_awake: Callable[[], bool]) -> None:
-        """Request topics that newly match the pattern, without waiting. They join at the g of their grant.
+        """Request topics that newly match the pattern, without waiting. With m = 1, delivery does not wait either.
 
         `is_awake` may contact Kafka, so it is called only if there is something to request.
         """
@@ -102,21 +118,21 @@ class SubscriptionManager:
             return
         topics = self.selector.due(self.grant.topics)
         if topics is not None:
-            self._begin(topics, is_awake)
+            self._begin(topics, is_awake, follows=True)
 
     def request_again(self, is_awake: Callable[[], bool]) -> None:
         """Request the last granted set again, without waiting. `is_awake` is as in `follow`."""
         assert self.grant is not None
         self._begin(self.grant.topics, is_awake)
 
-    def _begin(self, topics: tuple[str, ...], is_awake: Callable[[], bool]) -> None:
+    def _begin(self, topics: tuple[str, ...], is_awake: Callable[[], bool], *, follows: bool = False) -> None:
         self._requests.check()
         generation = self._requests.latest
         with suppress(BrokerUnavailable):  # poll enforces the outage timeout
             # is_awake reads responses. If one of them changes the subscription, `topics` may be out of date.
             if is_awake() and self._requests.latest == generation:
                 ends = self.stamps_ends(once=True)
-                self._requests.submit(self._request(topics, ends), TIMED_SEND_S)
+                self._requests.submit(self._request(topics, ends, follows=follows), TIMED_SEND_S)
 
     def _trigger_batch(self) -> None:
         """Trigger a sequencer batch by sending a renewal. Without a grant it is rejected, which is harmless."""
@@ -167,7 +183,8 @@ class SubscriptionManager:
         assert self.grant is not None, "a grant must be noted before the machine processes it"
         self._reporter.granted(granted.g, self.grant.topics, granted.generation, first=not self.generation)
         if self.generation or self._options.start == "saved":
-            self.selector.log_joined(self.grant)
+            self.selector.log_joined(self.grant, granted.covered)
+        self._patterns.pop(granted.generation, None)
         self.generation = granted.generation
         if granted.lease_s:
             self.renew_at = self._clock() + granted.lease_s / 3

@@ -1,6 +1,6 @@
 """Chooses the topics that a process requests: the named ones, or those that match a pattern over time."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.transport import Record, Transport
@@ -55,7 +55,7 @@ class TopicSelector:
         self._matcher.check_by_topic()
         kept = [name for name in held if choice.selects(name)]
         if self._choice is None or not self._matcher.knows:
-            self._read_cuts(self._matcher, is_held=bool(kept))
+            self._read_cuts(self._matcher, is_held=bool(kept or choice.topics))
         try:
             wanted = self._matcher.wanted(choice, kept)
         except SettingsError:
@@ -112,7 +112,7 @@ class TopicSelector:
         if self._choice is not None:
             self._matcher.check_by_topic()
 
-    def log_joined(self, grant: Grant) -> None:
+    def log_joined(self, grant: Grant, covered: Collection[str]) -> None:
         """See PatternMatcher.log_joined."""
         if self._choice is not None:
-            self._matcher.log_joined(grant)
+            self._matcher.log_joined(grant, covered)

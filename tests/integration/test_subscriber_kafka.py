@@ -569,6 +569,24 @@ def test_what_was_stamped_of_a_deleted_topic_and_not_read_is_lost(
     assert events[0].topic_id != events[2].topic_id
 
 
+def test_a_pattern_delivers_new_topics_from_their_first_events(broker, producer, new_topic, unique_name, client):
+    topics = a, while_running, while_stopped = [new_topic(name, partitions=2) for name in "abc"]
+    domain, servers = unique_name("domain"), broker.bootstrap_servers
+    settings = {"domain": domain, "bootstrap_servers": servers, "client": client}
+    with ThreadSequencer(servers, domain, topics), Subscriber(topics, id="listed", **settings) as listed:
+        Subscriber([a], id="s", **settings).close()  # this sequencer writes no cuts, so only stamps show the others
+        with Subscriber(pattern="|".join(topics), id="s", **settings) as subscriber:
+            for topic in [while_running, a] * 5:
+                publish(producer, topic, "1")
+            events = take(subscriber, 7)
+        for topic in [while_stopped, a, while_running] * 5:
+            publish(producer, topic, "2")
+        expected = take(listed, 25)
+        with Subscriber(pattern="|".join(topics), id="s", **settings) as subscriber:
+            events += take(subscriber, 18)
+    assert [(event.g, event.topic, event.n) for event in events] == [(one.g, one.topic, one.n) for one in expected]
+
+
 def test_a_topic_of_a_pattern_joins_and_what_is_there_is_drained(
     broker: LocalBroker, producer: KafkaProducer, new_topic: NewTopic, unique_name: Callable[[str], str], client: Client
 ) -> None:

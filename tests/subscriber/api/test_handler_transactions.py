@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import totalorder as to
 from totalorder.kafka.transport import Partition
+from totalorder.subscriber.api.dead_letter import ParkedEvent
 from totalorder.subscriber.positions.store import Transaction
 
 CREATE = "CREATE TABLE effects (value TEXT)"
@@ -41,7 +42,8 @@ class Application:
 
     @property
     def parked(self):
-        return [record.value for record in self.sim.kafka.ever(Partition("parked", 0))]
+        newest = {record.key: record.value for record in self.sim.kafka.ever(Partition("parked", 0))}
+        return [value for value in newest.values() if value is not None]
 
     def run(self, after=lambda event, connection: None, **options):
         """Handle all pending events. `after` runs when an event's effect is written."""
@@ -133,6 +135,7 @@ def test_a_failed_commit_is_retried_and_never_parked(tmp_path, monkeypatch, is_c
     failures = iter([True])
     with pytest.raises(to.StoreUnavailable, match="cannot commit: connection lost"):
         application.run(park="parked")
+    assert application.parked == []
     failures = iter([True])
     application.run(retry=to.Retry(times=1), park="parked")
     assert (application.effects, application.parked) == ("123", [])
@@ -187,3 +190,119 @@ def test_an_async_engine_gives_the_handler_an_async_connection():
         with engine.begin() as connection:
             assert sorted(connection.exec_driver_sql("SELECT value FROM effects").scalars()) == ["1", "2", "3"]
         engine.dispose()
+
+
+def test_nothing_is_parked_while_the_store_rejects_writes(application):
+    def read_only(*, is_async):
+        transaction = writable(is_async=is_async)
+        connection = transaction.connection
+        getattr(connection, "exec_driver_sql", connection.execute)("PRAGMA query_only = ON")
+        return transaction
+
+    writable, application.store._transaction = application.store._transaction, read_only
+    with pytest.raises(to.StoreUnavailable, match="readonly"):
+        application.run(retry=to.Retry(times=2), park="parked")
+    application.store._transaction = writable
+    application.engine.dispose()
+    application.run()
+    assert (application.effects, application.parked) == ("123", [])
+
+
+def lose_first_commit(application, *, is_committed):
+    class Unreliable(sqlite3.Connection):
+        def commit(self):
+            del application.store._transaction
+            if is_committed:
+                super().commit()
+            raise sqlite3.OperationalError("connection lost")
+
+    def transaction(*, is_async):
+        return Transaction(sqlite3.connect(application.path, factory=Unreliable), lambda: True)
+
+    application.store._transaction = transaction
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_an_event_whose_commit_succeeded_unnoticed_is_not_parked(tmp_path, is_async):
+    application = Application(tmp_path / "shop.db", "sqlite", is_async=is_async)
+    application.query("CREATE UNIQUE INDEX once ON effects (value)")  # so the retry fails in the handler
+    lose_first_commit(application, is_committed=True)
+    application.run(retry=to.Retry(times=1), park="parked")
+    assert (application.effects, application.parked) == ("123", [])
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("is_committed", "expected"), [(False, ("123", [])), (True, ("23", [b"1"]))])
+def test_a_failed_commit_after_parking_leaves_the_event_applied_or_parked(tmp_path, is_async, is_committed, expected):
+    application = Application(tmp_path / "shop.db", "sqlite", is_async=is_async)
+    lose_first_commit(application, is_committed=is_committed)
+    with pytest.raises(to.StoreUnavailable, match="cannot commit"):
+        application.run(failing(b"1", 1), park="parked")
+    assert application.parked == [b"1"]
+    application.run(park="parked")
+    assert (application.effects, application.parked) == expected
+
+
+def test_a_live_event_is_parked_with_its_position(tmp_path):
+    def handle(event, _):
+        sim.running = True
+        subscriber.stop()
+        assert subscriber.metrics().unconfirmed == 0, "not stamped"
+
+    sim, store = Simulation(), to.SqlitePositions(tmp_path / "shop.db")
+    sim.kafka.create("parked", 1)
+    sim.kafka.policies["parked"] = "compact"
+    with sim.subscriber("a", positions=store, live=True, live_transport=sim.transport()) as subscriber:
+        assert subscriber.poll(10) is None
+        sim.running = False
+        sim.publish("a")
+        sim.sequencer.look()
+        subscriber.run(handle, park="parked")
+    (record,) = sim.kafka.ever(Partition("parked", 0))
+    assert ParkedEvent.read(record).about.n == 1
+    assert sim.subscriber("a", positions=store).poll(10) is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [False, True])
+def test_nothing_is_parked_while_postgresql_is_read_only(is_async):
+    def execute(statement):
+        with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+            connection.exec_driver_sql("SET default_transaction_read_only = off")
+            connection.exec_driver_sql(statement)
+
+    def handle(event, connection):
+        return connection.execute(sqlalchemy.text("INSERT INTO effects VALUES (:v)"), {"v": event.value.decode()})
+
+    def start(subscriber, read_only):
+        sim.publish("a", read_only)
+        sim.tick(0)
+        execute(f"ALTER DATABASE postgres SET default_transaction_read_only = {read_only}")
+        subscriber.stop(drain=True)
+        return subscriber.run(handle, retry=to.Retry(times=2), park="parked")
+
+    async def main(read_only):
+        async with sim.async_subscriber("a", positions=store) as subscriber:
+            await start(subscriber, read_only)
+
+    def run(read_only):
+        if is_async:
+            return asyncio.run(main(read_only))
+        with sim.subscriber("a", positions=store) as subscriber:
+            return start(subscriber, read_only)
+
+    sim = Simulation()
+    sim.kafka.create("parked", 1)
+    sim.kafka.policies["parked"] = "compact"
+    with postgres() as folder:
+        url, unpooled = f"postgresql+psycopg://test@/postgres?host={folder}", {"poolclass": sqlalchemy.NullPool}
+        engine = sqlalchemy.create_engine(url, **unpooled)
+        store = to.SqlAlchemyPositions(engine, async_engine=create_async_engine(url, **unpooled))
+        execute(CREATE)
+        with pytest.raises(to.StoreUnavailable, match="read-only"):
+            run("on")
+        assert not sim.kafka.ever(Partition("parked", 0))
+        execute("ALTER DATABASE postgres RESET ALL")
+        run("off")
+        with engine.begin() as connection:
+            assert sorted(connection.exec_driver_sql("SELECT value FROM effects").scalars()) == ["off", "on"]

@@ -1,6 +1,7 @@
 """Subscriber and Reader behave the same above every source. A relay is a source for Readers only."""
 
 import asyncio
+import sqlite3
 from itertools import product
 from operator import attrgetter
 
@@ -392,3 +393,25 @@ def test_run_retries_then_parks_at_the_events_broker(system):
     assert (parked.value, parked.about.topic, parked.about.id, parked.about.attempts) == (b"1", "b", "s", 2)
     with system.subscriber() as subscriber:
         assert subscriber.poll(system.quiet_s) is None
+
+
+def test_run_unparks_an_event_that_it_applies_after_a_failed_commit(system, tmp_path, monkeypatch):
+    class Disconnected(sqlite3.Connection):
+        def commit(self):
+            raise sqlite3.OperationalError("connection lost")
+
+    def transaction(*, is_async):
+        return sqlite3.connect(tmp_path / "shop.db", factory=Disconnected), lambda: True
+
+    store = to.SqlitePositions(tmp_path / "shop.db")
+    for kafka in {id(kafka): kafka for kafka in map(system.kafka_of, "ab")}.values():
+        create_dead_letters(kafka)
+    with system.subscriber(positions=store) as subscriber, monkeypatch.context() as patch:
+        system.publish("b")
+        patch.setattr(store, "_transaction", transaction)
+        with pytest.raises(to.StoreUnavailable, match="cannot commit"):
+            subscriber.run(lambda *_: 1 / 0, park=PARKED.topic)
+    with system.subscriber(positions=store) as subscriber:
+        subscriber.run(lambda *_: subscriber.stop(), park=PARKED.topic)
+    parked, deleted = system.kafka_of("b").ever(PARKED)
+    assert (parked.value, deleted.key, deleted.value) == (b"1", parked.key, None)

@@ -15,7 +15,7 @@ from totalorder.errors import BrokerUnavailable, Fenced, Rejected, SequencerUnav
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Ended, Grant
 from totalorder.sequencer.wire.limits import MAX_KAFKA_TOPICS
-from totalorder.subscriber import AsyncSubscriber, Event, Reader, Retry, SqlitePositions, Subscriber
+from totalorder.subscriber import AsyncSubscriber, Event, Reader, Retry, Subscriber
 
 
 def subscriber_of(
@@ -53,22 +53,16 @@ def until(subscriber: Subscriber[Any], met: Callable[[], bool]) -> list[Any]:
 
 
 def expected_events(sim: Simulation) -> list[tuple[int, str, int]]:
-    """Return the events that the id must receive: those of a Reader whose topic was granted at their g."""
+    """Return the events that the id must receive: those of a Reader with its pattern."""
     everything: Reader[Any] = Reader(
-        pattern=".*",
+        pattern="[ab]|d.*",
         domain="d",
         until="now",
         transport=sim.transport(),
         clock=lambda: sim.now,
         wall_clock=lambda: sim.sequencer.time_ms / 1000,
     )
-    grants = own(sim)
-    found = []
-    for event in everything:
-        sets = [grant.topics for grant in grants if grant.g < event.g]
-        if sets and event.topic in sets[-1]:
-            found.append((event.g, event.topic, event.n))
-    return found
+    return summary(list(everything))
 
 
 def summary(events: list[Event]) -> list[tuple[int, str, int]]:
@@ -113,18 +107,16 @@ def test_pattern_matches_existing_and_new_topics() -> None:
     assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1")]
 
 
-def test_events_before_a_topic_joined_are_logged_and_not_delivered(caplog: pytest.LogCaptureFixture) -> None:
+def test_events_before_the_grant_are_delivered_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     sim = started_sim()
     subscriber = subscriber_of(sim)
     admit(sim, "d1")
     sim.publish("d1")
     sim.publish("d1")
-    until(subscriber, lambda: "d1" in subscriber.topics)
+    got = until(subscriber, lambda: subscriber.metrics().generation == 2)
     sim.publish("d1")
-    assert [event.n for event in take(subscriber, 1)] == [3]
-    lines = [line for line in by_us(caplog) if "joined" in line]
-    assert len(lines) == 1
-    assert "2 earlier events are not delivered" in lines[0]
+    assert [event.n for event in got + rest(subscriber)] == [1, 2, 3]
+    assert not [line for line in by_us(caplog) if "joined" in line]
 
 
 def test_callbacks_report_the_new_set_before_its_first_event() -> None:
@@ -170,8 +162,8 @@ def test_many_new_topics_need_few_changes() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_each_event_is_delivered_if_its_topic_is_subscribed_at_its_position(seed: int) -> None:
-    """Topics appear while events flow and processes restart. Grants and a Reader give the expected events."""
+def test_each_matching_event_is_delivered(seed: int) -> None:
+    """Topics appear while events flow and processes restart. A Reader gives the expected events."""
     rng = random.Random(seed)
     sim = started_sim(stamps_partitions=rng.choice([1, 3]))
     sim.rng.seed(seed)
@@ -208,7 +200,7 @@ def test_each_event_is_delivered_if_its_topic_is_subscribed_at_its_position(seed
 # --- restarts ---------------------------------------------------------------------------------------------------------
 
 
-def test_topic_created_while_no_process_ran_joins_at_the_next_start(caplog: pytest.LogCaptureFixture) -> None:
+def test_topic_created_while_no_process_ran_is_delivered_from_its_first_event(caplog: pytest.LogCaptureFixture) -> None:
     sim = started_sim()
     first = subscriber_of(sim)
     first.close()
@@ -218,8 +210,8 @@ def test_topic_created_while_no_process_ran_joins_at_the_next_start(caplog: pyte
     sim.tick(0)
     second = subscriber_of(sim)
     sim.publish("d1")
-    assert [(event.topic, event.n) for event in take(second, 2)] == [("a", 1), ("d1", 2)]
-    assert "1 earlier events are not delivered" in caplog.text
+    assert [(event.topic, event.n) for event in take(second, 3)] == [("a", 1), ("d1", 1), ("d1", 2)]
+    assert "not delivered" not in caplog.text
 
 
 def test_subscribed_topic_stays_although_no_cut_lists_it() -> None:
@@ -411,7 +403,8 @@ def test_topic_names_and_a_pattern_can_replace_each_other() -> None:
     subscriber.subscribe(["a"])
     admit(sim, "b2")
     sim.publish("a")
-    assert [event.topic for event in until(subscriber, lambda: subscriber.topics == ("a",))] == []
+    assert [event.topic for event in rest(subscriber)] == ["a"]
+    assert subscriber.topics == ("a",)
     for _ in range(5):
         sim.publish("c")
         subscriber.poll(1)
@@ -712,7 +705,6 @@ def test_later_pattern_rereads_cuts() -> None:
         ({"pattern": "("}, "is not a regular expression"),
         ({"pattern": 7}, "is not a regular expression"),
         ({"pattern": b"a"}, "is not a regular expression. Pass a string"),
-        ({"positions": SqlitePositions("nowhere.db")}, "so it would wait for the application's own open transaction"),
     ],
 )
 def test_invalid_pattern_arguments_are_refused(given: dict[str, Any], why: str) -> None:

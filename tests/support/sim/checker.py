@@ -10,6 +10,7 @@ from itertools import combinations, pairwise
 from sim.domain_checker import DomainChecker
 from sim.followers import Life
 from sim.lifecycles import Slot
+from sim.patterns import Ungranted
 from sim.process import Delivery, Process, passed_over
 from sim.receipts import Receipt, carried_sequences, receipts_of
 from sim.simulation import Simulation
@@ -69,6 +70,7 @@ class Checker:
         self.truth = Truth(job.batches, job.domain, job.names.control, job.starts)
         self._removed = sim.cleaner.removed
         self.processes = [process for slot in sim.slots for process in slot.processes]
+        self._ungranted = {slot.id: Ungranted(sim, self.truth, slot, self._is_vague) for slot in sim.slots}
 
     def check(self) -> int:
         """Check every guarantee and return the number of delivered events."""
@@ -145,9 +147,13 @@ class Checker:
 
     # --- one subscriber -----------------------------------------------------------------------------------------------
 
+    def expected_items(self, id: str) -> list[tuple[Item, bool]]:  # noqa: A002
+        """Return the items of an id's grants and patterns, and whether each is required."""
+        granted = self.truth.expected_items(self.truth.chain(id), self._is_vague, forgets=self.sim.compacts_grants)
+        return self._ungranted[id].added_to(granted)
+
     def _check_slot(self, slot: Slot) -> None:
-        chain, forgets = self.truth.chain(slot.id), self.sim.compacts_grants
-        expected = self._unless_removed(self.truth.expected_items(chain, self._is_vague, forgets=forgets))
+        chain, expected = self.truth.chain(slot.id), self._unless_removed(self.expected_items(slot.id))
         if self.sim.domain.min_subscriptions == 1:
             streams = [Stream.of(expected)]
         else:
@@ -179,7 +185,8 @@ class Checker:
         assert lost.first_offset <= lost.last_offset < kafka.begin(Partition(lost.kafka_topic, lost.partition)), lost
         items = [stream.items[at] for at in stream.run([lost])]
         is_vague = self.sim.compacts_grants or any(response.detail == "expired" for response in chain)
-        assert items or is_vague, f"{lost} covers no item"
+        # With a pattern, only the lost stamps could show that no other topic had an event.
+        assert items or is_vague or self._ungranted[chain[0].id].patterns, f"{lost} covers no item"
         for item in (item for item, is_certain in items if is_certain):
             # An emptied partition does not show whether it contained the newest batch.
             assert item.batch <= delivery.trimmed + 1, f"{lost} skips {item}, whose stamps still existed"
@@ -202,7 +209,7 @@ class Checker:
             if slot.stores and process.events and passed_over(process.events[0]):
                 begin = 0  # Kafka's position lags the database's by an unknown number of events
             if run:
-                assert run == self._gapless(stream, run), f"{process.nonce} is out of order or has a gap: {run}"
+                assert run == self._gapless(slot, stream, run), f"{process.nonce} is out of order or has a gap: {run}"
                 assert begin <= run[0] <= end, f"{process.nonce} begins at {run[0]}, should be within {begin}..{end}"
                 if process.ended == "lost":
                     self._check_stopped(process, stream, run[-1] + 1)
@@ -223,15 +230,15 @@ class Checker:
         kafka, at = self.sim.kafka, item.partition
         return item.lost_to > 0 or kafka.ids.get(at.topic) != at.topic_id or item.offset < kafka.begin(at)
 
-    def _gapless(self, stream: Stream, run: Sequence[int]) -> list[int]:
+    def _gapless(self, slot: Slot, stream: Stream, run: Sequence[int]) -> list[int]:
         """Return the expected run: every item from the first on, except those granted only by a compacted response."""
-        got = set(run)
+        got, optional = set(run), {*self._removed, *self._ungranted[slot.id].optional}
         return [
             at
             for at in range(run[0], max(run) + 1)
             if at in got
             or stream.items[at][1]
-            or not (self.sim.compacts_grants or stream.items[at][0].place in self._removed)
+            or not (self.sim.compacts_grants or stream.items[at][0].place in optional)
         ]
 
     def forgotten(self, id: str) -> set[int]:  # noqa: A002
@@ -358,7 +365,9 @@ class Checker:
         receipted = {(receipt.source, receipt.offset) for receipt in receipts}
         for process in slot.processes:
             mine = self._check_compacted(by_process.pop(process.nonce, []), process)
-            deliveries = process.events
+            own_places = {(receipt.source, receipt.offset) for receipt in mine}
+            exempt = self._ungranted[slot.id].unreceipted - own_places
+            deliveries = [event for event in process.events if place(event) not in exempt]
             if slot.stores:
                 # A process writes receipts for, but does not deliver, events that were finished before it started or
                 # were delivered and then discarded.
@@ -377,17 +386,18 @@ class Checker:
             assert generations == sorted(generations), f"{process.nonce}: generations decrease"
             is_sure = process.receipts and not slot.stores  # with a store, receipts follow the commit
             done = max((count for _, count in process.durable), default=0) if is_sure else 0
+            done = sum(place(event) not in exempt for event in process.events[:done])
             if done > len(mine) and self._is_replaced(process):
                 # It saved these with their receipts after its successor had read its position, so they came again.
                 carried = carried_sequences(self.sim.kafka, self.sim.positions_of(slot.id), process.nonce)
-                assert {event.sequence for event in process.events[len(mine) : done]} <= carried, process.nonce
+                assert {event.sequence for event in deliveries[len(mine) : done]} <= carried, process.nonce
                 done = len(mine)
-            unreceipted = [event for event in process.events[:done] if place(event) not in receipted]
+            unreceipted = [event for event in deliveries[:done] if place(event) not in receipted]
             assert not unreceipted, f"{process.nonce}: no receipt of {unreceipted[0]}"
             if process.receipts and not slot.stores:
                 assert done <= len(mine), f"{process.nonce}: {len(mine)} receipts, and {done} deliveries were saved"
         assert not by_process, f"receipts of unknown processes: {by_process}"
-        self._check_receipted(slot, receipted)
+        self._check_receipted(slot, receipted | self._ungranted[slot.id].unreceipted)
 
     def _is_replaced(self, process: Process) -> bool:
         """Whether another process of the id sent its request before this one's last save."""
@@ -399,7 +409,9 @@ class Checker:
         assert process.receipts or not receipts, f"{process.nonce}: receipts although they are disabled"
         if any(receipt.compacted for receipt in receipts):
             numbers = [receipt.sequence for receipt in receipts]
-            assert numbers == list(range(1, len(numbers) + 1)), f"{process.nonce}: receipts have the numbers {numbers}"
+            assert numbers[-1] - len(numbers) <= len(self._ungranted[process.id].unreceipted), (
+                f"{process.nonce}: receipts have the numbers {numbers}"
+            )
         for receipt in (receipt for receipt in receipts if receipt.compacted):
             true = self.truth.by_place[receipt.source, receipt.offset]
             assert true.place in self._removed, f"{process.nonce} skipped {true}, which was not compacted"

@@ -153,7 +153,9 @@ class Lives:
                 raise
             process.ended = "SettingsError"
         except EventsLost as error:
-            if "have no order that all subscribers share" in str(error):
+            if "had events before its grant" in str(error) and self._sim.has("two") and not process.skips:
+                process.ended, slot.needs_fresh_start = "missed", True
+            elif "have no order that all subscribers share" in str(error):
                 process.ended, slot.needs_fresh_start = "unordered", True
             elif self._sim.has("trims") and not process.started_at and self._sim.stores.is_live(slot):
                 process.ended, slot.needs_fresh_start = "unverified", True  # the stamps of its window have expired
@@ -195,7 +197,7 @@ class Lives:
         # Store the subscriber before initializing it, so that the events it buffers during start-up are visible.
         process.making = Subscriber.__new__(Subscriber)
         process.making.__init__(  # type: ignore[misc]
-            **self._chosen(slot, sim.some_topics() if sim.has("changes") else slot.topics),
+            **self._chosen(process, sim.some_topics() if sim.has("changes") else slot.topics),
             id=slot.id,
             domain=sim.domain.name,
             start="now" if process.fresh_start else "saved",
@@ -214,6 +216,7 @@ class Lives:
             nonce=process.nonce,
         )
         process.subscriber, process.started_at = process.making, sim.moment
+        process.patterns[process.subscriber.metrics().generation] = process.choosing.pop()
         process.known.add(process.subscriber.metrics().generation)
 
     def _live_arguments(self, process: Process) -> dict[str, Any]:
@@ -224,13 +227,15 @@ class Lives:
         bound = self._rng.choice([2, 10, 1_000]) if self._sim.has("tiny") else 1_000
         return {"live": True, "live_transport": transport, "max_unconfirmed": bound}
 
-    def _chosen(self, slot: Slot, topics: list[str]) -> dict[str, Any]:
+    def _chosen(self, process: Process, topics: list[str]) -> dict[str, Any]:
         """Return these topics, or sometimes a pattern that a future topic may match."""
         sim, rng = self._sim, self._rng
-        can_follow = sim.has("patterns") and sim.domain.topic_by == "topic" and not slot.stores
+        can_follow = sim.has("patterns") and sim.domain.topic_by == "topic"
         if not can_follow or sim.healing or rng.random() < 0.5:
+            process.choosing.append(None)
             return {"topics": topics}
-        return {"pattern": rng.choice(["t.*", "|".join(topics)])}
+        process.choosing.append(rng.choice(["t.*", "|".join(topics)]))
+        return {"pattern": process.choosing[-1]}
 
     # --- an application -----------------------------------------------------------------------------------------------
 
@@ -257,7 +262,8 @@ class Lives:
                 self._acknowledge(slot, process, upto)
         elif draw < 0.90 and sim.has("changes") and not process.drained and not process.undone:
             for _ in range(rng.choice([1, 1, 2, 3])):  # back to back
-                subscriber.subscribe(**self._chosen(slot, sim.some_topics()))
+                subscriber.subscribe(**self._chosen(process, sim.some_topics()))
+                process.patterns[subscriber.metrics().generation] = process.choosing.pop()
                 process.known.add(subscriber.metrics().generation)
         elif draw < 0.93 and sim.has("drops") and not process.drained:
             self._unsubscribe(process)

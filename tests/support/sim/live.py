@@ -96,17 +96,25 @@ def restate(checker):
         if any(process.is_live for process in slot.processes):
             _check_tags(slot, checker.truth)
             chain = checker.truth.chain(slot.id)
-            due = checker.truth.expected_items(chain, checker._is_vague, forgets=checker.sim.compacts_grants)
+            due = checker.expected_items(slot.id)
             due = checker._unless_removed(due)
             if slot.stores:
                 _check_contradictions(checker.sim, checker.truth, slot)
-            kept = {}
+            vanished = {
+                (process.nonce, index)
+                for process in slot.processes
+                for index, event in enumerate(process.events)
+                if isinstance(event, LiveEvent)
+                and _place(event) not in checker.truth.by_place
+                and not checker.sim.kafka.has(Partition.of(_place(event)[0]))
+            }
+            kept, early = {}, checker._ungranted[slot.id].unreceipted
             for process in (process for process in slot.processes if process.is_live):
                 granted_g = min((response.g for response in chain if response.nonce == process.nonce), default=0)
                 _check_order(checker.sim, checker.truth, [process.events])
-                kept[process.nonce] = _restate(checker.sim, checker.truth, process, due, granted_g, slot.stores)
+                kept[process.nonce] = _restate(checker.sim, checker.truth, process, due, granted_g, slot.stores, early)
             if slot.stores:
-                _restate_effects(checker.sim, slot, kept)
+                _restate_effects(checker.sim, slot, kept, vanished)
 
 
 def _may_differ(sim, truth, events):
@@ -122,10 +130,11 @@ def _check_contradictions(sim, truth, slot):
         assert sim.has("outruns") or _may_differ(sim, truth, events), f"{slot.id}: a contradiction without a loss"
 
 
-def _restate_effects(sim, slot, kept):
+def _restate_effects(sim, slot, kept, vanished):
     """Give effects their true stamps. After one that the stamps contradict, only a new start may let the id continue.
 
-    `kept` has, for each live process, the new index of each delivery that agrees with the stamps.
+    `kept` has, for each live process, the new index of each delivery that agrees with the stamps. `vanished` has the
+    deliveries whose topics were deleted before their stamps, which contradict nothing.
     """
     restated, contradicted = [], None
     for effect in sim.stores.effects(slot.id):
@@ -137,7 +146,7 @@ def _restate_effects(sim, slot, kept):
             restated.append(effect)
         elif (index := kept[process.nonce].get(effect.delivery)) is not None:
             restated.append(effect._replace(delivery=index, g=process.events[index].g))
-        else:
+        elif (process.nonce, effect.delivery) not in vanished:
             contradicted = process
     assert contradicted is None or _has_new_start(slot, contradicted), f"{contradicted.nonce} is never contradicted"
     sim.stores.restated[slot.id] = restated
@@ -176,7 +185,7 @@ def _check_tags(slot, truth):
                     untagged.add(_place(event))
 
 
-def _restate(sim, truth, process, due, granted_g, stores):
+def _restate(sim, truth, process, due, granted_g, stores, early):
     events = process.events
     assert all(isinstance(event, LiveEvent | Lost) for event in events)
     found = _stamped(sim, truth, events)
@@ -194,9 +203,13 @@ def _restate(sim, truth, process, due, granted_g, stores):
     done = [one for one in own if stores and found and one.g < found[0][1].g]  # committed by earlier processes
     receipts, deliveries = iter(one for one in own[len(done) :] if not one.compacted), []
     sequence = max((one.sequence for one in done), default=0)
+    early = early - {(one.source, one.offset) for one in own}  # these use delivery numbers and have no receipts
+    if stores and early and (later := own[len(done) :]):
+        sequence = later[0].sequence - 1 - sum(event.g < later[0].g for _, event in found)
+    has_skipped = compacted or not early.isdisjoint(sim.cleaner.removed)
     for index, event in found:
-        was, receipt = process.deliveries[index], next(receipts, None)
-        sequence = receipt.sequence if receipt and compacted else sequence + 1
+        was, receipt = process.deliveries[index], None if _place(event) in early else next(receipts, None)
+        sequence = receipt.sequence if receipt and has_skipped else sequence + 1
         deliveries.append(Delivery(was.at, _as_receipt(sim, event, sequence, receipt), was.trimmed))
 
     def covered(count):

@@ -77,6 +77,10 @@ class Process:
     """When it sent the latest request that was granted."""
     started_at: int = 0
     """When start-up completed, or 0 before that."""
+    patterns: dict[int, str | None] = field(default_factory=dict)
+    """The application's pattern, or None for a list, by the generation at which its call returned."""
+    choosing: list[str | None] = field(default_factory=list)
+    """The same for a call that has not returned."""
     known: set[int] = field(default_factory=set)
     """Generations that it had been granted when its call returned."""
     has_ended: bool = False
