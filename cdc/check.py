@@ -15,6 +15,7 @@ from totalorder.kafka.properties import parse_properties
 from totalorder.kafka.scan import records_of
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.subscriber.event import Event
+from totalorder.text import few
 
 POSTGRES = "io.debezium.connector.postgresql.PostgresConnector"
 _JSON = "org.apache.kafka.connect.json.JsonConverter"
@@ -73,6 +74,7 @@ _OVERRIDES = "snapshot.select.statement.overrides"
 _OWN_ROWS = re.compile(r'select\s+\*\s+from\s+only\s+([\w.]|"[^"]*")+;?', re.IGNORECASE)
 _FILTERS = [f"{kind}.{mode}.list" for kind in ("schema", "table", "column") for mode in ("include", "exclude")]
 _SAMPLE = 20
+_MOST_NAMED = 10
 
 
 class Finding(NamedTuple):
@@ -221,14 +223,19 @@ def check_topics(
 ) -> Iterator[Finding]:
     """Check the topics and their newest records. `read` has the topics that the domain reads, if they are known."""
     yield from map(Finding, topic_problems(transport, {prefix: tables}))
+    absent = []
     for topic in topics_of({prefix: tables}):
         count = transport.partitions(topic)
         if not count:
-            yield Finding(f"Topic {topic} does not exist yet, so it was not checked", is_problem=False)
+            absent.append(topic)
         elif read is not None and topic not in read:
             yield Finding(f"Topic {topic} is not read by the domain. Add it to the sequencer's topics or pattern")
         if count:
             yield from _check_records(prefix, tables, _newest(transport, [Partition(topic, n) for n in range(count)]))
+    if len(absent) == 1:
+        yield Finding(f"Topic {absent[0]} does not exist yet, so it was not checked", is_problem=False)
+    elif absent:
+        yield Finding(f"Topics {few(absent, _MOST_NAMED)} do not exist yet, so they were not checked", is_problem=False)
 
 
 def _newest(transport: Transport, partitions: list[Partition]) -> list[Record]:

@@ -36,7 +36,7 @@ def check_databases(
             user=given.get("database.user", ""),
         )
     check = SourceCheck(catalog, selection, copies, settings)
-    return check.tables, [*check.findings(), *findings]
+    return check.with_topics, [*check.findings(), *findings]
 
 
 def _check_target(url: str, tables: Mapping[str, Table], selection: Selection) -> tuple[list[str], list[Finding]]:

@@ -20,6 +20,7 @@ class SourceCheck:
 
     Attributes:
         tables: The chosen tables under whose names the connector would send changes.
+        with_topics: Those, and the other levels of their partitions that a snapshot reads.
     """
 
     def __init__(
@@ -39,6 +40,7 @@ class SourceCheck:
         self._uncaptured = [] if selection.tables else sorted(filter(self._is_unwanted, chosen))
         self._chosen = sorted(chosen.difference(self._uncaptured))
         self.tables = sorted({self._sender(name) for name in self._chosen if not self._known[name].is_partitioned})
+        self.with_topics = sorted({*self.tables, *(name for name in chosen if not is_filtered(self._settings, name))})
 
     def findings(self) -> Iterator[Finding]:
         """Yields each problem and warning, with its remedy."""
@@ -210,4 +212,4 @@ def _type(column: Column) -> tuple[object, ...]:
 
 def _needs_text(column: Column) -> bool:
     is_long = column.kind == "numeric" and (column.length is None or column.length > _SQLITE_DIGITS)
-    return not column.is_array and (is_long or column.kind in exactness.TEXTS)
+    return not column.is_array and (is_long or column.kind in (*exactness.TEXTS, "json", "jsonb"))

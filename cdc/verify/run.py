@@ -14,7 +14,7 @@ from totalorder.cdc.verify.rows import Comparison, scratch_file
 from totalorder.cdc.verify.verdicts import Verdict
 from totalorder.errors import SettingsError
 
-_PAUSE_S = 0.005
+_LEAST_PAUSE_S, _MOST_PAUSE_S = 0.005, 1.0
 _IDENTITY = "SELECT current_database(), pg_postmaster_start_time()"
 
 
@@ -100,12 +100,13 @@ def _compare(tables: list[Comparison], progress: Progress, report: Report, wait_
             tables.remove(table)
             report.add(Verdict.UNKNOWN, "", f"{table.name} was not compared, because {error}")
 
-    def recheck(table: Comparison) -> None:
+    def recheck(table: Comparison) -> float:
         started = time.monotonic()
         with reading(table):
             for text in table.recheck(progress):
                 report.add(Verdict.DIFFERENT, table.name, text)
-        spent_s[table] += time.monotonic() - started
+        spent_s[table] += (took_s := time.monotonic() - started)
+        return took_s
 
     spent_s = dict.fromkeys(tables, 0.0)
     for table in list(tables):
@@ -118,5 +119,5 @@ def _compare(tables: list[Comparison], progress: Progress, report: Report, wait_
     deadline = time.monotonic() + wait_s
     while time.monotonic() < deadline and (waiting := [each for each in tables if each.suspects]):
         # Tables get equal time, because a row that changes all the time needs many samples.
-        recheck(min(waiting, key=spent_s.__getitem__))
-        time.sleep(_PAUSE_S)
+        took_s = recheck(min(waiting, key=spent_s.__getitem__))
+        time.sleep(min(max(took_s, _LEAST_PAUSE_S), _MOST_PAUSE_S))
