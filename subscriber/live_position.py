@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple, Self, cast
 from zlib import crc32
 
-from totalorder.errors import SettingsError
+from totalorder.errors import Contradiction, SettingsError
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.subscriber.position import Position
 
@@ -30,6 +30,10 @@ _FORM = re.compile(
     rf"(?:~(?P<record>[0-9a-f]{{16}}(?:\.{_NUMBER}){{2}}))?"
     rf"(?:~(?P<window>{_NUMBER}\.{_NUMBER}(?:\.[0-9a-f]{{8}}){{2}}))?"
 )
+
+
+class LiveMismatch(Contradiction):
+    """The stamps differ from what was delivered before them."""
 
 
 class RecordRef(NamedTuple):

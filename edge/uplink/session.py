@@ -14,7 +14,7 @@ from kafka.errors import InvalidProducerEpochError, InvalidTimestampError, Kafka
 from totalorder.edge.uplink import formats
 from totalorder.edge.uplink.gateway import Checkpoint, Commit
 from totalorder.errors import BrokerUnavailable, Fenced, SettingsError, StateError
-from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python import clients, replication
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, SEGMENT_BYTES, TIMESTAMP_TYPE, NewTopic, create
 
 _LOG = logging.getLogger("totalorder.edge")
@@ -110,9 +110,9 @@ class KafkaSession:
 
     def _create_topics(self, admin: Any) -> None:
         wanted = {self._topic: _EVENTS_CONFIG, self._checkpoint_topic: _CHECKPOINT_CONFIG}
-        existing = set(admin.list_topics())
+        existing, brokers = set(admin.list_topics()), len(admin.describe_cluster()["brokers"])
         missing = [
-            NewTopic(name=name, partitions=1, configs=configs, optional=_OPTIONAL)
+            replication.durable(NewTopic(name=name, partitions=1, configs=configs, optional=_OPTIONAL), brokers)
             for name, configs in wanted.items()
             if name not in existing
         ]

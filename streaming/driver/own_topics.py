@@ -6,6 +6,7 @@ from typing import Protocol
 
 from totalorder.config import Settings
 from totalorder.errors import SettingsError
+from totalorder.kafka.kafka_python.replication import MAX_REPLICAS as MAX_REPLICAS, min_in_sync
 from totalorder.kafka.kafka_python.topic_creation import (
     APPEND_TIME,
     SEGMENT_BYTES,
@@ -15,7 +16,6 @@ from totalorder.kafka.kafka_python.topic_creation import (
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.names import DomainTopics
 
-MAX_REPLICAS = 3
 RECORD_BYTES = 8 << 20
 """The default `max.message.bytes`, which is the most that Confluent Cloud allows."""
 MIN_RECORD_BYTES = MAX_CONTROL_BYTES
@@ -101,13 +101,8 @@ def _overridden(settings: Settings, name: str, configs: Mapping[str, str]) -> di
 def replicated(settings: Settings, topic: NewTopic, brokers: int) -> NewTopic:
     """Returns the topic with its replication factor and `min.insync.replicas` for a cluster of this size."""
     replicas = settings.topic_settings.replication_factor or min(MAX_REPLICAS, brokers)
-    in_sync = {_IN_SYNC: str(_in_sync(replicas))} if replicas > 0 else {}
+    in_sync = {_IN_SYNC: str(min_in_sync(replicas))} if replicas > 0 else {}
     return replace(topic, replicas=replicas, configs=_overridden(settings, topic.name, {**in_sync, **topic.configs}))
-
-
-def _in_sync(replicas: int) -> int:
-    """Two copies survive the loss of a broker, but requiring all replicas would stop writes during every restart."""
-    return 2 if replicas >= MAX_REPLICAS else 1
 
 
 def _optional(settings: Settings, name: str) -> tuple[tuple[str, ...], ...]:
@@ -192,7 +187,7 @@ def weaknesses(
             name for name in present if replicas[name] < wanted
         ],
         f"A record is acknowledged with a single copy. Set {_IN_SYNC}=2 on": [
-            name for name in present if in_sync[name] < _in_sync(replicas[name])
+            name for name in present if in_sync[name] < min_in_sync(replicas[name])
         ],
         f"A replica that lacks acknowledged records can become leader. Set {_UNCLEAN}=false on": [
             name for name in present if configs[name].get(_UNCLEAN) == "true" and replicas[name] > 1

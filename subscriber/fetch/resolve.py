@@ -1,25 +1,29 @@
 """Finds the stamped position of a LivePosition, and checks that the stamps agree with what was delivered before it."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
-from totalorder.errors import Contradiction, EventsLost, SequencerUnavailable, SettingsError
+from totalorder.errors import EventsLost, SequencerUnavailable, SettingsError
 from totalorder.kafka.scan import read_range
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer, Retired, Skipped
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key
+from totalorder.sequencer.wire.slices.log import KEY_EVERY, Slice, SliceLog, find_key, slice_order_with_tau
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import Others
-from totalorder.subscriber.live_position import LivePosition, RecordRef, fold, scope_of
+from totalorder.subscriber.live_position import LiveMismatch, LivePosition, RecordRef, fold, scope_of
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.machine import losses_in
 from totalorder.subscriber.reading.stamps import CompleteBatch
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS, TopicFilter
 
 _ALL_BATCHES = 2**63 - 1
+
+
+class _TopicRetired(LiveMismatch):
+    """The stamps have passed the position without reaching it, and a topic was retired in between."""
 
 
 class PositionResolver:
@@ -55,6 +59,7 @@ class PositionResolver:
 
         If one of `choices` is that of the reader which issued the position, its window is checked against the stamps.
         Otherwise the slice log must still have the position's slice, which shows that the job has ordered by it.
+        That also applies if a topic was deleted before its events in the window were stamped.
 
         Raises:
             SettingsError: The position is in the future.
@@ -62,29 +67,41 @@ class PositionResolver:
             Contradiction: The stamps differ from what was delivered before the position.
             SequencerUnavailable: The stamp did not arrive in time.
         """
-        window, self._scanned_g = position.window, position.confirmed.g
+        window = position.window
         if window is None:
             return position.confirmed
         own = next((one for one in choices if scope_of(one.topics, one.pattern) == window.scope), None)
         if own is not None and not window.events:
             return position.confirmed
         choice = own or choices[0]
-        partitions = self._transport.partitions(DomainTopics(domain=position.domain).stamps)
-        scanned = own or TopicFilter(pattern=ALL_TOPICS)
-        locator = StartLocator(
-            self._transport, position.domain, scanned, partitions, lambda *given: self._waited(position, choice, *given)
-        )
-        try:
-            self._restart()
-            batches = self._batches(position, locator, scanned, choice)
-            g = self._by_slice(position, batches) if own is None else self._by_window(position, batches)
-        finally:
-            locator.log.stop()
+        if own is None:
+            g = self._by_slice(position, TopicFilter(pattern=ALL_TOPICS), choices)
+        else:
+            try:
+                with self._scan(position, own, own) as batches:
+                    g = self._by_window(position, batches)
+            except LiveMismatch as mismatch:
+                g = self._after_deletion(position, own, mismatch)
         self._read_grants()
         self._check_losses(position, choice, g)
         return position.confirmed.at(g)
 
     # --- the stamps ---------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _scan(
+        self, position: LivePosition, scanned: TopicFilter, choice: TopicFilter
+    ) -> Iterator[Iterator[CompleteBatch]]:
+        self._scanned_g = position.confirmed.g
+        partitions = self._transport.partitions(DomainTopics(domain=position.domain).stamps)
+        locator = StartLocator(
+            self._transport, position.domain, scanned, partitions, lambda *given: self._waited(position, choice, *given)
+        )
+        try:
+            self._restart()
+            yield self._batches(position, locator, scanned, choice)
+        finally:
+            locator.log.stop()
 
     def _batches(
         self, position: LivePosition, locator: StartLocator, scanned: TopicFilter, choice: TopicFilter
@@ -105,6 +122,10 @@ class PositionResolver:
                 self._read_grants()
                 self._check_losses(position, choice, whole.g)
                 raise _differs(position, "the stamps have passed its event: Kafka removed it before the job read it")
+            if position.kind == "p" and _has_passed(whole, position):
+                raise _differs(position, "the stamps have fewer events before it")
+            if whole.g >= present:  # in a busy domain, no poll comes back empty
+                self._check_removed(position, choice)
 
     def _by_window(self, position: LivePosition, batches: Iterator[CompleteBatch]) -> int:
         """Return the g of the window's last event. Raises Contradiction unless the stamps have the same events."""
@@ -122,22 +143,28 @@ class PositionResolver:
                     return int(g)
         raise AssertionError("the batches have no end")
 
-    def _by_slice(self, position: LivePosition, batches: Iterator[CompleteBatch]) -> int:
-        """Return the g of the position's event, or of the last event in the slices before it."""
-        ends, found = self._ends_at(position), position.confirmed.g
-        for whole in batches:
-            refs = [(topic_ref(source.topic_id), source.partition) for source in whole.sources]
-            for g, number, offset in whole.rows.table[2:5].T.tolist():
-                if position.kind == "e":
-                    if (*refs[number], offset) == position.record:
+    def _by_slice(self, position: LivePosition, scanned: TopicFilter, choices: Sequence[TopicFilter]) -> int:
+        """Return the g of the position's event, or else of the last event before the position."""
+        (piece, ends), found = self._slice_of(position), position.confirmed.g
+        begins = ends | {source: begin for source, begin, _ in piece.ranges if position.kind == "e"}
+        stamps: dict[tuple[Source, int], int] = {}  # the g of the other events in the slice of the position's event
+        with suppress(_TopicRetired), self._scan(position, scanned, choices[0]) as batches:
+            for whole in batches:
+                refs = [(topic_ref(source.topic_id), source.partition) for source in whole.sources]
+                for g, number, offset in whole.rows.table[2:5].T.tolist():
+                    if position.kind == "e" and (*refs[number], offset) == position.record:
                         return int(g)
-                elif (end := ends.get(whole.sources[number])) is not None:
-                    if offset >= end:
+                    if (source := whole.sources[number]) not in ends:
+                        continue
+                    if offset < begins[source]:
+                        found = g
+                    elif position.kind == "p":
                         return found
-                    found = g
-            if position.kind == "p" and _has_passed(whole, position):
-                return found
-        raise AssertionError("the batches have no end")
+                    elif offset < ends[source] and any(_may_select(one, piece, source.topic) for one in choices):
+                        stamps[source, offset] = g
+                if position.kind == "p" and _has_passed(whole, position):
+                    return found
+        return max([found, *self._before_key(position, piece, stamps)])
 
     def _check_losses(self, position: LivePosition, choice: TopicFilter, through: int) -> None:
         """Raise Contradiction if a loss notice precedes the position, because its reader had not received that."""
@@ -155,22 +182,69 @@ class PositionResolver:
                 "position is from the future, or its event was deleted before the job read it",
             )
         self._others(records, came)
-        if came:
-            return
+        if not came:
+            self._check_removed(position, choice)
+
+    def _check_removed(self, position: LivePosition, choice: TopicFilter) -> None:
+        """Raise if the responses in the scanned batches show that the position's record will get no stamp."""
+        assert position.record is not None
         self._check_losses(position, choice, self._scanned_g)
-        for answer in self._answers:
-            if isinstance(answer, Retired | Skipped) and position.confirmed.g < answer.g <= self._scanned_g:
-                assert position.record is not None
-                if position.kind == "e" and topic_ref(answer.topic_id) == position.record.topic:
-                    raise _differs(position, f"Kafka removed its event from {answer.topic!r} before the job read it")
+        removals = [one for one in self._answers if isinstance(one, Retired | Skipped)]
+        for one in removals:
+            if position.confirmed.g < one.g <= self._scanned_g and topic_ref(one.topic_id) == position.record.topic:
+                mismatch = _differs(position, f"Kafka removed its event from {one.topic!r} before the job read it")
+                # A batch that skips offsets answers requests ahead of the log, so it may not have reached the slice.
+                if not any(isinstance(other, Skipped) and other.batch == one.batch for other in removals):
+                    raise _TopicRetired(mismatch.what, remedy=mismatch.remedy)
+                if position.kind == "e":
+                    raise mismatch
 
     def _restart(self) -> None:
         self._deadline = self._clock() + self._timeout_s
 
+    # --- deleted topics -----------------------------------------------------------------------------------------------
+
+    def _after_deletion(self, position: LivePosition, own: TopicFilter, mismatch: LiveMismatch) -> int:
+        """Return the g of a position whose window lacks the stamps of a deleted topic. Otherwise raise `mismatch`.
+
+        An event's sort key does not depend on other topics, so the remaining events are stamped as they were delivered.
+        """
+        try:
+            piece, ends = self._slice_of(position)
+        except (EventsLost, SettingsError):
+            raise mismatch from None
+        self._read_grants()
+        topics = {(source.topic, source.topic_id) for source in ends}
+        retired = (one for one in self._answers if isinstance(one, Retired) and one.g > position.confirmed.g)
+        topics |= {(one.topic, one.topic_id) for one in retired}
+        if not any(
+            _may_select(own, piece, name) and self._transport.topic_id(name) != was for name, was in sorted(topics)
+        ):
+            raise mismatch
+        return self._by_slice(position, own, [own])
+
+    def _before_key(self, position: LivePosition, piece: Slice, stamps: dict[tuple[Source, int], int]) -> Iterator[int]:
+        """Yield the g of those of a slice's events that sort before the position. Their keys need their timestamps."""
+        sources = {source for source, _ in stamps}
+        for source, begin, end in piece.ranges:
+            if source not in sources or self._transport.topic_id(source.topic) != source.topic_id:
+                continue  # an event of another deleted topic cannot be repeated
+            at = Partition.of(source)
+            is_trimmed = self._transport.beginning_offsets([at])[at] > begin
+            found = [] if is_trimmed else self._records(at, begin, end)
+            if is_trimmed or (
+                len(found) < end - begin and "compact" in (self._transport.cleanup(at.topic) or "compact")
+            ):
+                raise _differs(position, f"its topic was deleted, and Kafka removed records of {at.topic!r} next to it")
+            for tau, record in slice_order_with_tau(piece, {source: found}):
+                key = piece.time_ms, tau, piece.layout.ranks[source.topic_id], source.partition, record.offset
+                if key < position.key and (source, record.offset) in stamps:
+                    yield stamps[source, record.offset]
+
     # --- the slice log ------------------------------------------------------------------------------------------------
 
-    def _ends_at(self, position: LivePosition) -> dict[Source, int]:
-        """Return the end offsets at the position's slice. Raises unless the slice log has that slice."""
+    def _slice_of(self, position: LivePosition) -> tuple[Slice, dict[Source, int]]:
+        """Return the position's slice and the end offsets at it. Raises unless the slice log has that slice."""
         assert position.record is not None
         topic, time_ms = DomainTopics(domain=position.domain).slices, position.key[0] - (position.kind == "p")
         if not self._transport.partitions(topic):
@@ -189,16 +263,23 @@ class PositionResolver:
                     ranges = piece.ranges if position.kind == "e" else [(one, 0, to) for one, to in ends.items()]
                     if piece.time_ms > time_ms or not any(_holds(*one, position.record) for one in ranges):
                         raise _without_slice(position, f"{topic} has other slices, as after it was recreated")
-                    return ends
+                    return piece, ends
         raise _in_future(position, f"the slice log ends at time {log.time_ms}, before {time_ms}")
 
     def _read(self, at: Partition, begin: int, end: int) -> list[tuple[int, bytes | None]]:
+        return [(record.offset, record.value) for record in self._records(at, begin, end)]
+
+    def _records(self, at: Partition, begin: int, end: int) -> list[Record]:
         def polled(records: list[Record]) -> None:
             self._others([record for record in records if record.topic != at.topic], bool(records))
 
         found = read_range(self._transport, at, begin, end, polled)
         self._restart()
-        return [(record.offset, record.value) for record in found]
+        return found
+
+
+def _may_select(choice: TopicFilter, piece: Slice, kafka_topic: str) -> bool:
+    return piece.layout.topic_by != "topic" or choice.selects(kafka_topic)
 
 
 def _holds(source: Source, begin: int, end: int, record: RecordRef) -> bool:
@@ -215,8 +296,8 @@ def _instead(position: LivePosition) -> str:
     return f'start=Position.parse("{position.confirmed}") (--start {position.confirmed})'
 
 
-def _differs(position: LivePosition, what: str) -> Contradiction:
-    return Contradiction(
+def _differs(position: LivePosition, what: str) -> LiveMismatch:
+    return LiveMismatch(
         f"Live delivery differs from the stamps: at position {position}, {what}",
         remedy="Check whether the slices topic was deleted, or Kafka removed records, before the job had read them. "
         f"The stamps decide. {_instead(position)} delivers the events that were unconfirmed again, in their stamped "

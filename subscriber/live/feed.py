@@ -253,9 +253,13 @@ class LiveFeed:
         partition = Partition.of(source)
         return GONE if self._may_have_holes(source) else self._transport.beginning_offsets([partition])[partition]
 
+    def is_deleted(self, source: Source) -> bool:
+        """Return whether a partition's topic was deleted. Another topic may have its name."""
+        return self._transport.topic_id(source.topic) != source.topic_id
+
     def _may_have_holes(self, source: Source) -> bool:
         """Return whether a partition's topic is compacted or deleted, or ACLs hide its cleanup policy."""
-        if self._transport.topic_id(source.topic) != source.topic_id:
+        if self.is_deleted(source):
             return True
         policy = self._transport.cleanup(source.topic)
         return policy is None or "compact" in policy

@@ -20,7 +20,7 @@ from totalorder.subscriber.live.feed import LiveFeed
 from totalorder.subscriber.live.ledger import Ledger, place_of
 from totalorder.subscriber.live.machine import LiveMachine
 from totalorder.subscriber.live.places import Place, Places
-from totalorder.subscriber.live_position import Key
+from totalorder.subscriber.live_position import Key, LiveMismatch
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
 from totalorder.subscriber.session.stamped import StampedSession
@@ -295,7 +295,9 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Forget the oldest unconfirmed delivery if Kafka removed it before the job read it. Otherwise raise."""
         head = self.ledger.unconfirmed[0]
         if self._is_strict:
-            if not self._was_compacted(head.source, head.offset):
+            if head.source not in removed and self._feed.is_deleted(head.source):
+                removed[head.source] = GONE  # the other topics keep their order
+            if not self._was_compacted(head.source, head.offset) and head.source not in removed:
                 raise self._contradiction(f"{place_at(head.source, head.offset)} was delivered live, but {instead}")
         elif head.sequence > self._unordered_through:
             is_first = head.source not in removed
@@ -321,7 +323,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         go_on = "start again from the last position to receive the events in their order"
         if self._is_strict:
             go_on = "if the store has committed this event, the next process stops too, and says how to continue"
-        return Contradiction(
+        return LiveMismatch(
             f"Live delivery differs from the stamps: for {who} of domain {self._options.domain!r}, {what}",
             remedy="Check whether the slices topic was deleted, or Kafka removed records, before the job had read "
             f"them. The stamps decide: {go_on}",

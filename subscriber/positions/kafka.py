@@ -1,18 +1,23 @@
 """A position store in a Kafka topic, for applications that consume, transform and produce exactly once."""
 
+import logging
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, cast
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError, StoreUnavailable
-from totalorder.kafka.librdkafka.transactions import State, TransactionalWriter
+from totalorder.kafka.librdkafka.transactions import MOST_ATTEMPTS, State, TransactionalWriter, TransactionLost
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions import store
 from totalorder.subscriber.positions.store import Execute, Holder, PositionRow, PositionStore, Transaction
 
 _FIELDS = {"domain": str, "id": str, "position": str, "generation": int, "nonce": str}
+_LOG = logging.getLogger("totalorder.subscriber")
+_MOST_KEPT_BYTES, _RECORD_BYTES = 64 << 20, 500
+"""A transaction keeps its records up to this size, to repeat them if it expires. Each has this overhead."""
 
 
 class KafkaTransaction:
@@ -22,6 +27,8 @@ class KafkaTransaction:
         self._positions, self._writer = positions, positions._writer
         self._row: State | None = None
         """The row that an acknowledgement in this transaction has written."""
+        self._kept: list[Callable[[], None]] = []
+        self._bytes = 0
 
     def produce(
         self,
@@ -44,25 +51,52 @@ class KafkaTransaction:
             timestamp_ms: By default the current time.
 
         Raises:
-            Fenced: Another process took over the id, or the transaction expired.
+            Fenced: Another process took over the id.
+            StoreUnavailable: As for `commit`.
             LimitExceeded: The record is too large.
         """
         self._check_open()
         place = -1 if partition is None else partition
-        self._writer.produce(topic, value, key, place, headers=list(headers), timestamp=timestamp_ms or 0)
+        headers = list(headers)
+        write = partial(self._writer.produce, topic, value, key, place, headers=headers, timestamp=timestamp_ms or 0)
+        self._attempt(write, None)
+        self._bytes += _RECORD_BYTES + sum(len(part or b"") for part in (key, value, *(one[1] for one in headers)))
+        self._kept.append(write)
+        if self._bytes > _MOST_KEPT_BYTES:
+            self._kept.clear()
+
+    def _attempt(self, step: Callable[[], None], row: State | None) -> None:
+        """Do a step, which may commit `row`. If the transaction has expired, first repeat it with a new producer."""
+        for attempt in range(MOST_ATTEMPTS):
+            try:
+                for write in self._kept if attempt else ():
+                    write()
+                step()
+            except TransactionLost as lost:
+                if self._positions._reconnect(lost, row):
+                    return
+                if self._bytes > _MOST_KEPT_BYTES:
+                    break
+            else:
+                return
+        raise StoreUnavailable(
+            "The Kafka transaction has expired, and is too large or too slow to be repeated",
+            remedy="Close it, and repeat its work. Use smaller transactions, or raise transaction.timeout.ms",
+        )
 
     def commit(self) -> None:
         """Commit the records together with the acknowledged position.
 
         Raises:
-            Fenced: Another process took over the id, or the transaction expired.
+            Fenced: Another process took over the id.
+            StoreUnavailable: The transaction expired, and is too large or too slow to be repeated. Repeat its work.
             Error: Kafka refused a record or did not respond. Create a new Subscriber, which resumes after the last
                 commit.
         """
         with self._positions._lock:
             self._check_open()
             try:
-                self._writer.commit(self._row)
+                self._attempt(partial(self._writer.commit, self._row), self._row)
                 self._positions._row = self._row or self._positions._row
             finally:
                 self.close()
@@ -73,6 +107,10 @@ class KafkaTransaction:
             if self._is_open():
                 self._positions._open = None
                 self._writer.abort()
+
+    def rollback(self) -> None:
+        """The same as `close`, under the name that database connections use."""
+        self.close()
 
     def _is_open(self) -> bool:
         return self._positions._open is self
@@ -111,7 +149,8 @@ class KafkaPositions(PositionStore):
                         subscriber.ack(event, within=transaction)
 
     Consumers with `isolation.level=read_committed` then get each record exactly once. `Subscriber.run` passes such a
-    transaction to its handler. A commit takes several milliseconds, so use `poll_batch` for high rates. This class
+    transaction to its handler. A commit takes several milliseconds, so use `poll_batch` for high rates. If Kafka lets
+    a transaction or the transactional id expire, the store reconnects and repeats up to 64 MiB of records. This class
     needs the extra `fast`.
 
     Args:
@@ -162,9 +201,10 @@ class KafkaPositions(PositionStore):
                     f"Cannot start a transaction: {self} {'has an open one' if self._open else 'has no Subscriber'}",
                     remedy="Create the Subscriber first, and end each transaction before the next",
                 )
-            self._writer.begin()
-            self._open = KafkaTransaction(self)
-            return self._open
+            transaction = KafkaTransaction(self)
+            transaction._attempt(self._writer.begin, None)
+            self._open = transaction
+            return transaction
 
     def close(self) -> None:
         """Abort any open transaction and disconnect. Close the Subscriber first."""
@@ -204,6 +244,19 @@ class KafkaPositions(PositionStore):
                 self._row, self._nonce = self._checked(self._writer.take_over(), holder), holder.nonce
                 self._taken_over()
 
+    def _reconnect(self, lost: TransactionLost, row: State | None) -> bool:
+        """Get a new producer, and return whether `row` was committed after all. Raises `lost` after a takeover.
+
+        The first read spares a successor's producer. The second one decides, because nobody else can commit after it.
+        """
+        with self._lock:
+            for read in (self._writer.read, self._writer.take_over):
+                if (found := read()) != self._row and (row is None or found != row):
+                    self._writer.give_up(lost)
+                    raise lost
+            _LOG.warning("%s has a new producer, because its transaction or transactional id had expired", self)
+            return found != self._row
+
     def _taken_over(self) -> None:
         """Let a subclass check the final row of the previous process."""
 
@@ -239,7 +292,7 @@ class KafkaPositions(PositionStore):
                         f"{self} cannot write a position: a transaction is open or has failed",
                         remedy="End each transaction before you change the topics",
                     )
-                self._writer.commit(changed)
+                KafkaTransaction(self)._attempt(partial(self._writer.commit, changed), changed)
                 self._row = changed
             elif statement == store._INSERT:
                 raise StoreUnavailable(f"{self} already has a position")
@@ -254,6 +307,11 @@ class KafkaPositions(PositionStore):
             )
         transaction._check_open()
         return transaction._execute
+
+    def _flush(self) -> None:
+        with self._lock:
+            if self._open is not None and self._open._row is not None:
+                self._open._attempt(partial(self._writer.stage, self._open._row), None)
 
     def _transaction(self, *, is_async: bool) -> Transaction:  # noqa: ARG002
         transaction = self.transaction()

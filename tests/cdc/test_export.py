@@ -1,42 +1,27 @@
 """`totalorder export --cdc`, with the model's records on a real broker."""
 
 import json
-from contextlib import closing, contextmanager
+from datetime import UTC, datetime
 
 import pytest
 from debezium import model
-from debezium.published import published
-from ordered_topics.shop import Running
+from debezium.published import delete_records, published
+from debezium.scripted import Script, advised
+from ordered_topics.cdc import exporting, ids, settings_of, written
+from ordered_topics.shop import advice, call
 
 import totalorder as to
+from totalorder.cdc import IncompleteTransaction
 from totalorder.export import records
-from totalorder.export.cdc import TRANSACTION, CdcExport
+from totalorder.export.cdc import TRANSACTION
 from totalorder.export.loop import Export
-from totalorder.export.settings import ExportSettings, load_export_settings
+from totalorder.export.settings import load_export_settings
 from totalorder.export.topic import Unwritable
-from totalorder.kafka.librdkafka.inspector import TopicInspector
-
-
-def settings_of(source, **given):
-    own = {"id": "export", "to": f"{source.name}-out", "domain": source.name, "bootstrap_servers": source.servers}
-    return ExportSettings(**own | {"cdc": source.name, "commit_interval_ms": 20} | given)
-
-
-@contextmanager
-def exporting(source, **given):
-    running = Running(CdcExport(settings_of(source, **given)))
-    try:
-        yield running
-    finally:
-        running.export.stop()
-        running.join()
 
 
 def exported(source):
     """Return the transaction, table and LSN of each committed record."""
-    with closing(TopicInspector(source.servers, {})) as inspector:
-        topic = f"{source.name}-out"
-        (found,) = (list(each) for each in inspector.read(topic, dict(enumerate(inspector.settled_ranges(topic, 1)))))
+    found = written(source)
     assert [records.sequence_of(each.headers) for each in found] == list(range(1, len(found) + 1))
     rows = [(records.header(each.headers, TRANSACTION), json.loads(each.value)["source"]) for each in found]
     return [(transaction.decode(), f"public.{row['table']}", row["lsn"]) for transaction, row in rows]
@@ -80,11 +65,68 @@ def test_half_a_transaction_is_never_committed(source):
         source.commits[at].writes = [model.Write(100 * at + n, model.CHILD, "insert", *r) for n, r in enumerate(rows)]
     given = {"topics": [f"{source.name}.{model.CHILD}"], "to_configs": {"max.message.bytes": "5000"}}
     source.send(source.records(1))
-    with pytest.raises(Unwritable), exporting(source, **given) as running:  # noqa: PT012
+    with pytest.raises(Unwritable) as error, exporting(source, **given) as running:  # noqa: PT012
         running.wait_for(1)
         source.send(source.records(2))
         running.join()
     assert exported(source) == expected(source, [1])
+    export(source, 2, **given | {"to_configs": dict([advice(error, "--to-config")[1].split("=")])})
+    assert exported(source) == expected(source, [1, 2])
+
+
+def export(source, rows, **given):
+    with exporting(source, **given) as running:
+        running.wait_for(rows)
+
+
+def failure(source, kind, **given):
+    with pytest.raises(kind) as error, exporting(source, **given) as running:
+        running.join()
+    return error
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_the_advised_flags_pass_a_repeated_table_a_damaged_record_and_a_foreign_record(source):
+    script, given = Script(source.connector), {"to": f"{source.name}.rows"}  # its position topic looks like a table's
+    source.send(script.snapshot(parent=[1], child=[1]))
+    given["exclude_tables"] = advised(failure(source, IncompleteTransaction, **given).value, "--exclude-table")[:1]
+    table = "child" if given["exclude_tables"] == [model.PARENT] else "parent"
+    source.send(script.insert(**{table: [2]}))
+    source.send([model.Record(f"{source.name}.public.{table}", 0, b"k", b"garbage", (), source.connector.now_ms)])
+    source.send(script.insert(**{table: [3]}))
+    given["skip"] = advised(failure(source, to.Error, commit_interval_ms=10_000, **given).value, "--skip")
+    assert ids(source, given["to"]) == [1, 2]
+    export(source, 1, **given)
+    source.producer.send(given["to"], b"foreign").get(60)
+    source.send(script.insert(**{table: [4]}))
+    own = ["--cdc", source.name, "-d", source.name, "-b", source.servers, "--id", "export", "--to", given["to"]]
+    reset = advice(failure(source, to.StateError, **given), "--reset")
+    assert call(*own, "--exclude-table", *given["exclude_tables"], *reset) == 0
+    export(source, 1, **given)
+    assert ids(source, given["to"]) == [1, 2, 3, 4]
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_resync_continues_from_a_new_snapshot_after_records_were_deleted(source):
+    script = Script(source.connector)
+    source.send(script.insert(parent=[1]))
+    export(source, 1)
+    source.send(script.insert(parent=[2]))
+    export(source, 2, id="stamped", to=f"{source.name}-other", live=False)
+    delete_records(source.servers, source.topics)
+    assert advised(failure(source, to.EventsLost).value, "--resync") == ["TIME"]
+    time = datetime.now(UTC)
+    source.connector.now_ms = round(time.timestamp() * 1000)
+    with exporting(source, resync=time.isoformat(), standby=True) as running:
+        running.wait(lambda: running.export.state == "waiting for a snapshot", "the export waits")
+        source.send(script.insert(parent=[3]) + script.snapshot(parent=[1, 2, 3]))
+        running.wait_for(3)
+    source.send(script.insert(child=[4]))
+    export(source, 1, resync=time.isoformat())
+    first, *snapshot, last = ids(source)
+    assert (first, sorted(snapshot), last) == (1, [1, 2, 3], 4)
 
 
 @pytest.mark.parametrize("flags", [{"where": "true"}, {"start": "now"}, {"on_lost": "skip"}, {"pattern": "a.*"}])

@@ -42,6 +42,10 @@ def test_another_cluster_does_not_get_the_login_of_the_source(tmp_path):
         ("--id x --to out", "either topics or a pattern"),
         ("a --id x --to out --partition-by value", '"key" or "header:NAME"'),
         ("a --id x --to out --reset", "--reset needs --start"),
+        ("a --id x --to out --resync 2026-01-01T00:00Z", "--resync needs --cdc"),
+        ("--cdc shop --id x --to out --resync soon", "Invalid resync"),
+        ("--cdc shop --id x --to out --exclude-table audit", "has no schema"),
+        ("a --id x --to out --replication-factor 0", "or at least 1"),
         ("a --id x --to out --start tomorrow", "is unknown"),
         ("a --id x --to out --federation f --standby", "Not available with --federation"),
         ("a --id x --to out --to-kafka transaction.timeout.ms=100", "transaction.timeout.ms"),
@@ -51,6 +55,26 @@ def test_a_mistake_is_reported_before_anything_connects(words, message, capsys):
     with pytest.raises(SystemExit) as end:
         main(["export", *words.split(), "-b", "127.0.0.1:1"])
     assert (end.value.code, message in capsys.readouterr().err) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("words", "flags"),
+    [
+        ("--standby --where true --to-kafka linger.ms=1", []),
+        ("--metrics-host localhost --to-kafka max.block.ms=1", ["--metrics-host", "--to-kafka"]),
+        ("--verify --start now --where true --to-config a=b", ["--start", "--to-config", "--where"]),
+        ("--reset --start now --standby", ["--standby"]),
+    ],
+)
+def test_a_flag_without_effect_gets_a_warning(words, flags, caplog):
+    with pytest.raises(SystemExit):  # at the target's name, before anything connects
+        main(["export", "a", "--id", "x", "--to", "in valid", *words.split()])
+    assert [text.split()[0] for text in caplog.messages if "has no effect" in text] == flags
+
+
+def test_the_brokers_default_replication_applies_only_on_request():
+    given = [{"id": "x", "to": "out", "replication_factor": value} for value in (None, -1, 2)]
+    assert [load_export_settings(None, flags).replicas for flags in given] == [None, -1, 2]
 
 
 @pytest.mark.broker

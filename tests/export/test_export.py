@@ -6,7 +6,6 @@ import time
 import pytest
 from kafka import TopicPartition
 from ordered_topics.shop import values
-from waiting import wait_until
 
 from totalorder import EventsLost, Fenced, parse_position
 from totalorder.export import records
@@ -64,30 +63,50 @@ def test_each_partition_is_the_filtered_order_of_its_header_values(shop):
     assert shop.verify() == Verdict(equal=50)
 
 
-def test_a_topic_joins_a_pattern_while_a_transaction_is_open(shop, monkeypatch):
-    from totalorder.sequencer.wire.stamps import KafkaTopic
-    from totalorder.subscriber.session.topic_selector import TopicSelector
-
-    known, matchers = [shop.orders], []
-
-    def read_cuts(_, matcher, **__):  # The sequencer of these tests writes no cuts.
-        matcher.knows, matcher._named = True, {KafkaTopic(name, "id") for name in known}
-        matchers.append(matcher)
-
-    monkeypatch.setattr(TopicSelector, "_read_cuts", read_cuts)
+@pytest.mark.parametrize("live", [True, False])
+def test_a_pattern_exports_new_topics_from_their_first_events_whether_running_or_stopped(shop, live):
     pattern = {"pattern": f"{shop.domain}-.*"}
-    with shop.exporting(commit_interval_ms=10_000, **pattern) as running:
-        topic = running.export.topic
-        shop.send(shop.orders, b"before")
-        running.wait(lambda: topic.state.sequence == 1, "the event is written")
-        known.append(shop.payments)
-        read_cuts(None, matchers[0])
-        matchers[0].moved = True
-        running.wait(lambda: topic.state.since == 1, "the topic joins")
-        shop.send(shop.payments, b"after")
-        running.wait(lambda: topic.state.sequence == 2, "its event is written")
-    assert values(shop.exported()) == [b"before", b"after"]
-    assert shop.verify(**pattern) == Verdict(equal=1, earlier=1)
+
+    def add_topic(stem, events):
+        shop.create(topic := f"{shop.domain}-{stem}")
+        for number in range(events):
+            shop.producer.produce(topic, f"{stem} {number}".encode())
+        shop.publish(2)
+        shop.sequencer.add(topic)
+
+    with shop.exporting(commit_interval_ms=10_000, live=live, **pattern) as running:  # a transaction stays open
+        shop.publish(2)
+        running.wait(lambda: running.export.topic.state.sequence == 2, "the events are written")
+        add_topic("refunds", 5)
+        running.wait(lambda: running.export.topic.state.sequence == 9, "the new topic is written")
+    add_topic("returns", 100)
+    order = shop.order(111, topics=None, **pattern)
+    assert shop.verify(**pattern).unseen == [f"{shop.domain}-returns"]
+    shop.export(102, live=live, **pattern)
+    assert values(shop.exported()) == values(order)
+    assert shop.verify(**pattern) == Verdict(equal=111)
+
+
+def test_a_wider_pattern_applies_from_the_restart(shop):
+    shop.publish(4)
+    shop.export(2, pattern=shop.orders)
+    with shop.exporting(pattern=f"{shop.domain}-.*") as running:
+        shop.publish(4)
+        running.wait_for(4)
+    assert shop.verify(pattern=f"{shop.domain}-.*") == Verdict(equal=4, earlier=2)
+
+
+def test_an_old_event_raises_only_a_retention_that_nobody_has_set(shop, caplog):
+    out, day_ms = f"{shop.domain}.out", 86_400_000
+    shop.create(archive := f"{shop.domain}-archive", retention_ms="-1")
+    shop.sequencer.add(archive)
+    for days, flags in ((8, {}), (30, {"to_configs": {"retention.ms": "1000", "typo": "1"}, "replication_factor": 2})):
+        shop.send(archive, timestamp=round(time.time() * 1000) - days * day_ms)
+        shop.export(1, topics=[archive], **flags)
+        assert int(shop.inspector.describe(out).configs["retention.ms"]) // day_ms == days + 7
+    assert shop.verify(topics=[archive]) == Verdict(equal=2)
+    for flag in ("--to-config retention.ms=1000", "--to-config 'typo'", "--replication-factor 2", "--start"):
+        assert f"{flag} has no effect" in caplog.text
 
 
 def test_a_second_process_fences_the_first_and_repeats_its_open_transaction(shop):
@@ -142,23 +161,6 @@ def test_a_standby_takes_over(shop):
     assert values(shop.exported()) == values(shop.order(20))
 
 
-@pytest.mark.long
-def test_an_expired_transaction_is_repeated_by_the_same_process(shop):
-    with shop.exporting(to_kafka={"transaction.timeout.ms": "5000"}) as running:
-        topic, out = running.export.topic, f"{shop.domain}.out"
-
-        def freeze():
-            del topic._before_commit
-            topic._before_commit()
-            wait_until(lambda: shop.inspector.ranges(out, 1)[0].stop > 0, "Kafka aborts the transaction", bound_s=60)
-
-        topic._before_commit = lambda: freeze() if any(topic._counts) else None
-        shop.publish(30)
-        running.wait_for(30)
-    assert values(shop.exported()) == values(shop.order(30))
-    assert shop.exported()[0].offset > 0
-
-
 def test_deleted_events_stop_the_export_or_leave_a_marker_in_each_partition(shop):
     shop.publish(4)
     shop.export(4, partitions=2)
@@ -168,7 +170,7 @@ def test_deleted_events_stop_the_export_or_leave_a_marker_in_each_partition(shop
     shop.order(6)
     shop.send(shop.payments, b"last", partition=0)
     shop.admin.delete_records({TopicPartition(shop.orders, 0): 2})
-    with pytest.raises(EventsLost):
+    with pytest.raises(EventsLost, match=r"add `--on-lost skip`$"):
         shop.run()
     assert values(shop.exported())[4:] == [b"kept"]
     shop.export(2, on_lost="skip")

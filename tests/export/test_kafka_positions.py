@@ -79,3 +79,25 @@ def test_a_topic_that_would_expire_the_position_is_refused(shop):
         subscriber_of(shop, store_of(shop))
     with pytest.raises(to.SettingsError, match="has no Subscriber"):
         store_of(shop).transaction()
+
+
+def test_run_parks_only_while_kafka_accepts_its_position(shop):
+    def lose_the_id(*_):
+        successors.append(shop.enter_context(subscriber_of(shop, store_of(shop), live=False)))
+        raise ValueError("first")
+
+    def stop(*_):
+        successors[0].stop()
+        raise ValueError("second")
+
+    parked, successors = f"{shop.domain}.parked", []
+    shop.create(parked, cleanup_policy="compact")
+    with subscriber_of(shop, store_of(shop), live=False) as old:
+        shop.publish(1)
+        with pytest.raises(to.Fenced):
+            old.run(lose_the_id, park=parked, signals=False)
+        old._guard.failure = to.Fenced("close at once")
+    assert shop.partitions(parked) == [[]]
+    successors[0].run(stop, park=parked, signals=False)
+    assert values(shop.partitions(parked)[0]) == values(shop.order(1))
+    successors[0].close()

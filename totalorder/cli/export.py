@@ -74,13 +74,21 @@ def run(
         list[str] | None,
         _option("--skip", "With --cdc: discard a transaction that an error has named. Repeatable.", "TRANSACTION"),
     ] = None,
+    exclude_tables: Annotated[
+        list[str] | None,
+        _option("--exclude-table", "With --cdc: leave out a table. * matches any text. Repeatable.", "SCHEMA.TABLE"),
+    ] = None,
+    resync: Annotated[
+        str | None,
+        _option("--resync", "With --cdc: discard everything up to the first snapshot after this time.", "TIME"),
+    ] = None,
     where: Annotated[str | None, _option("--where", "Export only matching events.", "CONDITION")] = None,
     start: Annotated[
         str | None,
         _option(
             "--start",
             "Where a new export starts. One that has a saved position resumes there instead.  [default: now]",
-            "now|earliest|POSITION|TIME",
+            "now|earliest|saved|POSITION|TIME",
         ),
     ] = None,
     partitions: Annotated[
@@ -130,11 +138,18 @@ def run(
     to_configs: Annotated[
         list[str] | None,
         _option(
-            "--to-config", "A config for creating the ordered topic, such as retention.ms. Repeatable.", "KEY=VALUE"
+            "--to-config",
+            "A config of the ordered topic, such as retention.ms. On an existing one, it can only raise a limit. "
+            "Repeatable.",
+            "KEY=VALUE",
         ),
     ] = None,
     replication_factor: Annotated[
-        int | None, _option("--replication-factor", "Replication factor of new topics. -1 uses the broker's default.")
+        int | None,
+        _option(
+            "--replication-factor",
+            "Replication factor of new topics. -1 uses the broker's default.  [default: up to 3]",
+        ),
     ] = None,
     start_timeout_s: Annotated[
         float | None, _option("--start-timeout", "Wait this long for the sequencer.", "SECONDS")
@@ -154,6 +169,7 @@ def run(
     given |= {
         "topics": topics or None,
         "skip": skip or None,
+        "exclude_tables": exclude_tables or None,
         "replication_factor": replication_factor,
         "to_kafka": kafka_settings(to_kafka) or None,
         "to_configs": pairs("--to-config", to_configs, example="retention.ms=-1") or None,
@@ -162,11 +178,14 @@ def run(
         raise SettingsError("--reset needs --start, and excludes --verify", remedy="Say where the export continues")
     require("fast")
     from totalorder.export.settings import load_export_settings
+    from totalorder.export.unused import warn_of_unused
 
     settings = load_export_settings(config, given)
     if verify and settings.cdc is not None:
         raise SettingsError("Not available with --cdc: --verify", remedy="It compares with the order of raw events")
     with _logging(settings.log_format):
+        flags = {name for name, value in given.items() if value is not None}
+        warn_of_unused(settings, flags, "--verify" if verify else "--reset" if reset else None)
         if verify:
             _verify(settings)
         else:
@@ -202,7 +221,8 @@ def _verify(settings: "ExportSettings") -> None:
     from totalorder.export.verify import verify
 
     verdict = verify(settings)
-    print(f"{settings.to} matches the order: {verdict.equal:,} records are equal to their events.")
+    partly = " as far as it was compared" if verdict.unverifiable or verdict.earlier or verdict.unseen else ""
+    print(f"{settings.to} matches the order{partly}: {verdict.equal:,} records are equal to their events.")
     for count, text in (
         (verdict.markers, "Loss markers"),
         (verdict.unverifiable, "Not compared, because Kafka has removed their events or stamps"),
@@ -210,6 +230,8 @@ def _verify(settings: "ExportSettings") -> None:
     ):
         if count:
             print(f"{text}: {count:,}")
+    if verdict.unseen:
+        print(f"Topics with records, of which none was compared: {', '.join(verdict.unseen)}")
 
 
 def _export(settings: "ExportSettings", *, resets: bool) -> None:
@@ -219,14 +241,9 @@ def _export(settings: "ExportSettings", *, resets: bool) -> None:
     from totalorder.monitoring.subscribers import SubscriberCollector
     from totalorder.sites.federation import Federation as Sites
 
-    start = None if settings.start is None else place_of("--start", settings.start, "now", "earliest")
+    start = None if settings.start is None else place_of("--start", settings.start, "now", "earliest", "saved")
     subscribers = SubscriberCollector()
-    kind = Export
-    if settings.cdc is not None:
-        from totalorder.export.cdc import CdcExport
-
-        kind = CdcExport
-    export = kind(settings, start, resets=resets, on_start=subscribers.add)
+    export = Export(settings, start, resets=resets, on_start=subscribers.add)
 
     def stop() -> bool:
         export.stop()

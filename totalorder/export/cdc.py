@@ -1,43 +1,42 @@
-"""`CdcExport`: feeds an ordered topic with a database's rows in commit order, in whole source transactions."""
+"""`CdcFeed`: feeds an ordered topic with a database's rows in commit order, in whole source transactions."""
 
-import time
-from collections import deque
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import contextmanager
+from itertools import islice
 from typing import Any, cast
 
-from totalorder.cdc import Cursor, IncompleteTransaction, Transaction, Transactions, UnsupportedRecord
-from totalorder.cdc.assembly.connector import OtherTables
+from totalorder.cdc import Cursor, Transaction, Transactions
 from totalorder.cdc.assembly.rows import RECORDS, Changes
-from totalorder.cdc.topics import checked_tables
-from totalorder.control_keys import read_keys
-from totalorder.errors import EventsLost, Fenced, LimitExceeded, SettingsError, SubscriptionEnded
-from totalorder.export.loop import BATCH_EVENTS, Export
+from totalorder.cdc.resync import parse_time
+from totalorder.cdc.topics import check_schemas, checked_tables, subscribed
+from totalorder.errors import SettingsError
+from totalorder.export.feed import BATCH_EVENTS, SAVED, Batch, Restart, subscriber_options
 from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import check_sources
-from totalorder.export.topic import LOG, OrderedTopic
-from totalorder.subscriber import Event
-from totalorder.subscriber.standby.turn import cancelled_when
+from totalorder.export.topic import OrderedTopic
+from totalorder.subscriber import Event, Subscriber
+from totalorder.subscriber.live_position import LiveMismatch, confirmed_of
 
 TRANSACTION = "totalorder.transaction"
 """The header with the id of a row's source transaction."""
-_TIMEOUT_MS = 900_000
-"""A Kafka transaction must outlast the largest source transaction. This is the most that brokers allow by default."""
-_POLL_S = 0.25
-_REWIND_S = 30.0
+_MOST_BYTES = 16 << 20
+"""A large source transaction is written in batches with about this many bytes of values, or fewer."""
 
 
 class _TopicCursors:
     """Saves the cursor in the ordered topic's transactions. It has the methods of SqlCursors."""
 
-    def __init__(self, topic: OrderedTopic, prefix: str, tables: list[str]) -> None:
-        self._topic, self._fixed = topic, {"prefix": prefix, "tables": tables}
+    def __init__(self, topic: OrderedTopic, prefix: str, tables: list[str], *, by_stamps: bool) -> None:
+        """With `by_stamps`, reading starts at the last stamped position. The cursor's marks prevent repeats."""
+        self._topic, self._fixed, self._by_stamps = topic, {"prefix": prefix, "tables": tables}, by_stamps
         self._committed = 0
-        self._recent: deque[tuple[float, Cursor]] = deque()
 
     def load(self) -> str | None:
         """Return the text of the saved cursor."""
-        return cast("str | None", (self._topic.read() or {}).get("cdc", {}).get("cursor"))
+        if (saved := self._topic.read()) is None:
+            return None
+        cursor = Cursor.parse(saved["cdc"]["cursor"])
+        return str(Cursor(position=confirmed_of(cursor.position), marks=cursor.marks) if self._by_stamps else cursor)
 
     def claim(self, start: Cursor, generation: int, *, resets: bool) -> Cursor:  # noqa: ARG002
         """Fence earlier writers, and return their last cursor."""
@@ -58,146 +57,118 @@ class _TopicCursors:
     def advance(self, cursor: Cursor) -> bool:
         """Commit a cursor."""
         self._topic.commit({"cdc": {**self._fixed, "cursor": str(cursor)}})
-        recent, now = self._recent, time.monotonic()
-        recent.append((now, cursor))
-        while len(recent) > 1 and recent[1][0] < now - _REWIND_S:
-            recent.popleft()
         return True
-
-    def rewind(self) -> None:
-        """Commit an older position with the same marks, because a new table's first rows may precede their BEGIN."""
-        self.advance(Cursor(position=self._recent[0][1].position, marks=self._recent[-1][1].marks))
 
 
 class _RawTransactions(Transactions):
     _keeps_records = True
 
-    def __init__(
-        self, cursors: _TopicCursors, tables: dict[str, list[str]], *, wants_all: bool, **options: Any
-    ) -> None:
-        self._cursors, self._wants_all = cursors, wants_all
+    def __init__(self, cursors: _TopicCursors, tables: dict[str, list[str]], **options: Any) -> None:
+        self.cursors = cursors
         super().__init__(tables, **options)
 
     def _new_cursors(self, *_: Any) -> Any:
-        return self._cursors
+        return self.cursors
 
 
-class CdcExport(Export):
-    """An Export with `cdc`. Without chosen tables, it subscribes again whenever the connector names a new one."""
+class CdcFeed:
+    """The Feed of an export with `cdc`."""
 
-    def __init__(self, settings: ExportSettings, start: Any = None, **arguments: Any) -> None:
-        if "transaction.timeout.ms" not in settings.target()[1]:
-            to_kafka = settings.to_kafka | {"transaction.timeout.ms": str(_TIMEOUT_MS)}
-            settings = settings.model_copy(update={"to_kafka": to_kafka})
-        super().__init__(settings, start, **arguments)
+    def __init__(self, settings: ExportSettings, topic: OrderedTopic, start: Any, *, resets: bool) -> None:
+        self._settings, self._topic, self._start = settings, topic, (start or "earliest") if resets else SAVED
         self._prefix, head = cast("str", settings.cdc), f"{settings.cdc}."
-        self._tables = [topic.removeprefix(head) for topic in settings.topics if topic.startswith(head)]
-        self._also = [topic for topic in settings.topics if not topic.startswith(head)]
-        self._wants_all = not self._tables
-        checked_tables({self._prefix: self._tables}, self._also, may_be_empty=True)
-        if settings.standby and self._wants_all:
+        self._listed = [name.removeprefix(head) for name in settings.topics if name.startswith(head)]
+        self._also = [name for name in settings.topics if not name.startswith(head)]
+        self._tables = {self._prefix: self._listed or ["*"]}
+        checked_tables(self._tables, self._also)
+        check_schemas(settings.exclude_tables)
+        own = [name.removeprefix(head) for name in (topic.name, topic.topic) if name.startswith(head)]
+        self._exclude = [*settings.exclude_tables, *(name for name in own if "." in name and not self._listed)]
+        self._resync = None if settings.resync is None else parse_time(settings.resync)
+        self.stands_by = settings.standby and not resets
+        self._by_stamps = self._has_failed = False
+        self._last: Transaction | Event | None = None
+        """The last item of the open Kafka transaction, unless that holds part of a later one."""
+
+    @property
+    def status(self) -> str:
+        """See Feed."""
+        return "waiting for a snapshot" if self._stream.awaits_snapshot else "ok"
+
+    def prepare(self) -> None:
+        """See Feed."""
+        check_sources(self._settings, self._topic, subscribed(self._tables, self._exclude, self._also))
+        saved = self._topic.prepare()
+        if saved is not None and saved.get("cdc", {}).get("prefix") != self._prefix:
             raise SettingsError(
-                "--standby with --cdc needs a list of tables, because all its processes must have the same topics",
-                remedy=f"List their topics, such as {head}public.orders",
+                f"Target is in use: {self._topic.name} was not written with --cdc {self._prefix}",
+                remedy="Use another --to",
             )
 
-    def run(self) -> None:
-        """See Export."""
-        settings = self.settings
-        with closing(self.topic):
-            topics = (f"{self._prefix}.transaction", f"{self._prefix}.notification", *settings.topics)
-            check_sources(settings.model_copy(update={"topics": topics}), self.topic)
-            saved = self.topic.prepare()
-            if saved is not None and saved.get("cdc", {}).get("prefix") != self._prefix:
-                raise SettingsError(
-                    f"Target is in use: {settings.to} was not written with --cdc {self._prefix}",
-                    remedy="Export to a new topic",
-                )
-            if saved is not None and not self._resets and self._wants_all:
-                self._tables = saved["cdc"]["tables"]
-            while not self._is_stopped:
-                try:
-                    self._run_stream()
-                except OtherTables as news:
-                    LOG.info("adding the tables %s", ", ".join(news.tables))
-                    self._tables = [*self._tables, *news.tables]
-                except Fenced as error:
-                    if self._resets or not settings.standby:
-                        raise
-                    LOG.warning("standing by again: %s", error.what)
-                except SubscriptionEnded:
-                    if not self._is_stopped:
-                        raise
-
-    def _run_stream(self) -> None:
-        settings = self.settings
-        self.state = "standby" if settings.standby else "starting"
-        with cancelled_when(lambda: self._is_stopped):
-            stream = _RawTransactions(
-                _TopicCursors(self.topic, self._prefix, self._tables),
-                {self._prefix: self._tables},
-                wants_all=self._wants_all,
+    @contextmanager
+    def open(self) -> Iterator[Subscriber[Any]]:
+        """See Feed."""
+        settings, self._last = self._settings, None
+        try:
+            with _RawTransactions(
+                _TopicCursors(self._topic, self._prefix, self._listed, by_stamps=self._by_stamps),
+                self._tables,
+                exclude=self._exclude,
                 also=self._also,
-                id=settings.id,
                 domain=settings.domain,
-                start="earliest" if self._resets else "saved",
+                start=self._start,
                 skip=settings.skip,
+                resync=self._resync,
                 bootstrap_servers=settings.bootstrap_servers,
                 kafka=settings.kafka,
                 client="confluent",
                 live=settings.live,
-                standby=settings.standby and not self._resets,
-                lease_s=0,
-                receipts=settings.receipts,
-                start_timeout_s=settings.start_timeout_s,
-                max_buffered=BATCH_EVENTS,
-                control_key=read_keys(settings.control_key_file)[0] if settings.control_key_file else None,
-            )
-        with stream:
-            if self._resets:
-                self.stop()
-                return
-            self._on_start(stream.subscriber)
-            LOG.info("exporting to %s after record %d", self.topic.name, self.topic.state.sequence)
-            self.state = "ok"
-            try:
-                self._copy_whole(stream)
-            finally:
-                self.state = "stopping"
-                self.topic.abort()  # it may hold part of a source transaction
+                standby=self.stands_by,
+                **subscriber_options(settings),
+            ) as self._stream:
+                try:
+                    yield self._stream.subscriber
+                finally:
+                    self._topic.abort()
+        except LiveMismatch as error:  # the commit order does not depend on the stamps
+            self._by_stamps = True
+            raise Restart(error.what) from None
 
-    def _copy_whole(self, stream: _RawTransactions) -> None:
-        interval_s, due = self.settings.commit_interval_ms / 1000, 0.0
-        written: list[Transaction | Event] = []
-        """The last batch, while it is not committed."""
-        while True:
-            now = self.polled_at = time.monotonic()
-            if written and (now >= due or self._is_stopped):
-                stream.ack(written, within=self.topic)
-                written = []
-            if self._is_stopped:
-                return
-            self.topic.check_active()
-            try:
-                items = stream.poll_batch(BATCH_EVENTS, min(_POLL_S, due - now) if written else _POLL_S)
-            except (IncompleteTransaction, UnsupportedRecord, OtherTables, EventsLost, LimitExceeded) as error:
-                if written:
-                    stream._cursors.advance(stream.cursor_after(written[-1]))
-                if isinstance(error, OtherTables):
-                    stream._cursors.rewind()
-                raise
-            if items:
-                due = due if written else time.monotonic() + interval_s
-                written = items
-                self.topic.write(self._records(items))
+    def poll(self, timeout_s: float) -> Iterator[Batch]:
+        """See Feed."""
+        self._has_failed = True
+        items = self._stream.poll_batch(BATCH_EVENTS, timeout_s)
+        self._has_failed = False
+        if items:
+            self._last, events = None, _events_of(items)
+            self._topic.begin()
+            while batch := list(_next_batch(events)):
+                yield batch
+            self._last = items[-1]
 
-    def _records(self, items: list[Transaction | Event]) -> Iterator[Event]:
-        for item in items:
-            if isinstance(item, Event):
-                yield item
-                continue
-            header = (TRANSACTION, item.id.encode())
-            for row in cast("Changes", item.changes).rows():
-                self.polled_at = time.monotonic()  # a large transaction is progress too
-                for event in row[RECORDS] or ():
-                    yield event._replace(headers=(*event.headers, header))
+    def commit(self) -> None:
+        """See Feed. A stream that has failed takes no acknowledgement."""
+        last, self._last = self._last, None
+        if last is not None and self._has_failed:
+            self._stream.cursors.advance(self._stream.cursor_after(last))
+        elif last is not None:
+            self._stream.ack(last, within=self._topic)
+
+
+def _events_of(items: list[Transaction | Event]) -> Iterator[Event]:
+    for item in items:
+        if isinstance(item, Event):
+            yield item
+            continue
+        header = (TRANSACTION, item.id.encode())
+        for row in cast("Changes", item.changes).rows():
+            for event in row[RECORDS] or ():
+                yield event._replace(headers=(*event.headers, header))
+
+
+def _next_batch(events: Iterator[Event]) -> Iterator[Event]:
+    size = 0
+    for event in islice(events, BATCH_EVENTS):
+        yield event
+        if (size := size + len(event.value or b"")) >= _MOST_BYTES:
+            return

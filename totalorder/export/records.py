@@ -4,20 +4,45 @@ docs/reference/formats.md specifies them.
 """
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from kafka.partitioner import murmur2
 
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.events import LiveEvent
+from totalorder.subscriber.live_position import LivePosition, RecordRef
 
 TOPIC, PARTITION, OFFSET = "totalorder.topic", "totalorder.partition", "totalorder.offset"
 POSITION, SEQUENCE, SITE, LOST = "totalorder.position", "totalorder.sequence", "totalorder.site", "totalorder.lost"
 VERSION = 1
 Headers = Sequence[tuple[str, bytes | None]]
 _CACHED_KEYS, _CACHED_BYTES = 50_000, 128
+ADDED_HEADERS = 5
+"""The least number of headers that an export adds to an event."""
+
+
+class Records(NamedTuple):
+    """The records of one batch, as columns of equal length. A timestamp of 0 stands for the current time."""
+
+    value: Sequence[bytes | None] = ()
+    key: Sequence[bytes | None] = ()
+    partition: Sequence[int] = ()
+    timestamp_ms: Sequence[int] = ()
+    headers: Sequence[list[tuple[str, Any]]] = ()
+    sequence: Sequence[int] = ()
+
+
+def records_of(batch: Iterable[Event | Lost], first: int, place: Callable[[Event], int], partitions: int) -> Records:
+    """Returns a record for each event, and a marker in every partition for each loss, numbered from `first`."""
+    rows: list[tuple[Any, ...]] = []
+    for number, item in enumerate(batch, first):
+        if isinstance(item, Lost):
+            rows += [(None, None, at, 0, marker_headers(item, number), number) for at in range(partitions)]
+        else:
+            rows.append((item.value, item.key, place(item), item.timestamp_ms or 1, headers_of(item, number), number))
+    return Records(*zip(*rows, strict=True))
 
 
 def header(headers: Headers, name: str) -> bytes | None:
@@ -29,6 +54,12 @@ def sequence_of(headers: Headers) -> int | None:
     """Returns a record's number in its ordered topic, or None if no export wrote it."""
     value = headers[-1][1] if headers and headers[-1][0] == SEQUENCE else None
     return int(value) if value and len(value) < 20 and value.isdigit() else None
+
+
+def live_source(headers: Headers) -> RecordRef | None:
+    """Returns the source of a record that was exported from a domain before its stamp. Other records have none."""
+    text = (header(headers, POSITION) or b"").decode("latin-1")
+    return LivePosition.parse(text).record if "~" in text and "@" not in text and not is_marker(headers) else None
 
 
 def placement(partition_by: str, partitions: int) -> Callable[[Event], int]:

@@ -12,6 +12,8 @@ from totalorder.config_file import leaves
 from totalorder.errors import SettingsError
 
 MAX_PARTITIONS = 10_000
+_CDC_TIMEOUT = {"transaction.timeout.ms": "900000"}
+"""A Kafka transaction must outlast the largest source transaction. This is the most that brokers allow by default."""
 
 
 class ExportSettings(BaseSettings):
@@ -32,11 +34,16 @@ class ExportSettings(BaseSettings):
     `topics` may choose its tables' topics, and add ordinary ones. Without such a choice, all tables are exported."""
     skip: Annotated[tuple[str, ...], NoDecode] = ()
     """With `cdc`: the transactions or records to discard, as errors name them."""
+    exclude_tables: Annotated[tuple[str, ...], NoDecode] = ()
+    """With `cdc`: the tables to leave out, as `schema.table`, in which `*` matches any text."""
+    resync: str | None = None
+    """With `cdc`: discard everything up to the first complete snapshot that started at or after this time. It has no
+    effect once that snapshot is exported."""
     where: str | None = None
     """A content filter. Only matching events are exported."""
     start: str | None = None
     """Where a new export starts: "now" (the default), "earliest", a position or a time. An export that has a saved
-    position resumes there instead, unless you give `--reset`."""
+    position resumes there instead, unless you give `--reset`. With that, "saved" keeps the position."""
     on_lost: Literal["fail", "skip"] = "fail"
     """When Kafka has deleted events that are not exported yet: stop, or write a loss marker to every partition."""
     partitions: int | None = Field(default=None, ge=1, le=MAX_PARTITIONS)
@@ -68,7 +75,8 @@ class ExportSettings(BaseSettings):
     to_kafka_config: str | None = None
     """A Kafka client's properties file. It supplies `to_bootstrap_servers` and `to_kafka`."""
     replication_factor: int = Field(default=-1, ge=-1, le=32_767)
-    """The replication factor of the two new topics, or -1 for the broker's default."""
+    """The replication factor of the two new topics. Unless you set it, they get 3, or the number of brokers if there
+    are fewer. Set -1 explicitly for the broker's default."""
     log_format: Literal["console", "json"] = "console"
     """The format of log lines."""
     metrics_port: int | None = Field(default=None, ge=1, le=65_535)
@@ -83,9 +91,9 @@ class ExportSettings(BaseSettings):
     """Client settings for writing the ordered topic. Those that tune the producer are `batch.size`,
     `compression.type` (lz4), `linger.ms` (5) and `transaction.timeout.ms` (60000)."""
     to_configs: dict[str, str] = {}
-    """Kafka configs for creating the ordered topic, such as `retention.ms`."""
+    """Kafka configs of the ordered topic, such as `retention.ms`. On an existing topic, they can only raise limits."""
 
-    @field_validator("topics", "skip", mode="before")
+    @field_validator("topics", "skip", "exclude_tables", mode="before")
     @classmethod
     def _split(cls, value: object) -> object:
         return tuple(name.strip() for name in value.split(",") if name.strip()) if isinstance(value, str) else value
@@ -106,6 +114,18 @@ class ExportSettings(BaseSettings):
             raise ValueError('must be "key" or "header:NAME"')
         return value
 
+    @field_validator("replication_factor")
+    @classmethod
+    def _replicas(cls, value: int) -> int:
+        if value == 0:
+            raise ValueError("must be -1 (the broker's default) or at least 1")
+        return value
+
+    @property
+    def replicas(self) -> int | None:
+        """`replication_factor`, if the user has set it."""
+        return self.replication_factor if "replication_factor" in self.model_fields_set else None
+
     @property
     def position_topic(self) -> str:
         """The topic of the saved position, whose name is also the transactional id."""
@@ -113,13 +133,13 @@ class ExportSettings(BaseSettings):
 
     def target(self) -> tuple[str, dict[str, str]]:
         """Returns the target's brokers and client settings. Another cluster never gets the source's login."""
-        servers, kafka = self.to_bootstrap_servers, self.to_kafka
+        servers, shared = self.to_bootstrap_servers, self.kafka if self.to_bootstrap_servers is None else {}
         if self.to_kafka_config is not None:
             from totalorder.kafka.properties import read_properties
 
             found = read_properties(self.to_kafka_config)
-            return servers or found.bootstrap_servers or self.bootstrap_servers, found.kafka | kafka
-        return (self.bootstrap_servers, self.kafka | kafka) if servers is None else (servers, kafka)
+            servers, shared = servers or found.bootstrap_servers, found.kafka
+        return servers or self.bootstrap_servers, (_CDC_TIMEOUT if self.cdc else {}) | shared | self.to_kafka
 
     def source(self) -> dict[str, Any]:
         """Returns the arguments that a Subscriber and a Reader of the exported events share."""
@@ -149,15 +169,16 @@ def load_export_settings(config: Path | None, flags: Mapping[str, Any]) -> Expor
 
 def _check_cdc(settings: ExportSettings) -> None:
     if settings.cdc is None:
-        if settings.skip:
-            raise SettingsError("--skip needs --cdc", remedy="Leave it out")
+        own = {"--skip": settings.skip, "--exclude-table": settings.exclude_tables, "--resync": settings.resync}
+        for flag in (flag for flag, value in own.items() if value):
+            raise SettingsError(f"{flag} needs --cdc", remedy="Leave it out")
         return
     given = {
         "--pattern": settings.pattern is not None,
         "--where": settings.where is not None,
         "--federation": settings.federation is not None,
         "--on-lost skip": settings.on_lost == "skip",
-        f"--start {settings.start}": settings.start not in (None, "earliest"),
+        f"--start {settings.start}": settings.start not in (None, "earliest", "saved"),
     }
     for flag in (flag for flag, is_given in given.items() if is_given):
         raise SettingsError(

@@ -1,7 +1,7 @@
 """An export's sources: how they are read, and a check that it does not read what it writes."""
 
 from contextlib import closing
-from typing import Any
+from typing import Any, NamedTuple
 
 from totalorder.errors import SettingsError
 from totalorder.export.settings import ExportSettings
@@ -29,17 +29,30 @@ def is_live(settings: ExportSettings) -> bool:
     return has_room(federation.name, federation.topics_by_site(settings.topics), is_live=True)
 
 
-def check_sources(settings: ExportSettings, topic: OrderedTopic) -> None:
+class SourceDomain(NamedTuple):
+    """A domain that an export reads, and its chosen topics."""
+
+    domain: str
+    servers: str
+    kafka: dict[str, str]
+    choice: TopicFilter
+
+
+def domains_of(settings: ExportSettings, choice: TopicFilter | None = None) -> dict[str, SourceDomain]:
+    """Returns the domains by their sites. A single domain has the site "". `choice` replaces the settings' topics."""
+    choice = choice or checked_choice("An export", settings.topics or None, settings.pattern)
+    if settings.federation is None:
+        return {"": SourceDomain(settings.domain, settings.bootstrap_servers, settings.kafka, choice)}
+    federation, found = Federation.load(settings.federation), {}
+    for name, topics in federation.topics_by_site(settings.topics).items():
+        site = federation.site(name)
+        found[name] = SourceDomain(site.domain, site.bootstrap_servers, dict(site.kafka), TopicFilter(tuple(topics)))
+    return found
+
+
+def check_sources(settings: ExportSettings, topic: OrderedTopic, topics: TopicFilter | None = None) -> None:
     """Raises SettingsError if the export selects its own topics, or would write to an internal topic of its domain."""
-    choice = checked_choice("An export", settings.topics or None, settings.pattern)
-    sources = [(settings.domain, settings.bootstrap_servers, settings.kafka, choice)]
-    if settings.federation is not None:
-        federation = Federation.load(settings.federation)
-        sites = [(federation.site(site), names) for site, names in federation.topics_by_site(settings.topics).items()]
-        sources = [
-            (site.domain, site.bootstrap_servers, dict(site.kafka), TopicFilter(tuple(names))) for site, names in sites
-        ]
-    for domain, servers, kafka, choice in sources:
+    for domain, servers, kafka, choice in domains_of(settings, topics).values():
         check_name(settings.id, domain)
         own = DomainTopics(domain=domain).own()
         for name in (name for name in (topic.name, topic.topic) if name in own or choice.selects(name)):

@@ -277,7 +277,7 @@ def test_position_whose_stamps_were_deleted(sim):
 
 
 @pytest.mark.parametrize("topics", ["a", "b"])
-@pytest.mark.parametrize("how", ["retention", "deleted topic", "compaction"])
+@pytest.mark.parametrize("how", ["retention", "compaction"])
 def test_position_of_an_event_that_was_deleted_before_its_stamp(sim, how, topics):
     sim.subscriber("c")  # its grant shows that topics are Kafka topics
     (reader,) = ahead(sim, "a")
@@ -285,16 +285,32 @@ def test_position_of_an_event_that_was_deleted_before_its_stamp(sim, how, topics
     (event,) = drain(reader)
     if how == "retention":
         sim.kafka.trim(Partition("a", 0), 1)
-    elif how == "compaction":
+    else:
         sim.write("a", "replaces it", key=b"k")
         sim.kafka.compact(Partition("a", 0))
-    else:
-        sim.kafka.delete("a")
-        sim.sequencer.ids["a"] = event.topic_id
-        sim.sequencer.retire()
     sim.running = True
     with pytest.raises(Contradiction, match=DIFFERS):
         sim.reader(topics, start=event.position, on_lost="skip")
+
+
+def delete_topic(sim, topic):
+    sim.sequencer.ids[topic] = sim.transport().topic_id(topic)
+    sim.kafka.delete(topic)
+    sim.sequencer.retire()
+    sim.running = True
+
+
+@pytest.mark.parametrize("topics", ["abc", "ac", "bc"])
+@pytest.mark.parametrize("deleted", ["a", "b"])
+def test_every_position_resumes_exactly_after_a_topic_was_deleted_before_its_stamps(sim, deleted, topics):
+    (reader,) = ahead(sim, "abc")
+    publish(sim)
+    events = drain(reader)
+    progress, left = reader.live_frontier, topics.replace(deleted, "")
+    delete_topic(sim, deleted)
+    for event in events:
+        assert values(drain(sim.reader(topics, start=event.position))) == after(values(events), *values([event]), left)
+    assert drain(sim.reader(topics, start=progress)) == []
 
 
 def test_loss_notice_is_neither_skipped_nor_a_way_back(sim):
@@ -421,6 +437,20 @@ def test_after_a_contradiction_every_next_process_stops_until_it_is_given_a_star
     assert f"--start {shop.row.confirmed}" in str(raised.value)
     again = drain(shop.start(start=shop.row.confirmed, on_lost="skip"))
     assert sum(not isinstance(item, Lost) for item in again) == len(shop.effects) - (fault == "event removed")
+
+
+@pytest.mark.parametrize("killed_after", [None, 7, 8, 9, 15])
+def test_a_store_continues_without_repeats_after_a_topic_was_deleted_before_its_stamps(sim, shop, killed_after):
+    subscriber = shop.ahead()
+    publish(sim)
+    events = drain(subscriber)
+    shop.commit(subscriber, done := events[:killed_after])
+    delete_topic(sim, "b")
+    sim.write("a", "a last")
+    with shop.start() if killed_after else subscriber as subscriber:
+        shop.commit(subscriber, drain(subscriber))
+    assert shop.effects == [*values(done), *after(values(events), values(done)[-1], "a"), "a last"]
+    assert drain(shop.start()) == []
 
 
 def test_compaction_after_the_stamp_is_no_contradiction(sim, shop, monkeypatch):

@@ -1,15 +1,19 @@
 """A domain on a real broker, with helpers to publish events, run exports in threads and read their topics."""
 
+import re
 import subprocess
 import sys
 import threading
 from contextlib import ExitStack, closing, contextmanager
 from itertools import count
 
+import numpy as np
 from confluent_kafka import Producer
 from harness.thread_sequencer import ThreadSequencer
+from kafka import TopicPartition
 from waiting import wait_until
 
+from totalorder.cli.app import main
 from totalorder.export import records
 from totalorder.export.loop import Export
 from totalorder.export.settings import ExportSettings
@@ -17,9 +21,39 @@ from totalorder.export.verify import verify
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.topic_creation import NewTopic
 from totalorder.kafka.librdkafka.inspector import TopicInspector
+from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.subscriber import Reader
 
 BOUND_S = 90.0
+
+
+class ShopSequencer(ThreadSequencer):
+    """It lists its topics in key cuts, which patterns need, and does not stamp the events with values in `unread`."""
+
+    unread = ()
+    last_topic = None
+    """A topic whose events go last in each batch, as if the slice log had been replaced."""
+
+    def _sequence(self, state, consumer, producer):
+        sources, none = tuple(self._layout.sources), np.zeros(0, np.int64)
+        columns = {"begins": np.zeros(len(sources), np.int64), "slice_start": np.zeros(2, np.int64)}
+        cut = Cut(domain=self.domain, incarnation=0, cut=1, sources=sources, place=none, count=none, **columns)
+        record = encode_cut(cut, is_key=True)
+        producer.send(self.names.cuts, record.value, headers=list(record.headers)).get(BOUND_S)
+        return super()._sequence(state, consumer, producer)
+
+    def _row(self, record):
+        row = super()._row(record)
+        return row._replace(offset=-1) if record.value in self.unread else row
+
+    def _rows(self):
+        rows = [row for row in super()._rows() if row.offset >= 0]
+        return [row._replace(slice=rows[-1].slice + 1) if row[0] == self.last_topic else row for row in rows]
+
+    def add(self, topic):
+        self.event_topics.append(topic)
+        self._ask(self.event_topics)
+        assert self._reading.wait(BOUND_S)
 
 
 class Shop(ExitStack):
@@ -34,7 +68,7 @@ class Shop(ExitStack):
         self.admin = self.enter_context(kafka_clients.admin(servers))
         for topic in [*self.topics, *self.more]:
             self.create(topic, 2, **configs or {})
-        self.sequencer = self.enter_context(ThreadSequencer(servers, name, [*self.topics, *self.more]))
+        self.sequencer = self.enter_context(ShopSequencer(servers, name, [*self.topics, *self.more]))
         settings = {"bootstrap.servers": servers, "enable.idempotence": True, "log_level": 0}
         self.producer = Producer({**settings, "message.max.bytes": 2_000_000})
         self._numbers = count()
@@ -47,6 +81,11 @@ class Shop(ExitStack):
     def delete(self, topic):
         self.admin.delete_topics([topic])
         wait_until(lambda: topic not in self.admin.list_topics(), f"{topic} is deleted")
+        self.inspector = self.enter_context(closing(TopicInspector(self.servers, {})))  # it remembers topic ids
+
+    def trim(self, topic, partition=0, offset=-1):
+        """Delete a partition's records below an offset, or all of them."""
+        self.admin.delete_records({TopicPartition(topic, partition): offset})
 
     def send(self, topic, value=b"v", **fields):
         """Write one record, and wait for it."""
@@ -116,6 +155,11 @@ class Shop(ExitStack):
         found = [record for partition in self.partitions(topic) for record in partition]
         return sorted(found, key=lambda record: records.sequence_of(record.headers) or 0)
 
+    def call(self, *words, topics=None):
+        """Run `totalorder export` in this process, with flags that make it end. Return its exit code."""
+        own = ["--domain", self.domain, "-b", self.servers, "--id", "export", "--to", f"{self.domain}.out"]
+        return call(*topics or self.topics, *own, *words)
+
     def command(self, *words, **arguments):
         """Start `totalorder export` for both topics."""
         own = ["--domain", self.domain, "-b", self.servers, "--id", "export", "--to", f"{self.domain}.out"]
@@ -156,6 +200,19 @@ class Running:
         failure, self._failure = self._failure, None
         if failure is not None:
             raise failure
+
+
+def call(*words):
+    try:
+        main(["export", *words])
+    except SystemExit as end:
+        return end.code or 0
+    return 0
+
+
+def advice(caught, flag):
+    """Return the words of the quoted flags, starting with this one, in the remedy of a caught error."""
+    return re.search(rf"`({flag} [^`]+)`", caught.value.remedy)[1].split()
 
 
 def values(found):

@@ -21,17 +21,18 @@ _POLL_S = 0.1
 _RETRY_S = 0.5
 _OPEN_S = 90.0
 """Longer than Kafka takes to abort a transaction with the default timeout."""
-_FIRST_WINDOW = 64
+_FIRST_WINDOW, _BACKWARDS_WINDOW = 64, 10_000
 _MOST_BUFFERED = 500
 """A partition is paused while this many of its records wait for the caller."""
 
 
 class TopicInfo(NamedTuple):
-    """An existing topic. `configs` has its effective settings."""
+    """An existing topic. `configs` has its effective settings, and `own` names those that are set on it."""
 
     id: str
     partitions: int
     configs: Mapping[str, str]
+    own: frozenset[str]
 
 
 class TopicInspector:
@@ -60,6 +61,38 @@ class TopicInspector:
         """Returns the id of the cluster."""
         return str(self._ask(self._admin.describe_cluster)["cluster_id"])
 
+    def brokers(self) -> int:
+        """Returns the number of running brokers."""
+        return len(self._ask(self._admin.describe_cluster)["brokers"])
+
+    def topics(self) -> list[str]:
+        """Returns the names of all topics that this user may describe."""
+        return sorted(self._ask(self._admin.list_topics))
+
+    def topic_id(self, topic: str) -> str:
+        """Returns Kafka's id of a topic, or "" if it does not exist."""
+        return self._transport.topic_id(topic) or ""
+
+    def has_records(self, topic: str) -> bool:
+        """Returns whether any partition of a topic spans an offset."""
+        return any(self.ranges(topic, self._transport.partitions(topic)))
+
+    def replicas(self, topic: str) -> int:
+        """Returns the lowest number of replicas among a topic's partitions."""
+        (found,) = self._ask(lambda: self._admin.describe_topics([topic]))
+        return min((len(partition["replica_nodes"]) for partition in found["partitions"]), default=0)
+
+    def alter(self, topic: str, name: str, value: str) -> str | None:
+        """Sets one config, and waits a moment for it to take effect. Returns the broker's reason if it refuses."""
+        resources = [ConfigResource(ConfigResourceType.TOPIC, topic, {name: value})]
+        result = self._ask(lambda: self._admin.alter_configs(resources, raise_on_unknown=False))["topic"][topic]
+        if result != "OK":
+            return str(result)
+        deadline = time.monotonic() + _REQUEST_MS / 1000
+        while (info := self.describe(topic)) and info.configs.get(name) != value and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+        return None
+
     def describe(self, topic: str) -> TopicInfo | None:
         """Returns None if the topic does not exist."""
         partitions = self._transport.partitions(topic)
@@ -69,7 +102,8 @@ class TopicInspector:
         for _ in range(10):  # A broker that has not learned of a new topic returns no configs either.
             found = self._ask(lambda: self._admin.describe_configs(resources, config_filter="all"))["topic"][topic]
             if found:
-                return TopicInfo(topic_id, partitions, {name: entry["value"] for name, entry in found.items()})
+                own = frozenset(name for name in found if found[name]["config_source"] == "DYNAMIC_TOPIC_CONFIG")
+                return TopicInfo(topic_id, partitions, {name: entry["value"] for name, entry in found.items()}, own)
             time.sleep(_POLL_S)
         if not self._transport.partitions(topic):
             return None
@@ -118,6 +152,12 @@ class TopicInspector:
                 return found[0]
             end, size = begin, size * 8
         return None
+
+    def backwards(self, topic: str, partition: int, offsets: range) -> Iterator[Record]:
+        """Yields the committed records within the offsets from the last to the first, without their values."""
+        for end in range(offsets.stop, offsets.start, -_BACKWARDS_WINDOW):
+            (found,) = self.read(topic, {partition: range(max(offsets.start, end - _BACKWARDS_WINDOW), end)})
+            yield from reversed([record._replace(value=None) for record in found])
 
     def read(self, topic: str, ranges: Mapping[int, range]) -> list[Iterator[Record]]:
         """Returns an iterator over the committed records of each range. They may be read in any interleaving.

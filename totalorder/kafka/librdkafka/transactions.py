@@ -16,9 +16,9 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 
 from totalorder.errors import BrokerUnavailable, Error, Fenced, LimitExceeded, SettingsError, StateError
 from totalorder.kafka.config import plain_names
-from totalorder.kafka.kafka_python import topic_creation
+from totalorder.kafka.kafka_python import replication, topic_creation
 from totalorder.kafka.librdkafka.config import consumer_settings
-from totalorder.kafka.librdkafka.inspector import TopicInspector
+from totalorder.kafka.librdkafka.inspector import TopicInfo, TopicInspector
 from totalorder.kafka.librdkafka.last_error import LastError
 from totalorder.kafka.retry import OUTAGE_S
 from totalorder.sequencer.wire.safe_json import parse_json
@@ -26,12 +26,14 @@ from totalorder.sequencer.wire.safe_json import parse_json
 VERSION = 1
 KEY = b"position"
 MAX_STATE_BYTES = 500_000
+MOST_ATTEMPTS = 3
+"""How often a transaction may expire before its writer gives up."""
 State = dict[str, Any]
 T = TypeVar("T")
 _SLICE_S = 0.5
 _ABORT_S = 5.0
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
-_TUNABLE = {
+TUNABLE = {
     "batch.size": "1000000",
     "compression.type": "lz4",
     "linger.ms": "5",
@@ -54,6 +56,7 @@ _LOST = (
     *(KafkaError._FENCED, KafkaError.PRODUCER_FENCED, KafkaError.INVALID_PRODUCER_EPOCH),
     *(KafkaError.INVALID_TXN_STATE, KafkaError.INVALID_PRODUCER_ID_MAPPING, KafkaError.UNKNOWN_PRODUCER_ID),
     *(KafkaError._TIMED_OUT, KafkaError._MSG_TIMED_OUT),  # A record expires together with its transaction.
+    KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER,  # The partition has lost records, or has forgotten the producer.
 )
 _FORBIDDEN = {
     KafkaError.TRANSACTIONAL_ID_AUTHORIZATION_FAILED: "the transactional id {id}",
@@ -62,7 +65,7 @@ _FORBIDDEN = {
 
 
 class TransactionLost(Fenced):
-    """Kafka has ended this writer's transaction and its right to write: it was replaced, or the transaction expired."""
+    """Kafka has ended this writer's right to write: it was replaced, or its transaction or transactional id expired."""
 
 
 class _Outage:
@@ -97,14 +100,16 @@ class TransactionalWriter:
         is_open: Whether a transaction has started and not ended.
     """
 
-    def __init__(self, topic: str, bootstrap_servers: str, kafka: Mapping[str, Any], *, replicas: int = -1) -> None:
+    def __init__(
+        self, topic: str, bootstrap_servers: str, kafka: Mapping[str, Any], *, replicas: int | None = None
+    ) -> None:
         """`topic` holds the state, and gets `replicas` if it is new. `kafka` has settings by Java name."""
         check_topic_name("topic", topic)
         self.topic, self._servers, self._kafka, self._replicas = topic, bootstrap_servers, kafka, replicas
         given = plain_names(kafka)
         if "max.request.size" in given:
             given["message.max.bytes"] = given["max.request.size"]
-        self._tuning = {name: given.get(name, default) for name, default in _TUNABLE.items()}
+        self._tuning = {name: given.get(name, default) for name, default in TUNABLE.items()}
         self.saved: State | None = None
         self.is_open = False
         self._producer: Any = None
@@ -121,6 +126,11 @@ class TransactionalWriter:
         """Whether this writer has taken over and has not failed since."""
         return self._producer is not None
 
+    @property
+    def timeout_ms(self) -> int:
+        """How long a transaction may be open."""
+        return int(self._tuning["transaction.timeout.ms"])
+
     def check_active(self) -> None:
         """Raises the error that ended this writer, if it is not active."""
         if self._producer is None:
@@ -128,6 +138,10 @@ class TransactionalWriter:
             raise self._failure or StateError(f"The writer of {self.topic} is closed or has failed", remedy=remedy)
 
     # --- start --------------------------------------------------------------------------------------------------------
+
+    def create(self, topic: topic_creation.NewTopic) -> TopicInfo:
+        """Creates a topic with the replication rules of a domain's own topics."""
+        return self.inspector.create(replication.durable(topic, self.inspector.brokers(), self._replicas))
 
     def read(self) -> State | None:
         """Returns the last committed state without disturbing its writer, which may already have a later one."""
@@ -162,7 +176,7 @@ class TransactionalWriter:
         self._drop_producer()
         self._failure = None
         if self.inspector.describe(self.topic) is None:
-            self.inspector.create(_state_topic(self.topic, self._replicas))
+            self.create(_state_topic(self.topic))
         settings = {**_DEFAULTS, **consumer_settings(self._servers, self._kafka), **self._tuning, **_DECIDED}
         try:
             self._producer = Producer({**settings, "transactional.id": self.topic, "error_cb": self._last_error.note})
@@ -229,14 +243,23 @@ class TransactionalWriter:
             Error: Kafka refused a record or the transaction.
         """
         if state is not None:
-            value = json.dumps({"v": VERSION, **state}, separators=(",", ":")).encode()
-            if len(value) > MAX_STATE_BYTES:
-                raise LimitExceeded(f"Saved position too large: it has {len(value)} bytes, over {MAX_STATE_BYTES}")
-            self.produce(self.topic, value, KEY, 0)
+            self._produce_state(state)
         if self.is_open:
             self._before_commit()
             self._call(self._producer.commit_transaction, "commit a transaction")
             self.saved, self.is_open = self.saved if state is None else state, False
+
+    def stage(self, state: State) -> None:
+        """Waits until Kafka has accepted a state in the open transaction. Raises the errors of `commit`."""
+        self._produce_state(state)
+        self._flush()
+        self._produce_state(state)  # librdkafka reports a failed transaction at the next call
+
+    def _produce_state(self, state: State) -> None:
+        value = json.dumps({"v": VERSION, **state}, separators=(",", ":")).encode()
+        if len(value) > MAX_STATE_BYTES:
+            raise LimitExceeded(f"Saved position too large: it has {len(value)} bytes, over {MAX_STATE_BYTES}")
+        self.produce(self.topic, value, KEY, 0)
 
     def _before_commit(self) -> None:
         """Lets a subclass check what was written."""
@@ -262,6 +285,11 @@ class TransactionalWriter:
             except KafkaException:
                 self._drop_producer()  # The next writer, or the transaction's timeout, ends it.
             self.is_open = False
+
+    def give_up(self, failure: Error) -> None:
+        """Makes every write raise this error until the next `take_over`."""
+        self._drop_producer()
+        self._failure = failure
 
     def _call(self, call: Callable[[float], object], doing: str) -> None:
         """Makes a blocking call in short steps, so that Python handles signals meanwhile."""
@@ -304,8 +332,8 @@ class TransactionalWriter:
             )
         if code in _LOST:
             return TransactionLost(
-                f"Cannot {doing}: another process has taken over {self.topic}, or the transaction was open for longer "
-                f"than transaction.timeout.ms ({text})",
+                f"Cannot {doing}: another process has taken over {self.topic}, or the transaction or its id has "
+                f"expired ({text})",
                 remedy="Nothing is lost or repeated. The next process resumes after the last commit",
             )
         return Error(f"Cannot {doing}: {text}", remedy="The transaction was not committed")
@@ -341,11 +369,11 @@ def _serving(call: Callable[[float], T], timeout_s: float) -> T:
         raise cause or KafkaException(KafkaError(KafkaError._FATAL, str(error))) from None
 
 
-def _state_topic(name: str, replicas: int) -> topic_creation.NewTopic:
+def _state_topic(name: str) -> topic_creation.NewTopic:
     configs = {
         "cleanup.policy": "compact",
         "segment.bytes": str(topic_creation.SEGMENT_BYTES),
         topic_creation.TIMESTAMP_TYPE: topic_creation.APPEND_TIME,
     }
     optional = (("segment.bytes",), (topic_creation.TIMESTAMP_TYPE,))
-    return topic_creation.NewTopic(name=name, partitions=1, configs=configs, replicas=replicas, optional=optional)
+    return topic_creation.NewTopic(name=name, partitions=1, configs=configs, optional=optional)

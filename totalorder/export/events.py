@@ -1,0 +1,222 @@
+"""`EventFeed`: feeds an ordered topic from a Subscriber whose position is saved in the same transactions."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any
+
+from totalorder.errors import EventsLost, SettingsError, StateError, StoreUnavailable, WireError
+from totalorder.export import records
+from totalorder.export.feed import BATCH_EVENTS, SAVED, Batch, Restart, subscriber_options
+from totalorder.export.integrity import NEW_TOPIC
+from totalorder.export.settings import ExportSettings
+from totalorder.export.sources import check_sources, is_live, parse_any_position
+from totalorder.export.topic import OrderedTopic
+from totalorder.kafka.librdkafka.transactions import TransactionLost
+from totalorder.subscriber import LivePosition, Position, Subscriber, parse_position
+from totalorder.subscriber.api.selection import Selection
+from totalorder.subscriber.live_position import LiveMismatch, confirmed_of, scope_of
+from totalorder.subscriber.monitoring.monitor import Changed
+from totalorder.subscriber.positions.kafka import KafkaPositions, KafkaTransaction
+from totalorder.subscriber.positions.store import Holder, Storable
+
+
+class _ExportPositions(KafkaPositions):
+    """The position store in an ordered topic's transactions. It lets no start position cause a repeat."""
+
+    def __init__(self, topic: OrderedTopic) -> None:
+        self._use(topic, adopt=False)
+        self._topic = topic
+        self.start: Any = SAVED
+        """The `start` of the next Subscriber."""
+        self.is_forced = False
+        """Whether that start replaces any saved position."""
+        self._expected: str | None = None
+        """The saved position from which that start was derived."""
+        self._unconfirmed = 0
+        """How many events before the saved position that start lies."""
+
+    def start_at_saved(self, saved: str, *, unconfirmed: int = 0) -> None:
+        """Makes the next Subscriber start at the saved position, or before its unconfirmed events."""
+        self._expected, self._unconfirmed, position = saved, unconfirmed, parse_any_position(saved)
+        self.start = confirmed_of(position) if unconfirmed else position
+
+    def _taken_over(self) -> None:
+        if self.start == SAVED or self.is_forced or self._row is None:
+            return
+        if self._row["position"] != self._expected:
+            self.start_at_saved(self._row["position"])
+            raise Restart("another process has advanced this export")
+        topic = self._topic
+        if (before := topic.state_in(topic.saved)) is not None:
+            topic.state.ahead = before.ahead  # also through a reset
+            if self._unconfirmed:
+                for record in topic.checks.tail(before, self._unconfirmed):
+                    if (source := records.live_source(record.headers)) is not None:
+                        topic.state.note_ahead(source)
+                topic.state.note_change(str(self.start))
+
+    def _reconnect(self, lost: TransactionLost, row: object) -> bool:  # noqa: ARG002
+        """The export reads its events again instead of keeping them."""
+        raise lost
+
+    def reset(self, holder: Holder, position: Position) -> bool:
+        """See PositionStore. A Subscriber also calls it to finish the start of a process that was killed."""
+        self._take_over(holder, position)
+        if self.start == SAVED and self._row is not None:
+            self.start_at_saved(self._row["position"])
+            raise Restart("a previous process did not finish its start")
+        return super().reset(holder, position)
+
+    def move(self, holder: Holder, before: Storable, position: Storable, *, waits: bool, forward: bool = True) -> None:
+        """See PositionStore. An optional write that fails leaves the Subscriber usable, and the loop reports it."""
+        try:
+            super().move(holder, before, position, waits=waits, forward=forward)
+        except TransactionLost as error:
+            if waits:
+                raise
+            raise StoreUnavailable(error.what) from error
+
+    def _end_transaction(self) -> None:
+        if self._open is not None:
+            self._open.commit()
+
+    @property
+    def current(self) -> KafkaTransaction | None:
+        """The open transaction. Its position covers all its records whenever the Subscriber is polled."""
+        return self._open
+
+
+class EventFeed:
+    """The Feed of an export without `cdc`. It applies the filter itself, so that the position always advances."""
+
+    status = "ok"
+
+    def __init__(
+        self, settings: ExportSettings, topic: OrderedTopic, start: Any, selection: Selection | None, *, resets: bool
+    ) -> None:
+        self._settings, self._topic, self._start, self._resets = settings, topic, start or SAVED, resets
+        self._selection, self._store = selection, _ExportPositions(topic)
+        self._scope = scope_of(frozenset(settings.topics), settings.pattern)
+        self._writing: tuple[Batch, int] | None = None
+        """The batch that is being written, and the sequence number before it."""
+
+    @property
+    def stands_by(self) -> bool:
+        """See Feed. A standby applies a start alone, and then joins the election."""
+        return self._settings.standby and self._store.start == SAVED and not self._resets
+
+    def prepare(self) -> None:
+        """See Feed."""
+        check_sources(self._settings, self._topic)
+        saved = self._topic.prepare()
+        if saved is not None and "cdc" in saved:
+            raise SettingsError(
+                f"Target is in use: {self._topic.name} was written with --cdc", remedy="Use another --to"
+            )
+        if saved is None or (self._resets and self._start != SAVED):
+            self._store.start, self._store.is_forced = self._start, self._resets
+        elif self._resets:
+            self._store.start_at_saved(saved["position"])
+        else:
+            self._store.start = SAVED
+
+    @contextmanager
+    def open(self) -> Iterator[Subscriber[Any]]:
+        """See Feed."""
+        store, settings, stood_by = self._store, self._settings, self.stands_by
+        try:
+            with self._subscribe() as self._subscriber:
+                store.start, self._writing = SAVED, None
+                if self.stands_by and not stood_by:
+                    raise Restart("the start is saved")
+                if settings.federation is None and (state := self._topic.state).scope != self._scope:
+                    state.scope, state.scope_g = self._scope, self._subscriber.granted_g
+                try:
+                    yield self._subscriber
+                except LiveMismatch as error:  # the next start finds out whether the difference is committed
+                    raise Restart(error.what) from None
+                finally:
+                    if store.current is not None:
+                        store.current.close()
+        except EventsLost as error:
+            if store.start != SAVED:
+                raise
+            remedy = "To write a loss marker and continue, add `--on-lost skip`"
+            if settings.on_lost == "skip":
+                remedy = "To continue after the loss, run this command once with `--reset --start earliest`"
+            raise EventsLost(error.what, remedy=remedy, gone=error.gone) from None
+
+    def _subscribe(self) -> Subscriber[Any]:
+        settings, store, topic = self._settings, self._store, self._topic
+        try:
+            return Subscriber(
+                **settings.source(),
+                **subscriber_options(settings),
+                home=settings.home,
+                on_lost=settings.on_lost,
+                on_change=self._changed,
+                live=is_live(settings),
+                positions=store,
+                start=store.start,
+                standby=self.stands_by,
+            )
+        except LiveMismatch as error:
+            raise self._after_mismatch(error) from None
+        except StateError as error:
+            if not topic.is_active or store.start != SAVED or isinstance(error, WireError):
+                raise
+            # The topic has passed its checks, so the subscription does not match the saved position.
+            if topic.saved is None:
+                raise SettingsError(
+                    f"Id is in use: {settings.id!r} has received events, but not for {topic.name}",
+                    remedy="Each ordered topic needs its own --id. To move this id to the new topic, give a start, "
+                    "such as `--start earliest`",
+                ) from None
+            raise StateError(
+                error.what,
+                remedy="If the target has lost its last transactions, run this command once with `--reset --start "
+                f"saved` to write them again. If the domain was restored or recreated, its order differs. {NEW_TOPIC}",
+            ) from None
+
+    def _after_mismatch(self, error: LiveMismatch) -> Exception:
+        """Goes back to the last stamped position, if the user allows it. Returns the exception to raise."""
+        saved = self._topic.read()
+        if saved is None:
+            return error
+        position = parse_any_position(saved["position"])
+        if self._store.is_forced or not isinstance(position, LivePosition) or position.window is None:
+            return LiveMismatch(error.what, remedy=NEW_TOPIC)
+        if self._settings.on_lost != "skip":
+            return LiveMismatch(
+                error.what,
+                remedy=f"The last {position.window.events} events may be in another order than their stamps. To keep "
+                f"them and continue without repeats, add `--on-lost skip`. {NEW_TOPIC}",
+            )
+        self._store.start_at_saved(saved["position"], unconfirmed=max(1, position.window.events))
+        return Restart(f"{error.what}. The events that are already exported will be skipped")
+
+    def _changed(self, change: Changed) -> None:
+        state, saved = self._topic.state, (self._topic.saved or {}).get("position")
+        if self._settings.pattern is None or change.g <= state.scope_g:  # a topic that joins a pattern is no change
+            state.note_change(str(confirmed_of(parse_position(saved)).at(change.g)) if saved and change.g else None)
+
+    def poll(self, timeout_s: float) -> Iterator[Batch]:
+        """See Feed."""
+        if batch := self._subscriber.poll_batch(BATCH_EVENTS, timeout_s):
+            transaction, state = self._store.current or self._store.transaction(), self._topic.state
+            chosen: Batch = batch if self._selection is None else self._selection.of_batch(batch)
+            if state.ahead:
+                chosen = [item for item in chosen if not state.is_repeat(item)]
+            self._writing = chosen, state.sequence
+            yield chosen
+            self._subscriber.ack(batch, within=transaction)
+            self._writing = None
+
+    def commit(self) -> None:
+        """See Feed."""
+        if (transaction := self._store.current) is None:
+            return
+        if self._writing is not None and (written := self._topic.state.sequence - self._writing[1]):
+            self._subscriber.ack(next(islice(self._writing[0], written - 1, None)), within=transaction)
+        transaction.commit()
