@@ -15,6 +15,7 @@ from totalorder.kafka.properties import parse_properties
 from totalorder.kafka.scan import records_of
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.subscriber.event import Event
+from totalorder.text import few
 
 POSTGRES = "io.debezium.connector.postgresql.PostgresConnector"
 _JSON = "org.apache.kafka.connect.json.JsonConverter"
@@ -23,6 +24,8 @@ _HARMFUL_TRANSFORMS = {
     "EventRouter": "replaces the envelope and the topic",
     **dict.fromkeys(("RegexRouter", "TimestampRouter"), "renames the topics"),
     **dict.fromkeys(("ByLogicalTableRouter", "ToLogicalTopicRouter", "ContentBasedRouter"), "renames the topics"),
+    **dict.fromkeys(("MaskField", "Cast", "TimestampConverter", "TimezoneConverter"), "alters values"),
+    "ValueToKey": "replaces the keys",
     "Filter": "drops rows that END still counts",
     "DropHeaders": "may drop the headers that mark a new primary key",
 }
@@ -31,6 +34,7 @@ _DEFAULTS = {
     "topic.delimiter": ".",
     "topic.naming.strategy": "io.debezium.schema.SchemaTopicNamingStrategy",
     "unavailable.value.placeholder": PLACEHOLDER,
+    "sourceinfo.struct.maker": "io.debezium.connector.postgresql.PostgresSourceInfoStructMaker",
     "errors.tolerance": "none",
     "skip.messages.without.change": "false",
     "extended.headers.enabled": "true",
@@ -39,10 +43,38 @@ _DEFAULTS = {
 """Settings that must keep their default."""
 _ENCODINGS = {"decimal.handling.mode": "precise", "time.precision.mode": "adaptive", "binary.handling.mode": "bytes"}
 """The defaults that a replica assumes for records without schemas."""
-_CHANGING_ROWS = re.compile(
-    r"message\.key\.columns|column\.((ex|in)clude\.list|(mask|truncate)\..*)|snapshot\.select\..*"
-)
+_EXACT: dict[str, tuple[tuple[str, ...], str]] = {
+    "plugin.name": (("pgoutput",), "truncates are not sent"),
+    "slot.drop.on.stop": (("false",), "changes are lost while the connector is stopped"),
+    "offset.mismatch.strategy": (("no_validation", "trust_offset"), "a recreated slot skips changes"),
+    "internal.log.position.check.enable": (("true",), "a recreated slot skips changes"),
+    "event.processing.failure.handling.mode": (("fail",), "a change that cannot be processed is skipped"),
+    "event.converting.failure.handling.mode": (("fail",), "a value that cannot be converted becomes NULL"),
+    "schema.refresh.mode": (("columns_diff",), "rows may be sent with outdated columns"),
+    "snapshot.isolation.mode": (("serializable", "repeatable_read"), "a snapshot is not one state of the source"),
+    "snapshot.query.mode": (("select_all",), "a snapshot may omit rows"),
+    "decimal.handling.mode": (("precise", "string"), "decimals lose digits"),
+    "time.precision.mode": (
+        ("adaptive", "adaptive_time_microseconds", "microseconds", "isostring"),
+        "times lose digits or have an unknown encoding",
+    ),
+    **dict.fromkeys(("producer.acks", "producer.override.acks"), (("all", "-1"), "a broker's failure loses records")),
+}
+"""The values with which a setting loses and alters nothing, and the effect of any other value."""
+_HARMFUL_BY_DEFAULT = ("plugin.name", "event.converting.failure.handling.mode")
+_HARMFUL_IF_SET = {
+    r"column\.(mask|truncate)\..*": "alters values",
+    r"snapshot\.include\.collection\.list": "omits rows from snapshots",
+    r"message\.key\.columns": "replaces the keys by which rows are identified",
+    r"post\.processors": "alters rows, or reads their values from a later state of the source",
+    r"converters": "replaces the encoding of values",
+}
+_STREAMS = "snapshot.mode.configuration.based.start.stream"
+_OVERRIDES = "snapshot.select.statement.overrides"
+_OWN_ROWS = re.compile(r'select\s+\*\s+from\s+only\s+([\w.]|"[^"]*")+;?', re.IGNORECASE)
+_FILTERS = [f"{kind}.{mode}.list" for kind in ("schema", "table", "column") for mode in ("include", "exclude")]
 _SAMPLE = 20
+_MOST_NAMED = 10
 
 
 class Finding(NamedTuple):
@@ -103,8 +135,32 @@ def check_settings(settings: Mapping[str, str], prefix: str) -> Iterator[Finding
         )
     if value("signal.data.collection") or set(_items(value("signal.enabled.channels"))) - {"source"}:
         yield Finding("Signals are enabled. An execute-snapshot signal stops delivery, so send none", is_problem=False)
-    for name in filter(_CHANGING_ROWS.fullmatch, settings):
-        yield Finding(f"{name} changes the rows or their keys, so a replica may differ from its source", False)
+    for name, (exact, why) in _EXACT.items():
+        if value(name, "" if name in _HARMFUL_BY_DEFAULT else exact[0]).lower() not in exact:
+            yield wrong(name, exact[0], why)
+    for pattern, effect in _HARMFUL_IF_SET.items():
+        for name in (name for name in settings if value(name) and re.fullmatch(pattern, name)):
+            yield Finding(f"{name.partition('.with.salt.')[0]} {effect}. Remove it")
+    for table in _items(value(_OVERRIDES)):
+        if not _OWN_ROWS.fullmatch(value(f"{_OVERRIDES}.{table}")):
+            yield Finding(f"{_OVERRIDES} for {table} may omit rows from snapshots. Remove it")
+    for name in (name for name in settings if name.startswith(f"{_OVERRIDES}.")):
+        if (table := name.removeprefix(f"{_OVERRIDES}.")) not in _items(value(_OVERRIDES)):
+            yield Finding(f"{name} has no effect. Add {table} to the comma-separated list {_OVERRIDES}")
+    if value("replica.identity.autoset.values"):
+        yield Finding(
+            "replica.identity.autoset.values changes the source's identities. Check again after it has", False
+        )
+    if re.search(r"origin\s*=\s*none", value("slot.stream.params"), re.IGNORECASE):
+        yield Finding("slot.stream.params omits the changes that the source replicates from elsewhere. Remove it")
+    if (mode := value("snapshot.mode", "initial").lower()) == "initial_only":
+        yield wrong("snapshot.mode", "initial", "no changes follow the snapshot")
+    elif mode == "configuration_based" and value(_STREAMS).lower() != "true":
+        yield wrong(_STREAMS, "true", "no changes are sent")
+    elif mode not in ("initial", "always", "when_needed"):
+        yield wrong("snapshot.mode", "initial", "a new replica may wait for a snapshot forever", is_problem=False)
+    for name in filter(value, ("column.include.list", "column.exclude.list")):
+        yield Finding(f"{name} leaves columns out, so a replica lacks their values", is_problem=False)
     for alias in _items(value("transforms")):
         kind = value(f"transforms.{alias}.type").rpartition(".")[2].partition("$")[0]
         if kind in _HARMFUL_TRANSFORMS:
@@ -135,18 +191,31 @@ def _items(text: str) -> list[str]:
 
 def check_tables(settings: Mapping[str, str], tables: Sequence[str]) -> Iterator[Finding]:
     """Name the tables that the connector's filters leave out."""
-    for kind in ("schema", "table"):
-        for mode in ("include", "exclude"):
-            name = f"{kind}.{mode}.list"
-            try:
-                patterns = [re.compile(each, re.IGNORECASE) for each in _items(settings.get(name, ""))]
-            except re.error as error:
-                yield Finding(f"{name} was not checked: {error}", is_problem=False)
-                continue
-            for table in tables if patterns else ():
-                text = table if kind == "table" else table.partition(".")[0]
-                if any(pattern.fullmatch(text) for pattern in patterns) == (mode == "exclude"):
-                    yield Finding(f"Table {table} is not captured, because of {name}. Add it, or leave it out")
+    for name in _FILTERS:
+        try:
+            left_out = [table for table in tables if _leaves_out(settings, name, table, "")]
+        except re.error as error:
+            yield Finding(f"{name} was not checked: {error}", is_problem=False)
+            continue
+        for table in left_out:
+            yield Finding(f"Table {table} is not captured, because of {name}. Add it, or leave it out")
+
+
+def is_filtered(settings: Mapping[str, str], table: str, column: str = "") -> bool:
+    """Return whether the connector's filters leave out a table, or its column filters leave out `column`."""
+    try:
+        return any(_leaves_out(settings, name, table, column) for name in _FILTERS)
+    except re.error:
+        return False  # check_tables reports it
+
+
+def _leaves_out(settings: Mapping[str, str], name: str, table: str, column: str) -> bool:
+    kind, mode, _ = name.split(".")
+    patterns = [re.compile(each, re.IGNORECASE) for each in _items(settings.get(name, ""))]
+    if not patterns or (kind == "column") != bool(column):
+        return False
+    text = {"schema": table.partition(".")[0], "table": table, "column": f"{table}.{column}"}[kind]
+    return any(pattern.fullmatch(text) for pattern in patterns) == (mode == "exclude")
 
 
 def check_topics(
@@ -154,14 +223,19 @@ def check_topics(
 ) -> Iterator[Finding]:
     """Check the topics and their newest records. `read` has the topics that the domain reads, if they are known."""
     yield from map(Finding, topic_problems(transport, {prefix: tables}))
+    absent = []
     for topic in topics_of({prefix: tables}):
         count = transport.partitions(topic)
         if not count:
-            yield Finding(f"Topic {topic} does not exist yet, so it was not checked", is_problem=False)
+            absent.append(topic)
         elif read is not None and topic not in read:
             yield Finding(f"Topic {topic} is not read by the domain. Add it to the sequencer's topics or pattern")
         if count:
             yield from _check_records(prefix, tables, _newest(transport, [Partition(topic, n) for n in range(count)]))
+    if len(absent) == 1:
+        yield Finding(f"Topic {absent[0]} does not exist yet, so it was not checked", is_problem=False)
+    elif absent:
+        yield Finding(f"Topics {few(absent, _MOST_NAMED)} do not exist yet, so they were not checked", is_problem=False)
 
 
 def _newest(transport: Transport, partitions: list[Partition]) -> list[Record]:
