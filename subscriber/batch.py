@@ -34,8 +34,8 @@ class EventBatch(Generic[Handed]):
     counts only the events. A batch is false if it has neither events nor losses. Pass `ack` the whole batch or any of
     its events.
 
-    Each column has one value per event. `topic`, `key`, `value` and `headers` are lists; `partition`, `offset`, `n`,
-    `g` and `timestamp_ms` are NumPy arrays of int64.
+    Each column has one value per event. `topic`, `kafka_topic`, `key`, `value` and `headers` are lists; `partition`,
+    `offset`, `n`, `g` and `timestamp_ms` are NumPy arrays of int64.
 
     `batch[i]` is the event in row `i` of the columns, and `batch[i:j]` is a batch of those events. The losses belong to
     a slice that starts at the beginning, so `batch[:i]` and `batch[i:]` together hold each item once.
@@ -170,6 +170,11 @@ class EventBatch(Generic[Handed]):
         return _listed(part.topics() for part in self._columns)
 
     @cached_property
+    def kafka_topic(self) -> list[str]:
+        """The Kafka topic that holds each event."""
+        return [source.topic for part in self._columns for source in part.each_source()]
+
+    @cached_property
     def partition(self) -> Ints:
         """The Kafka partition of each event."""
         return _joined(part.partitions() for part in self._columns)
@@ -210,6 +215,17 @@ class EventBatch(Generic[Handed]):
     def timestamp_ms(self) -> Ints:
         """The Kafka timestamp of each event, in milliseconds since the Unix epoch."""
         return _joined(part.records.timestamps for part in self._columns)
+
+    def position_texts(self) -> list[str]:
+        """Return a text of the position after each event, for less CPU than `str(event.position)`.
+
+        Returns:
+            The texts, which `parse_position` reads. A live event whose stamp came first has that of a Position.
+
+        Raises:
+            Error: The events have no positions.
+        """
+        return stamped_texts(position_of(self.origin, 0), self.g) if len(self) else []
 
     def to_arrow(self, *, headers: bool = False) -> "pa.Table":
         """Convert the batch to an Arrow table.
@@ -252,6 +268,12 @@ class EventBatch(Generic[Handed]):
     @property
     def _is_stamped(self) -> bool:
         return True
+
+
+def stamped_texts(origin: Position, g: Ints) -> list[str]:
+    """Return the text of the Position at each g."""
+    start = str(origin.at(0))[:-1]
+    return [f"{start}{each}" for each in g.tolist()]
 
 
 def _listed(parts: Iterable[list[T]]) -> list[T]:
@@ -332,6 +354,10 @@ class RowBatch(EventBatch[Handed]):
         """See EventBatch."""
         return (self._events or self.lost)[-1].sequence if self else 0
 
+    def position_texts(self) -> list[str]:
+        """See EventBatch."""
+        return [str(event.position) for event in self._events]
+
     def _last_position(self) -> Position:
         return (self._events or self.lost)[-1].position
 
@@ -339,7 +365,7 @@ class RowBatch(EventBatch[Handed]):
     def _is_stamped(self) -> bool:
         return all(event.is_stamped for event in self._events)
 
-    topic, key, value, headers = map(_column, ("topic", "key", "value", "headers"))
+    topic, kafka_topic, key, value, headers = map(_column, ("topic", "kafka_topic", "key", "value", "headers"))
     partition, offset, n, g, timestamp_ms = (
         _column(name, is_numeric=True) for name in ("partition", "offset", "n", "g", "timestamp_ms")
     )

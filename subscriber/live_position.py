@@ -306,6 +306,23 @@ def without_prefix(checksum: int, prefix: int, events: int) -> int:
     return (checksum - prefix * pow(_BASE, events, _PRIME)) % _PRIME
 
 
+def event_texts(
+    confirmed: Position, scope: int, prefix: int, count: int, events: Iterable[tuple[list[int], int, int, int]]
+) -> list[str]:
+    """Return the position texts of consecutive unstamped events, which follow `count` others in their window.
+
+    Each has its key, `topic_ref`, span and checksum. The checksums include `prefix`, as for `without_prefix`.
+    """
+    check_domain(confirmed.domain)
+    form = f"{confirmed}~{VERSION}e".replace("%", "%%") + f"~%x.%x.%x.%x.%x~%016x.%x.%x~%x.%x.{scope:08x}.%08x"
+    texts, prefix = [], prefix * pow(_BASE, count, _PRIME)
+    for key, topic, span, checksum in events:
+        count, prefix = count + 1, prefix * _BASE % _PRIME
+        window = min(max(count, span), UNBOUNDED), count, (checksum - prefix) % _PRIME
+        texts.append(form % (*key, topic, key[3], key[4], *window))
+    return texts
+
+
 def _numbers(text: str) -> tuple[int, ...]:
     return tuple(int(number, 16) for number in text.split("."))
 

@@ -6,12 +6,13 @@ from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 
 from totalorder.errors import Error
 from totalorder.kafka.transport import Record
-from totalorder.subscriber.batch import RowBatch
+from totalorder.sequencer.wire.slices.records import topic_ref
+from totalorder.subscriber.batch import RowBatch, stamped_texts
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.effects import Tag
 from totalorder.subscriber.event import Event, Handed, Lost, TypedEvent, with_payload as with_payload
 from totalorder.subscriber.live.places import LivePlaces, Place, StampedPlaces
-from totalorder.subscriber.live_position import LivePosition
+from totalorder.subscriber.live_position import LivePosition, event_texts
 from totalorder.subscriber.position import Position
 
 P = TypeVar("P")
@@ -158,6 +159,26 @@ class LivePart(NamedTuple):
         rest = repeat(None), repeat(None), places, tags, count(self.first + rows.start), repeat(self.origin)
         return map(tuple.__new__, repeat(LiveEvent), zip(*fields, *rest, strict=False))
 
+    def texts(self, rows: range) -> list[str]:
+        """Return `position_text` of some of the events."""
+        places, some = self.places, slice(rows.start, rows.stop)
+        if places is None or self.origin is None:
+            return list(map(position_text, self.made(rows)))
+        if isinstance(places, StampedPlaces):
+            return stamped_texts(self.origin, places.g[some])
+        topics = [topic_ref(source.topic_id) for source in self.events[some].each_source()]
+        spans = (places.last_g[some] - places.g).tolist()
+        events = zip(places.keys[some].tolist(), topics, spans, places.checksums[some], strict=True)
+        return event_texts(self.origin.at(places.g), places.scope, places.prefix, places.earlier + rows.start, events)
+
+
+def position_text(event: Event) -> str:
+    """Return the text of an event's position. That of a live event whose stamp came first is a Position's."""
+    kind, origin, place = type(event), event.origin, place_in(event)
+    if origin is None or not (kind is Event or (kind is LiveEvent and place is not None and place.window is None)):
+        return str(event.position)
+    return f"{origin.domain}/{origin.log}/{event.g if place is None else place.g}"
+
 
 class LazyEvents(Sequence[Event]):
     """LiveEvents that are built when they are asked for: some rows, at least one, of each of several parts."""
@@ -205,6 +226,12 @@ class LiveBatch(RowBatch[Handed]):
             return super().sequence
         part, rows = self._events.parts[-1]
         return part.first + rows[-1]
+
+    def position_texts(self) -> list[str]:
+        """See EventBatch."""
+        if not isinstance(self._events, LazyEvents):
+            return list(map(position_text, self._events))
+        return [text for part, rows in self._events.parts for text in part.texts(rows)]
 
 
 def live_batch(lost: Sequence[Lost], pieces: Sequence[LivePart | Event], origin: Position | None) -> LiveBatch[Any]:

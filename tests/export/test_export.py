@@ -57,7 +57,7 @@ def test_each_partition_is_the_filtered_order_of_its_header_values(shop):
     expected = [[], [], [], []]
     for event in order:
         by_key = event._replace(key=event.headers[-1][1] if event.headers else None)
-        expected[records.placement("key", 4)(by_key)].append(event.value)
+        expected[records.Placement("key", 4)(by_key)].append(event.value)
     assert [values(partition) for partition in shop.partitions()] == expected
     assert sum(map(bool, expected)) > 2
     assert shop.verify() == Verdict(equal=50)

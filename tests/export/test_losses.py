@@ -216,7 +216,7 @@ def test_verify_compares_every_record_that_retention_has_left(shop):
 def test_an_emptied_partition_hides_no_missing_event_of_another(shop):
     shop.publish(20)
     order = shop.order(20)
-    missing = [event for event in order if records.placement("key", 2)(event) == 0][2]
+    missing = [event for event in order if records.Placement("key", 2)(event) == 0][2]
     write(shop, [event for event in order if event is not missing], order[-1], partitions=2)
     shop.trim(f"{shop.domain}.out", 1)
     with pytest.raises(Contradiction, match=rf"{missing.topic}\[{missing.partition}\]@{missing.offset}"):

@@ -154,6 +154,13 @@ def test_live_events_have_no_numbers(kind):
         assert name not in batch.to_arrow().column_names
 
 
+def test_kafka_topics_and_arrow_headers_are_those_of_the_events(batch):
+    events = list(batch)[len(batch.lost) :]
+    assert batch.kafka_topic == [event.kafka_topic for event in events]
+    expected = [[{"key": name, "value": value} for name, value in event.headers] for event in events]
+    assert batch.to_arrow(headers=True)["headers"].to_pylist() == expected
+
+
 def test_the_arrow_table_has_the_columns(batch):
     table = batch.to_arrow()
     for name in ("topic", "partition", "offset", "key", "value", *(["site"] if isinstance(batch, SiteBatch) else [])):

@@ -4,21 +4,23 @@ docs/reference/formats.md specifies them.
 """
 
 import json
-from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
-from typing import Any, NamedTuple, cast
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
+from typing import Any, NamedTuple
 
 from kafka.partitioner import murmur2
 
+from totalorder.export.hashing import MAX_KEY_BYTES, murmur2_all
+from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.live.events import LiveEvent
+from totalorder.subscriber.live.events import LiveBatch, position_text
 from totalorder.subscriber.live_position import LivePosition, RecordRef
 
 TOPIC, PARTITION, OFFSET = "totalorder.topic", "totalorder.partition", "totalorder.offset"
 POSITION, SEQUENCE, SITE, LOST = "totalorder.position", "totalorder.sequence", "totalorder.site", "totalorder.lost"
 VERSION = 1
 Headers = Sequence[tuple[str, bytes | None]]
-_CACHED_KEYS, _CACHED_BYTES = 50_000, 128
+_FEW_KEYS = 8
 ADDED_HEADERS = 5
 """The least number of headers that an export adds to an event."""
 
@@ -34,15 +36,26 @@ class Records(NamedTuple):
     sequence: Sequence[int] = ()
 
 
-def records_of(batch: Iterable[Event | Lost], first: int, place: Callable[[Event], int], partitions: int) -> Records:
-    """Returns a record for each event, and a marker in every partition for each loss, numbered from `first`."""
-    rows: list[tuple[Any, ...]] = []
-    for number, item in enumerate(batch, first):
-        if isinstance(item, Lost):
-            rows += [(None, None, at, 0, marker_headers(item, number), number) for at in range(partitions)]
-        else:
-            rows.append((item.value, item.key, place(item), item.timestamp_ms or 1, headers_of(item, number), number))
-    return Records(*zip(*rows, strict=True))
+def as_batch(items: Iterable[Event | Lost]) -> EventBatch[Any]:
+    """Returns a batch as it is, or one with the items of a domain. Their losses must come first."""
+    if isinstance(items, EventBatch):
+        return items
+    listed: list[Any] = list(items)
+    lost = tuple(takewhile(lambda item: isinstance(item, Lost), listed))
+    return LiveBatch(lost, listed[len(lost) :])
+
+
+def records_of(batch: EventBatch[Any], first: int, place: "Placement") -> Records:
+    """Returns a marker in every partition for each loss, and a record for each event, numbered from `first`."""
+    numbers = range(first + len(batch.lost), first + len(batch.lost) + len(batch))
+    times = [time_ms or 1 for time_ms in batch.timestamp_ms.tolist()]
+    found = Records(batch.value, batch.key, place.of_batch(batch), times, _headers(batch, numbers), numbers)
+    markers = [
+        (None, None, at, 0, marker_headers(lost, number), number)
+        for number, lost in enumerate(batch.lost, first)
+        for at in range(place.partitions)
+    ]
+    return Records(*zip(*markers, *zip(*found, strict=True), strict=True)) if markers else found
 
 
 def header(headers: Headers, name: str) -> bytes | None:
@@ -62,33 +75,47 @@ def live_source(headers: Headers) -> RecordRef | None:
     return LivePosition.parse(text).record if "~" in text and "@" not in text and not is_marker(headers) else None
 
 
-def placement(partition_by: str, partitions: int) -> Callable[[Event], int]:
-    """Returns the function that gives an event's partition. It agrees with Java's producer for every key."""
-    name = None if partition_by == "key" else partition_by.removeprefix("header:")
+class Placement:
+    """Gives events their partitions. It agrees with Java's producer for every key."""
 
-    def of_key(key: bytes) -> int:
-        return int(murmur2(key) & 0x7FFF_FFFF) % partitions
+    def __init__(self, partition_by: str, partitions: int) -> None:
+        self._name = None if partition_by == "key" else partition_by.removeprefix("header:")
+        self.partitions = partitions
 
-    cached = lru_cache(_CACHED_KEYS)(of_key)
+    def __call__(self, event: Event) -> int:
+        """Returns the partition of one event."""
+        return self._of_key(event.key if self._name is None else header(event.headers, self._name))
 
-    def place(event: Event) -> int:
-        key = event.key if name is None else header(event.headers, name)
-        return 0 if key is None else cached(key) if len(key) <= _CACHED_BYTES else of_key(key)
+    def _of_key(self, key: bytes | None) -> int:
+        return 0 if key is None or self.partitions == 1 else int(murmur2(key) & 0x7FFF_FFFF) % self.partitions
 
-    return place if partitions > 1 else lambda _: 0
+    def of_batch(self, batch: EventBatch[Any]) -> list[int]:
+        """Returns the partition of each event."""
+        keys = batch.key if self._name is None else [header(headers, self._name) for headers in batch.headers]
+        short = [key for key in keys if key is not None and len(key) <= MAX_KEY_BYTES]
+        if len(short) < _FEW_KEYS or self.partitions == 1:
+            return list(map(self._of_key, keys))
+        found = iter(((murmur2_all(short) & 0x7FFF_FFFF) % self.partitions).tolist())
+        if len(short) == len(keys):
+            return list(found)
+        return [next(found) if key is not None and len(key) <= MAX_KEY_BYTES else self._of_key(key) for key in keys]
 
 
 def headers_of(event: Event, sequence: int) -> list[tuple[str, Any]]:
     """Returns the event's own headers, followed by those that the export adds."""
-    _, topic, _, partition, offset, _, _, own, _, _, g, place, _, _, origin = cast("tuple[Any, ...]", event)
-    kind = type(event)
-    if kind is LiveEvent and place.window is None:  # Its stamp came first, and a stamped position is much cheaper.
-        kind, g = Event, place.g
-    if kind is Event:
-        position = f"{origin.domain}/{origin.log}/{g}"
-    else:
-        position = str(event.position)
-        own = (*own, (SITE, site)) if (site := getattr(event, "site", None)) else own
+    own = (*event.headers, (SITE, site)) if (site := getattr(event, "site", None)) else event.headers
+    return _with_added(own, event.kafka_topic, event.partition, event.offset, position_text(event), sequence)
+
+
+def _headers(batch: EventBatch[Any], numbers: range) -> list[list[tuple[str, Any]]]:
+    own: Sequence[Headers] = batch.headers
+    if sites := getattr(batch, "site", None):
+        own = [(*headers, (SITE, site)) for headers, site in zip(own, sites, strict=True)]
+    places = batch.kafka_topic, batch.partition.tolist(), batch.offset.tolist()
+    return list(map(_with_added, own, *places, batch.position_texts(), numbers))
+
+
+def _with_added(own: Headers, topic: str, partition: int, offset: int, position: str, sequence: int) -> list[Any]:
     return [
         *own,
         (TOPIC, topic),

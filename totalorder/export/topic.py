@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice
-from typing import Any, cast
+from typing import Any
 
 from confluent_kafka import KafkaException
 from pydantic import ValidationError
@@ -19,6 +19,7 @@ from totalorder.kafka.kafka_python import replication
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic
 from totalorder.kafka.librdkafka.inspector import TopicInfo
 from totalorder.kafka.librdkafka.transactions import State, TransactionalWriter, check_topic_name
+from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost, place
 
 _DESCRIBE_S = 10.0
@@ -116,7 +117,7 @@ class OrderedTopic(TransactionalWriter):
         except BaseException:
             self._drop_producer()
             raise
-        self._place = records.placement(self._settings.partition_by, len(ranges))
+        self._place = records.Placement(self._settings.partition_by, len(ranges))
         self._next = [offsets.stop for offsets in ranges]
         """The offset at which each partition's next transaction should start."""
         self._counts = [0] * len(ranges)
@@ -164,30 +165,30 @@ class OrderedTopic(TransactionalWriter):
         Raises Unwritable at the first event that the topic cannot hold, and the errors of `produce`.
         """
         self.begin()
-        items, state, first = list(batch), self.state, self.state.sequence + 1
-        found = records.records_of(items, first, self._place, len(self._counts))
+        items, state, first = records.as_batch(batch), self.state, self.state.sequence + 1
+        found = records.records_of(items, first, self._place)
         count, refusal = self._writable(items, found)
         try:
             self._produce(found, count)
         except LimitExceeded:
-            refusal = self._limits.too_large(cast("Event", items[state.sequence + 1 - first]))
+            refusal = self._limits.too_large(items[state.sequence + 1 - first - len(items.lost)])
         finally:
             self.uncommitted += state.sequence + 1 - first
         if refusal is not None:
             raise refusal
 
-    def _writable(self, items: list[Event | Lost], found: records.Records) -> tuple[int, Unwritable | None]:
+    def _writable(self, items: EventBatch[Any], found: records.Records) -> tuple[int, Unwritable | None]:
         """Returns the number of records before the first that must not be written, and the error for that one."""
         first_ms = min((time_ms for time_ms in found.timestamp_ms if time_ms > 0), default=None)
         if first_ms is not None and first_ms < self._limits.times()[0]:
             self._describe(self.state)  # the user may just have set the retention
             self._limits.retain(first_ms, self.state)
-        oldest_ms, newest_ms = self._limits.times()
+        (oldest_ms, newest_ms), own_copy = self._limits.times(), (records.TOPIC, self.name.encode())
         for at, (time_ms, headers) in enumerate(zip(found.timestamp_ms, found.headers, strict=True)):
             is_timely = oldest_ms <= time_ms <= newest_ms or time_ms in (0, -1)
-            if is_timely and len(headers) <= records.ADDED_HEADERS:
+            if is_timely and (len(headers) <= records.ADDED_HEADERS or own_copy not in headers):
                 continue
-            event = cast("Event", items[found.sequence[at] - found.sequence[0]])
+            event = items[found.sequence[at] - found.sequence[0] - len(items.lost)]
             if not is_timely:
                 return at, self._limits.bad_time(event, is_old=time_ms < oldest_ms)
             if records.has_looped(event, self.name):

@@ -116,7 +116,7 @@ class _Comparison:
         keeps_time: bool,
     ) -> None:
         self._settings, self._state, self._until, self._keeps_time = settings, state, until, keeps_time
-        self._place = records.placement(state.partition_by, len(state.checked))
+        self._place = records.Placement(state.partition_by, len(state.checked))
         self._verdict = Verdict()
         self._deleted: dict[tuple[str, str, int], int] = {}
         """For each site, topic and partition of the source, the last offset that the Reader found deleted."""

@@ -147,6 +147,7 @@ def test_batches_and_the_iterator_give_the_same_events_and_position_texts(size):
     for batch in found:
         assert str(batch.position) == str(list(batch)[-1].position)
         assert list(pickle.loads(pickle.dumps(batch))) == list(batch) == [*batch[:3], *batch[3:]]
+        assert batch[1:].position_texts() == [str(event.position) for event in batch][1:]
         assert batch[1:4].value == [event.value for event in batch][1:4]
     assert values(events) == sim.stamped_values()[1:]
     assert values(drain(sim.reader(start=events[24].position))) == values(events[25:])

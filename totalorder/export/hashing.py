@@ -1,0 +1,26 @@
+"""Kafka's murmur2 hash for a column of keys."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
+
+_SEED, _FACTOR = np.uint32(0x9747B28C), np.uint32(0x5BD1E995)
+MAX_KEY_BYTES = 256
+"""Every key is padded to the longest, so longer keys must be hashed singly."""
+
+
+def murmur2_all(keys: Sequence[bytes]) -> npt.NDArray[np.uint32]:
+    """Returns the hash of each key, as Java's producer computes it. There must be a key."""
+    sizes = np.fromiter(map(len, keys), np.uint32, len(keys))
+    whole = sizes // 4
+    width = int(whole.max()) + 1
+    words = np.array(keys, f"S{4 * width}").view("<u4").reshape(len(keys), width)
+    mixed = words * _FACTOR
+    mixed = (mixed ^ mixed >> 24) * _FACTOR
+    hashes = sizes ^ _SEED
+    for column in range(width - 1):
+        hashes = np.where(column < whole, hashes * _FACTOR ^ mixed[:, column], hashes)
+    hashes = np.where(sizes % 4, (hashes ^ words[np.arange(len(keys)), whole]) * _FACTOR, hashes)
+    hashes = (hashes ^ hashes >> 13) * _FACTOR
+    return np.asarray(hashes ^ hashes >> 15, np.uint32)
