@@ -1,4 +1,4 @@
-"""Derives slices from the records of the slice log (see docs/adr/0038).
+"""Derives slices from the records of the slice log, and orders the events of a slice (see docs/adr/0038).
 
 The log decides. Every reader, the job included, applies these rules to the same records, so all get the same slices,
 however many samplers write and whichever of their records are late, repeated or lost:
@@ -8,9 +8,10 @@ however many samplers write and whichever of their records are late, repeated or
 - Partitions that are not in the current layout are ignored, and so are invalid records and void key records.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from operator import itemgetter
+from typing import NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
@@ -138,6 +139,38 @@ class SliceLog:
             ends=[reached[place] for place in places],
             is_standby=record.is_standby,
         )
+
+
+class Timestamped(Protocol):
+    """A record with Kafka's timestamp."""
+
+    @property
+    def timestamp_ms(self) -> int: ...
+
+
+R = TypeVar("R", bound=Timestamped)
+
+
+def slice_order(piece: Slice, records: Mapping[Source, Sequence[R]]) -> list[R]:
+    """Returns the events of a slice that is not a backlog in their final order.
+
+    `records` has, for any of the slice's event partitions, all committed records of its range in offset order. The sort
+    key is (τ, precedence, topic name, topic id, partition, offset), where τ is the highest timestamp in the range up to
+    the record. No sampler's clock affects it.
+    """
+    return [record for _, record in slice_order_with_tau(piece, records)]
+
+
+def slice_order_with_tau(piece: Slice, records: Mapping[Source, Sequence[R]]) -> list[tuple[int, R]]:
+    """Returns the same as `slice_order`, with the τ of each record."""
+    listed = piece.layout.topic_order
+    keyed = []
+    for source in sorted(records, key=lambda at: (listed.index(at.topic) if at.topic in listed else len(listed), at)):
+        tau = -(1 << 63)
+        for record in records[source]:
+            tau = max(tau, record.timestamp_ms)
+            keyed.append((tau, record))
+    return sorted(keyed, key=itemgetter(0))
 
 
 ReadRange = Callable[[int, int], Iterable[tuple[int, bytes | None]]]

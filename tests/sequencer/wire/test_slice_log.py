@@ -10,13 +10,12 @@ import pytest
 import zstandard
 from builders.slices import MemoryLog, key_value, layout_of, sample_value
 from hypothesis import given, strategies as st
-from models.slice_order import slice_order
 
 from totalorder.errors import WireError
 from totalorder.sequencer.order import pi_order, ranks_by_name
 from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.wire.limits import MAX_TIME_MS
-from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key
+from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key, slice_order
 from totalorder.sequencer.wire.slices.records import MAX_OFFSET, decode_record
 
 LAYOUT = layout_of({"b": 2, "a": 1})

@@ -6,11 +6,10 @@ from zlib import crc32
 
 import pytest
 from live_delivery.domain import LiveSimulation, drain, values
-from models.slice_order import slice_order_with_tau
 
 from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.transport import Record
-from totalorder.sequencer.wire.slices.log import Slice
+from totalorder.sequencer.wire.slices.log import Slice, slice_order_with_tau
 from totalorder.sequencer.wire.slices.records import MAX_OFFSET, Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.subscriber.live.events import LivePart
