@@ -61,6 +61,14 @@ def file_count(spark: SparkSession, path: str) -> int:
     return int(_at(spark, path).detail().head().getAs("numFiles"))
 
 
+def set_properties(spark: SparkSession, path: str, wanted: Mapping[str, str]) -> None:
+    """Sets table properties, unless they have these values. A change makes every concurrent commit fail."""
+    found = _at(spark, path).detail().head().getAs("properties")
+    if any(not found.contains(key) or found.apply(key) != value for key, value in wanted.items()):
+        pairs = ", ".join(f"'{key}' = '{value}'" for key, value in wanted.items())
+        spark.sql(f"ALTER TABLE {in_sql(path)} SET TBLPROPERTIES ({pairs})")
+
+
 def in_sql(path: str) -> str:
     """Returns the SQL identifier for the table at a path."""
     escaped = path.replace("`", "``")

@@ -9,6 +9,7 @@ import contextlib
 import re
 import uuid
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -40,12 +41,13 @@ _PROPERTIES = {
     "delta.checkpointInterval": "100",
 }
 _CONFLICT = "DELTA_CONCURRENT"
+_ALTERED = "DELTA_METADATA_CHANGED"
 _MADE_MEANWHILE = "DELTA_PROTOCOL_CHANGED"
 """The error that Delta gives the loser when two jobs write a table's first commit."""
 _NO_TABLE = ("DELTA_CREATE_TABLE_WITH_NON_EMPTY_LOCATION", "DELTA_MISSING_DELTA_TABLE", "DELTA_TABLE_NOT_FOUND")
 """The errors for a location with files but no table. It also looks like that just before its first commit."""
 _LOG = "_delta_log"
-_MERGE_ATTEMPTS = 3
+_ATTEMPTS = 3
 
 
 class Stopped(Exception):
@@ -262,9 +264,9 @@ class LineageTables:
         before = self._version(name)
         number, mark = self._numbers[name] + 1, f"{APP_ID} {self._driver} {self._numbers[name] + 1}"
         writer = rows.write.format("delta").mode("append").option("userMetadata", mark)
+        writer = writer.option("txnAppId", APP_ID).option("txnVersion", number)
         try:
-            with self.turn():
-                writer.option("txnAppId", APP_ID).option("txnVersion", number).save(self.path(name))
+            self._write(name, lambda: writer.save(self.path(name)))
         except DELTA_ERRORS as error:
             if _CONFLICT not in str(error):
                 raise
@@ -274,6 +276,21 @@ class LineageTables:
             raise self._fenced(name)
         self._numbers[name] = number
         self._empty.discard(name)
+
+    def _write(self, name: str, commit: Callable[[], None]) -> None:
+        """Commits in this job's turn, and again if the table's properties changed meanwhile.
+
+        Where no lock is needed, a compaction may set the retention at any time.
+        """
+        for attempt in range(_ATTEMPTS):
+            try:
+                with self.turn():
+                    commit()
+                return
+            except DELTA_ERRORS as error:
+                if _ALTERED not in str(error) or attempt == _ATTEMPTS - 1:
+                    raise
+            self._require_own(name, TABLES[name], self._snapshot(name).metadata())
 
     def _frame_of(self, rows: pa.Table) -> DataFrame:
         files = -(-len(rows) // _ROWS_PER_FILE)
@@ -312,32 +329,32 @@ class LineageTables:
             self.append("sequencing_groups", rows)
             return
         changed = self._spark.createDataFrame(rows)
-        for attempt in range(_MERGE_ATTEMPTS):
+        for attempt in range(_ATTEMPTS):
             try:
                 self._merge_groups(changed)
                 return
             except DELTA_ERRORS as error:  # a compaction may have run concurrently
-                if _CONFLICT not in str(error) or attempt == _MERGE_ATTEMPTS - 1:
+                if _CONFLICT not in str(error) or attempt == _ATTEMPTS - 1:
                     raise
 
     def _merge_groups(self, changed: DataFrame) -> None:
         same = " and ".join(f"old.{name} = new.{name}" for name in TABLES["sequencing_groups"].key)
         update = {"valid_to_g": "new.valid_to_g"}
         path = self.path("sequencing_groups")
-        with self.turn():
-            delta_api.upsert(path, changed, on=same, update_if="old.valid_to_g is null", update=update)
+        upsert = partial(delta_api.upsert, path, changed, on=same, update_if="old.valid_to_g is null", update=update)
+        self._write("sequencing_groups", upsert)
 
     def delete(self, name: str, condition: str) -> int:
         """Deletes rows for retention, and returns their number."""
         path = self.path(name)
         session = self._spark.newSession()  # The commit's marker is a setting of the session.
         session.conf.set("spark.databricks.delta.commitInfo.userMetadata", RETENTION)
-        for _ in range(_MERGE_ATTEMPTS):
+        for _ in range(_ATTEMPTS):
             try:
                 with self.turn():
                     return int(_only(session.sql(f"DELETE FROM {in_sql(path)} WHERE {condition}"))[0])  # noqa: S608
             except DELTA_ERRORS as error:  # Where no lock is needed, the job may append in the meantime.
-                if _CONFLICT not in str(error):
+                if _CONFLICT not in str(error) and _ALTERED not in str(error):
                     raise
         raise StateError(
             f"Cannot delete old rows: other commits to {path} keep conflicting with the deletion",
@@ -371,8 +388,8 @@ def compact_table(spark: SparkSession, path: str, retention_days: float) -> tupl
     """Compacts one table, whose lock the caller holds. Returns its number of files before and after."""
     hours = retention_days * 24
     interval = f"interval {round(hours)} hours"
-    keep = f"'delta.deletedFileRetentionDuration' = '{interval}', 'delta.logRetentionDuration' = '{interval}'"
-    spark.sql(f"alter table {in_sql(path)} set tblproperties ({keep})")
+    keep = dict.fromkeys(("delta.deletedFileRetentionDuration", "delta.logRetentionDuration"), interval)
+    delta_api.set_properties(spark, path, keep)
     before = delta_api.file_count(spark, path)
     if before > 1:
         spark.sql(f"optimize {in_sql(path)}")

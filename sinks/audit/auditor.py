@@ -9,8 +9,8 @@ if the query also reads others. A file with `-- view: NAME` defines a view for o
 import os
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from difflib import get_close_matches
 from functools import cache
@@ -18,8 +18,6 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any, Literal
 
-from py4j.protocol import Py4JError
-from pyspark.errors import PySparkException
 from pyspark.sql import (
     DataFrame,
     SparkSession,
@@ -41,23 +39,21 @@ from pyspark.sql.types import (
 )
 from pyspark.sql.udtf import UserDefinedTableFunction
 
-from totalorder.errors import RUN_UPGRADE, Error, SettingsError
+from totalorder.errors import RUN_UPGRADE, SettingsError
 from totalorder.sinks.audit.cycles import CycleFinder
+from totalorder.sinks.audit.failures import spark_errors
 from totalorder.sinks.audit.progress import ProgressFiles, files_of
 from totalorder.sinks.audit.window import WHOLE, Window
 from totalorder.sinks.delta_api import is_table
 from totalorder.sinks.local_reader import read_small
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
 from totalorder.sinks.session import INTERPRETED
-from totalorder.streaming.spark.worker_errors import explained
 from totalorder.user_input import decode_text
 
 Verdict = Literal["holds", "violated", "empty", "information"]
 """The outcome of an audit. "empty" means that there was nothing to check."""
 
-_SKIPPING = "spark.databricks.delta.stats.skipping"
-# File skipping only adds cost when whole tables are read. Opening a window turns it on.
-SQL_CONF = {"spark.sql.shuffle.partitions": "4", _SKIPPING: "false"}
+SQL_CONF = {"spark.sql.shuffle.partitions": "4"}
 FEW_ROWS = INTERPRETED | {"spark.sql.shuffle.partitions": "1", "spark.sql.adaptive.enabled": "false"}
 """Spark settings for tiny tables, where adaptive replanning and extra tasks cost more than the rows do."""
 _FEW = 20_000
@@ -511,6 +507,8 @@ def open_table(spark: SparkSession, root: str, name: str, window: Window) -> Dat
     path = _path(root, name)
     with spark_errors(f"the table {path}"):
         if not is_table(spark, path):
+            # Delta also says so if it may not read the log. Listing the log then raises the real cause.
+            files_of(root, lambda: spark).names(f"{name}/_delta_log")
             raise _no_table(root, name)
         frame = spark.read.format("delta").load(path)
         frame = frame.withColumns(
@@ -519,7 +517,6 @@ def open_table(spark: SparkSession, root: str, name: str, window: Window) -> Dat
         _check_columns(root, name, frame.columns)
         if (wanted := window.where(name)) is None:
             return frame
-        spark.conf.set(_SKIPPING, "true")
         return frame.where(wanted)
 
 
@@ -530,22 +527,3 @@ def _check_columns(root: str, name: str, found: Sequence[str]) -> None:
             f"column {', '.join(missing)}",
             remedy=RUN_UPGRADE,
         )
-
-
-@contextmanager
-def spark_errors(where: str) -> Iterator[None]:
-    """Converts a Spark error to a totalorder error that has its first line and no stack trace."""
-    try:
-        yield
-    except (Py4JError, OSError) as error:
-        raise explained(error, where) from error
-    except PySparkException as error:
-        raise _refused(error, where) from None
-
-
-def _refused(error: PySparkException, where: str) -> Error:
-    try:
-        lines = str(error.getMessage() if error.getCondition() else error).strip().splitlines()
-    except (Py4JError, OSError) as gone:
-        return explained(gone, where)
-    return SettingsError(f"{where}: {lines[0] if lines else type(error).__name__}")

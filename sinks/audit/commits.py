@@ -7,8 +7,10 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from totalorder.errors import StateError
 from totalorder.sinks.audit.window import Boundary
 from totalorder.sinks.schema import RETENTION
 from totalorder.streaming.checkpoint.files import FileStore
@@ -52,7 +54,9 @@ def changes_since(files: FileStore, commits: Mapping[str, tuple[int, str]]) -> C
             changes.lowest |= {(table, column): 0 for column in columns}
         while later := _read(files, table, version + 1):
             version, text = version + 1, later
-            for lowest in _changed_files(text):
+            with _reading(table, version):
+                changed = list(_changed_files(text))
+            for lowest in changed:
                 for column in columns:
                     value = lowest.get(column, 0)
                     changes.lowest[table, column] = min(value, changes.lowest.get((table, column), value))
@@ -61,7 +65,18 @@ def changes_since(files: FileStore, commits: Mapping[str, tuple[int, str]]) -> C
 
 
 def _read(files: FileStore, table: str, version: int) -> str | None:
-    return files.read(f"{table}/_delta_log/{version:020d}.json")
+    with _reading(table, version) as name:
+        return files.read(name)
+
+
+@contextmanager
+def _reading(table: str, version: int) -> Iterator[str]:
+    """Yields the name of a commit's file, and raises StateError if the block cannot read or parse it."""
+    name = f"{table}/_delta_log/{version:020d}.json"
+    try:
+        yield name
+    except (ValueError, TypeError, AttributeError, OSError) as error:
+        raise StateError(f"Cannot read the Delta commit {name} under the tables' root: {error}") from error
 
 
 def _checksum(text: str) -> str:

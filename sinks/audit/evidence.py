@@ -16,6 +16,7 @@ from totalorder.errors import Error, SettingsError, StateError
 from totalorder.sinks.audit import auditor as auditors, boundary
 from totalorder.sinks.audit.auditor import READ_ORDER, Auditor, Said, open_table, words_used
 from totalorder.sinks.audit.embedded import EmbeddedAuditor
+from totalorder.sinks.audit.failures import spark_errors
 from totalorder.sinks.audit.progress import FOLDER, ProgressFiles, files_of
 from totalorder.sinks.audit.window import Boundary, Window
 from totalorder.sinks.local_reader import open_local
@@ -136,7 +137,7 @@ class Evidence:
         tables, room = {}, COLLECTED_ROWS
         for name, columns in wanted.items():
             frame = open_table(self.spark(), self.root, name, window).select(*(columns or ["domain"]))
-            with auditors.spark_errors(f"the table {name}"):
+            with spark_errors(f"the table {name}"):
                 tables[name] = frame.limit(room + 1).toArrow()
             room -= len(tables[name])
             if room < 0:

@@ -50,9 +50,9 @@ def nameless_user() -> str | None:
     return None
 
 
-def java_options() -> list[str]:
+def java_options(tmpdir: Path | None = None) -> list[str]:
     """Returns the JVM's options for this machine. Java ignores TMPDIR and HOME, and reads the user from /etc/passwd."""
-    options = [f"-Djava.io.tmpdir={temporary_dir()}"]
+    options = [f"-Djava.io.tmpdir={tmpdir or temporary_dir()}"]
     if user := nameless_user():
         home = os.environ.get("HOME", "")
         is_usable = os.path.isabs(home) and is_writable(Path(home))

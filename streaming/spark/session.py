@@ -23,11 +23,12 @@ from totalorder.class_archives import archive_options
 from totalorder.config import Settings
 from totalorder.errors import EnvironmentProblem, Error
 from totalorder.interrupts import interrupts_kept, own_interrupt
-from totalorder.jars import jar_paths
+from totalorder.jars import jar_paths, temporary_dir
 from totalorder.java import find_java
 from totalorder.kafka.config import aws_region
 from totalorder.streaming.spark import environment, host, submitted
 from totalorder.streaming.spark.log_forwarding import relayed, without_dismissals
+from totalorder.streaming.spark.scratch import Scratch
 from totalorder.streaming.spark.storage import check_location
 from totalorder.streaming.spark.worker_errors import text_of
 
@@ -71,6 +72,8 @@ _JAVA_OPTIONS = "spark.driver.extraJavaOptions"
 _COLLECTOR = "-XX:+UseParallelGC -XX:NewSize=256m -XX:InitialRAMPercentage=100"
 _LOG4J_FILE = Path(str(files("totalorder") / "data" / "spark-log4j2.properties"))
 _ROCKSDB = "org.apache.spark.sql.execution.streaming.state.RocksDBStateStoreProvider"
+_SCRATCH: dict[int, Scratch] = {}
+"""The temporary directory of each JVM that this process has started, by its process id."""
 
 
 class StartStopped(Error):
@@ -130,6 +133,8 @@ def _joined(settings: Settings) -> SparkSession:
     if is_local(conf.get("spark.master", "local") or ""):
         environment.leave_out(("PYSPARK_PYTHON",))
         _stay_within(conf)
+        if not conf.contains("spark.local.dir"):  # A local executor copies the jars there.
+            conf.set("spark.local.dir", str(Scratch(jvm.java.lang.System.getProperty("java.io.tmpdir")).path))
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)
     with own_interrupt():  # A SparkContext installs its own SIGINT handler, which would abort the start-up.
         _hush_accumulators(SparkContext.getOrCreate(conf))
@@ -140,13 +145,15 @@ def _launched(settings: Settings, inherited_fd: int | None, stopping: threading.
     """Starts a JVM and creates the session in it."""
     prepare(settings.master, settings.spark)
     os.environ["JAVA_HOME"] = str(find_java().path)
-    conf, said = _conf(settings), deque[str](maxlen=_LAST_LINES)
+    scratch = Scratch(temporary_dir())
+    conf, said = _conf(settings, scratch.path), deque[str](maxlen=_LAST_LINES)
     conf.set(_JAVA_OPTIONS, " ".join((*map(_quoted, archive_options("spark")), conf.get(_JAVA_OPTIONS, ""))))
     # Without an address, Spark looks up this machine's name, which a container often cannot resolve.
     address = {"SPARK_LOCAL_IP": LOOPBACK} if is_local(_master(settings)) else {}
     # An exception while pyspark launches the JVM would leave the JVM running.
     with interrupts_kept() as obey, host.exported(host.variables() | address):
-        gateway = _launch(conf, inherited_fd, said)
+        gateway = _launch(conf, [fd for fd in (scratch.fd, inherited_fd) if fd is not None], said)
+        _SCRATCH[gateway.proc.pid] = scratch
     try:
         obey()
         with own_interrupt(), _interruptible(gateway.proc, stopping):
@@ -209,17 +216,17 @@ def _interruptible(java: subprocess.Popen[bytes], stopping: threading.Event) -> 
         raise StartStopped
 
 
-def _conf(settings: Settings) -> SparkConf:
+def _conf(settings: Settings, tmpdir: Path | None = None) -> SparkConf:
     conf = SparkConf()
-    for key, value in static_conf(settings).items():
+    for key, value in static_conf(settings, tmpdir).items():
         conf.set(key, value)
     return conf
 
 
-def _launch(conf: SparkConf, inherited_fd: int | None, said: deque[str]) -> Any:
+def _launch(conf: SparkConf, fds: list[int], said: deque[str]) -> Any:
     """Starts the JVM and returns its gateway. Its output is logged, and the last lines are kept in `said`."""
-    if inherited_fd is not None:
-        os.set_inheritable(inherited_fd, True)
+    for fd in fds:
+        os.set_inheritable(fd, True)
     output, written = os.pipe()
     lines = _remembered(output, said)
     reader = threading.Thread(target=_relay, args=(lines,), name="totalorder-spark-log", daemon=True)
@@ -227,7 +234,6 @@ def _launch(conf: SparkConf, inherited_fd: int | None, said: deque[str]) -> Any:
     try:
         with os.fdopen(written, "wb") as stdout:
             process = {"start_new_session": True, "stdout": stdout, "stderr": subprocess.STDOUT}
-            fds = () if inherited_fd is None else (inherited_fd,)
             return launch_gateway(conf, popen_kwargs=process | {"pass_fds": fds})  # type: ignore[no-untyped-call]
     except PySparkRuntimeError as error:
         reader.join(_JAVA_END_S)
@@ -281,7 +287,7 @@ def _relay(lines: Iterable[str]) -> None:
             log.warning("spark", line=line.rstrip())
 
 
-def static_conf(settings: Settings) -> dict[str, str]:
+def static_conf(settings: Settings, tmpdir: Path | None = None) -> dict[str, str]:
     """Returns the settings that a Spark session must start with. Options given to spark-submit are left unchanged."""
     own = _own_conf(settings)
     conf = own | dict(settings.spark)
@@ -289,7 +295,7 @@ def static_conf(settings: Settings) -> dict[str, str]:
         if name in own and name in settings.spark:
             conf[name] = own[name] + separator + settings.spark[name]
     if not is_submitted():
-        options = map(_quoted, (f"-Dlog4j2.configurationFile={_LOG4J_FILE}", *host.java_options()))
+        options = map(_quoted, (f"-Dlog4j2.configurationFile={_LOG4J_FILE}", *host.java_options(tmpdir)))
         conf[_JAVA_OPTIONS] = " ".join((*options, settings.spark.get(_JAVA_OPTIONS, _COLLECTOR)))
     return conf
 
@@ -399,5 +405,7 @@ def _end(gateway: Any, process: Any) -> None:
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
+    if (scratch := _SCRATCH.pop(process.pid, None)) is not None:
+        scratch.remove()
     SparkContext._gateway = None
     SparkContext._jvm = None

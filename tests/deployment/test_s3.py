@@ -1,12 +1,13 @@
 """The checkpoint and the lineage tables on an S3-compatible server."""
 
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from deployment.jobs import QUICK, TOTALORDER, Domain, Job, output_of
-from deployment.servers import S3, s3
+from deployment.servers import BOUND_S, S3, bucket_at, forbidding, s3
 
 pytestmark = [pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(2400)]
 
@@ -15,6 +16,17 @@ pytestmark = [pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(2400)]
 def bucket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3]:
     with s3(tmp_path_factory.mktemp("s3")) as started:
         yield started
+
+
+def test_a_wrong_secret_exits_2_with_its_cause() -> None:
+    refusal = "<Error><Code>SignatureDoesNotMatch</Code><Message>Wrong signature</Message></Error>"
+    with forbidding(refusal) as port, bucket_at(port) as bucket:
+        command = [TOTALORDER, "audit", "--incremental", "--tables", f"{bucket.root}/lineage", *bucket.flags]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=BOUND_S)
+    assert done.returncode == 2, done.stderr
+    assert "403" in done.stderr
+    assert "Traceback" not in done.stderr
+    assert bucket.spark["spark.hadoop.fs.s3a.secret.key"] not in done.stderr
 
 
 _REPLACING = """

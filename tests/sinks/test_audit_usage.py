@@ -104,9 +104,11 @@ def test_each_table_that_is_absent_is_named(root: Path, name: str, capfd: pytest
     "query",
     ["SELECT ':x'", 'SELECT date_format(g, "HH :mm")', "SELECT 1 -- :x", r"SELECT 'it\'s :x'", "SELECT '1'::INT"],
 )
-def test_what_only_looks_like_a_parameter_asks_for_no_value(root: Path, query: str) -> None:
-    with pytest.raises(AssertionError, match="Spark was started"):
-        app.main(["sql", "--tables", str(root), query])
+def test_what_only_looks_like_a_parameter_asks_for_no_value(
+    root: Path, query: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert run("sql", "--tables", root, query) == 2
+    assert "Spark was started" in capfd.readouterr().err
 
 
 # --- output -----------------------------------------------------------------------------------------------------------

@@ -66,7 +66,7 @@ def test_readme_says_how_an_installed_job_is_submitted(base: FreshPython, tmp_pa
 def test_a_command_without_its_extra_names_it_and_begins_nothing(
     base: FreshPython, extra: str, words: list[str]
 ) -> None:
-    said = base.run("totalorder", *words, code=1)
+    said = base.run("totalorder", *words, code=2 if words[0] in ("audit", "sql") else 1)
     assert said.endswith(f"pip install '.[{extra}]'\n")
     assert f"the extra {extra!r}" in said
     assert not set(said.split()) & {"Fetching", "Traceback", "py4j", "nats_server"}

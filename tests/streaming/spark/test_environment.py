@@ -147,7 +147,7 @@ def test_another_pyspark_on_the_path_is_named_before_anything_is_made(
     (other / "__init__.py").write_text("raise ImportError('of another version')")
     (other / "version.py").write_text(f'__version__: str = "{version}"\n')
     found = command(name, tmp_path / "new", PYTHONPATH=str(other.parent))
-    assert found.returncode == 1
+    assert found.returncode == (2 if name in ("audit", "sql") else 1)
     assert f"Unsupported pyspark: {other} {told}" in found.stderr
     assert f"PYTHONPATH selects that version: remove {other.parent} from it" in found.stderr
     assert "Traceback" not in found.stderr

@@ -8,11 +8,13 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -94,8 +96,20 @@ def s3(folder: Path) -> Iterator[S3]:
         *("-master.volumeSizeLimitMB=256", "-volume.max=32", "-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"),
         *(f"-{name}={port}" for name, port in ports.items()),
     ]
+    with (
+        bucket_at(ports["s3.port"]) as bucket,
+        running(command, folder / "weed.log", "Start Seaweed S3 API Server"),
+    ):
+        probe = f"http://{HOST}:{ports['filer.port']}/buckets/shop/probe"  # The first file creates the bucket.
+        wait_until(lambda: _is_stored(probe), "SeaweedFS stores a file", bound_s=BOUND_S)
+        yield bucket
+
+
+@contextmanager
+def bucket_at(port: int) -> Iterator[S3]:
+    """Yield a bucket on a loopback port, with settings that keep the client away from every other host."""
     settings = {
-        "endpoint": f"http://{HOST}:{ports['s3.port']}",
+        "endpoint": f"http://{HOST}:{port}",
         "endpoint.region": "us-east-1",
         "path.style.access": "true",
         "aws.credentials.provider": "org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider",
@@ -106,10 +120,31 @@ def s3(folder: Path) -> Iterator[S3]:
     spark["spark.driver.extraClassPath"] = os.pathsep.join(jars("s3", _S3_JARS))
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-        with running(command, folder / "weed.log", "Start Seaweed S3 API Server"):
-            probe = f"http://{HOST}:{ports['filer.port']}/buckets/shop/probe"  # The first file creates the bucket.
-            wait_until(lambda: _is_stored(probe), "SeaweedFS stores a file", bound_s=BOUND_S)
-            yield S3("s3a://shop", spark)
+        yield S3("s3a://shop", spark)
+
+
+@contextmanager
+def forbidding(body: str) -> Iterator[int]:
+    """Run an HTTP server that responds to every request with 403 and this body, and yield its port."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def refuse(self) -> None:
+            self.send_response(403)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            if self.command != "HEAD":
+                self.wfile.write(body.encode())
+
+        do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = refuse  # noqa: N815
+
+        def log_message(self, *_: object) -> None: ...
+
+    with ThreadingHTTPServer((HOST, 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
 
 
 def _is_stored(url: str) -> bool:

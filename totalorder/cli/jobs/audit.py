@@ -1,41 +1,31 @@
 """`totalorder audit`: checks the ordering guarantees against the lineage tables."""
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, pairs, spark_settings
-from totalorder.errors import LimitExceeded, SettingsError, StateError
-from totalorder.java import SHORT_RUN
+from totalorder.cli.jobs.tables import Config, Spark, Tables, failures_exit_2, lazy_session, located, opened
+from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, pairs
+from totalorder.errors import SettingsError
 from totalorder.text import few
 from totalorder.user_input import expand_home, user_path
 
 if TYPE_CHECKING:
-    from pyspark.sql import SparkSession
     from rich.console import Console
 
     from totalorder.sinks.audit.auditor import Audit, Auditor, Result
     from totalorder.sinks.audit.evidence import Evidence
 
-Tables = Annotated[
-    str, typer.Option("--tables", "-t", metavar="DIR", help="Root of the lineage tables: a directory, or a URI.")
-]
 Parameters = Annotated[
     list[str] | None,
     typer.Option("--param", metavar="NAME=VALUE", help="A value for a :name in the SQL. Repeatable."),
 ]
-Spark = Annotated[list[str] | None, typer.Option("--spark", metavar="KEY=VALUE", help="A Spark setting. Repeatable.")]
-_JAVA = {
-    "spark.driver.memory": "2g",
-    "spark.driver.extraJavaOptions": SHORT_RUN,
-}
 _SHOWN = {
     "holds": "[green]holds[/]",
     "violated": "[bold red]VIOLATED[/]",
@@ -60,11 +50,9 @@ def register(app: typer.Typer) -> None:
     app.command("audit", help=_HELP)(run)
 
 
+@failures_exit_2()
 def run(
-    tables: Annotated[
-        str | None,
-        typer.Option("--tables", "-t", metavar="DIR", help="Root of the lineage tables: a directory, or a URI."),
-    ] = None,
+    tables: Tables = None,
     federation: Annotated[
         str | None,
         typer.Option("--federation", metavar="FILE", help="Instead, run the audits across the sites of this file."),
@@ -105,6 +93,7 @@ def run(
         Literal["auto", "spark"],
         typer.Option("--engine", help="With auto, built-in audits of up to ten million rows run without Spark."),
     ] = "auto",
+    config: Config = None,
 ) -> None:
     """Runs the selected audits. Audits with parameters run only when they are named."""
     windowed = first is not None or last is not None
@@ -120,9 +109,9 @@ def run(
             raise SettingsError("--federation cannot be combined with --incremental, --from or --until")
         if tables is not None or only or sql or param or html is not None:
             raise SettingsError("--federation cannot be combined with --tables, --only, --sql, --param or --html")
-        raise typer.Exit(_audit_sites(federation, spark_settings(spark), most_rows, as_json=as_json))
-    if tables is None:
-        raise SettingsError("Missing option '--tables'", remedy="Give the root of the lineage tables, or --federation")
+        _, conf = located(config, "unused", spark)  # The federation file has the roots.
+        raise typer.Exit(_audit_sites(federation, conf, most_rows, as_json=as_json))
+    tables, conf = located(config, tables, spark)
     # Validate as much as possible before starting Spark, which takes seconds.
     values = parameters(param)
     html = None if html is None else user_path(html)
@@ -136,18 +125,14 @@ def run(
 
     asked = [read_audit(user_path(path)) for path in sql] if sql else choose(only or ())
     check_values({f"the audit {audit.name}": audit.parameters for audit in asked}, values)
-    with _session(tables, spark_settings(spark)) as (root, session):
+    with lazy_session(tables, conf) as (root, session):
         from totalorder.sinks.audit.evidence import Evidence
 
         evidence = Evidence(root, session, on_spark=engine == "spark" or bool(sql or values), said=notice_if_slow)
-        try:
-            if incremental:
-                results = _audit_new(evidence, most_rows, acknowledge=acknowledge, as_json=as_json)
-            else:
-                own = bool(sql)
-                results = _audit_window(evidence, points, asked, values, most_rows, html, own=own, as_json=as_json)
-        except (StateError, LimitExceeded) as error:  # Their exit code, 1, would mean that an audit is violated.
-            raise SettingsError(error.what, remedy=error.remedy) from error
+        if incremental:
+            results = _audit_new(evidence, most_rows, acknowledge=acknowledge, as_json=as_json)
+        else:
+            results = _audit_window(evidence, points, asked, values, most_rows, html, own=bool(sql), as_json=as_json)
     raise typer.Exit(1 if violated(results) else 0)
 
 
@@ -277,47 +262,6 @@ def _check_report(html: Path | None) -> None:
 def parameters(given: list[str] | None) -> dict[str, str]:
     """Parses the values of `--param NAME=VALUE`."""
     return pairs("--param", given, form="NAME=VALUE")
-
-
-@contextmanager
-def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> Iterator["Auditor"]:
-    """Opens the tables that `sql` names, or all if it is None, in a new Spark session."""
-    from totalorder.sinks.audit.auditor import Auditor
-
-    with _session(tables, spark) as (root, session):
-        started = session()
-        with notice_if_slow("Opening the tables …"):
-            auditor = Auditor(started, root, sql=sql)
-        yield auditor
-
-
-@contextmanager
-def _session(tables: str, spark: Mapping[str, str]) -> Iterator[tuple[str, Callable[[], "SparkSession"]]]:
-    """Checks the root, and yields it with a function that starts Spark at its first call.
-
-    Spark's logging is turned off, so that a failure is reported in a single message.
-    """
-    import logging
-
-    from totalorder.sinks import session
-    from totalorder.sinks.audit.auditor import SQL_CONF, check_root
-    from totalorder.streaming.spark.process_io import configure_logging
-
-    tables = expand_home(tables)
-    check_root(tables)
-    configure_logging("console")
-    logging.getLogger("SQLQueryContextLogger").setLevel(logging.CRITICAL)
-    with ExitStack() as ends:
-
-        @cache
-        def started() -> "SparkSession":
-            with notice_if_slow("Spark is starting …"):
-                own = session.start_delta_session("totalorder audit", SQL_CONF | _JAVA | dict(spark), root=tables)
-            ends.callback(session.end_session, own)
-            own.sparkContext.setLogLevel("OFF")
-            return own
-
-        yield tables, started
 
 
 class _Lines:

@@ -4,8 +4,9 @@ from typing import Annotated
 
 import typer
 
-from totalorder.cli.jobs.audit import Parameters, Spark, Tables, opened, parameters, show_rows
-from totalorder.cli.options import Json, json_line, notice_if_slow, spark_settings
+from totalorder.cli.jobs.audit import Parameters, parameters, show_rows
+from totalorder.cli.jobs.tables import Config, Spark, Tables, failures_exit_2, located, opened
+from totalorder.cli.options import Json, json_line, notice_if_slow
 
 
 def register(app: typer.Typer) -> None:
@@ -17,15 +18,17 @@ def register(app: typer.Typer) -> None:
     )(run)
 
 
+@failures_exit_2()
 def run(
     query: Annotated[
         str, typer.Argument(metavar="SELECT…", help="Spark SQL on the tables in docs/reference/lineage-schema.md.")
     ],
-    tables: Tables,
+    tables: Tables = None,
     most_rows: Annotated[int, typer.Option("--rows", min=1, metavar="N", help="Show at most this many rows.")] = 1000,
     param: Parameters = None,
     spark: Spark = None,
     as_json: Json = False,
+    config: Config = None,
 ) -> None:
     """Prints what the query returns."""
     from totalorder.sinks.audit.auditor import check_is_query, check_values, parameters_of
@@ -33,7 +36,7 @@ def run(
     values = parameters(param)
     check_is_query(query, "the query")
     check_values({"the query": parameters_of(query)}, values)
-    with opened(tables, spark_settings(spark), [query]) as auditor:
+    with opened(*located(config, tables, spark), [query]) as auditor:
         auditor.check({"the query": query}, values)
         with notice_if_slow("Running the query …"):
             columns, rows = auditor.query(query, values, most_rows=most_rows + 1)

@@ -1,0 +1,106 @@
+"""How `audit` and `sql` find and open the lineage tables, and how they exit if they cannot."""
+
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from totalorder.cli.extras import problem_of
+from totalorder.cli.options import notice_if_slow, spark_settings
+from totalorder.defects import defect_in
+from totalorder.errors import Error, SettingsError
+from totalorder.java import SHORT_RUN
+from totalorder.user_input import expand_home
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+    from totalorder.sinks.audit.auditor import Auditor
+
+Tables = Annotated[
+    str | None, typer.Option("--tables", "-t", metavar="DIR", help="Root of the lineage tables: a directory, or a URI.")
+]
+Config = Annotated[
+    Path | None,
+    typer.Option(
+        "--config", "-c", metavar="FILE", help="The lineage job's TOML file, for its tables and Spark settings."
+    ),
+]
+Spark = Annotated[list[str] | None, typer.Option("--spark", metavar="KEY=VALUE", help="A Spark setting. Repeatable.")]
+_JAVA = {"spark.driver.memory": "2g", "spark.driver.extraJavaOptions": SHORT_RUN}
+
+
+def located(config: Path | None, tables: str | None, spark: list[str] | None) -> tuple[str, dict[str, str]]:
+    """Returns the root and the Spark settings. With a file, they are loaded like the lineage job's."""
+    if config is not None:
+        from totalorder.sinks.settings import load_lineage_settings
+
+        settings = load_lineage_settings(config, {"tables": tables})
+        return settings.tables, settings.spark | spark_settings(spark)
+    if tables is None:
+        raise SettingsError("Missing option '--tables'", remedy="Give the root of the lineage tables, or --config")
+    return tables, spark_settings(spark)
+
+
+@contextmanager
+def failures_exit_2() -> Iterator[None]:
+    """Turns every failure into a SettingsError, because the usual exit code, 1, means that an audit is violated."""
+    try:
+        yield
+    except (typer.Exit, BrokenPipeError, SettingsError):
+        raise
+    except Exception as error:
+        known = problem_of(error) if isinstance(error, ModuleNotFoundError) else error
+        if (defect := defect_in(error, stopped="The command has no result")) is not None:
+            traceback.print_exception(error)  # The message asks the user to report it.
+            known = defect
+        if isinstance(known, Error):
+            raise SettingsError(known.what, remedy=known.remedy) from error
+        raise SettingsError(f"Cannot complete the queries: {type(error).__name__}: {error}") from error
+
+
+@contextmanager
+def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> Iterator["Auditor"]:
+    """Opens the tables that `sql` names, or all if it is None, in a new Spark session."""
+    from totalorder.sinks.audit.auditor import Auditor
+
+    with lazy_session(tables, spark) as (root, session):
+        started = session()
+        with notice_if_slow("Opening the tables …"):
+            auditor = Auditor(started, root, sql=sql)
+        yield auditor
+
+
+@contextmanager
+def lazy_session(tables: str, spark: Mapping[str, str]) -> Iterator[tuple[str, Callable[[], "SparkSession"]]]:
+    """Checks the root, and yields it with a function that starts Spark at its first call.
+
+    Spark's logging is turned off, so that a failure is reported in a single message.
+    """
+    import logging
+
+    from totalorder.sinks import session
+    from totalorder.sinks.audit.auditor import SQL_CONF, check_root
+    from totalorder.sinks.audit.failures import spark_errors
+    from totalorder.streaming.spark.process_io import configure_logging
+
+    tables = expand_home(tables)
+    check_root(tables)
+    configure_logging("console")
+    logging.getLogger("SQLQueryContextLogger").setLevel(logging.CRITICAL)
+    with ExitStack() as ends:
+
+        @cache
+        def started() -> "SparkSession":
+            with notice_if_slow("Spark is starting …"):
+                own = session.start_delta_session("totalorder audit", SQL_CONF | _JAVA | dict(spark), root=tables)
+            ends.callback(session.end_session, own)
+            own.sparkContext.setLogLevel("OFF")
+            return own
+
+        with spark_errors(f"the tables under {tables}"):
+            yield tables, started
