@@ -100,7 +100,7 @@ def run(
         typer.Option(
             "--client",
             metavar="kafka-python|confluent",
-            help='The Kafka client. "confluent" is faster and needs the extra "fast".',
+            help='The Kafka client. "confluent" needs the extra "fast".',
         ),
     ] = "kafka-python",
     federation: Federation = None,

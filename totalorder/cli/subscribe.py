@@ -116,7 +116,7 @@ def run(
         typer.Option(
             "--client",
             metavar="kafka-python|confluent",
-            help='The Kafka client. "confluent" (the extra "fast") is faster and uses less CPU.',
+            help='The Kafka client. "confluent" needs the extra "fast".',
         ),
     ] = "kafka-python",
     federation: Federation = None,

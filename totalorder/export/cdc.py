@@ -121,7 +121,6 @@ class CdcFeed:
                 resync=self._resync,
                 bootstrap_servers=settings.bootstrap_servers,
                 kafka=settings.kafka,
-                client="confluent",
                 live=settings.live,
                 standby=self.stands_by,
                 **subscriber_options(settings),

@@ -143,7 +143,7 @@ class ExportSettings(BaseSettings):
 
     def source(self) -> dict[str, Any]:
         """Returns the arguments that a Subscriber and a Reader of the exported events share."""
-        shared = {"topics": self.topics or None, "pattern": self.pattern, "client": "confluent"}
+        shared = {"topics": self.topics or None, "pattern": self.pattern}
         if self.federation is not None:
             return shared | {"federation": self.federation}
         return shared | {"domain": self.domain, "bootstrap_servers": self.bootstrap_servers, "kafka": self.kafka}
