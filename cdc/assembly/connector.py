@@ -234,8 +234,10 @@ class Connector:
             if entry.first_ms < since_ms or entry.expected is not None or self.is_discarding:
                 self._forget(entry)
         self._remove_abandoned(since_ms)
-        for each in (self._queue, self._recent, *self.latest.values()):
-            each.clear()
+        self._queue.clear()
+        self._recent.clear()
+        for latest in self.latest.values():
+            latest.clear()
         self._is_behind = False
         progress.restart(since_ms)
 

@@ -172,8 +172,11 @@ def unchosen_partitions(table: str, parts: Sequence[str]) -> str:
 def awaited(since_ms: int) -> str:
     """No snapshot has started yet that would end the wait."""
     time = datetime.fromtimestamp(since_ms / 1000, UTC).isoformat(timespec="seconds")
-    what = "Kafka has no whole snapshot" if since_ms == ANY_TIME else f"no snapshot has started since {time}"
-    return f"{what}, so transactions are discarded. To get one, {NEW_SNAPSHOT}"
+    since = "" if since_ms == ANY_TIME else f" from {time} or later"
+    return (
+        f"no snapshot{since} has arrived yet, and transactions before it are discarded. If the connector and the job "
+        f"have caught up, {NEW_SNAPSHOT}"
+    )
 
 
 def gone_back(entry: Pending, commit: int, last: int) -> IncompleteTransaction:
