@@ -43,7 +43,7 @@ class Encoder:
         for at in self._lossy:
             if any(values[at] is None for values in encoded):
                 raise Mismatch(
-                    f"the connector sends null for every value of the column {names[at]!r}, whose type is "
+                    f"the connector sends null for some values of the column {names[at]!r}, whose type is "
                     f"{self.columns[at].declared}",
                     remedy=f"Give it another type on both sides. {RESYNC}. {leave_out(self._table, names[at])}",
                 )

@@ -20,7 +20,7 @@ STRINGS = TEXTS | _kinds("uuid json jsonb xml enum range inet cidr macaddr macad
 _SUPPORTED = (
     STRINGS | INTEGERS | _kinds("bool float4 float8 numeric money bytea date time timestamp timestamptz interval")
 )
-_UNSUPPORTED = _kinds(
+UNSUPPORTED = _kinds(
     "bit varbit hstore point box circle line lseg path polygon geometry geography vector halfvec sparsevec"
 )
 """The connector sends these in encodings that the replica does not convert."""
@@ -32,7 +32,7 @@ INLINE_DIGITS = 32
 
 def is_unknown(column: Column) -> bool:
     """Returns whether the connector sends a column only with include.unknown.datatypes, as the bytes of its text."""
-    return column.has_domain_elements or column.kind not in _SUPPORTED | _UNSUPPORTED
+    return column.has_domain_elements or column.kind not in _SUPPORTED | UNSUPPORTED
 
 
 def may_be_omitted(column: Column) -> bool:
@@ -41,8 +41,10 @@ def may_be_omitted(column: Column) -> bool:
 
 
 def arrives_as_null(column: Column) -> bool:
-    """Returns whether the connector may send null for any value of a column."""
-    return column.kind == "name" or (column.is_array and column.kind in _UNSUPPORTED)
+    """Returns whether the connector may send null for an ordinary value, such as these arrays with a null element."""
+    if column.is_array:
+        return column.kind in UNSUPPORTED or column.kind == "tsvector" or is_unknown(column)
+    return column.kind == "name"
 
 
 def lacks_placeholder(column: Column) -> bool:
@@ -121,10 +123,10 @@ def _column_problems(table: Table, column: Column, settings: Mapping[str, str] |
 
     is_known, without = settings is not None, leave_out(table, column.name)
     is_plain = has("value.converter.schemas.enable", "false")
-    if is_unknown(column):
+    if is_unknown(column) and not column.is_array:
         if is_plain or not has("include.unknown.datatypes", "true"):
             yield f"needs include.unknown.datatypes=true and JSON with schemas. Set both. {without}", True
-    elif column.kind in _UNSUPPORTED or may_be_omitted(column) or arrives_as_null(column):
+    elif column.kind in UNSUPPORTED or may_be_omitted(column) or arrives_as_null(column):
         yield f"has a type that cannot be replicated. Change its type. {without}", True
         return
     if lacks_placeholder(column) and table.identity != "full" and not table.is_partitioned:
@@ -133,6 +135,9 @@ def _column_problems(table: Table, column: Column, settings: Mapping[str, str] |
         yield f"has several dimensions, and the connector sends only one. {without}", True
     if column.kind == "interval" and not has("interval.handling.mode", "string"):
         yield "is exact only with interval.handling.mode=string. Set that", is_known
+    if column.kind == "enum" and column.is_array:
+        mode = "event.converting.failure.handling.mode"
+        yield f"must have no null element. Such an array arrives as null, or stops the connector if {mode}=fail", False
     if column.kind == "timetz":
         yield "arrives in UTC, without its own offset", False
     if column.kind in ("time", "timestamp") and has("time.precision.mode", "connect") and column.digits not in range(4):

@@ -77,8 +77,16 @@ class PostgresTarget(Target):
         where = self._where(table, matched, 0, one_of)
         return self._run_with(f"DELETE FROM {self._own_rows(table)} AS t USING {_ROWS} WHERE {where}", rows)
 
-    def count(self, table: Table, matched: Columns, rows: Rows, *, large: Column | None = None) -> int:
-        where = f"{self._where(table, matched, 0, None)} AND {self._is_large(large)}"
+    def count(
+        self,
+        table: Table,
+        matched: Columns,
+        rows: Rows,
+        *,
+        large: Column | None = None,
+        one_of: Collection[str] | None = None,
+    ) -> int:
+        where = f"{self._where(table, matched, 0, one_of)} AND {self._is_large(large)}"
         query = f"SELECT count(*) FROM {self._own_rows(table)} AS t, {_ROWS} WHERE {where}"
         return int(self.connection.exec_driver_sql(query, (_encode(rows),)).scalar_one())
 

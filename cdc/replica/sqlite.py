@@ -121,8 +121,16 @@ class SqliteTarget(Target):
     def versions(self, tables: Sequence[Table]) -> list[str]:
         return [self._version()] * len(tables)
 
-    def count(self, table: Table, matched: Columns, rows: Rows, *, large: Column | None = None) -> int:
-        where = f"{self._where(table, matched, keyless=False)} AND {self._is_large(large)}"
+    def count(
+        self,
+        table: Table,
+        matched: Columns,
+        rows: Rows,
+        *,
+        large: Column | None = None,
+        one_of: Collection[str] | None = None,
+    ) -> int:
+        where = f"{self._where(table, matched, keyless=one_of is not None)} AND {self._is_large(large)}"
         query = f"SELECT count(*) FROM {self._name(table)} AS t WHERE {where}"
         return sum(self.connection.exec_driver_sql(query, tuple(row)).scalar_one() for row in rows)
 

@@ -103,6 +103,8 @@ class TableWriter:
             )
         old = {name: value for name, value in before.items() if name not in self._unwritten}
         if not key:
+            if may_be_cascaded and change.after and change.after != before:
+                self._check_not_cascaded(change)
             return self._change(change, old, one_of=())
         # If the new key is in use, the target's own cascade has already moved the row.
         for each in (new_key(change), key) if may_be_cascaded and changes_key(change) else (key,):
@@ -115,6 +117,17 @@ class TableWriter:
             if is_found:
                 return True
         return False
+
+    def _check_not_cascaded(self, update: Change) -> None:
+        """Refuses an update without a key if both its old and its new row exist, because a cascade may have made it."""
+        for row in (update.before or {}, update.after or {}):
+            names = [name for name in row if name not in self._unwritten]
+            if not self._target.count(self.table, *self._encoded(names, update.schema, [row]), one_of=()):
+                return
+        raise Mismatch(
+            "the table has no key, so it is unknown whether the target's cascade has already made this update",
+            remedy="Give --no-foreign-keys",
+        )
 
     def _is_shared(self, key: Values, schema: Schema) -> bool:
         """Returns whether several rows have a key, as a deferrable one allows inside a transaction."""
@@ -130,7 +143,7 @@ class TableWriter:
             return bool(_at_most(1, target.delete(table, matched, [row], one_of=one_of), old))
         names = [name for name in self._writable(list(after), schema) if not self._keeps_fixed(name, old, change)]
         if not names:
-            return bool(target.count(table, matched, [row]))
+            return bool(target.count(table, matched, [row], one_of=one_of))
         assigned, (values,) = self._encoded(names, schema, [after])
         return bool(_at_most(1, target.update(table, assigned, matched, [[*values, *row]], one_of=one_of), old))
 
@@ -148,7 +161,9 @@ class TableWriter:
         for column in self._omissible:
             if column.name not in (schema or names):
                 fix = (
-                    "Set include.unknown.datatypes=true" if is_unknown(column) else "Give it another type on both sides"
+                    "Set include.unknown.datatypes=true"
+                    if is_unknown(column) and not column.is_array
+                    else "Give it another type on both sides"
                 )
                 raise Mismatch(
                     f"the connector does not send the column {column.name!r}, whose type is {column.declared}",

@@ -70,7 +70,15 @@ class Target(ABC):
         """Deletes rows, and returns how many it found. `one_of` is as for `update`."""
 
     @abstractmethod
-    def count(self, table: Table, matched: Columns, rows: Rows, *, large: Column | None = None) -> int:
+    def count(
+        self,
+        table: Table,
+        matched: Columns,
+        rows: Rows,
+        *,
+        large: Column | None = None,
+        one_of: Collection[str] | None = None,
+    ) -> int:
         """Counts matching rows, or those in which `large` has a value that PostgreSQL may store out of line."""
 
     @abstractmethod

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from totalorder.cdc.errors import RESYNC
-from totalorder.cdc.replica.exactness import INTEGERS, STRINGS, is_unknown
+from totalorder.cdc.replica.exactness import INTEGERS, STRINGS, UNSUPPORTED, is_unknown
 from totalorder.cdc.replica.fitting import Fits, fits
 from totalorder.cdc.replica.tables import Column
 
@@ -53,6 +53,8 @@ def converter(column: Column, field: Mapping[str, Any] | None, *, as_text: bool)
         field: The column's Kafka Connect schema, if the record has one.
         as_text: Whether to produce PostgreSQL's text for binary values, floats and arrays, and not SQLite's values.
     """
+    if column.kind in UNSUPPORTED:
+        return partial(_refuse, f"The type {column.kind} is not supported")
     is_array = column.is_array if field is None else field["type"] == "array"
     if is_array:
         items = None if field is None else field["items"]
@@ -120,7 +122,7 @@ def _by_column(column: Column, binary: Convert, real: Convert) -> Convert | None
         "timestamptz": _iso,
         "interval": _interval,
     }
-    return known.get(column.kind, partial(_refuse, f"The type {column.kind} is not supported"))
+    return known[column.kind]
 
 
 def _refuse(remedy: str, _value: Any) -> None:

@@ -2,68 +2,24 @@
 
 import logging
 import random
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import psycopg
 import pytest
 from debezium import judge
+from debezium.replica import delete, insert, only_postgresql, replica_at, truncate, update
 from sqlalchemy import event
 
-from totalorder.cdc import Change, Transaction
+from totalorder.cdc import Change
 from totalorder.cdc.replica import merging
-from totalorder.cdc.replica.database import check_target, choose_tables, connected
-from totalorder.cdc.replica.writer import CannotApply, Writer
+from totalorder.cdc.replica.database import check_target, connected
+from totalorder.cdc.replica.writer import CannotApply
 from totalorder.errors import SettingsError, StoreUnavailable
 
 SHOP = """
 CREATE TABLE customers (id int PRIMARY KEY, name text UNIQUE, note text);
 CREATE TABLE orders (id int PRIMARY KEY, customer int REFERENCES customers ON UPDATE CASCADE ON DELETE CASCADE);
 """
-only_postgresql = pytest.mark.parametrize("kind", [pytest.param("postgresql", marks=pytest.mark.slow)])
-
-
-def insert(table, **row):
-    return Change(f"public.{table}", "insert", {"id": row["id"]} if "id" in row else None, None, row)
-
-
-def update(table, key, **row):
-    return Change(f"public.{table}", "update", {"id": key}, None, {"id": key, **row})
-
-
-def delete(table, key):
-    return Change(f"public.{table}", "delete", {"id": key}, {"id": key}, None)
-
-
-def truncate(table):
-    return Change(f"public.{table}", "truncate", None, None, None)
-
-
-class Replica:
-    def __init__(self, target):
-        self.target = target
-        self.tables, problems = choose_tables(target)
-        assert not problems
-        target.prepare()
-        self._writer, self._count = Writer(target, self.tables), 0
-
-    def commit(self, *transactions, is_snapshot=False):
-        """Applies lists of changes in one commit. The transactions are named shop:1, shop:2 and so on."""
-        numbered = list(enumerate(transactions, self._count + 1))
-        self._count += len(numbered)
-        whole = [Transaction(f"shop:{n}", "shop", n, 0, changes, is_snapshot) for n, changes in numbered]
-        self._writer.commit(whole, lambda _connection: None)
-
-    def rows(self, table, columns="*"):
-        with self.target.connection.begin():
-            return sorted(map(tuple, self.target.run(f"SELECT {columns} FROM {table}")), key=repr)
-
-
-@contextmanager
-def replica_at(url, **options):
-    with connected(url, **options) as target:
-        yield Replica(target)
-
-
 TANGLED = """
 CREATE TABLE users (id int PRIMARY KEY, code int UNIQUE, n int);
 CREATE TABLE posts (id int PRIMARY KEY, author int REFERENCES users ON UPDATE CASCADE ON DELETE CASCADE, n int UNIQUE);

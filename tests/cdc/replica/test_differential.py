@@ -1,0 +1,42 @@
+"""Through real Debezium, each table ends equal to its source or is refused by name, and the remedies make it equal."""
+
+import re
+
+import pytest
+from differential.cases import KNOWN
+from differential.generator import ENOUGH, TYPES_SCHEMA, generate
+from differential.replaying import Operator
+from differential.source import run_twice
+
+pytestmark = [pytest.mark.broker, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+
+def check(postgres, database, case, runs):
+    with postgres.connect(database) as connection:
+        operator = Operator(postgres.url(database), connection, case)
+        try:
+            operator.replay(runs[0])
+            assert operator.replay(runs[1])
+        finally:
+            connection.execute(f"DROP SCHEMA {case.name} CASCADE")
+    if case.stops is not None:
+        assert len(operator.stops) == len(case.stops), operator.stops
+        assert all(map(re.search, case.stops, operator.stops)), operator.stops
+    return operator.stops
+
+
+@pytest.mark.parametrize(
+    ("seed", "count"), [(1, ENOUGH), *(pytest.param(seed, 5 * ENOUGH, marks=pytest.mark.long) for seed in range(2, 6))]
+)
+def test_each_table_ends_equal_or_is_refused(broker, postgres, seed, count):
+    cases, replica, failures = [*KNOWN, *generate(seed, count)], f"generated_replica_{seed}", []
+    runs = run_twice(postgres, broker.bootstrap_servers, f"generated_{seed}", cases)
+    postgres.create(replica, TYPES_SCHEMA)
+    for case in cases:
+        try:
+            check(postgres, replica, case, runs[case.name])
+        except Exception as error:
+            error.add_note(f"Seed {seed}, {case.name}: {case.schema}")
+            failures.append(error)
+    if failures:
+        raise ExceptionGroup(f"{len(failures)} of {len(cases)} cases failed", failures)

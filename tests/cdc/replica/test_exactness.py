@@ -1,0 +1,285 @@
+"""The writer applies a change exactly or stops, and its remedies work. The changes have Debezium 3.7's shapes."""
+
+import pytest
+from debezium.replica import delete, insert, only_postgresql, replica_at, truncate, update
+from sqlalchemy import event
+
+from totalorder.cdc import Change
+from totalorder.cdc.replica.database import check_target
+from totalorder.cdc.replica.writer import CannotApply
+from totalorder.errors import SettingsError
+
+FAMILY = """
+CREATE TABLE parent (id int PRIMARY KEY);
+CREATE TABLE child (id int PRIMARY KEY, parent int REFERENCES parent ON DELETE CASCADE);
+"""
+BOTH = [insert("parent", id=1), insert("child", id=1, parent=1)]
+STRING, DOUBLE = {"type": "string"}, {"type": "double"}
+FREE = {"type": "struct", "name": "io.debezium.data.VariableScaleDecimal"}
+SCALE_4 = {"type": "bytes", "name": "org.apache.kafka.connect.data.Decimal", "parameters": {"scale": "4"}}
+MICROS = {"type": "int64", "name": "io.debezium.time.MicroTimestamp"}
+PI = {"scale": 35, "value": "PIE/ZjbZhPJZW2o3KlPQ"}
+
+
+def with_field(change, field):
+    return change._replace(schema=field and {"id": {"type": "int32"}, "v": field})
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+@pytest.mark.parametrize("new_id", [1, 2])
+@pytest.mark.parametrize(
+    ("declared", "field", "value"),
+    [("real[]", None, [1.5] * 768), ("text", {"type": "array", "items": DOUBLE}, [1.5] * 768), ("text", FREE, PI)],
+)
+def test_a_null_replaces_a_large_value_only_with_the_old_row(new_target, declared, field, value, new_id, is_stored):
+    first, second = with_field(insert("t", id=1, v=value), field), with_field(update("t", 1, id=new_id, v=None), field)
+    with replica_at(new_target(f"CREATE TABLE t (id int PRIMARY KEY, v {declared})")) as replica:
+        replica.commit([first] * is_stored)
+        earlier = [insert("t", id=7, v=None), *[first] * (not is_stored)]
+        with pytest.raises(CannotApply, match=r"shop:3 .*'v'.*ALTER TABLE public\.t REPLICA IDENTITY FULL"):
+            replica.commit(earlier, [second])
+        replica.commit(earlier, [second._replace(before=first.after)])
+        assert replica.rows("t") == [(new_id, None), (7, None)]
+
+
+@only_postgresql
+def test_nulls_that_hide_nothing_are_written_in_few_statements(new_target):
+    with replica_at(new_target("CREATE TABLE t (id int PRIMARY KEY, v real[], n numeric)")) as replica:
+        replica.commit([insert("t", id=n, v=None, n={"scale": 1, "value": "Dw=="}) for n in range(200)])
+        statements = []
+        event.listen(replica.target.connection, "before_cursor_execute", lambda *given: statements.append(given[2]))
+        replica.commit(*([update("t", n % 200, v=None, n=None)] for n in range(500)))
+        assert len(statements) < 10
+        assert replica.rows("t", "count(n)") == [(0,)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "narrow", "wide", "field", "value", "text"),
+    [
+        *(
+            pytest.param("postgresql", *each, marks=pytest.mark.slow)
+            for each in [
+                ("numeric(8,2)", "numeric(10,4)", SCALE_4, "MDk=", "1.2345"),
+                ("numeric(8,2)[]", "numeric[]", {"type": "array", "items": SCALE_4}, ["MDk="], "{1.2345}"),
+                ("numeric(8,-2)", "int", {"type": "int32"}, 1250, "1250"),
+                ("numeric(8,2)", "float8", DOUBLE, 1e-07, "1e-07"),
+                ("money", "numeric", SCALE_4, "MDk=", "1.2345"),
+                ("real", "float8", None, 0.123456789012, "0.123456789012"),
+                ("real", "float8", DOUBLE, 16777217.0, "16777217"),
+                ("float8", "bigint", {"type": "int64"}, 2**53 + 1, str(2**53 + 1)),
+                ("date", "timestamp", MICROS, 1, "1970-01-01 00:00:00.000001"),
+                ("timestamp(5)", "timestamp", MICROS, 1, "1970-01-01 00:00:00.000001"),
+                ("interval(0)", "interval", None, "P0Y0M0DT0H0M0.5S", "00:00:00.5"),
+                ("interval day to hour", "interval", None, "P0Y0M0DT1H1M0S", "01:01:00"),
+                ("varchar(2)", "text", None, "ab ", "ab "),
+                ('"char"', "text", STRING, "ab", "ab"),
+                ("int", "text", STRING, "007", "007"),
+            ]
+        ),
+        ("sqlite", "numeric", "text", FREE, PI, "3.14159265358979323846264338327950288"),
+        ("sqlite", "jsonb", "text", None, "1.10", "1.10"),
+        ("sqlite", "int", "text", STRING, "007", "007"),
+        ("sqlite", "real", "text", {"type": "int64"}, 2**53 + 1, str(2**53 + 1)),
+    ],
+)
+def test_a_value_that_would_be_altered_stops_until_the_column_fits(new_target, narrow, wide, field, value, text):
+    changes = [with_field(insert("t", id=1, v=value), field)]
+    with replica_at(new_target(f"CREATE TABLE t (id int PRIMARY KEY, v {narrow})")) as replica:
+        with pytest.raises(CannotApply, match=r"column 'v' .* would alter the value .*(source's type|as text)"):
+            replica.commit(changes)
+        replica.run("ALTER TABLE t DROP v", f"ALTER TABLE t ADD v {wide}")
+        replica.commit(changes)
+        assert replica.rows("t", "CAST(v AS text)") == [(text,)]
+
+
+@pytest.mark.parametrize("field", [DOUBLE, None])
+def test_a_float_in_a_text_column_keeps_its_digits(new_target, field):
+    with replica_at(new_target("CREATE TABLE t (id int PRIMARY KEY, v text)")) as replica:
+        replica.commit([with_field(insert("t", id=1, v=0.1 + 0.2), field)])
+        assert replica.rows("t", "v") == [("0.30000000000000004",)]
+
+
+@pytest.mark.parametrize(("declared", "sent"), [("interval[]", {}), ("name", {"v": None})])
+def test_a_new_column_that_is_not_sent_stops_until_it_is_excluded(new_target, declared, sent):
+    url, changes = new_target("CREATE TABLE t (id int PRIMARY KEY)"), [insert("t", id=2, **sent)]
+    with replica_at(url) as replica:
+        replica.commit([insert("t", id=1)])
+        replica.run(f"ALTER TABLE t ADD v {declared}")
+        with pytest.raises(CannotApply, match=r"column 'v'.*--exclude-column public\.t\.v"):
+            replica.commit(changes)
+    with replica_at(url, exclude_columns=["public.t.v", "t.absent"]) as replica:
+        replica.commit(changes, [insert("t", id=3, absent=1)])
+        assert replica.rows("t", "id") == [(1,), (2,), (3,)]
+
+
+@pytest.mark.parametrize(("name", "message"), [("v", "no replicated table"), ("child.id", "part of the key")])
+def test_a_wrong_excluded_column_is_refused(new_target, name, message):
+    with pytest.raises(SettingsError, match=message), replica_at(new_target(FAMILY), exclude_columns=[name]):
+        pass
+
+
+def test_an_index_identity_finds_its_rows(new_target, kind):
+    schema = """CREATE TABLE t (id int PRIMARY KEY, mail text NOT NULL UNIQUE)"""
+    with replica_at(url := new_target(schema)) as replica:
+        replica.commit([insert("t", id=n, mail=mail) for n, mail in enumerate("abc")])
+        replica.commit([Change("public.t", "delete", {"id": 0}, {"id": 0, "mail": "b"}, None)])
+        assert replica.rows("t") == [(0, "a"), (2, "c")]
+        with pytest.raises(CannotApply, match=r"no row .*REPLICA IDENTITY.*ends with replica_identity"):
+            replica.commit([update("t", 9, mail="c")])
+        replica.run("CREATE UNIQUE INDEX t_replica_identity ON t (mail)")
+        if kind == "postgresql":
+            replica.run("ALTER TABLE t REPLICA IDENTITY USING INDEX t_replica_identity")
+    with replica_at(url) as replica:
+        replica.commit([update("t", 9, mail="c")])
+        assert replica.rows("t") == [(0, "a"), (9, "c")]
+
+
+def test_a_default_in_the_old_row_is_not_taken_for_its_identity(new_target):
+    with replica_at(new_target("CREATE TABLE t (id int PRIMARY KEY, v text NOT NULL UNIQUE DEFAULT 'd')")) as replica:
+        replica.commit([insert("t", id=0, v="a"), insert("t", id=1, v="d")])
+        replica.commit([Change("public.t", "delete", {"id": 0}, {"id": 0, "v": "d"}, None)])
+        assert replica.rows("t") == [(1, "d")]
+
+
+@pytest.mark.parametrize(
+    ("change", "left"),
+    [
+        (delete("child", 5), 0),
+        (update("child", 5), 1),
+        (Change("public.child", "delete", None, {"id": 5, "parent": None}, None), 0),
+        (Change("public.child", "update", None, {"id": 5, "parent": None}, {"id": 6, "parent": None}), 1),
+    ],
+)
+def test_a_change_without_a_row_stops_until_the_row_is_restored(new_target, change, left):
+    cascade = [delete("parent", 1), delete("child", 1)]
+    with replica_at(new_target(FAMILY)) as replica:
+        replica.commit(BOTH)
+        with pytest.raises(CannotApply, match=r"shop:3 to public.child: the target has no row.*correct them"):
+            replica.commit(cascade, [change])
+        replica.run("INSERT INTO child VALUES (5, NULL)")
+        replica.commit(cascade, [change])
+        assert len(replica.rows("child")) == left
+
+
+def test_a_row_that_only_the_target_cascades_is_kept_without_foreign_keys(new_target):
+    moved = [delete("parent", 1), insert("parent", id=1), update("child", 1, parent=1)]
+    with replica_at(url := new_target(FAMILY)) as replica:
+        replica.commit(BOTH)
+        with pytest.raises(CannotApply, match=r"no row.*--no-foreign-keys"):
+            replica.commit(moved)
+    with replica_at(url, foreign_keys=False) as replica:
+        replica.commit(moved)
+        assert replica.rows("child") == [(1, 1)]
+
+
+def test_keys_that_shift_need_a_deferrable_key_or_a_plain_index(new_target, kind):
+    rows = [{"id": n, "v": v} for n, v in enumerate("abb")]
+    shift = [update("t", row["id"], id=row["id"] + 1, v=row["v"])._replace(before=row) for row in rows]
+    with replica_at(new_target("CREATE TABLE t (id int PRIMARY KEY, v text)")) as replica:
+        with pytest.raises(CannotApply, match="DEFERRABLE or replace it with a plain index"):
+            replica.commit([insert("t", **row) for row in rows], shift)
+        key = "PRIMARY KEY DEFERRABLE" * (kind == "postgresql")
+        replica.run("DROP TABLE t", f"CREATE TABLE t (id int {key}, v text)", "CREATE INDEX plain ON t (id)")
+        replica.commit([insert("t", **row) for row in rows], shift)
+        assert replica.rows("t") == [(1, "a"), (2, "b"), (3, "b")]
+
+
+@only_postgresql
+def test_a_new_key_keeps_an_identity_column_and_a_tsvector(new_target):
+    schema = "CREATE TABLE t (id int PRIMARY KEY, n int GENERATED ALWAYS AS IDENTITY, v tsvector NOT NULL)"
+    with replica_at(new_target(schema)) as replica:
+        replica.commit([insert("t", id=1, n=7, v="'a':1")], [update("t", 1, id=2, n=7)])
+        assert replica.rows("t") == [(2, 7, "'a':1")]
+
+
+@pytest.mark.parametrize("wrong", [1, 4, 9])
+def test_a_deferred_violation_names_its_transaction(new_target, wrong):
+    transactions = [[insert("t", id=n, parent=99 if n == wrong else n)] for n in range(1, 10)]
+    with replica_at(new_target("CREATE TABLE t (id int PRIMARY KEY, parent int REFERENCES t DEFERRABLE)")) as replica:
+        with pytest.raises(CannotApply, match=rf"^Cannot apply transaction shop:{wrong}: .*foreign key"):
+            replica.commit(*transactions)
+        assert replica.rows("t") == []
+
+
+@only_postgresql
+@pytest.mark.parametrize("is_snapshot", [True, False])
+def test_an_open_reader_keeps_its_rows_when_tables_are_replaced(new_target, postgres, is_snapshot):
+    replaced = [truncate("child"), truncate("parent"), insert("parent", id=2)]
+    with replica_at(new_target(FAMILY)) as replica, postgres.connect("target") as reader:
+        replica.commit(BOTH)
+        reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        with pytest.raises(CannotApply, match="foreign key"):
+            replica.commit([*replaced, BOTH[1]], is_snapshot=is_snapshot)
+        replica.commit(replaced, is_snapshot=is_snapshot)
+        assert reader.execute("TABLE parent").fetchall() == [(1,)]
+        assert replica.rows("parent") == [(2,)]
+
+
+@only_postgresql
+def test_an_ordinary_user_can_replace_tables(new_target, postgres, caplog):
+    rights = "GRANT USAGE ON SCHEMA public TO plain; GRANT SELECT, INSERT, UPDATE, DELETE ON parent, child TO plain"
+    url = new_target(f"{FAMILY} CREATE ROLE plain LOGIN PASSWORD 'plain'; {rights}")
+    advice = "GRANT SET ON PARAMETER session_replication_role TO"
+    with replica_at(url.replace(f"postgres:{postgres.password}", "plain:plain")) as replica:
+        for _ in range(2):
+            replica.commit(BOTH, [truncate("child"), truncate("parent")])
+            assert replica.rows("parent") == []
+            assert caplog.text.count(advice) == 1
+            postgres.sql("target", f"{advice} plain")
+
+
+def test_a_snapshot_does_not_cascade_into_a_table_that_it_lacks(new_target):
+    snapshot = [truncate("parent"), BOTH[0]]
+    with replica_at(url := new_target(FAMILY)) as replica:
+        replica.commit(BOTH)
+        with pytest.raises(CannotApply, match=r"public\.child refers to it.*--no-foreign-keys"):
+            replica.commit(snapshot, is_snapshot=True)
+    with replica_at(url, foreign_keys=False) as replica:
+        replica.commit(snapshot, is_snapshot=True)
+        assert replica.rows("child") == [(1, 1)]
+
+
+@only_postgresql
+def test_a_snapshot_of_an_inherited_table_is_refused_unless_it_is_empty(new_target):
+    schema = "CREATE TABLE animals (id int PRIMARY KEY); CREATE TABLE cats (PRIMARY KEY (id)) INHERITS (animals)"
+    with replica_at(new_target(schema)) as replica:
+        with pytest.raises(CannotApply, match=r"public\.animals: .*FROM ONLY public\.animals"):
+            replica.commit([insert("animals", id=1), insert("cats", id=1)], is_snapshot=True)
+        replica.commit([truncate("animals"), insert("cats", id=1)], is_snapshot=True)
+        assert replica.rows("animals") == [(1,)]
+
+
+@only_postgresql
+def test_triggers_and_rules_are_refused_until_they_are_disabled(new_target, postgres):
+    url = new_target(f"""{FAMILY} CREATE RULE lose AS ON INSERT TO parent DO INSTEAD NOTHING;
+    CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+    CREATE TRIGGER lose BEFORE INSERT ON parent FOR EACH ROW EXECUTE FUNCTION lose()""")
+    for advice, rest in (("DISABLE TRIGGER USER", ""), ("DISABLE RULE", "lose")):
+        assert advice in check_target(url)[1][0]
+        postgres.sql("target", f"ALTER TABLE parent {advice} {rest}")
+    with replica_at(url) as replica:
+        replica.commit(BOTH)
+        assert replica.rows("parent") == [(1,)]
+
+
+def test_a_keyless_table_whose_columns_change_during_a_snapshot_needs_another(new_target):
+    with replica_at(new_target("CREATE TABLE t (a int, b int)")) as replica:
+        rekey, row = replica.writer.rekey, {"a": 1, "b": None}
+        rekey("public.t", "read", None, None, {"a": 1})
+        with pytest.raises(CannotApply, match=r"public\.t: .*columns changed.*--resync"):
+            rekey("public.t", "delete", None, row, None)
+        rekey("public.t", "read", None, None, row)
+        assert rekey("public.t", "delete", None, row, None) == (None, row, None)
+
+
+def test_a_cascade_is_not_repeated_on_an_equal_row_without_a_key(new_target):
+    url = new_target(f"{FAMILY} CREATE TABLE t (v int REFERENCES parent ON UPDATE CASCADE)")
+    shift = [update("parent", n, id=n + 1) for n in (2, 1)]
+    shift += [Change("public.t", "update", None, {"v": n}, {"v": n + 1}) for n in (2, 1)]
+    with replica_at(url) as replica:
+        replica.commit(*([insert("parent", id=n), insert("t", v=n)] for n in (1, 2)))
+        with pytest.raises(CannotApply, match=r"public\.t: .*--no-foreign-keys"):
+            replica.commit(shift)
+    with replica_at(url, foreign_keys=False) as replica:
+        replica.commit(shift)
+        assert replica.rows("t") == [(2,), (3,)]

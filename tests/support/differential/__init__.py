@@ -1,0 +1,1 @@
+"""Generated schemas and workloads, which go through real Debezium into a replica."""
