@@ -28,9 +28,8 @@ from kafka.errors import (
 from totalorder.errors import BrokerUnavailable, Error, EventsLost
 from totalorder.kafka import losses
 from totalorder.kafka.auth.history import history_of
-from totalorder.kafka.errors import is_outage, with_offset
+from totalorder.kafka.errors import TAKES, OutageTimer, is_outage, with_offset
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.kafka.outage import TAKES, OutageTimer
 from totalorder.kafka.topic_ids import AssignedConsumer, NamedPartition, TopicIdGuard
 from totalorder.kafka.transport import Partition, Record
 
@@ -327,8 +326,8 @@ class KafkaTransport(ABC):
 
     def _check_all(self) -> None:
         self._check_topics()
-        self._compare_ids(self._by_id.names)
-        # The broker that returned the metadata may not be the leader, so its response must not end an outage.
+        self._identify(self._by_id.names)  # A response restarts the timer, so events wait for an offline partition.
+        # The broker that returned the metadata may not be the leader that serves the records.
         self._check_answers()
 
     def _check_topics(self) -> None:

@@ -16,8 +16,8 @@ from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.auth import logins, msk, stores
+from totalorder.kafka.auth.jaas import user_and_password
 from totalorder.kafka.auth.java import java_settings
-from totalorder.kafka.jaas import user_and_password
 from totalorder.kafka.live import BACKOFF
 from totalorder.user_input import expand_locations
 

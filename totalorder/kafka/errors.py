@@ -1,10 +1,13 @@
-"""Decides which kafka-python errors indicate an outage: a transient failure after which a request can be retried.
+"""Recognises and times an outage: a transient failure after which a request can be retried.
 
 A broker that stalls, restarts, elects a leader or has stale metadata returns any of two dozen errors. Kafka's table of
 error codes marks all of them as retriable.
 """
 
+import logging
+import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kafka.errors import (
     BrokerNotAvailableError,
@@ -22,6 +25,8 @@ from kafka.errors import (
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.throttling import THROTTLING
 
+_LOG = logging.getLogger("totalorder.subscriber")
+_PROBE_AFTER_S = 5.0
 _SILENT = (KafkaConnectionError, KafkaTimeoutError, NodeNotReadyError, RequestTimedOutError)
 _NO_CONTROLLER = "active controller"
 """Text of the RuntimeError that kafka-python raises when the controller changes twice in quick succession."""
@@ -63,3 +68,78 @@ def unavailable(bootstrap_servers: str, error: Exception) -> BrokerUnavailable:
         f"The Kafka broker at {bootstrap_servers} {did} ({said}){THROTTLING.suffix()}",
         remedy="Check that it runs and can be reached.",
     )
+
+
+class OutageWording(NamedTuple):
+    """Phrases for outage messages: no broker `does` this or has `done` this, and the user should `check` that."""
+
+    does: str
+    done: str
+    check: str
+
+
+ANSWERS = OutageWording("answers", "answered", "that it runs")
+TAKES = OutageWording("accepts records", "accepted a record", "the topic's leader and its min.insync.replicas")
+
+
+class OutageTimer:
+    """Times an outage from the first failed request. A long pause between the application's polls is not an outage.
+
+    An unreachable broker looks like an idle one, so the caller must probe it periodically. Time without any request
+    counts only until shortly after the next probe was due.
+    """
+
+    def __init__(self, servers: str, bearable_s: float, words: OutageWording = ANSWERS) -> None:
+        self._servers, self._timeout_s, self._words = servers, bearable_s, words
+        self._probe_after_s = min(_PROBE_AFTER_S, bearable_s / 4)
+        self._max_gap_s = 2 * self._probe_after_s
+        self._since: float | None = None
+        self._reason: Exception | str | None = None
+        self._last_request_at = time.monotonic()
+        """When a request last succeeded or failed."""
+
+    @property
+    def wants_question(self) -> bool:
+        """Whether it is time to probe the broker."""
+        return time.monotonic() - self._last_request_at > self._probe_after_s
+
+    @property
+    def lasts_s(self) -> float:
+        """The known duration of the current outage, or 0 if there is none."""
+        known_to = min(time.monotonic(), self._last_request_at + self._max_gap_s)
+        return 0.0 if self._since is None else known_to - self._since
+
+    @property
+    def left_s(self) -> float:
+        """The time left until the outage timeout. Negative once it has passed."""
+        return self._timeout_s - self.lasts_s
+
+    def heard(self) -> None:
+        """Records a response from the broker."""
+        lasted_s, self._last_request_at = self.lasts_s, time.monotonic()
+        if self._since is not None:
+            _LOG.warning("the Kafka broker at %s %s again, after %.0f s", self._servers, self._words.does, lasted_s)
+            self._since = None
+
+    def missed(self, asked_at: float, reason: Exception | str | None) -> None:
+        """Records that the request sent at `asked_at` failed. Raises BrokerUnavailable after the outage timeout."""
+        unknown_s = max(0.0, asked_at - self._last_request_at - self._max_gap_s)
+        self._last_request_at, self._reason = time.monotonic(), reason
+        if self._since is not None:
+            self._since += unknown_s
+        else:
+            self._since = asked_at
+            if self.left_s > 0:  # A single request may have used up the whole timeout.
+                said = "no Kafka broker at %s %s; retrying for %.0f s"
+                _LOG.warning(said, self._servers, self._words.does, self.left_s)
+        self.raise_if_over()
+
+    def raise_if_over(self) -> None:
+        """Raises BrokerUnavailable if the outage timeout has passed and a recent request failed."""
+        if self._since is not None and self.left_s <= 0 and not self.wants_question:
+            reason = f" ({self._reason})" if self._reason is not None else ""
+            _, done, check = self._words
+            raise BrokerUnavailable(
+                f"no Kafka broker at {self._servers} has {done} for {self.lasts_s:.0f} s{reason}{THROTTLING.suffix()}",
+                remedy=f"Check {check}. A restarted subscriber resumes after the last acknowledged event",
+            )

@@ -4,7 +4,7 @@ import pytest
 from harness.logs import by_us
 
 from totalorder.errors import BrokerUnavailable
-from totalorder.kafka.outage import TAKES, OutageTimer
+from totalorder.kafka.errors import TAKES, OutageTimer
 
 
 class Clock:
@@ -14,7 +14,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     made = Clock()
-    monkeypatch.setattr("totalorder.kafka.outage.time.monotonic", lambda: made.now)
+    monkeypatch.setattr("totalorder.kafka.errors.time.monotonic", lambda: made.now)
     return made
 
 

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 
 from totalorder.errors import EnvironmentProblem, Error, LimitExceeded, SettingsError
 from totalorder.kafka.auth import logins
+from totalorder.kafka.auth.jaas import jaas_line
 from totalorder.kafka.auth.logins import CALLBACK, CLIENT_HANDLER, ENDPOINT, JAAS, LOGIN_HANDLER
-from totalorder.kafka.jaas import jaas_line
 
 _PLAIN_MODULE = "org.apache.kafka.common.security.plain.PlainLoginModule"
 _SCRAM_MODULE = "org.apache.kafka.common.security.scram.ScramLoginModule"

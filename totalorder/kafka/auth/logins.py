@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from totalorder.errors import SettingsError
-from totalorder.kafka.jaas import module_and_options
+from totalorder.kafka.auth.jaas import module_and_options
 from totalorder.user_input import expand_locations
 
 OAUTHBEARER, MSK_IAM = "OAUTHBEARER", "AWS_MSK_IAM"

@@ -124,7 +124,11 @@ class Fetcher:
             self._route(flow, now)
 
     def _follow_metadata(self, now: float) -> None:
+        former = self._cluster
         cluster = self._cluster = self._leaders.cluster
+        at_leaders = sum(not route.is_follower for route in self._routes.values())
+        if cluster == former and at_leaders == len(self._known) and not self.missing and not cluster.errors:
+            return
         missing = {}
         for (name, _), flow in self._known.items():
             if name in cluster.errors and not is_transient(cluster.errors[name]):
@@ -270,7 +274,7 @@ class Fetcher:
         records, size, has_more = 0, 0, False
         for reply, (block, offset, epoch, fault) in zip(replies, decode(answer, parts, LOADER.compiled), strict=True):
             flow = self._known[reply.at]
-            flow.batch_bytes = batch_size(answer, reply.begin)
+            flow.batch_bytes, self.buffers.changed[reply.at] = batch_size(answer, reply.begin), None
             if offset > flow.fetched:
                 flow.epoch, flow.checked_epoch = epoch, reply.entry.leader_epoch
                 self.buffers.keep(flow, block, offset)

@@ -11,6 +11,7 @@ from typing import Any
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.auth import logins, stores, tokens
+from totalorder.kafka.auth.jaas import user_and_password
 from totalorder.kafka.config import (
     JAVA_ONLY,
     KEEPALIVE,
@@ -21,7 +22,6 @@ from totalorder.kafka.config import (
     refuse_decided,
     server_list,
 )
-from totalorder.kafka.jaas import user_and_password
 from totalorder.kafka.throttling import THROTTLING
 
 Pairs = dict[str, str]

@@ -8,9 +8,9 @@ from hypothesis import given, strategies as st
 from totalorder.config import make_settings
 from totalorder.errors import EnvironmentProblem, LimitExceeded, SettingsError
 from totalorder.kafka.auth import logins, tokens
+from totalorder.kafka.auth.jaas import user_and_password
 from totalorder.kafka.auth.java import java_failure
 from totalorder.kafka.config import check_settings, client_settings, for_java, plain_names, server_list
-from totalorder.kafka.jaas import user_and_password
 from totalorder.kafka.librdkafka.config import IGNORED, consumer_settings
 from totalorder.kafka.properties import read_properties
 

@@ -186,11 +186,19 @@ def test_a_denied_fetch_is_raised_and_works_once_it_is_allowed(brokers, reading)
     assert values(transport) == [b"second"]
 
 
-@pytest.mark.parametrize("at", [AT, Partition(*SOURCE)], ids=["by id", "by name"])
+def test_events_wait_for_an_offline_partition_while_another_broker_responds(brokers, reading, caplog):
+    transport = reading(outage_timeout_s=4)
+    brokers.errors[SOURCE] = 5
+    idle_until(transport, lambda: caplog.text.count("retrying") > 5)
+    brokers.errors.clear()
+    brokers.add(SOURCE, b"second")
+    assert values(transport) == [b"second"]
+
+
 @pytest.mark.parametrize("fault", ["closed the connection", "KafkaStorageError"])
-def test_failing_fetches_are_an_outage_although_metadata_arrives(brokers, reading, fault, at, monkeypatch):
+def test_failing_fetches_by_name_are_an_outage_although_metadata_arrives(brokers, reading, fault, monkeypatch):
     monkeypatch.setattr(fetcher, "ANSWER_S", 0.2)
-    transport = reading(at=at, outage_timeout_s=2)
+    transport = reading(at=Partition(*SOURCE), outage_timeout_s=2)
     if fault == "KafkaStorageError":
         brokers.errors[SOURCE] = 56
     else:

@@ -3,7 +3,7 @@
 import pytest
 
 from totalorder.errors import SettingsError
-from totalorder.kafka.jaas import user_and_password
+from totalorder.kafka.auth.jaas import user_and_password
 
 MODULE = "org.apache.kafka.common.security.plain.PlainLoginModule"
 
