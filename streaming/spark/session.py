@@ -47,6 +47,7 @@ _NOISE = re.compile(
     r"^(WARNING: Using incubator modules|Setting default log level|To adjust logging level|Using Spark's default)"
     r"|Streaming TransformWithStateInPandas Python worker"
     r"|^Deleted \d+ files and directories in a total of"  # Delta's VACUUM
+    r"|SparkConf: Note that spark\.local\.dir will be overridden"  # The job sets it only with a local master.
     # Stopping a query interrupts the threads that serve its state to Python.
     r'|^Exception in thread "state[^"]*" java\.(nio\.channels\.\w*Closed?\w*|lang\.Interrupted)Exception'
     r"|^\s+at \S+\(|^\s*\.\.\. \d+ more$"
