@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     )
     from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions as SqlAlchemyPositions
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 _ERRORS = (
     "AlreadyDone",

@@ -46,6 +46,7 @@ RELEASED["0.3.0"] = RELEASED["0.2.0"] | {
     "totalorder/export/records.py": 1,
     "totalorder/kafka/librdkafka/transactions.py": 1,
 }
+RELEASED["0.4.0"] = RELEASED["0.3.0"]
 
 
 def in_code():
