@@ -1,6 +1,7 @@
 """Kafka's murmur2 hash for a column of keys."""
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -16,9 +17,9 @@ def murmur2_all(keys: Sequence[bytes]) -> npt.NDArray[np.uint32]:
     whole = sizes // 4
     width = int(whole.max()) + 1
     words = np.array(keys, f"S{4 * width}").view("<u4").reshape(len(keys), width)
-    mixed = words * _FACTOR
+    mixed: npt.NDArray[Any] = words * _FACTOR
     mixed = (mixed ^ mixed >> 24) * _FACTOR
-    hashes = sizes ^ _SEED
+    hashes: npt.NDArray[Any] = sizes ^ _SEED
     for column in range(width - 1):
         hashes = np.where(column < whole, hashes * _FACTOR ^ mixed[:, column], hashes)
     hashes = np.where(sizes % 4, (hashes ^ words[np.arange(len(keys)), whole]) * _FACTOR, hashes)
