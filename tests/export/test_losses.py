@@ -90,7 +90,7 @@ def test_a_topic_that_is_deleted_before_its_stamps_causes_no_stop_and_no_repeat(
         shop.send(shop.orders, b"after")
         running.wait_for(14) if is_running else shop.export(1)
     assert values(shop.exported()) == [*before, b"after"]
-    assert shop.verify() == Verdict(equal=7, unverifiable=7)
+    assert shop.verify(pattern=f"{shop.domain}-.*") == Verdict(equal=7, unverifiable=7)
 
 
 def test_on_lost_skip_continues_without_repeats_when_the_stamps_differ(shop):

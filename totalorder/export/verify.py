@@ -145,7 +145,7 @@ class _Comparison:
         try:
             self._compare_from(merged, origin)
         except _TooOld:  # The topic has outlived the stamps of its first records.
-            self._compare_from(self._still_stamped(merged), None)
+            self._compare_from_earliest(merged)
         return self._verdict
 
     def unseen(self) -> Iterator[str]:
@@ -213,15 +213,22 @@ class _Comparison:
                 elif not (self._state.ahead and self._state.is_repeat(item)):
                     yield item
 
-    def _still_stamped(self, steps: Iterator[_Step]) -> Iterator[_Step]:
-        """Skips the records before the earliest position that can be read."""
+    def _compare_from_earliest(self, steps: Iterator[_Step]) -> None:
+        """Compares from the first record whose event a Reader still gives."""
         with self._reader("earliest") as reader:
-            earliest = reader.position
-        for record, gap in steps:
-            if record is None or _follows(record, earliest):
-                return chain([(record, gap)], steps)
-            self._verdict.unverifiable += 1
-        raise AssertionError("the last step has no record")
+            events = self._events(reader)
+            event = next(events, None)
+            for record, _ in steps:
+                if record is None:
+                    return
+                while event is not None and self._source_in(record) != _source_of(event) and _follows(record, event):
+                    if not self._verdict.earlier:  # otherwise its record may have expired, or precede the comparison
+                        raise _difference(record, f"{place(event)} is missing before it")
+                    event = next(events, None)
+                if event is not None and self._source_in(record) == _source_of(event):
+                    self._compare(chain([(record, 0)], steps), chain([event], events))
+                    return
+                self._verdict.unverifiable += 1
 
     def _compare_from(self, steps: Iterator[_Step], origin: str | None) -> None:
         """Compares from a position, or else from the first record."""
@@ -306,10 +313,10 @@ class _Comparison:
         self._seen.add((getattr(event, "site", ""), event.kafka_topic))
 
 
-def _follows(record: Record, position: Any) -> bool:
-    """Returns whether the stamps after a position are enough to find a record's own position."""
+def _follows(record: Record, event: Event) -> bool:
+    """Returns whether a record's position is certainly after an event."""
     with suppress(SettingsError):  # some live positions of a federation do not compare
-        return bool(position <= confirmed_of(parse_any_position(_text(record, records.POSITION))))
+        return bool(event.position < confirmed_of(parse_any_position(_text(record, records.POSITION))))
     return False
 
 

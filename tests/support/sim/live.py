@@ -339,6 +339,10 @@ class _Reading:
 
     def _after(self, truth, position, before, topics, times):
         """Return the g after which a Reader of `topics` must resume, or None if that is not known."""
+        if position.kind == "e" and (last := _place(before[-1])) not in truth.by_place:
+            assert not self.sim.kafka.has(Partition.of(last[0])), "only a deleted topic's event needs no stamp"
+            stamped = (truth.by_place.get(_place(event)) for event in before if isinstance(event, Event))
+            return max([position.confirmed.g, *(one.g for one in stamped if one)]) if topics == self.topics else None
         if position.kind not in "pf":
             return truth.by_place[_place(before[-1])].g
         if _may_differ(self.sim, truth, before) or self.sim.has("trims"):

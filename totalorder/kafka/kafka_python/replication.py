@@ -18,7 +18,8 @@ def durable(topic: NewTopic, brokers: int, replicas: int | None = None) -> NewTo
     """Returns the topic with the replication for a cluster of this size. Its own configs and `replicas` override it."""
     replicas = replicas or min(MAX_REPLICAS, brokers)
     rules = {UNCLEAN: "false"} | ({IN_SYNC: str(min_in_sync(replicas))} if replicas > 0 else {})
-    optional = topic.optional if UNCLEAN in topic.configs else ((UNCLEAN,), *topic.optional)
+    # As for a domain's topics, a broker's policy first costs the segment configs, and then the election rule.
+    optional = (*topic.optional[:1], () if UNCLEAN in topic.configs else (UNCLEAN,), *topic.optional[1:])
     return replace(topic, replicas=replicas, configs={**rules, **topic.configs}, optional=optional)
 
 

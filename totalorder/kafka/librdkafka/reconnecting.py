@@ -6,10 +6,11 @@ new leaders only when a request times out, after a minute. It has no call that c
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from itertools import count
 from typing import Any, NamedTuple
 
-from confluent_kafka import Producer
+from confluent_kafka import KafkaException, Producer
 
 from totalorder.kafka.raw.client import watch_brokers
 from totalorder.kafka.raw.membership import membership_of
@@ -138,7 +139,8 @@ class ReconnectingProducer:
 
 
 def _close(producer: Any) -> None:
-    producer.purge()
-    producer.flush(0)
+    with suppress(KafkaException):  # A producer without any permission to write fails even if it is never used.
+        producer.purge()
+        producer.flush(0)
     if hasattr(producer, "close"):  # Older clients keep their threads and sockets until they are collected.
         producer.close()
