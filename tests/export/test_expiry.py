@@ -63,20 +63,18 @@ def stall(admin, topic, times=1):
     topic._before_commit = before_commit
 
 
-def test_an_export_continues_unless_a_transaction_keeps_expiring(shop, admin):
+def test_an_export_continues(shop, admin):
     with shop.exporting(to_kafka=SHORT) as running:
         wait_for_expired_id(admin, running.export.topic.topic)
         shop.publish(4)
         running.wait_for(4)
-        stall(admin, running.export.topic, 3)
+        stall(admin, running.export.topic)
         shop.publish(4)
-        with pytest.raises(to.LimitExceeded, match="ended it 3 times") as error:
-            running.join()
-    shop.export(4, to_kafka=dict([advice(error, "--to-kafka")[1].split("=")]))
+        running.wait_for(8)
     assert values(shop.exported()) == values(shop.order(8))
 
 
-def test_a_cdc_export_continues(broker, admin, unique_name):
+def test_a_cdc_export_continues_unless_a_transaction_keeps_expiring(broker, admin, unique_name):
     with published(broker, admin, unique_name("cdc")) as source, cdc.exporting(source, to_kafka=SHORT) as running:
         script, topic = Script(source.connector), running.export.topic
         stall(admin, topic)
@@ -85,7 +83,13 @@ def test_a_cdc_export_continues(broker, admin, unique_name):
         wait_for_expired_id(admin, topic.topic)
         source.send(script.insert(parent=[3]))
         running.wait_for(3)
-        assert cdc.ids(source) == [1, 2, 3]
+        stall(admin, topic, 3)
+        source.send(script.insert(parent=[4]))
+        with pytest.raises(to.LimitExceeded, match="ended it 3 times") as error:
+            running.join()
+        with cdc.exporting(source, to_kafka=dict([advice(error, "--to-kafka")[1].split("=")])) as again:
+            again.wait_for(1)
+        assert cdc.ids(source) == [1, 2, 3, 4]
 
 
 def test_kafka_positions_repeat_the_transaction_or_ask_for_it(shop, admin, monkeypatch):

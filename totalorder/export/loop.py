@@ -147,10 +147,11 @@ class Export:
             subscriber._session.check_successor()
 
     def _count_expiry(self) -> None:
+        """A source transaction may never fit into the timeout. Any other export's transactions are short."""
         committed, count = self._expired
         count = (count if committed == self.topic.committed else 0) + bool(self.topic.uncommitted)
         self._expired = self.topic.committed, count
-        if count >= MOST_ATTEMPTS:
+        if self.settings.cdc is not None and count >= MOST_ATTEMPTS:
             raise LimitExceeded(
                 f"Transaction too slow: Kafka ended it {count} times before it could commit to {self.topic.name}",
                 remedy="Check the target's brokers. If it needs more time, give `--to-kafka transaction.timeout.ms="
