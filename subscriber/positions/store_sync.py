@@ -39,6 +39,7 @@ class StoreSync:
         """The last position known to be committed. While `_is_unconfirmed`, it is a lower bound."""
         self._live_row: LivePosition | None = None
         """What the row has instead of `done`, if that is a live position."""
+        self._claimed_g = 0
         self._is_unconfirmed = False
         self._sequence = 0
         """The last delivery number known to be committed."""
@@ -58,8 +59,14 @@ class StoreSync:
         if row is None or (row.generation, row.nonce) != (generation, self._nonce):
             return None
         place = parse_position(row.position)
+        self._claimed_g = confirmed_of(place).g
         is_usable = isinstance(place, LivePosition) and place.log == granted.log and place.confirmed.g <= granted.g
         return place if is_usable and isinstance(place, LivePosition) else None
+
+    @property
+    def claimed_g(self) -> int:
+        """The g that the row had at `claim_live`, once `resolved` is set, or 0 if there was none."""
+        return max([self._claimed_g, *(position.g for position in self.resolved.values())])
 
     def begin(self, *, generation: int, kafka: Position, delivered_g: int, granted_g: int, resets_store: bool) -> None:
         """Claim the id for a generation of this process, and determine where it resumes."""

@@ -116,13 +116,15 @@ class Takeover:
         if start == "saved":
             granted = history.never_saved()
             if saved is not None:
-                position = self._with_new_topics(saved.position, reserved_g, grant, choice)
+                position = saved.position
                 resets_store = saved.anew
             elif granted is not None:
                 position = Progress.at(granted, if_all_match(choice.pattern, granted.topics))
         resumed = start if isinstance(start, LivePosition) else None
         if self._stored is not None and not resets_store and grant.min_subscriptions == 1:
             resumed = self._resolve_stored(self._stored, origin.at(grant.g), grant, position)
+        if start == "saved" and saved is not None:
+            position = self._with_new_topics(saved.position, grant, choice)
         self._receipt_log.after_g = before_subscription(position, grant)
         machine = DeliveryMachine(
             id=self._options.id,
@@ -178,7 +180,7 @@ class Takeover:
             raise without_store(self._options.id)
         return saved, reserved_g
 
-    def _with_new_topics(self, saved: Progress, reserved_g: int, grant: Grant, choice: TopicFilter) -> Progress:
+    def _with_new_topics(self, saved: Progress, grant: Grant, choice: TopicFilter) -> Progress:
         """Extend a position that records no pattern by the matching topics whose first event comes after it.
 
         Earlier releases saved no pattern. Other topics start at the grant, as after any change of the subscription.
@@ -188,7 +190,8 @@ class Takeover:
         is_plain = bool(held) and not saved.patterns and not saved.pending and grant.min_subscriptions == 1
         if not new or not is_plain or if_all_match(choice.pattern, held) is None:
             return saved
-        locator, after = self._locator(TopicFilter(new, NO_TOPIC), grant), max(saved.g, reserved_g)
+        after = saved.g if self._stored is None else max(saved.g, self._stored.claimed_g)
+        locator = self._locator(TopicFilter(new, NO_TOPIC), grant)
         try:
             marks = locator.marks_after(min(mark.batch for mark in saved.stamps.values()))
             found = locator.progress(marks, after, grant)

@@ -152,6 +152,22 @@ def test_position_without_a_pattern_continues_with_new_topics():
     assert values(rest(shop.open())) == shop.expected()[1:]
 
 
+@pytest.mark.parametrize("has_store", [False, True])
+def test_position_without_a_pattern_gains_topics_within_a_live_reservation(tmp_path, has_store):
+    shop, store = Shop(), to.SqlitePositions(tmp_path / "shop.db") if has_store else None
+    killed = shop.open(pattern=None, topics=["a"], live=True, positions=store)
+    assert rest(killed) == []
+    shop.running = False
+    shop.publish("a")
+    shop.sequencer.look()
+    event = killed.poll(10)
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection, connection:
+        killed.ack(event, within=connection if has_store else None)
+    shop.running = True
+    shop.write("new1", "a", "new1")
+    assert values(rest(shop.open(live=True, positions=store))) == shop.expected()[has_store:]
+
+
 def test_change_to_a_pattern_starts_an_old_topic_at_the_change(caplog):
     shop = Shop()
     shop.write("new1")
