@@ -156,7 +156,7 @@ def _made(block: Deliveries, origin: Position | None) -> Iterator[Event]:
         *block.columns.fields(),
         ns,
         gs,
-        [{names[other]: least for other, least in gates} for gates in rows.each_gates()],
+        rows.entries(names),
         ["redelivered" if g <= through else None for g in gs],
         range(block.first, block.first + len(block)),
         repeat(origin, len(block)),

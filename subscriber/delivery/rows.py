@@ -1,6 +1,6 @@
 """Pending stamps in columnar form: the part of a batch of stamps that one subscription needs."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -103,6 +103,15 @@ class Rows:
         np.cumsum(lengths, out=starts[1:])
         # table[:, at] would not be contiguous per field, so every search would have to copy the field first.
         return Rows(self.table.take(at, axis=1), starts, self.gates.take(spans(begins, lengths), axis=1))
+
+    def entries(self, names: Mapping[int, str]) -> list[dict[str, int]]:
+        """Return the gates of each row, by topic name."""
+        first = self.starts.item(0)
+        topics, ns = self.gates[:, first : self.starts.item(-1)].tolist()
+        if not topics:
+            return [{} for _ in range(len(self))]
+        gates = list(zip(map(names.__getitem__, topics), ns, strict=True))
+        return [dict(gates[start:end]) for start, end in pairwise((self.starts - first).tolist())]
 
     def each_gates(self) -> Iterator[list[tuple[int, int]]]:
         """Yield the gates of each row as (topic id, n)."""

@@ -46,7 +46,7 @@ Located = tuple[str, int, int]
 def _stamped(before: Key, g: int, record: Located, key: Key) -> Place:
     """Return the place of an event that its stamp delivered. Its key is the greater of `before` and `key`."""
     if len(key) > 1 and key > before:
-        return Place(g, "k", key, record, None)
+        return tuple.__new__(Place, (g, "k", key, record, None))  # the usual case, without a call of Python code
     if key and key[0] >= before[0]:
         return Place(g, "s", max(before, key[:1]), record, None)
     return Place(g, "b", before, record, None)
@@ -109,7 +109,8 @@ class Places:
 
     def passed(self, g: int) -> None:
         """Note that every event through `g` is delivered and confirmed."""
-        self._g = max(self._g, g)
+        if g > self._g:
+            self._g = g
 
     def live(self, record: Located, key: Key, last_g: int) -> Place:
         """Return the place of the ledger's newest live delivery, whose g is at most `last_g`."""

@@ -396,18 +396,18 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Fast path: return the next event if that needs no I/O and no periodic work. See Session.at_once."""
         if self.held or self._clock() >= self._at_once_until:
             return None
-        if not (ready := len(self._stamped.ready)):
-            is_free = len(self.machine) and self._is_live() and self._is_next_free()
+        ready = self._stamped.ready
+        if not isinstance(event := ready.made, Event):
+            is_free = not ready and len(self.machine) and self._is_live() and self._is_next_free()
             return self._deliver_live(self._tag()) if is_free else None
-        event = self._stamped.ready.made
-        if ready == 1 or not isinstance(event, Event) or event.sequence not in self._keyed or self.ledger.pending:
+        if event.sequence + 1 not in self._keyed or self.ledger.pending:  # The last one may empty the queue.
             return None
-        source = Source._make(event[1:4])
+        source, g = tuple.__new__(Source, event[1:4]), event.g
         if event.offset < self._reached.get(source, 0) or self._stamped.at_once() is None:
             return None
         sequence = self.ledger.deliver_stamped(event)
-        self._places.passed(event.g)
-        self.machine.delivered({source: event.offset + 1}, event.g)
+        self._places.passed(g)
+        self.machine.delivered({source: event.offset + 1}, g)
         return LiveEvent.without_stamp(event, sequence, self._place_of(event))
 
     def _deliver_live(self, tag: Tag | None) -> LiveEvent:
