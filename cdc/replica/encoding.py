@@ -55,7 +55,7 @@ class Encoder:
             except Altered as error:
                 column = self.columns[at]
                 fix = "Declare the column as text" if column.affinity else "Give the column the source's type"
-                needs = ". A number in a text column needs the converter's schemas"
+                needs = f". A number in a text column needs the converter's schemas. {RESYNC}"
                 raise Mismatch(
                     f"the column {column.name!r} of type {column.declared} would alter the value {error.args[0]!r:.80}",
                     remedy=f"{fix}, and start again{needs if column.affinity and self._schema is None else ''}",

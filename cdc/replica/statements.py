@@ -82,7 +82,8 @@ class TableWriter:
         if key and table.key and set(key) not in (table.key, table.identity_key):
             raise Mismatch(
                 f"the source's key is {sorted(key)}, but the target's is {sorted(table.key)}",
-                remedy="Give the target's table the source's primary key, and do not set message.key.columns",
+                remedy="Give the target's table the source's primary key. If the connector has message.key.columns, "
+                f"remove that and take a new snapshot. {RESYNC}",
             )
 
     def check_nulls(self, column: str, keys: Sequence[Values], schema: Schema) -> None:

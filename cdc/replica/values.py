@@ -134,7 +134,7 @@ def _for_sqlite(is_exact: Fits | None, is_text: bool, value: Any) -> Any:
     if type(value) in (int, bool, bytes):
         return value
     if isinstance(value, dict):
-        raise UnknownEncoding("Declare the column with the source's type, or enable the converter's schemas")
+        raise UnknownEncoding(f"Declare the column with the source's type, or enable the converter's schemas. {RESYNC}")
     if isinstance(value, list):
         return _array_json(None, value)
     if type(value) is float and not is_text:
@@ -190,7 +190,9 @@ def _decimal(scale: int | None, value: Any) -> str:
     try:
         return f"{Decimal(f'{int.from_bytes(_bytes(value), signed=True)}e{-scale}'):f}"  # type: ignore[operator]
     except FAILURES:
-        raise UnknownEncoding(_DEFAULT_MODES.format("decimal.handling.mode") + ", including its scale") from None
+        raise UnknownEncoding(
+            _DEFAULT_MODES.format("decimal.handling.mode") + f", including its scale. {RESYNC}"
+        ) from None
 
 
 def _decimal_string(value: str) -> str:
@@ -230,7 +232,7 @@ def _time(unit_us: int, count: Any) -> str:
     if type(count) is not int:
         return _iso(count)
     if not 0 <= count * unit_us <= _DAY_US:
-        raise UnknownEncoding(_DEFAULT_MODES.format("time.precision.mode"))
+        raise UnknownEncoding(_DEFAULT_MODES.format("time.precision.mode") + f". {RESYNC}")
     seconds, us = divmod(count * unit_us, 1_000_000)
     return f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}" + (f".{us:06}" if us else "")
 

@@ -1,6 +1,7 @@
 """`totalorder export --cdc`, with the model's records on a real broker."""
 
 import json
+import re
 from datetime import UTC, datetime
 
 import pytest
@@ -9,6 +10,7 @@ from debezium.published import delete_records, published
 from debezium.scripted import Script, advised
 from ordered_topics.cdc import exporting, ids, settings_of, written
 from ordered_topics.shop import advice, call
+from waiting import wait_until
 
 import totalorder as to
 from totalorder.cdc import IncompleteTransaction
@@ -127,6 +129,43 @@ def test_resync_continues_from_a_new_snapshot_after_records_were_deleted(source)
     export(source, 1, resync=time.isoformat())
     first, *snapshot, last = ids(source)
     assert (first, sorted(snapshot), last) == (1, [1, 2, 3], 4)
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_resync_with_an_ordinary_topic_continues_after_the_advised_reset(source):
+    script, given = Script(source.connector), {"topics": [source.clicks]}
+    source.send(script.insert(parent=[1]))
+    export(source, 1, **given)
+    source.send(script.insert(parent=[2]))
+    export(source, 2, id="stamped", to=f"{source.name}-other", live=False)
+    delete_records(source.servers, source.topics)
+    source.send([source.click()])
+    error, time = failure(source, to.EventsLost, **given), datetime.now(UTC)
+    reset = re.search(r"--resync TIME.*\((--start .*)\)", error.value.remedy)[1].split()
+    source.connector.now_ms = round(time.timestamp() * 1000)
+    source.send(script.insert(parent=[3]) + script.snapshot(parent=[1, 2, 3]) + script.insert(child=[4]))
+    own = ["--cdc", source.name, "-d", source.name, "-b", source.servers, "--id", "export", source.clicks]
+    assert call(*own, "--to", f"{source.name}-out", "--resync", time.isoformat(), *reset) == 0
+    export(source, 5, resync=time.isoformat(), **given)
+    first, *snapshot, last = ids(source)
+    assert (first, sorted(snapshot), last) == (1, [1, 2, 3], 4)
+    assert written(source)[1].value == b"click"
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_a_lost_position_needs_a_new_topic(source, kafka_admin):
+    script, new, position = Script(source.connector), f"{source.name}-new", settings_of(source).position_topic
+    source.send(script.insert(parent=[1], child=[2]))
+    export(source, 2)
+    kafka_admin.delete_topics([position])
+    wait_until(lambda: position not in kafka_admin.list_topics(), "the position is deleted")
+    source.send(script.insert(parent=[3]))
+    error = failure(source, to.StateError)
+    error.match("Saved position is missing")
+    export(source, 3, to=new, start=advice(error, "--to")[-1])
+    assert ids(source, new) == [1, 2, 3]
 
 
 @pytest.mark.parametrize("flags", [{"where": "true"}, {"start": "now"}, {"on_lost": "skip"}, {"pattern": "a.*"}])

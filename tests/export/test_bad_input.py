@@ -48,6 +48,15 @@ def test_unsuitable_targets_are_refused_before_anything_is_written(shop):
     assert values(shop.exported(used)) == [b"v", *values(shop.order(2))]
 
 
+def test_a_reset_without_a_saved_position_needs_another_start(shop):
+    shop.publish(2)
+    with pytest.raises(SettingsError, match="Give another --start"):
+        shop.run("saved", resets=True)
+    assert shop.call("--reset", "--start", "earliest") == 0
+    shop.export(2, None)
+    assert values(shop.exported()) == values(shop.order(2))
+
+
 def test_a_changed_target_is_refused_until_it_is_reset(shop):
     out = f"{shop.domain}.out"
     shop.publish(10)

@@ -7,6 +7,7 @@ from ordered_topics.shop import advice, values
 
 from totalorder import Contradiction, EventsLost, StateError
 from totalorder.export import records
+from totalorder.export.integrity import NEW_TOPIC
 from totalorder.export.topic import OrderedTopic
 from totalorder.export.verify import Verdict
 from totalorder.kafka.librdkafka.transactions import TransactionalWriter
@@ -107,6 +108,22 @@ def test_on_lost_skip_continues_without_repeats_when_the_stamps_differ(shop):
     shop.export(1)
     assert values(shop.exported()) == [*before, b"after"]
     assert shop.verify() == Verdict(equal=1, earlier=13)
+
+
+def test_stamps_that_differ_need_a_new_topic_if_the_last_records_were_deleted(shop):
+    with shop.exporting() as running:
+        export_unstamped(shop, running)
+        shop.send(shop.payments, b"last payment")
+        running.wait_for(13)
+    shop.sequencer.last_topic = shop.orders
+    shop.sequencer.stamping.set()
+    order = shop.order(13)
+    shop.trim(f"{shop.domain}.out")
+    with pytest.raises(StateError, match="has deleted the last records") as error:
+        shop.run(on_lost="skip")
+    assert error.value.remedy == NEW_TOPIC
+    shop.export(13, advice(error, "--to")[-1], to=f"{shop.domain}.new")
+    assert values(shop.exported(f"{shop.domain}.new")) == values(order)
 
 
 def test_a_position_whose_stamps_were_deleted_continues_after_the_advised_reset(shop):

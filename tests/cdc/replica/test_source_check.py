@@ -108,6 +108,43 @@ def test_the_settings_advised_for_inheritance_are_accepted(sql, url):
     assert not [each for each in findings if "overrides" in each.text]
 
 
+@pytest.mark.parametrize(
+    ("declared", "settings"),
+    [
+        ("interval", {"interval.handling.mode": "numeric"}),
+        ("bytea", {"binary.handling.mode": "hex"}),
+        ("timestamp", {"time.precision.mode": "connect"}),
+        ("numeric(8,2)", {"decimal.handling.mode": "double"}),
+        ("numeric(8,2)", {"value.converter.schemas.enable": "false"}),
+        ("pg_lsn", {"include.unknown.datatypes": "false"}),
+    ],
+)
+def test_the_setting_advised_for_a_column_is_accepted(sql, url, declared, settings):
+    sql(f"CREATE TABLE t (id int PRIMARY KEY, v {declared})")
+    [finding] = check_databases(url, None, Selection(), settings, None)[1]
+    advised = dict(re.findall(r"([\w.]+)=(\w+)", finding.text))
+    assert advised.keys() == settings.keys()
+    assert not check_databases(url, None, Selection(), advised, None)[1]
+
+
+def test_another_publication_is_checked_once_it_is_named(sql, url, check):
+    sql(TABLE + "CREATE PUBLICATION own")
+    [finding] = check_databases(url, None, Selection(), None, None)[1]
+    assert finding.text.endswith("give --publication")
+    [problem] = check("--publication", "own")
+    sql(advised_sql(problem))
+    assert not check("--publication", "own")
+    sql("DROP PUBLICATION own")
+
+
+def test_a_table_with_a_foreign_partition_is_named_until_it_is_excluded(sql, check):
+    sql(f"""{TABLE} CREATE FOREIGN DATA WRAPPER inert; CREATE SERVER far FOREIGN DATA WRAPPER inert;
+    CREATE TABLE m (id int) PARTITION BY LIST (id); CREATE FOREIGN TABLE part PARTITION OF m DEFAULT SERVER far""")
+    [problem] = check()
+    assert "public.m includes a foreign table" in problem
+    assert not check(*problem.split()[-2:])
+
+
 def test_tables_whose_topics_collide_are_named(sql, check):
     sql('CREATE TABLE "a b" (id int PRIMARY KEY); CREATE TABLE a_b (id int PRIMARY KEY)')
     assert check() == ["Tables public.a b and public.a_b get topic names that collide. Rename one"]

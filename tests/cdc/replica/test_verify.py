@@ -161,6 +161,8 @@ def test_the_advice_for_an_unknown_lag_gives_a_verdict(both, obstacle, advice):
     assert both.verify("--wait", "0") == 2
     assert advice[0] in both.text
     assert both.verify(*advice) == 1
+    both.replica("UPDATE t SET n = 0")
+    assert both.verify(*advice) == 0
 
 
 def test_missing_tables_and_columns_differ_until_they_are_excluded(both):

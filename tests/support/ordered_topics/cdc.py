@@ -4,6 +4,7 @@ import json
 from contextlib import closing, contextmanager
 
 from ordered_topics.shop import Running
+from totalorder.export.cdc import TRANSACTION
 from totalorder.export.loop import Export
 from totalorder.export.settings import ExportSettings
 from totalorder.kafka.librdkafka.inspector import TopicInspector
@@ -16,7 +17,7 @@ def settings_of(source, **given):
 
 @contextmanager
 def exporting(source, **given):
-    running = Running(Export(settings_of(source, **given)))
+    running = Running(Export(settings_of(source, **given), given.get("start")))
     try:
         yield running
     finally:
@@ -33,4 +34,5 @@ def written(source, topic=None):
 
 def ids(source, topic=None):
     """Return the id of each exported row."""
-    return [json.loads(one.value)["after"]["id"] for one in written(source, topic) if one.headers]
+    rows = (one for one in written(source, topic) if TRANSACTION in dict(one.headers))
+    return [json.loads(one.value)["after"]["id"] for one in rows]
