@@ -8,10 +8,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.kafka.block import RecordBlock
+from totalorder.kafka.block import RecordBlock, RecordQueue
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.pending import PendingOffsets
-from totalorder.subscriber.delivery.record_queue import RecordQueue
 from totalorder.subscriber.delivery.rows import BySource, Rows
 
 Ints = npt.NDArray[np.int64]

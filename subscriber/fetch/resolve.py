@@ -145,6 +145,7 @@ class PositionResolver:
 
     def _by_slice(self, position: LivePosition, scanned: TopicFilter, choices: Sequence[TopicFilter]) -> int:
         """Return the g of the position's event, or else of the last event before the position."""
+        assert position.record is not None
         (piece, ends), found = self._slice_of(position), position.confirmed.g
         begins = ends | {source: begin for source, begin, _ in piece.ranges if position.kind == "e"}
         stamps: dict[tuple[Source, int], int] = {}  # the g of the other events in the slice of the position's event
@@ -155,6 +156,8 @@ class PositionResolver:
                     if position.kind == "e" and (*refs[number], offset) == position.record:
                         return int(g)
                     if (source := whole.sources[number]) not in ends:
+                        if refs[number][0] == position.record.topic:  # see `_has_left`
+                            found = g
                         continue
                     if offset < begins[source]:
                         found = g
@@ -261,10 +264,17 @@ class PositionResolver:
                 if (piece := log.add(offset, value)) is not None and piece.time_ms >= time_ms:
                     ends = dict(zip(piece.layout.sources, log.ends.tolist(), strict=True))
                     ranges = piece.ranges if position.kind == "e" else [(one, 0, to) for one, to in ends.items()]
-                    if piece.time_ms > time_ms or not any(_holds(*one, position.record) for one in ranges):
+                    has_record = any(_holds(*one, position.record) for one in ranges) or self._has_left(position, ends)
+                    if piece.time_ms > time_ms or not has_record:
                         raise _without_slice(position, f"{topic} has other slices, as after it was recreated")
                     return piece, ends
         raise _in_future(position, f"the slice log ends at time {log.time_ms}, before {time_ms}")
+
+    def _has_left(self, position: LivePosition, ends: dict[Source, int]) -> bool:
+        """Return whether a position between events names a record whose topic was retired before its slice."""
+        assert position.record is not None
+        retired = {one.topic_id for one in self._answers if isinstance(one, Retired)} - {at.topic_id for at in ends}
+        return position.kind == "p" and position.record.topic in map(topic_ref, retired)
 
     def _read(self, at: Partition, begin: int, end: int) -> list[tuple[int, bytes | None]]:
         return [(record.offset, record.value) for record in self._records(at, begin, end)]

@@ -2,11 +2,10 @@
 
 from collections.abc import Collection, Iterable, Iterator
 
-from totalorder.kafka.block import RecordBlock
+from totalorder.kafka.block import RecordBlock, RecordQueue
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ResumeEvents, StopEvents
 from totalorder.subscriber.delivery.event_partition import GONE
-from totalorder.subscriber.delivery.record_queue import RecordQueue
 
 Read = ReadEvents | StopEvents | PauseEvents | ResumeEvents
 

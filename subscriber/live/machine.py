@@ -9,7 +9,7 @@ from operator import attrgetter
 
 import numpy as np
 
-from totalorder.kafka.block import Ints, RecordBlock
+from totalorder.kafka.block import Ints, RecordBlock, RecordQueue
 from totalorder.sequencer.wire.control import BadRequest, Renew, Retire, Skip, claim_in, parse_request
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import SliceLog
@@ -17,7 +17,6 @@ from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.event_partition import GONE
-from totalorder.subscriber.delivery.record_queue import RecordQueue
 from totalorder.subscriber.live.buffers import Buffers
 from totalorder.subscriber.live.checkpoints import CONTROL, Checkpoint
 from totalorder.subscriber.live.keys import TIME, UNKNOWN, StampedKeys, unknown_keys

@@ -31,6 +31,7 @@ from totalorder.kafka.base_transport import (
     no_such_partition,
 )
 from totalorder.kafka.block import Fetched
+from totalorder.kafka.config import server_list
 from totalorder.kafka.errors import raise_for_code
 from totalorder.kafka.fetching.buffers import Buffers
 from totalorder.kafka.fetching.fetcher import Fetcher, wait
@@ -70,6 +71,7 @@ class KafkaPythonTransport(KafkaTransport):
         outage_timeout_s: float = 60.0,
         max_poll_records: int = 1_000,
     ) -> None:
+        server_list(bootstrap_servers)  # raises SettingsError
         connector = Connector(bootstrap_servers, kafka or {})
         settings = dict(kafka or {})
         at_once = FetchLimits.of(settings, wait_ms=round(PROMPT_S * 1000))
