@@ -104,10 +104,10 @@ simulate-edge: setup
 	@$(VENV)/python tests/support/edge_groups/simulation.py $(SEEDS)
 
 # Checks that benchmarks run, two at a time. At this size their figures mean nothing.
-SMOKED := kernel job subscriber
+SMOKED := kernel
 SMOKED_WITH_FILES := bytes growth
 # These run only in make test-long.
-SMOKED_LONG := cdc export latency shards start peers relay edge federation lineage
+SMOKED_LONG := job subscriber cdc export latency shards start peers relay edge federation lineage
 SMOKED_LONG_WITH_FILES := partitions order figures scribe replication epto sites
 bench-smoke: setup
 	@$(MAKE) --no-print-directory -j 2 $(addprefix smoke-,$(SMOKED) $(SMOKED_WITH_FILES))

@@ -122,8 +122,9 @@ def test_a_failed_producer_reports_its_cause(broker):
 
 @pytest.mark.spark
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("ways", [("live", "iterator", "export"), pytest.param(WAYS, marks=pytest.mark.long)])
-def test_the_command_measures_both_parts(ways):
+@pytest.mark.long
+def test_the_command_measures_both_parts():
+    ways = WAYS
     command = [sys.executable, "-m", "totalorder.cli", "bench", "rates", "--smoke", "--json", "--ways", ",".join(ways)]
     data = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     assert {row["way"] for row in data["backlog"]} == {"plain", "poll", *ways}

@@ -14,7 +14,7 @@ STEPS = 800
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("seeds", [SEEDS[::3], pytest.param([*SEEDS[1::3], *SEEDS[2::3]], marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [SEEDS[::3], pytest.param([*SEEDS[1::3], *SEEDS[2::3]], marks=pytest.mark.long)])
 def test_overlapping_processes_of_an_id_never_deliver_twice_without_a_flag(seeds) -> None:
     delivered, failed = 0, []
     for seed in seeds:

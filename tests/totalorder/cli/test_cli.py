@@ -335,7 +335,7 @@ def test_refused_line_is_named(
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["publish", "not-there"], "There is no topic 'not-there'. Create it: totalorder topics --create not-there"),
+        (["publish", "qzxvkjw"], "There is no topic 'qzxvkjw'. Create it: totalorder topics --create qzxvkjw"),
         (["topics", "--create", "bad name"], "Topic name is invalid"),
     ],
 )
