@@ -61,7 +61,7 @@ class Image(FreshPython):
 
 @pytest.mark.spark
 def test_the_image_can_be_made_and_runs_the_job(tmp_path: Path) -> None:
-    image = Image(tmp_path, "totalorder[spark,relay,msk,cdc]")
+    image = Image(tmp_path, "totalorder[spark,relay,msk,cdc,registry]")
     image.at("/opt/totalorder").mkdir(parents=True)
     image.at("/opt/totalorder/cache").symlink_to(cache_dir())  # The jars are already downloaded.
     image.build()
