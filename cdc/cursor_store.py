@@ -9,7 +9,7 @@ from totalorder.errors import AlreadyDone, Fenced, NotCommitted, StateError, Sto
 from totalorder.kafka.scan import records_of
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
-from totalorder.subscriber.positions.store import Execute, PositionStore
+from totalorder.subscriber.positions.store import Execute, PositionStore, StoreConnections
 
 _ID = "domain = :domain AND subscriber = :id"
 _CREATE = """
@@ -43,7 +43,7 @@ class SqlCursors:
     """
 
     def __init__(self, store: PositionStore, *, id: str, domain: str, nonce: str) -> None:  # noqa: A002
-        self._store, self._id = store, id
+        self._store, self._id = StoreConnections(store), id
         self._values = {"id": id, "domain": domain, "nonce": nonce}
         self._committed = (0, "")
         """The number of the last item that is known to be committed, and the row's text then."""
@@ -53,22 +53,22 @@ class SqlCursors:
     def load(self) -> str | None:
         """Return the text of the saved cursor. Creates the table if it is missing."""
         store = self._store
-        with store._wrapping_errors("be read", _NOT_STARTED):
+        with store.wrapping_errors("be read", _NOT_STARTED):
             try:
                 row = self._read(waits=True)
-            except store._failures:
+            except store.failures:
                 try:
-                    with store._own(waits=True) as execute:
+                    with store.own(waits=True) as execute:
                         execute(_CREATE, {})
-                except store._failures:
-                    with suppress(*store._failures):  # another process may have created it at the same time
+                except store.failures:
+                    with suppress(*store.failures):  # another process may have created it at the same time
                         return None if (row := self._read(waits=True)) is None else row[0]
                     raise
                 row = self._read(waits=True)
         return None if row is None else row[0]
 
     def _read(self, *, waits: bool) -> tuple[str, str] | None:
-        with self._store._own(waits=waits) as execute:
+        with self._store.own(waits=waits) as execute:
             return self._row(execute)
 
     def _row(self, execute: Execute) -> tuple[str, str] | None:
@@ -78,15 +78,15 @@ class SqlCursors:
         """Become the row's owner, and return its cursor, which a previous process may have advanced since `load`."""
         values = {**self._values, "state": str(start), "stamps_id": start.position.log, "generation": generation}
         store = self._store
-        with store._wrapping_errors("be claimed", _NOT_STARTED):
+        with store.wrapping_errors("be claimed", _NOT_STARTED):
             if self._read(waits=True) is None:
                 try:
-                    with store._own(waits=True) as execute:
+                    with store.own(waits=True) as execute:
                         execute(_INSERT, values)
-                except store._failures:
+                except store.failures:
                     if self._read(waits=True) is None:
                         raise
-            with store._own(waits=True) as execute:
+            with store.own(waits=True) as execute:
                 execute(_CLAIM, values)
                 text = self._held(execute)
                 if resets:
@@ -113,8 +113,8 @@ class SqlCursors:
         """Save the cursor after item `number` in the application's transaction."""
         text, acked = str(cursor), self._acked
         before = next((each for at, each in reversed(acked) if at < number), self._committed[1])
-        with self._store._wrapping_errors("write a cursor"):
-            execute = self._store._within(connection)
+        with self._store.wrapping_errors("write a cursor"):
+            execute = self._store.within(connection)
             if number > self._committed[0] and execute(_SWAP, {**self._values, "state": text, "before": before})[0]:
                 while acked and acked[-1][0] >= number:
                     acked.pop()  # that transaction was rolled back
@@ -136,7 +136,7 @@ class SqlCursors:
         """Return the number of the last item that is known to be committed. Raises Fenced or StateError."""
         if self._acked:
             stored = None
-            with suppress(StoreUnavailable), self._store._wrapping_errors(""), self._store._own(waits=False) as execute:
+            with suppress(StoreUnavailable), self._store.wrapping_errors(""), self._store.own(waits=False) as execute:
                 stored = self._held(execute)
             for _ in range(max((at for at, (_, text) in enumerate(self._acked, 1) if text == stored), default=0)):
                 self._committed = self._acked.popleft()
@@ -147,7 +147,7 @@ class SqlCursors:
         assert not self._acked, "the application's transaction may be open"
         number, before = self._committed
         with suppress(StoreUnavailable):
-            with self._store._wrapping_errors(""), self._store._own(waits=False) as execute:
+            with self._store.wrapping_errors(""), self._store.own(waits=False) as execute:
                 if not execute(_SWAP, {**self._values, "state": str(cursor), "before": before})[0]:
                     self._held(execute)
                     return False

@@ -52,6 +52,7 @@ class CursorSubscriber(Subscriber[Event]):
         is_stalled: Whether that wait was reported as a stall.
     """
 
+    _source: StampedSubscriptionSource
     hold: Hold | None = None
     is_stalled = False
 

@@ -32,7 +32,7 @@ from totalorder.errors import (
     StateError,
 )
 from totalorder.kafka.transport import Transport
-from totalorder.subscriber.api.event_stream import ITERATE_S
+from totalorder.subscriber.api.event_stream import ITERATE_S, StreamInternals
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.event import Event, with_payload
 from totalorder.subscriber.live_position import AnyPosition, compare
@@ -137,7 +137,8 @@ class Transactions:
         except EventsLost as lost:
             raise self._resync.advise(lost) from None
         self._started = subscriber  # the name under which SubscriberCollector finds it
-        self._options = subscriber._source.options
+        self._internals = StreamInternals(subscriber)
+        self._options = self._internals.source.options
         try:
             first = self._claim()
         except BaseException:
@@ -213,14 +214,14 @@ class Transactions:
             claimed = self._store.claim(start, subscriber.metrics().generation, resets=self._start != "saved")
             return Cursor(position=position, marks=claimed.marks)
         if self._loaded is None or self._start != "saved":
-            self._kafka.write(subscriber._transport, start)
+            self._kafka.write(self._internals.source.transport, start)
         return Cursor(position=position, marks=start.marks)
 
     def _partitions(self, topic: str) -> int:
         now = self._options.clock()
         until, count = self._partition_counts.get(topic, (now, 0))
         if now >= until:
-            count = self._started._transport.partitions(topic)
+            count = self._internals.source.transport.partitions(topic)
             self._partition_counts[topic] = (now + _CHECK_S, count)
         return count
 
@@ -260,10 +261,10 @@ class Transactions:
         subscriber, assembler, clock = self._started, self._assembler, self._options.clock
         deadline, has_polled = clock() + timeout_s, False
         while True:
-            subscriber._check()
+            self._internals.check()
             if clock() >= self._check_at:
                 self._keep()
-            with subscriber._guard:
+            with self._internals.guard:
                 items = assembler.take(max_items)
             left_s = deadline - clock()
             if items or (has_polled and (left_s <= 0 or subscriber.stopped)):
@@ -272,13 +273,12 @@ class Transactions:
             has_polled = True
 
     def _read(self, timeout_s: float) -> None:
-        subscriber = self._started
         try:
-            batch = subscriber.poll_batch(_FEED, timeout_s)
+            batch = self._started.poll_batch(_FEED, timeout_s)
         except EventsLost as lost:
-            subscriber._guard.failure = advised = self._resync.advise(lost)
+            self._internals.guard.failure = advised = self._resync.advise(lost)
             raise advised from None
-        with subscriber._guard:
+        with self._internals.guard:
             self._assembler.feed(batch, is_last=len(batch) < _FEW)
         if batch.sequence - self._passed > _MOST_UNSAVED:
             self._pass(batch[-1])
@@ -297,7 +297,7 @@ class Transactions:
 
     def __next__(self) -> Transaction | Event:
         """Wait for the next item without a timeout. Iteration ends after `stop` or `close`."""
-        while not self.stopped and not self._started._closed:
+        while not self.stopped and not self._internals.is_closed:
             if (item := self.poll(ITERATE_S)) is not None:
                 return item
         raise StopIteration
@@ -308,7 +308,7 @@ class Transactions:
         """Return an item's number and point, or None for an event whose acknowledgement is saved."""
         if isinstance(item, Transaction) and isinstance(item._point, tuple) and item._point[0] is self._token:
             return item._point[1:]
-        if isinstance(item, Event) and self._started._source.has_delivered(item):
+        if isinstance(item, Event) and self._internals.source.has_delivered(item):
             return self._events.get(item.sequence)
         raise ForeignEvent(
             f"Expected an item that this stream has delivered, not {item!r:.200}",
@@ -353,7 +353,7 @@ class Transactions:
             NotCommitted: The transaction of an earlier acknowledgement was rolled back.
             ForeignEvent: This stream did not deliver the item.
         """
-        self._started._check()
+        self._internals.check()
         if (within is None) != (self._store is None):
             raise SettingsError(
                 "within= requires positions=" if self._store is None else "ack() needs a connection with positions=",
@@ -368,7 +368,7 @@ class Transactions:
             try:
                 self._store.write(within, number, self._cursor(point))
             except (Fenced, StateError) as error:
-                self._started._guard.failure = error
+                self._internals.guard.failure = error
                 raise
             while self._unsaved and self._unsaved[-1][0] >= number:
                 self._unsaved.pop()
@@ -386,7 +386,7 @@ class Transactions:
             return
         if self._store is None:
             saved = unsaved[-1][0]
-            self._kafka.write(self._started._transport, self._cursor(unsaved[-1][1]))
+            self._kafka.write(self._internals.source.transport, self._cursor(unsaved[-1][1]))
             self._save_at = self._options.clock() + self._options.save_interval_s
         else:
             saved = self._store.committed()
@@ -418,7 +418,7 @@ class Transactions:
         except BrokerUnavailable:
             pass  # these writes can be late, and the subscriber enforces the outage timeout
         except (Fenced, StateError) as error:
-            self._started._guard.failure = error
+            self._internals.guard.failure = error
             raise
         self._pass(self._point[0])
         self._watch.check(now)
@@ -438,7 +438,7 @@ class Transactions:
         else:
             return
         if self._store is None:
-            self._kafka.write(self._started._transport, cursor)
+            self._kafka.write(self._internals.source.transport, cursor)
         elif not self._store.advance(cursor):
             return
         self._point, self._saved = point, cursor
@@ -476,11 +476,11 @@ class Transactions:
     def close(self) -> None:
         """Save the acknowledged cursor and disconnect. The subscription stays active, as with Subscriber."""
         subscriber = self._started
-        if subscriber._closed or subscriber._guard.is_forked:
+        if self._internals.is_closed or self._internals.guard.is_forked:
             return
         with subscriber:
             self._watch.report_notices()
-            failure = subscriber._guard.failure
+            failure = self._internals.guard.failure
             if not isinstance(failure, Fenced | StateError | BrokerUnavailable):
                 self._save()
             if failure is None:

@@ -7,7 +7,7 @@ subscriber reads its sites directly and merges them, so a subscriber of one site
 - `federation` reads `sites.toml`.
 - `core/` is pure: the merge, positions, seals and the saved state of a subscriber id.
 - `session/` connects the core to Kafka, with threads for each site, because any site may be unreachable.
-- `reader` and `subscriber` have the sources of `Reader(federation=...)` and `Subscriber(federation=...)`.
+- `reading` and `subscribing` have the sources of `Reader(federation=...)` and `Subscriber(federation=...)`.
 - `admin` implements `totalorder sites`, `clocks` keeps the samplers' clocks together, and `audit` checks the lineage.
 
 See docs/guides/sites.md and docs/adr/0040-sites.md.

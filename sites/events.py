@@ -142,3 +142,17 @@ class SiteBatch(RowBatch[Item]):
 
         table = super().to_arrow(headers=headers)
         return table.add_column(0, "site", pa.array(self.site, pa.string()).dictionary_encode())
+
+
+def last_delivery(item: Any) -> Delivery:
+    """Return the place in the order of a federation's item, or of the last item of its batch."""
+    return cast("_AtSite", _last(item))._delivery
+
+
+def is_from(item: object, source: str) -> bool:
+    """Return whether the Subscriber with this nonce has delivered the item or non-empty batch."""
+    return isinstance(last := _last(item), _AtSite) and last._source == source
+
+
+def _last(item: object) -> object:
+    return (item._events or item.lost)[-1] if isinstance(item, SiteBatch) else item

@@ -12,6 +12,7 @@ from totalorder.relay.client.source import RelaySource, Token
 from totalorder.subscriber import AsyncReader, Event, EventBatch, Metrics, Reader
 from totalorder.subscriber.api.async_stream import AsyncStream, with_arguments_of
 from totalorder.subscriber.api.call_guard import CallGuard
+from totalorder.subscriber.api.event_stream import StreamInternals
 from totalorder.subscriber.event import Handed
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.start import Start, Until
@@ -118,18 +119,19 @@ class AsyncRelayReader(AsyncReader[Handed]):
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         AsyncStream.__init__(self, _LoopReader, arguments, settings)
         self._reader: RelayReader[Handed] = _LoopReader(*arguments, **settings)
+        self._internals = StreamInternals(self._reader)
         self._arrived = asyncio.Event()
-        self._reader._source.on_arrival = self._arrived.set
+        self._internals.source.on_arrival = self._arrived.set
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> Self:
         """Connect and find the start position. `async with` calls this."""
         if self._task is not None or self._closed:
             raise Error("The reader was already started or closed", remedy="Create a new one")
-        self._task = asyncio.create_task(self._reader._source.receive())
+        self._task = asyncio.create_task(self._internals.source.receive())
         try:
             await self._arrived.wait()
-            self._reader._source.check_started()
+            self._internals.source.check_started()
         except BaseException:
             await self.close()
             raise
@@ -151,14 +153,14 @@ class AsyncRelayReader(AsyncReader[Handed]):
     def _open_owner(self) -> Any:
         """Check that the reader is open. It has no thread to return, and submits nothing."""
         if self._closed:
-            raise self._reader._after_close(self._kind)
+            raise self._internals.closed_error(self._kind)
 
     async def _next_slice(self, most: int, timeout_s: float, *, progress: bool) -> EventBatch[Handed]:
         """Poll without blocking, before and after a wait on the loop. A cancelled wait has taken nothing."""
-        reader = self._reader
-        before = reader._source.progress if progress else None
+        reader, source = self._reader, self._internals.source
+        before = source.progress if progress else None
         self._arrived.clear()
-        if (batch := reader.poll_batch(most)) or reader.finished or (progress and reader._source.progress != before):
+        if (batch := reader.poll_batch(most)) or reader.finished or (progress and source.progress != before):
             return batch
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):

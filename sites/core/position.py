@@ -118,7 +118,7 @@ class FederationPosition:
         )
 
     def __str__(self) -> str:
-        version = 1 if self._unstamped is None else 2
+        version = 1 if _unstamped(self) is None else 2
         head = f"{self.federation}@{version}.{self.time_ms:x}.{self.rank:x}.{self.g:x}.{self.complete_ms:x}"
         return "/".join([head, *map(str, self.cursors)])
 
@@ -126,11 +126,6 @@ class FederationPosition:
         """Return the position after a later event in the same slice of `site`."""
         cursors = tuple(c._replace(g=g, within=None) if c.site == site else c for c in self.cursors)
         return replace(self, g=g, cursors=cursors)
-
-    @property
-    def _unstamped(self) -> Cursor | None:
-        """The cursor of the last event, if that came before its stamp."""
-        return max((c for c in self.cursors if c.within), key=lambda cursor: cursor.within or (), default=None)
 
     def check_federation(self, name: str) -> None:
         """Raise SettingsError unless the position belongs to the federation with this name."""
@@ -159,7 +154,7 @@ class FederationPosition:
             SettingsError: The positions belong to different federations.
         """
         self.check_federation(other.federation)
-        mine, theirs = self._unstamped, other._unstamped
+        mine, theirs = _unstamped(self), _unstamped(other)
         if self.key[:2] != other.key[:2] or (mine is None and theirs is None):
             return (self.key > other.key) - (self.key < other.key)
         if mine is None or mine.within is None:
@@ -193,3 +188,8 @@ def inside(position: FederationPosition, withins: Mapping[str, Within]) -> Feder
     if not withins:
         return position
     return replace(position, cursors=tuple(c._replace(within=withins.get(c.site, c.within)) for c in position.cursors))
+
+
+def _unstamped(position: FederationPosition) -> Cursor | None:
+    """Return the cursor of the last event, if that came before its stamp."""
+    return max((c for c in position.cursors if c.within), key=lambda cursor: cursor.within or (), default=None)

@@ -19,8 +19,12 @@ from totalorder.sequencer.wire.slices.records import ADVANCE, SampleRecord, enco
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.sites.core.position import Within
 from totalorder.sites.federation import Site
+from totalorder.sites.session.timed_reader import TimedReader
+from totalorder.subscriber.api.domain_reading import StampedReadingSource
 from totalorder.subscriber.live_position import UNBOUNDED, LivePosition, RecordRef, Window
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.start import Start
 
 OUTAGE_S = 10.0
 """How long one attempt waits for a site. Callers repeat attempts until their own timeout."""
@@ -62,12 +66,8 @@ class KafkaSiteClient:
 
     def locate(self, topics: frozenset[str], start: datetime | Literal["earliest", "now"]) -> int:
         """See SiteClient. Events from before the slice log have no place in the order, so "earliest" skips them."""
-        from totalorder.sites.session.timed_reader import TimedReader
-        from totalorder.subscriber.api.reader import Reader
-
         if start != "earliest":
-            with Reader[Any](topics, start=start, **self.reader_arguments()) as reader:
-                return int(reader.position.g)
+            return self._resolve(topics, start)
         self.newest_ms()
         with closing(TimedReader[Any](topics, start=start, on_lost="skip", **self.reader_arguments())) as timed:
             g, deadline = int(timed.position.g), time.monotonic() + _LOCATE_S
@@ -83,15 +83,18 @@ class KafkaSiteClient:
                     g, deadline = item.g, time.monotonic() + _LOCATE_S
             return g
 
+    def _resolve(self, topics: Iterable[str], start: Start) -> int:
+        """Return the g after which a Reader would start."""
+        source = StampedReadingSource(Options(topics=topics, start=start, **self.reader_arguments()))
+        source.close(None)
+        return int(source.position.g)
+
     def stamp_of(self, log: str, g: int, event: Within) -> int:
         """See SiteClient. The window belongs to no choice of topics, so the slice log verifies the event."""
-        from totalorder.subscriber.api.reader import Reader
-
         record, confirmed = RecordRef(event.topic, event.partition, event.offset), Position(self.site.domain, log, 0)
         start = LivePosition(confirmed.at(max(g, 0)), "e", event[:5], record, Window(UNBOUNDED, 1, 0, 0))
         try:
-            with Reader[Any]([self._names.slices], start=start, **self.reader_arguments()) as reader:
-                return int(reader.position.g)
+            return self._resolve([self._names.slices], start)
         except (Contradiction, EventsLost) as error:
             raise type(error)(
                 f"Cannot resume after a live event of site {self.site.name!r}. {error.what}",

@@ -23,6 +23,7 @@ from totalorder.sites.core.stamps import AwaitedStamps
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.client import KafkaSiteClient, reader_arguments
 from totalorder.sites.session.links import Update
+from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.events import place_in
 from totalorder.subscriber.position import Position
@@ -142,8 +143,6 @@ class KafkaLinks:
     def _events(
         self, site: Site, log: str, topics: frozenset[str], g: int, within: Within | None
     ) -> Iterator[Update | None]:
-        from totalorder.sites.session.timed_reader import TimedReader
-
         if g == UNKNOWN_G:
             with closing(KafkaSiteClient(site, self._client)) as client:
                 g = client.locate(topics, "earliest")

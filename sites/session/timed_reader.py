@@ -1,15 +1,17 @@
 """`TimedReader`: a Reader that also gives the slice time of each event, for a merge of several sites."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.api.domain_reading import LiveReadingSource
-from totalorder.subscriber.api.reader import Reader
+from totalorder.subscriber.api.event_stream import EventStream
 from totalorder.subscriber.event import Event, Handed, Lost
 from totalorder.subscriber.live.reading import TimedReading
 from totalorder.subscriber.options import Options
+from totalorder.subscriber.position import Position
+from totalorder.subscriber.start import Start
 
 
 class _TimedSource(LiveReadingSource):
@@ -31,13 +33,17 @@ class _TimedSource(LiveReadingSource):
         return found
 
 
-class TimedReader(Reader[Handed]):
+class TimedReader(EventStream[Handed]):
     """A Reader that follows the slice log, with or without `live`. Use `poll_timed` and no other way of polling.
 
     It has no `until`, `where` or `deserializer`. Its constructor raises Error if the domain has no slice log.
     """
 
+    _kind, _goes_on = "Reader", "start it from the last position that you stored"
     _source: _TimedSource
+
+    def __init__(self, topics: Iterable[str] | None = None, *, start: Start = "earliest", **settings: Any) -> None:
+        self._open(Options(topics=topics, start=start, **settings))
 
     def _new_source(self, options: Options) -> _TimedSource:
         return _TimedSource(options)
@@ -60,6 +66,16 @@ class TimedReader(Reader[Handed]):
             Pairs of a time in milliseconds and an item.
         """
         return self._await(partial(self._source.take_timed, max_events), timeout_s, lambda: self.frontier_ms) or []
+
+    @property
+    def position(self) -> Position:
+        """See Reader."""
+        return self._source.position
+
+    @property
+    def frontier(self) -> Position:
+        """See Reader."""
+        return self._source.frontier
 
     @property
     def frontier_ms(self) -> int:

@@ -112,6 +112,10 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         """See Source."""
         self._feed.pump(timeout_s)
 
+    def check_successor(self) -> None:
+        """See SubscriptionSource."""
+        self.session.check_successor()
+
     def rest(self, timeout_s: float) -> None:
         """See SubscriptionSource."""
         self.session.follow()

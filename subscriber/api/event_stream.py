@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Protocol, Self, TypeVar, cast
 
 from totalorder.errors import Error
 from totalorder.subscriber.api.call_guard import CallGuard
@@ -17,6 +17,7 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.validation import check_count, check_timeout
 
 T = TypeVar("T")
+S_co = TypeVar("S_co", bound=Source, covariant=True)
 ITERATE_S = 0.5
 """The longest wait before a stop request is noticed."""
 
@@ -196,3 +197,29 @@ class EventStream(ABC, Generic[Handed]):
         except Error:
             if error is None:
                 raise
+
+
+class _HasSource(Protocol[S_co]):
+    @property
+    def _source(self) -> S_co: ...
+
+
+class StreamInternals(Generic[S_co]):
+    """What export, relays and CDC may use of a Subscriber or Reader beyond its public API (docs/adr/0045).
+
+    Attributes:
+        source: The stream's source.
+        guard: Hold it during a call that changes the source. Setting its `failure` ends the stream.
+        check: Raises the error that ended the stream, or that of a closed stream.
+        closed_error: Returns the latter, for the class with the given name.
+    """
+
+    def __init__(self, stream: _HasSource[S_co]) -> None:
+        self._stream = cast("EventStream[Any]", stream)
+        self.source, self.guard = stream._source, self._stream._guard
+        self.check, self.closed_error = self._stream._check, self._stream._after_close
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._stream._closed

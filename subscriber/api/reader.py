@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable, Iterable, Mapping
-from importlib import import_module
 from typing import Any, Literal
 
 from totalorder.kafka.factory import Client
@@ -126,12 +125,13 @@ class Reader(EventStream[Handed]):
         self._open(Options.of(locals()))
 
     def _new_source(self, options: Options) -> ReadingSource:
-        kind = LiveReadingSource if options.live else StampedReadingSource
-        if options.federation is not None:  # that package builds on this one
-            sites = import_module("totalorder.sites.reader")
-            kind = sites.FederationReadingSource
+        kind: Callable[..., ReadingSource] = LiveReadingSource if options.live else StampedReadingSource
+        if options.federation is not None:
+            from totalorder.sites.reading import FederationReadingSource
+
+            kind = FederationReadingSource
             if type(self) is Reader:  # applications test for that class
-                self.__class__ = sites.FederationReader
+                self.__class__ = FederationReader
         return kind(options)
 
     def poll_batch(
@@ -186,3 +186,17 @@ class Reader(EventStream[Handed]):
     def stop(self) -> None:
         """End iteration after the current event. Safe to call from a signal handler or another thread."""
         self._source.is_stopped = True
+
+
+class FederationReader(Reader[Any]):
+    """The class of `Reader(topics, federation=...)`. It adds nothing to Reader."""
+
+    def __init__(
+        self,
+        topics: Iterable[str] | None = None,
+        *,
+        start: Any = "earliest",
+        until: Any = None,
+        **settings: Any,
+    ) -> None:
+        self._open(Options.of(locals()))

@@ -152,6 +152,10 @@ class SubscriptionSource(Source):
         """Like `pump`, with the periodic work of `take`, for a caller that takes no events."""
 
     @abstractmethod
+    def check_successor(self) -> None:
+        """Raise Fenced if another process has taken over the id by now. It may take a few seconds."""
+
+    @abstractmethod
     def has_delivered(self, item: Delivered) -> bool:
         """Return whether this source can have returned the event or non-empty batch."""
 

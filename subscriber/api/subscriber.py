@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable, Iterable, Mapping
-from importlib import import_module
 from typing import Any, Literal
 
 from totalorder.errors import (
@@ -195,12 +194,13 @@ class Subscriber(EventStream[Handed]):
         self._open(Options.of(locals()))
 
     def _new_source(self, options: Options) -> SubscriptionSource:
-        kind = LiveSubscriptionSource if options.live else StampedSubscriptionSource
-        if options.federation is not None:  # that package builds on this one
-            sites = import_module("totalorder.sites.subscriber")
-            kind = sites.FederationSubscriptionSource
+        kind: Callable[..., SubscriptionSource] = LiveSubscriptionSource if options.live else StampedSubscriptionSource
+        if options.federation is not None:
+            from totalorder.sites.subscribing import FederationSubscriptionSource
+
+            kind = FederationSubscriptionSource
             if type(self) is Subscriber:  # applications test for that class
-                self.__class__ = sites.FederationSubscriber
+                self.__class__ = FederationSubscriber
         self._id, self._store = options.id, options.positions
         return kind(options, self._guard)
 
@@ -470,3 +470,22 @@ class Subscriber(EventStream[Handed]):
         stamps of the last delivered events.
         """
         super().close()
+
+
+class FederationSubscriber(Subscriber[Any]):
+    """The class of `Subscriber(topics, id=..., federation=...)`. It adds nothing to Subscriber."""
+
+    def __init__(
+        self,
+        topics: Iterable[str] | None = None,
+        *,
+        id: str,  # noqa: A002
+        start: Any = "saved",
+        home: str | None = None,
+        save_interval_s: float = 0.0,
+        positions: PositionStore | None = None,
+        receipts: bool = True,
+        nonce: str | None = None,
+        **settings: Any,
+    ) -> None:
+        self._open(Options.of(locals()))

@@ -289,6 +289,22 @@ class PositionStore(ABC):
                 )
 
 
+class StoreConnections:
+    """A store's database connections, for a package that keeps its own table there. See PositionStore's methods."""
+
+    def __init__(self, store: PositionStore) -> None:
+        self._store = store
+        self.own, self.within, self.wrapping_errors = store._own, store._within, store._wrapping_errors
+
+    @property
+    def failures(self) -> tuple[type[Exception], ...]:
+        """The exception types of the database driver."""
+        return self._store._failures
+
+    def __str__(self) -> str:
+        return str(self._store)
+
+
 def already_done(store: PositionStore, id: str, done: str, position: Storable) -> AlreadyDone:  # noqa: A002
     """Return the error for a repeated acknowledgement. `done` is the text in the id's row."""
     return AlreadyDone(

@@ -57,6 +57,9 @@ EXCEPTIONS = {
     # The edge demo is a program too, and shares the main demo's process supervisor.
     "totalorder.edge.demo.cluster imports totalorder.demo.processes",
     "totalorder.edge.demo.run imports totalorder.demo.processes",
+    # `federation=` selects these sources, which import neither Reader nor Subscriber.
+    "totalorder.subscriber.api.reader imports totalorder.sites.reading",
+    "totalorder.subscriber.api.subscriber imports totalorder.sites.subscribing",
     # For an annotation only.
     "totalorder.errors imports totalorder.sequencer.wire.stamps",
 }
@@ -81,6 +84,8 @@ def graph():
                 assert not node.level, f"{path} has a relative import"
                 children = (f"{node.module}.{alias.name}" for alias in node.names)
                 names |= {child if child in paths else node.module for child in children}
+            elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
+                names |= {each.value for each in node.args if isinstance(each, ast.Constant)}
         found[module] = names & paths.keys() - {module}
     # The top-level package loads its names on first use, so importing it imports nothing else.
     return found | {"totalorder": set()}

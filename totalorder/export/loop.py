@@ -24,12 +24,11 @@ from totalorder.export.settings import ExportSettings
 from totalorder.export.topic import OrderedTopic
 from totalorder.kafka.librdkafka.transactions import MOST_ATTEMPTS, TransactionLost
 from totalorder.subscriber import Subscriber
+from totalorder.subscriber.api.event_stream import StreamInternals
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.standby.turn import cancelled_when
 
 _POLL_S = 0.25
-_SUCCESSOR_S = 2.0
-"""How long an export from a federation waits for a sign of a successor. Its Subscriber checks several times in it."""
 
 
 class Export:
@@ -140,11 +139,11 @@ class Export:
 
     def _check_successor(self, subscriber: Subscriber[Any]) -> None:
         """Raises Fenced if another process has taken over the id. It got its grant before it fenced the producer."""
+        internals = StreamInternals(subscriber)
         if self.settings.federation is not None:
-            subscriber._rest(_SUCCESSOR_S)
-            return
-        with subscriber._guard:
-            subscriber._session.check_successor()
+            internals.check()
+        with internals.guard:
+            internals.source.check_successor()
 
     def _count_expiry(self) -> None:
         """A source transaction may never fit into the timeout. Any other export's transactions are short."""

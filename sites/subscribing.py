@@ -1,0 +1,221 @@
+"""The source of `Subscriber(federation=...)`."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from totalorder.errors import Defect, Error, Fenced, SettingsError, SubscriptionEnded
+from totalorder.sites.consumer import FederationMetrics, FederationSource
+from totalorder.sites.core.merge import Delivery, Lane
+from totalorder.sites.core.position import FederationPosition
+from totalorder.sites.core.schedule import Topics, topic_names
+from totalorder.sites.events import is_from, last_delivery
+from totalorder.sites.session.directory import WAIT_S
+from totalorder.sites.session.links import SiteClient
+from totalorder.sites.session.receipts import SiteReceipts
+from totalorder.sites.session.subscription import Subscription
+from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
+from totalorder.subscriber.api.dead_letter import DeadLetterWriter
+from totalorder.subscriber.api.source import Delivered, SubscriptionSource
+from totalorder.subscriber.event import Event
+from totalorder.subscriber.monitoring.monitor import Changed, Granted
+from totalorder.subscriber.options import Options
+from totalorder.subscriber.validation import check_name
+
+_STAMP_WAIT_S = 10.0
+"""How long a live event waits for its stamp before it is parked without one."""
+_SUCCESSOR_S = 2.0
+"""How long `check_successor` waits for a sign of one. The subscription checks several times in it."""
+_MOST_ID_CHARS = 80
+"""This leaves room for the name that receipts give the id."""
+
+
+class FederationSubscriptionSource(FederationSource, SubscriptionSource):
+    """Delivers the events of several sites to a subscriber id, in the federation's order."""
+
+    def __init__(self, options: Options, guard: CallGuard) -> None:
+        super().__init__(options)
+        chosen, store, self._guard = self._topics_of(options.topics), options.positions, guard
+        check_name(options.id, self.name)
+        if len(options.id) > _MOST_ID_CHARS:
+            raise SettingsError(f"Subscriber id too long: the limit is {_MOST_ID_CHARS} characters with federation=")
+        self._check_place("start", options.start, "saved", "now", "earliest")
+        if store is not None and options.late_limits:
+            raise SettingsError(
+                "Not available with positions=: max_wait_ms and max_buffered_events",
+                remedy="A store needs the events in their order. Leave out one of them",
+            )
+        self._nonce, self.subscription = options.nonce, Subscription(self.stream, options)
+        self._drain_ms: int | None = None
+        try:
+            self.subscription.start(chosen)
+        except BaseException:
+            self.stream.close()
+            raise
+        process = self.subscription.ownership.process, self.subscription.restart
+        self._receipts = SiteReceipts(self._federation, self.links, options.id, *process) if options.receipts else None
+        self._in_force = self.stream.merge.schedule[0].topics
+        """The topics that `on_change` was last given."""
+        self._report_grant()
+
+    def _report_grant(self) -> None:
+        generation = self.subscription.ownership.process.generation
+        self.news.append(Granted(g=0, topics=topic_names(self.subscription.topics), generation=generation))
+
+    # --- events -------------------------------------------------------------------------------------------------------
+
+    def _peek(self) -> Lane | None:
+        if self._receipts is not None:
+            self._receipts.send()
+        lane, merge = self.subscription.peek(), self.stream.merge
+        if (topics := merge.schedule[0].topics) is not self._in_force:
+            if topics != self._in_force:
+                self.news.append(Changed(g=0, topics=topic_names(topics)))
+            self._in_force = topics
+        if self.is_draining and not self.is_stopped:
+            if self._drain_ms is None:
+                self._drain_ms = max(self.stream.newest(merge.lanes).values(), default=0)
+                return None
+            if self._drain_ms <= merge.complete_ms or (lane is not None and lane.next_ms > self._drain_ms):
+                self.is_stopped = True
+        return None if self.is_paused or (self.is_draining and self.is_stopped) else lane
+
+    def _take(self, lane: Lane) -> tuple[Delivery, bool]:
+        return self.subscription.take(lane)
+
+    def _note(self, delivery: Delivery, *, is_redelivered: bool) -> None:
+        self.subscription.last_delivered = self._delivered
+        if self._receipts is not None:
+            flags = {"is_late": delivery.is_late, "is_redelivered": is_redelivered}
+            self._receipts.note(delivery.site, delivery.item, self._delivered, **flags)
+
+    def rest(self, timeout_s: float) -> None:
+        """See SubscriptionSource."""
+        self._notify_listeners()
+        self.subscription.peek()
+        self.stream.wait(timeout_s)
+
+    def check_successor(self) -> None:
+        """See SubscriptionSource."""
+        deadline = self.clock() + _SUCCESSOR_S
+        while not self.is_stopped and (left_s := deadline - self.clock()) > 0:
+            self.rest(min(left_s, WAIT_S))
+
+    # --- acknowledgements ---------------------------------------------------------------------------------------------
+
+    def has_delivered(self, item: Delivered) -> bool:
+        """See SubscriptionSource."""
+        return is_from(item, self._nonce)
+
+    def acknowledge(self, item: Delivered) -> None:
+        """See SubscriptionSource."""
+        self.write_position(None, item)
+
+    def write_position(self, connection: Any, item: Delivered) -> None:
+        """See SubscriptionSource."""
+        self.subscription.acknowledge(item.sequence, last_delivery(item), connection)
+
+    def position_after(self, event: Any) -> FederationPosition:
+        """See SubscriptionSource."""
+        return last_delivery(event).position
+
+    def save(self) -> None:
+        """See SubscriptionSource."""
+        self.subscription.save()
+
+    def open_dead_letters(self, topic: str) -> None:
+        """See SubscriptionSource. Each site holds its own dead letters, so they can be replayed there."""
+        self.stream.directory.gather(
+            self.stream.merge.lanes, partial(self._writer, topic), self.options.start_timeout_s
+        )
+        self._dead_letters = topic
+
+    def _writer(self, topic: str, site: str, client: SiteClient) -> DeadLetterWriter:
+        """Check the dead-letter topic at a site, and return its writer. This runs in the site's thread."""
+        options, read = self.options, self.stream.merge.topics.get(site, frozenset())
+        writer = DeadLetterWriter(
+            client.transport, domain=self._domains[site], id=options.id, wall_clock=options.wall_clock
+        )
+        try:
+            writer.open(topic, read.__contains__)
+        except SettingsError as error:
+            raise SettingsError(f"{error.what}, at site {site!r}", remedy=error.remedy) from None
+        return writer
+
+    def unpark(self, event: Any) -> None:
+        """See SubscriptionSource."""
+
+        def write(site: str, client: SiteClient) -> None:
+            self._writer(self._dead_letters, site, client).unpark(event)
+
+        self.stream.directory.gather([event.site], write, self.options.outage_timeout_s, skips=False)
+
+    def park(self, event: Any, error: Exception, attempts: int) -> str:
+        """See SubscriptionSource."""
+        site, stamp, deadline = event.site, last_delivery(event).item.stamp, self.clock() + _STAMP_WAIT_S
+        while stamp is not None and not stamp.is_settled and self.clock() < deadline:
+            self.rest(WAIT_S)
+        if not event.is_stamped:
+            event = Event._make(event)._replace(g=stamp.g if stamp else 0, n=stamp.n if stamp else 0)
+
+        def write(site: str, client: SiteClient) -> str:
+            return self._writer(self._dead_letters, site, client).park(event, error, attempts)
+
+        return f"{site}/{self.stream.directory.gather([site], write, self.options.outage_timeout_s, skips=False)[site]}"
+
+    # --- the subscription ---------------------------------------------------------------------------------------------
+
+    def choose(self, topics: Iterable[str] | None, pattern: str | None) -> Topics:
+        """See SubscriptionSource."""
+        if pattern is not None:
+            raise SettingsError("Not available with federation=: pattern", remedy="List the topics")
+        if not self.subscription.topics:
+            raise SubscriptionEnded("Subscription ended: this process unsubscribed", remedy="Create a new Subscriber")
+        return self._topics_of(topics)
+
+    def subscribe(self, choice: Topics) -> None:
+        """Replace the topics at one time for all sites."""
+        self.stream.directory.refresh(self.stream.merge.lanes, self.options.start_timeout_s)
+        with self._guard.sparing():
+            self.subscription.check_change(choice)
+        self.subscription.change(choice)
+        if choice:
+            self._report_grant()
+
+    def unsubscribe(self, *, drain: bool) -> None:
+        """See SubscriptionSource."""
+        if not drain:
+            self.subscription.abandon()
+            self._in_force = {}
+        elif self.subscription.topics:
+            self.subscribe({})
+
+    def requested_topics(self) -> set[str]:
+        """See SubscriptionSource."""
+        return set(topic_names(self.subscription.topics))
+
+    def expand(self, topic: str) -> set[str]:
+        """See SubscriptionSource. A name without a site stands for that topic at every site."""
+        return set(topic_names(self._topics_of([topic])))
+
+    # --- state --------------------------------------------------------------------------------------------------------
+
+    @property
+    def position(self) -> FederationPosition:
+        """See Subscriber. With `live=True` it is at the end of the last slice that is fully acknowledged."""
+        return self.subscription.position
+
+    def metrics(self) -> FederationMetrics:
+        """See Source."""
+        unacknowledged = self._delivered - self.subscription.acknowledged
+        generation = self.subscription.ownership.process.generation
+        return replace(super().metrics(), unacknowledged=unacknowledged, generation=generation)
+
+    def close(self, failure: Error | None) -> None:
+        """See Source."""
+        if self._receipts is not None:
+            with suppress(Error):
+                self._receipts.finish(waits=failure is None)
+        self.subscription.close(saves=not isinstance(failure, Fenced | Interrupted | Defect))
