@@ -71,11 +71,14 @@ def prepare(*, local: bool) -> None:
 
 
 def leave_out(names: Iterable[str]) -> None:
-    """Removes variables from the environment, and logs the names of those that differed from this installation's."""
+    """Removes the variables that differ from this installation's values, and logs their names.
+
+    The others stay, because a thread that lists the environment fails if a variable disappears meanwhile.
+    """
     home = str(spark_home())
     own = {"SPARK_HOME": home, "PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
-    left_out = {name: os.environ.pop(name) for name in names if name in os.environ}
-    foreign = sorted(name for name, value in left_out.items() if value and value != own.get(name))
+    differing = [name for name in names if os.environ.get(name) not in (None, own.get(name))]
+    foreign = sorted(name for name in differing if os.environ.pop(name, None))
     if foreign:
         structlog.get_logger().warning("ignoring environment variables", variables=", ".join(foreign), spark=home)
 

@@ -209,3 +209,12 @@ def test_a_java_that_does_not_start_is_told_in_its_own_words() -> None:
     )
     assert "EnvironmentProblem: Spark's JVM did not start:" in found.stderr
     assert "Error opening zip file or JAR manifest missing : /nonexistent.jar" in found.stderr
+
+
+def test_a_second_start_removes_no_variable_that_another_thread_may_be_listing(clean: pytest.MonkeyPatch) -> None:
+    installation.prepare(local=True)
+    removed = []
+    with clean.context() as patch:
+        patch.setattr(os, "unsetenv", removed.append)
+        installation.prepare(local=True)
+    assert removed == []
