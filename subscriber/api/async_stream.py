@@ -25,6 +25,7 @@ T = TypeVar("T")
 S = TypeVar("S", bound="Subscriber[Any] | Reader[Any]")
 SLICE_S = 0.1
 """The longest that the worker thread waits for events at a time, and so the longest that it delays other calls."""
+_TURN_S = 0.002
 
 
 def with_arguments_of(
@@ -55,6 +56,7 @@ class AsyncStream(Generic[S, Handed]):
         self._closed = self._stopped = self._held = self._taking = False
         self._slice: asyncio.Future[EventBatch[Handed]] | None = None
         """The poll that the thread is running, or has finished for a cancelled call."""
+        self._yield_at = math.inf
         self._kept: deque[EventBatch[Handed]] = deque()
         """Events that the thread has taken and the application has not received yet."""
 
@@ -186,10 +188,14 @@ class AsyncStream(Generic[S, Handed]):
         return is_open and self._loop is asyncio.get_running_loop()
 
     def _at_once(self) -> Handed | None:
-        """Return a buffered event directly, for up to 1 ms after the thread's last one. Then other tasks get to run."""
+        """Return a buffered event directly, for up to `_TURN_S` after the thread's last one. Then other tasks run."""
         if self._taking or self._kept or self._slice is not None or not self._is_free:
             return None
-        item: Handed | None = self._started._poll(None)
+        now = self._clock()
+        self._yield_at = min(self._yield_at, now + _TURN_S)
+        item: Handed | None = self._started._poll(None) if now < self._yield_at else None
+        if item is None:
+            self._yield_at = math.inf
         return item
 
     async def _take(

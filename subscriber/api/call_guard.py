@@ -2,9 +2,10 @@
 
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
+from typing import TypeVar
 
 from totalorder.defects import defect_in
 from totalorder.errors import Defect, Error, SettingsError
@@ -17,6 +18,9 @@ class Misused(Error):
 
 class Interrupted(Error):
     """An exception interrupted a call and may have left the state inconsistent."""
+
+
+T = TypeVar("T")
 
 
 class _Here:
@@ -43,7 +47,8 @@ class CallGuard:
         self._kind, self._goes_on = kind, goes_on
         self.failure: Error | None = None
         self._spared: Error | None = None
-        self._one_call = threading.Lock()
+        self._vacancy = [None]
+        """It is empty during a call. Taking its item is atomic, and much cheaper than taking a lock."""
         self._thread = 0
         self._process = _Here.id
 
@@ -53,9 +58,30 @@ class CallGuard:
         return self._process != _Here.id
 
     def __enter__(self) -> None:
-        if self._process != _Here.id or not self._one_call.acquire(False):
+        if self._process != _Here.id:
             raise self._misused()
+        try:
+            self._vacancy.pop()
+        except IndexError:
+            raise self._misused() from None
         self._thread = threading.get_ident()
+
+    def attempt(self, step: Callable[..., T], argument: object = None) -> T | None:
+        """Run a step as `with` would, at a third of its cost. Return None instead if `with` would raise, or has."""
+        if self.failure is not None or self._process != _Here.id:
+            return None
+        try:
+            self._vacancy.pop()
+        except IndexError:
+            return None
+        try:
+            self._thread = threading.get_ident()
+            result = step() if argument is None else step(argument)
+        except BaseException as error:
+            self.__exit__(type(error), error, None)
+            raise
+        self._vacancy.append(None)
+        return result
 
     def _misused(self) -> Misused:
         if self.is_forked:
@@ -84,7 +110,7 @@ class CallGuard:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._one_call.release()
+        self._vacancy.append(None)
         if error is None:
             return
         defect = self._defect(error)

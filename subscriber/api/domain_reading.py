@@ -153,6 +153,11 @@ class LiveReadingSource(StampedReadingSource):
         return bool(self.live.available)
 
     @property
+    def frontier(self) -> Position:
+        """See Reader. The session's own does not cover the prepared events that were just taken."""
+        return self.session.origin.at(max(self.session.frontier_g, self.session.delivered_g))
+
+    @property
     def live_frontier(self) -> LivePosition | None:
         """See Reader."""
         return None if (place := self.live.frontier) is None else place.position(self.session.origin)
@@ -160,7 +165,7 @@ class LiveReadingSource(StampedReadingSource):
     @property
     def progress(self) -> object:
         """See Source."""
-        return self.session.frontier_g, self.live.frontier
+        return self.live.frontier, self.session.frontier_g
 
     def metrics(self) -> Metrics:
         """See Source."""

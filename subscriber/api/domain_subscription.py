@@ -300,6 +300,8 @@ class LiveSubscriptionSource(StampedSubscriptionSource):
 
     def _open_feed(self) -> LiveSubscription:
         self.live = LiveSubscription(self.session, self._connect_live(), self.options)
+        if self.selection is None and self.options.positions is None:
+            self.acknowledge_at_once = self.live.acknowledge_newest
         return self.live
 
     def drain(self) -> None:

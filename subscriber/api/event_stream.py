@@ -89,17 +89,17 @@ class EventStream(ABC, Generic[Handed]):
             WireError: A record in the domain's own topics is malformed.
             Defect: An internal invariant of totalorder failed.
         """
-        check_timeout(timeout_s)
+        if timeout_s is not ITERATE_S:
+            check_timeout(timeout_s)
         return self._poll(timeout_s)  # type: ignore[no-any-return]
 
     def _poll(self, timeout_s: float | None) -> Any:
         """Return the next item. With None as the timeout, return it only if that needs no I/O and no callback."""
-        self._check()
-        source, found = self._source, None
-        if source.has_fast_path:
-            with self._guard:
-                found = source.take_at_once()
-        item = self._await(source.take, timeout_s) if found is None and timeout_s is not None else found
+        source = self._source
+        item = self._guard.attempt(source.take_at_once) if source.has_fast_path and not self._closed else None
+        if item is None:
+            self._check()
+            item = None if timeout_s is None else self._await(source.take, timeout_s)
         return item if self._deserializer is None else with_payload(item, self._deserializer)
 
     def _poll_batch(self, max_events: int, timeout_s: float, *, progress: bool = False) -> EventBatch[Handed]:

@@ -241,6 +241,15 @@ class Subscriber(EventStream[Handed]):
                 Nothing is acknowledged, and this Subscriber remains usable.
             Error: The argument is not an event.
         """
+        at_once = self._source.acknowledge_at_once
+        if (
+            at_once
+            and within is None
+            and event is not None
+            and not self._closed
+            and self._guard.attempt(at_once, event)
+        ):
+            return
         self._check()
         if not isinstance(event, _ACKNOWLEDGED):
             raise Error(

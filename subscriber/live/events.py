@@ -151,11 +151,9 @@ class LivePart(NamedTuple):
 
     def made(self, rows: range) -> Iterator[LiveEvent]:
         """Build some of the events."""
-        fields = self.events[rows.start : rows.stop].fields()
-        places = (
-            repeat(None) if self.places is None else self.places.of(rows.start, list(zip(*fields[2:5], strict=True)))
-        )
-        tags = ["redelivered" if row < self.redelivered else None for row in rows]
+        fields = self.events[some := slice(rows.start, rows.stop)].fields()
+        places = repeat(None) if self.places is None else self.places.of(some, zip(*fields[2:5], strict=True))
+        tags = chain(repeat("redelivered", self.redelivered - rows.start), repeat(None))
         rest = repeat(None), repeat(None), places, tags, count(self.first + rows.start), repeat(self.origin)
         return map(tuple.__new__, repeat(LiveEvent), zip(*fields, *rest, strict=False))
 

@@ -34,6 +34,15 @@ def greatest(keys: Ints) -> Key:
     return key_in(keys[0].tolist()) if len(keys) else ()
 
 
+def are_ascending(keys: Ints) -> bool:
+    """Return whether every key is wholly known, and greater than the one before it."""
+    is_greater = keys[1:, OFFSET] > keys[:-1, OFFSET]
+    for column in (PARTITION, RANK, TAU, TIME):
+        later, earlier = keys[1:, column], keys[:-1, column]
+        is_greater = (later > earlier) | ((later == earlier) & is_greater)
+    return bool(is_greater.all() and (keys[:, RANK] != UNKNOWN).all())
+
+
 class StampedKeys:
     """Finds the keys of stamped events, which must be passed in their order.
 

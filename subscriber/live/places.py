@@ -1,5 +1,7 @@
 """Gives each item of live delivery its LivePosition. An event carries only the numbers, until it is asked for one."""
 
+from collections.abc import Iterable
+from itertools import repeat
 from typing import NamedTuple
 
 from totalorder.kafka.block import Ints
@@ -46,7 +48,7 @@ Located = tuple[str, int, int]
 def _stamped(before: Key, g: int, record: Located, key: Key) -> Place:
     """Return the place of an event that its stamp delivered. Its key is the greater of `before` and `key`."""
     if len(key) > 1 and key > before:
-        return tuple.__new__(Place, (g, "k", key, record, None))  # the usual case, without a call of Python code
+        return Place(g, "k", key, record, None)
     if key and key[0] >= before[0]:
         return Place(g, "s", max(before, key[:1]), record, None)
     return Place(g, "b", before, record, None)
@@ -58,10 +60,15 @@ class StampedPlaces(NamedTuple):
     before: Key
     g: Ints
     keys: Ints
+    are_ascending: bool
 
-    def of(self, start: int, records: list[Located]) -> list[Place]:
-        """Return the places of these events, of which the first is number `start`."""
-        found, rows, before = [], slice(start, start + len(records)), max(self.before, greatest(self.keys[:start]))
+    def of(self, rows: slice, records: Iterable[Located]) -> Iterable[Place]:
+        """Return the places of some of the events."""
+        if self.are_ascending and tuple(self.keys[0].tolist()) > self.before:
+            keys = zip(*self.keys[rows].T.tolist(), strict=True)
+            fields = zip(self.g[rows].tolist(), repeat("k"), keys, records, repeat(None))
+            return map(tuple.__new__, repeat(Place), fields)  # the usual case, without a call of Python code
+        found, before = [], max(self.before, greatest(self.keys[: rows.start]))
         for g, record, row in zip(self.g[rows].tolist(), records, self.keys[rows].tolist(), strict=True):
             found.append(place := _stamped(before, g, record, key_in(row)))
             before = place.key
@@ -79,13 +86,13 @@ class LivePlaces(NamedTuple):
     last_g: Ints
     keys: Ints
 
-    def of(self, start: int, records: list[Located]) -> list[Place]:
+    def of(self, rows: slice, records: Iterable[Located]) -> Iterable[Place]:
         """See StampedPlaces."""
-        (g, scope, prefix, earlier), rows = self[:4], slice(start, start + len(records))
+        g, scope, prefix, earlier = self[:4]
         each = zip(self.keys[rows].tolist(), records, self.last_g[rows].tolist(), self.checksums[rows], strict=True)
         return [
             Place(g, "e", tuple(key), record, (max(events, last_g - g), events, scope, checksum, prefix))
-            for events, (key, record, last_g, checksum) in enumerate(each, earlier + start + 1)
+            for events, (key, record, last_g, checksum) in enumerate(each, earlier + rows.start + 1)
         ]
 
 
@@ -128,11 +135,9 @@ class Places:
         self.last = _stamped(self.last.key, g, record, key)
         return self.last
 
-    def stamped_block(self, events: EventColumns, g: Ints, keys: Ints) -> StampedPlaces:
-        """Do the same for a block."""
-        places = StampedPlaces(self.last.key, g, keys)
-        (self.last,) = places.of(len(events) - 1, [_last_record(events)])
-        return places
+    def stamped_block(self, events: EventColumns, places: StampedPlaces) -> None:
+        """Note that the places of a block were issued."""
+        (self.last,) = places.of(slice(len(events) - 1, None), [_last_record(events)])
 
     def progress(self, time_ms: int | None, unstamped: tuple[str, int, int] | None, last_g: int) -> Place:
         """Return the furthest place through which everything is delivered.

@@ -18,10 +18,11 @@ from totalorder.subscriber.event import Event, Lost, place
 from totalorder.subscriber.live.checkpoints import CheckpointQueue
 from totalorder.subscriber.live.events import LateLost, LiveEvent, LivePart, live_batch
 from totalorder.subscriber.live.feed import LiveFeed
-from totalorder.subscriber.live.keys import key_in, unknown_keys
+from totalorder.subscriber.live.keys import are_ascending, key_in, unknown_keys
 from totalorder.subscriber.live.ledger import Ledger, place_of
 from totalorder.subscriber.live.machine import LiveMachine
-from totalorder.subscriber.live.places import Located, Place, Places
+from totalorder.subscriber.live.places import Located, Place, Places, StampedPlaces
+from totalorder.subscriber.live.prepared import PreparedEvents
 from totalorder.subscriber.live_position import Key, LiveMismatch
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
@@ -39,7 +40,7 @@ _STAMPS_LEAD_S = 1.0
 _MOST_POLLS = 50
 _BACKLOG, _BACKLOG_S = 5, 0.05
 """With stamps for this many times `max_buffered` undelivered events, only they deliver, for at least this long."""
-_AT_ONCE_S = 0.001
+_AT_ONCE_S = 0.02
 """For this long after a delivery, the next ones need no check for periodic work."""
 _LOG_WAIT_S, _LOG_PAUSE_S = 2.0, 30.0
 """How long a stamped event waits for its slice, and how long none waits after that has failed."""
@@ -92,6 +93,10 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._backlog_until = self._at_once_until = -math.inf
         self._keyed, self._keys = range(0), unknown_keys(0)
         """The stamped session's delivery numbers of some ready events, and their sort keys."""
+        self._are_ascending = False
+        self._prepared = PreparedEvents()
+        self._newest: Event | None = None
+        """The last event that `at_once` has returned."""
         self._waiting: tuple[int | None, float] = None, math.inf
         """The slice whose records are awaited, and when to warn about it."""
         self._is_bound_reported = False
@@ -120,6 +125,10 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Return the g up to which events may be delivered without another reservation."""
         return MAX_COUNT
 
+    def _stamped_g_limit(self) -> int:
+        """Return the g up to which stamped events need neither a reservation nor a callback."""
+        return MAX_COUNT
+
     def _tag(self) -> Tag | None:
         """Return the tag of a live event."""
         return None
@@ -146,12 +155,12 @@ class LiveSession(Observer, ABC, Generic[S]):
     @property
     def last_delivered(self) -> int:
         """The number of the last delivery to the application."""
-        return self.ledger.last_delivered
+        return self.ledger.last_delivered + self._prepared.taken
 
     @property
     def available(self) -> int:
         """The number of items that can be delivered without waiting, or a lower bound if that is not 0."""
-        return len(self._stamped.ready) or (len(self.machine) if self._is_live() else 0)
+        return len(self._stamped.ready) - self._prepared.taken or (len(self.machine) if self._is_live() else 0)
 
     @property
     def frontier(self) -> Place | None:
@@ -161,8 +170,12 @@ class LiveSession(Observer, ABC, Generic[S]):
         """
         if not self._has_places:
             return None
+        self.record_taken()
         time_ms, unstamped, bound = self.machine.progress if self._is_live() else (None, None, 0)
-        return self._places.progress(time_ms, unstamped, bound + self._checkpoints.leases)
+        before, found = self._places.last, self._places.progress(time_ms, unstamped, bound + self._checkpoints.leases)
+        if found.key != before.key:
+            self._prepared = PreparedEvents()  # their places start from the earlier key
+        return found
 
     def _is_live(self) -> bool:
         unconfirmed = self.ledger.pending
@@ -173,11 +186,13 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def tick(self) -> None:
         """Read the stamps if that is overdue because the application always finds an event ready."""
+        self.record_taken()
         if self._clock() >= self._confirm_at + _OVERDUE_S and self.available:
             self._read_stamps(0.0)
 
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
+        self.record_taken()
         now, self._at_once_until = self._clock(), -math.inf
         if not self._feed.is_open:
             self._confirm()
@@ -281,6 +296,7 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def _confirm(self) -> None:
         """Match the stamped events with the live deliveries. Afterwards, what is ready is new to the application."""
+        self.record_taken()
         ready, ledger = self._stamped.ready, self.ledger
         removed: dict[Source, int] = {}
         while ready and ledger.pending:
@@ -383,11 +399,15 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def deliver_next(self) -> Event | Lost | None:
         """Return the next item, or None if there is none, Kafka is unreachable or a callback must run first."""
+        if (event := self._take_prepared()) is not None:
+            return event
+        self.record_taken()
         if not self._stamped.ready and self.available and not self._is_reserved():
             return None
         self._at_once_until = self._clock() + _AT_ONCE_S
         if self._stamped.ready:
-            return self._deliver_stamped()
+            self._prepare()
+            return self._take_prepared() or self._deliver_stamped()
         if not self.available:
             return None
         return self._deliver_live(self._tag())
@@ -396,19 +416,43 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Fast path: return the next event if that needs no I/O and no periodic work. See Session.at_once."""
         if self.held or self._clock() >= self._at_once_until:
             return None
-        ready = self._stamped.ready
-        if not isinstance(event := ready.made, Event):
-            is_free = not ready and len(self.machine) and self._is_live() and self._is_next_free()
-            return self._deliver_live(self._tag()) if is_free else None
-        if event.sequence + 1 not in self._keyed or self.ledger.pending:  # The last one may empty the queue.
+        event = self._take_prepared()
+        if event is None and not self._stamped.ready and len(self.machine) and self._is_live() and self._is_next_free():
+            event = self._deliver_live(self._tag())
+        self._newest = event
+        return event
+
+    def _prepare(self) -> None:
+        """Allow `_take_prepared` for the next stamped events that need no checks. The last ready one always does."""
+        ready, prepared, first = self._stamped.ready, self._prepared, self.ledger.last_delivered + 1
+        if not self._has_places or self.ledger.pending or len(ready) == 1 or self._lacks_slice():
+            return
+        if (block := ready.block(len(ready) - 1)) is None:
+            return
+        if not prepared.count_from(block, first):
+            if self._reached and block.columns.are_below(self._reached).any():
+                return
+            self._find_keys()
+            block = block.part(0, min(len(block), self._keyed.stop - block.first))
+            prepared.fill(block, self._part_of(block, first))
+        free = int(block.rows.g.searchsorted(self._stamped_g_limit(), side="right"))
+        prepared.allowed = min(free, prepared.count_from(block, first), self.ledger.room)
+
+    def _take_prepared(self) -> Event | None:
+        prepared = self._prepared
+        if prepared.taken >= prepared.allowed:
             return None
-        source, g = tuple.__new__(Source, event[1:4]), event.g
-        if event.offset < self._reached.get(source, 0) or self._stamped.at_once() is None:
-            return None
-        sequence = self.ledger.deliver_stamped(event)
-        self._places.passed(g)
-        self.machine.delivered({source: event.offset + 1}, g)
-        return LiveEvent.without_stamp(event, sequence, self._place_of(event))
+        event, self._stamped.delivered_g = next(prepared.events)
+        prepared.taken += 1
+        return event
+
+    def record_taken(self) -> None:
+        """Record the prepared events that the application has taken. Call it before using the stamped session."""
+        if self._prepared.allowed and (count := self._prepared.stop()):
+            block = self._stamped.ready.block(count)
+            assert block is not None, "prepared events have left the ready queue"
+            self._stamped.confirm_block(count)
+            self._record_block(block)
 
     def _deliver_live(self, tag: Tag | None) -> LiveEvent:
         last_g, is_late = self.machine.g_bound + self._checkpoints.leases, self.machine.is_next_late
@@ -453,6 +497,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         if self._clock() >= self._seek_slices_at:
             events = events[: max(1, self.machine.count_read(events))]
         self._keyed, self._keys = range(block.first, block.first + len(events)), self.machine.keys_of(events)
+        self._are_ascending = are_ascending(self._keys)
 
     def _place_of(self, event: Event) -> Place | None:
         if not self._has_places:
@@ -498,6 +543,7 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def deliver_batch(self, most: int) -> EventBatch[Any]:
         """Return up to `most` items. As in any batch, losses come first."""
+        self.record_taken()
         lost: list[Lost] = []
         pieces: list[LivePart | Event] = []
         ready = self._stamped.ready
@@ -550,16 +596,26 @@ class LiveSession(Observer, ABC, Generic[S]):
         most = min(len(block), self._keyed.stop - block.first) if self._has_places else len(block)
         if not (count := len(self._stamped.deliver_batch(most))):
             return None
-        block, start, places = block.part(0, count), block.first - self._keyed.start, None
-        events, g, first = block.columns, block.rows.g, self.ledger.deliver_block(block)
-        if self._has_places:
-            places = self._places.stamped_block(events, g, self._keys[start : start + count])
-        self._pass_block(block)
-        self._stamps_lead_until = self._clock() + _STAMPS_LEAD_S
+        part = self._record_block(block.part(0, count))
         if not self._stamped.ready:
             self._confirm()
+        return part
+
+    def _part_of(self, block: Deliveries, first: int) -> LivePart:
+        """Return the next stamped events, whose keys have been found, with delivery numbers from `first`."""
+        g, start = block.rows.g, block.first - self._keyed.start
+        places = StampedPlaces(self._places.last.key, g, self._keys[start : start + len(g)], self._are_ascending)
         redelivered = int(g.searchsorted(block.delivered_through, side="right"))
-        return LivePart(events, first, redelivered, places, self._stamped.ready.origin)
+        origin = self._stamped.ready.origin
+        return LivePart(block.columns, first, redelivered, places if self._has_places else None, origin)
+
+    def _record_block(self, block: Deliveries) -> LivePart:
+        part = self._part_of(block, self.ledger.deliver_block(block))
+        if isinstance(part.places, StampedPlaces):
+            self._places.stamped_block(part.events, part.places)
+        self._pass_block(block)
+        self._stamps_lead_until = self._clock() + _STAMPS_LEAD_S
+        return part
 
     def _is_next_free(self) -> bool:
         """Return whether the next item can be delivered without a request or a callback."""

@@ -136,8 +136,11 @@ class LiveSubscription(LiveSession[Session]):
         stamped = self._stamped
         if not stamped.ready:
             return self._needed_g <= stamped.allowed_g
-        through = stamped.reporter.through
-        return stamped.ready.first_g <= min(stamped.allowed_g, MAX_COUNT if through is None else through)
+        return stamped.ready.first_g <= self._stamped_g_limit()
+
+    def _stamped_g_limit(self) -> int:
+        through = self._stamped.reporter.through
+        return min(self._stamped.allowed_g, MAX_COUNT if through is None else through)
 
     def _g_limit(self) -> int:
         return self._stamped.allowed_g
@@ -165,6 +168,7 @@ class LiveSubscription(LiveSession[Session]):
 
     def tick(self) -> None:
         """See Session."""
+        self.record_taken()
         self._stamped.tick()
         self._confirm()
         super().tick()
@@ -175,17 +179,27 @@ class LiveSubscription(LiveSession[Session]):
         """Acknowledge everything up to delivery number `sequence`. It is saved once its stamps have arrived."""
         self.ledger.acknowledge(sequence)
 
+    def acknowledge_newest(self, item: Event) -> bool:
+        """Acknowledge the last event of `at_once`, which needs no checks. Return False for anything else."""
+        if item is not self._newest:
+            return False
+        if (sequence := item.sequence) > self.ledger.acknowledged:
+            self.ledger.acknowledged = sequence
+        return True
+
     def acknowledge_filtered(self) -> None:
         """Acknowledge everything delivered so far."""
         self.ledger.acknowledge(self.last_delivered)
 
     def pass_acknowledgements(self) -> None:
         """Pass the acknowledgements of confirmed deliveries to the stamped session, which saves them when due."""
+        self.record_taken()
         if self._stamped.stored is None and (sequence := self.ledger.take_acknowledged()):
             self._stamped.acknowledge_soon(sequence)
 
     def _confirm_committed(self, sequence: int) -> tuple[int, int | None]:
         """See StoreSync.confirm."""
+        self.record_taken()
         ledger = self.ledger
         ledger.acknowledge(sequence)
         is_confirmed = not ledger.unconfirmed or ledger.unconfirmed.head.sequence > sequence
@@ -228,6 +242,7 @@ class LiveSubscription(LiveSession[Session]):
 
     def stamped_copy(self, event: Event) -> Event:
         """Return an unacknowledged event with its `g` and `n`, after waiting for them. They are 0 if it has none."""
+        self.record_taken()
         if self.ledger.stamp_of(event.sequence) is None:
             self.settle()
         g, n = self.ledger.stamp_of(event.sequence) or (0, 0)
@@ -238,10 +253,10 @@ class LiveSubscription(LiveSession[Session]):
         ledger, unconfirmed = self.ledger, self.ledger.pending
         return replace(
             metrics,
-            delivered=ledger.last_delivered - metrics.filtered,
-            unacknowledged=ledger.last_delivered - ledger.acknowledged,
+            delivered=self.last_delivered - metrics.filtered,
+            unacknowledged=self.last_delivered - ledger.acknowledged,
             ready=self.available,
-            lag_events=max(self.available, metrics.lag_events - unconfirmed),
+            lag_events=max(self.available, metrics.lag_events - unconfirmed - self._prepared.taken),
             lag_s=self.machine.buffers.age_s(now_s) if unconfirmed else metrics.lag_s,
             live=self.delivered_live,
             unconfirmed=unconfirmed,
@@ -253,6 +268,7 @@ class LiveSubscription(LiveSession[Session]):
         """Close both sessions. With `wait`, first wait a while for the stamps of the last deliveries."""
         with closing(self._feed):
             try:
+                self.record_taken()
                 if wait and self.ledger.pending:
                     self._wait_for_last()
             except Fenced:

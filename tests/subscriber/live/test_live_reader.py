@@ -4,8 +4,11 @@ import pytest
 from live_delivery.domain import LiveSimulation, drain, values
 
 from totalorder.kafka.transport import Partition
+from totalorder.relay.core.spans import EventEntry
+from totalorder.relay.live.chunks import LiveChunker
 from totalorder.sequencer import slice_author
 from totalorder.sequencer.wire.slices import log as slice_log
+from totalorder.sites.core.stamps import AwaitedStamps
 from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber import Event, LiveEvent
 
@@ -105,3 +108,25 @@ def test_events_older_than_the_log_have_time_zero(sim):
     assert len(times) == len(sim.stamped_values())
     assert times == sorted(times)
     assert times[0] == 0 < times[-1]
+
+
+def test_timed_runs_have_the_keys_of_live_positions(sim):
+    sim.running = False
+    reader, plain = sim.reader(kind=TimedReader), sim.reader()
+    publish(sim, 12)
+    items = [item for _ in range(40) for run in reader.poll_runs(0.05, 5) for item in run.items(AwaitedStamps())]
+    assert len(items) == 8
+    assert [item.within for item in items] == [(*e.position.key, e.position.record[0]) for e in drain(plain)]
+
+
+def test_relay_spans_are_the_same_from_events_and_from_positions(sim):
+    publish(sim, 40)
+    sim.kafka.trim(sim.slices, 10)
+    sim.running = False
+    publish(sim, 9)
+    events, fast, plain = drain(sim.reader()), LiveChunker(0), LiveChunker(0)
+    assert {event.position.kind for event in events} >= set("bke")
+    for event in events:
+        fast.add_events([event])
+        plain.add(event.position, EventEntry(0, event.topic, 0, *event[1:9]))
+        assert fast.take() == plain.take()
