@@ -4,8 +4,8 @@ docs/reference/formats.md specifies them.
 """
 
 import json
-from collections.abc import Iterable, Sequence
-from itertools import takewhile
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import repeat, takewhile
 from typing import Any, NamedTuple
 
 from kafka.partitioner import murmur2
@@ -21,18 +21,19 @@ POSITION, SEQUENCE, SITE, LOST = "totalorder.position", "totalorder.sequence", "
 VERSION = 1
 Headers = Sequence[tuple[str, bytes | None]]
 _FEW_KEYS = 8
-ADDED_HEADERS = 5
-"""The least number of headers that an export adds to an event."""
 
 
 class Records(NamedTuple):
-    """The records of one batch, as columns of equal length. A timestamp of 0 stands for the current time."""
+    """The records of one batch, as columns of equal length. A timestamp of 0 stands for the current time.
+
+    `headers` can be read once. Its lists are built as they are needed, which keeps them in the processor's cache.
+    """
 
     value: Sequence[bytes | None] = ()
     key: Sequence[bytes | None] = ()
     partition: Sequence[int] = ()
     timestamp_ms: Sequence[int] = ()
-    headers: Sequence[list[tuple[str, Any]]] = ()
+    headers: Iterable[list[tuple[str, Any]]] = ()
     sequence: Sequence[int] = ()
 
 
@@ -48,7 +49,7 @@ def as_batch(items: Iterable[Event | Lost]) -> EventBatch[Any]:
 def records_of(batch: EventBatch[Any], first: int, place: "Placement") -> Records:
     """Returns a marker in every partition for each loss, and a record for each event, numbered from `first`."""
     numbers = range(first + len(batch.lost), first + len(batch.lost) + len(batch))
-    times = [time_ms or 1 for time_ms in batch.timestamp_ms.tolist()]
+    times = (batch.timestamp_ms + (batch.timestamp_ms == 0)).tolist()
     found = Records(batch.value, batch.key, place.of_batch(batch), times, _headers(batch, numbers), numbers)
     markers = [
         (None, None, at, 0, marker_headers(lost, number), number)
@@ -104,26 +105,36 @@ class Placement:
 def headers_of(event: Event, sequence: int) -> list[tuple[str, Any]]:
     """Returns the event's own headers, followed by those that the export adds."""
     own = (*event.headers, (SITE, site)) if (site := getattr(event, "site", None)) else event.headers
-    return _with_added(own, event.kafka_topic, event.partition, event.offset, position_text(event), sequence)
+    (added,) = _added([event.kafka_topic], [event.partition], [event.offset], [position_text(event)], [sequence])
+    return [*own, *added]
 
 
-def _headers(batch: EventBatch[Any], numbers: range) -> list[list[tuple[str, Any]]]:
+def _headers(batch: EventBatch[Any], numbers: range) -> Iterator[list[tuple[str, Any]]]:
     own: Sequence[Headers] = batch.headers
     if sites := getattr(batch, "site", None):
         own = [(*headers, (SITE, site)) for headers, site in zip(own, sites, strict=True)]
     places = batch.kafka_topic, batch.partition.tolist(), batch.offset.tolist()
-    return list(map(_with_added, own, *places, batch.position_texts(), numbers))
+    added = _added(*places, batch.position_texts(), numbers)
+    return ([*first, *last] for first, last in zip(own, added, strict=True)) if any(own) else map(list, added)
 
 
-def _with_added(own: Headers, topic: str, partition: int, offset: int, position: str, sequence: int) -> list[Any]:
-    return [
-        *own,
-        (TOPIC, topic),
-        (PARTITION, b"%d" % partition),
-        (OFFSET, b"%d" % offset),
-        (POSITION, position),
-        (SEQUENCE, b"%d" % sequence),
-    ]
+def _added(
+    topics: list[str], partitions: list[int], offsets: list[int], positions: list[str], numbers: Sequence[int]
+) -> Iterator[tuple[tuple[str, Any], ...]]:
+    by_topic = {topic: (TOPIC, topic.encode()) for topic in set(topics)}
+    by_partition = {partition: (PARTITION, b"%d" % partition) for partition in set(partitions)}
+    return zip(
+        map(by_topic.__getitem__, topics),
+        map(by_partition.__getitem__, partitions),
+        zip(repeat(OFFSET), _decimals(offsets)),
+        zip(repeat(POSITION), positions),
+        zip(repeat(SEQUENCE), _decimals(numbers)),
+        strict=True,
+    )
+
+
+def _decimals(numbers: Sequence[int]) -> list[bytes]:
+    return (b"%d " * len(numbers) % tuple(numbers)).split()
 
 
 def marker_headers(lost: Lost, sequence: int) -> list[tuple[str, Any]]:

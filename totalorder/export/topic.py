@@ -1,9 +1,10 @@
 """`OrderedTopic`: writes batches of events to an ordered topic, in transactions that also save its state."""
 
 import time
+from collections import Counter
 from collections.abc import Iterable
 from functools import partial
-from itertools import islice
+from itertools import repeat
 from typing import Any
 
 from confluent_kafka import KafkaException
@@ -179,18 +180,18 @@ class OrderedTopic(TransactionalWriter):
 
     def _writable(self, items: EventBatch[Any], found: records.Records) -> tuple[int, Unwritable | None]:
         """Returns the number of records before the first that must not be written, and the error for that one."""
-        first_ms = min((time_ms for time_ms in found.timestamp_ms if time_ms > 0), default=None)
+        markers, times = len(found.sequence) - len(items), items.timestamp_ms + (items.timestamp_ms == 0)
+        first_ms = int(times[times > 0].min()) if (times > 0).any() else None
         if first_ms is not None and first_ms < self._limits.times()[0]:
             self._describe(self.state)  # the user may just have set the retention
             self._limits.retain(first_ms, self.state)
         (oldest_ms, newest_ms), own_copy = self._limits.times(), (records.TOPIC, self.name.encode())
-        for at, (time_ms, headers) in enumerate(zip(found.timestamp_ms, found.headers, strict=True)):
-            is_timely = oldest_ms <= time_ms <= newest_ms or time_ms in (0, -1)
-            if is_timely and (len(headers) <= records.ADDED_HEADERS or own_copy not in headers):
-                continue
-            event = items[found.sequence[at] - found.sequence[0] - len(items.lost)]
-            if not is_timely:
-                return at, self._limits.bad_time(event, is_old=time_ms < oldest_ms)
+        is_untimely = ((times < oldest_ms) | (times > newest_ms)) & (times != -1)
+        copies = [row for row, headers in enumerate(items.headers) if own_copy in headers] if any(items.headers) else []
+        for row in sorted([*is_untimely.nonzero()[0][:1].tolist(), *copies]):
+            at, event = markers + row, items[row]
+            if is_untimely[row]:
+                return at, self._limits.bad_time(event, is_old=times.item(row) < oldest_ms)
             if records.has_looped(event, self.name):
                 return at, Unwritable(
                     f"Exports feed each other: {place(event)} is a copy of a record that was exported to {self.name}",
@@ -200,19 +201,25 @@ class OrderedTopic(TransactionalWriter):
         return len(found.sequence), None
 
     def _produce(self, found: records.Records, count: int) -> None:
-        name, counts, lasts, produce = self.name, self._counts, self.state.lasts, self._producer.produce
-        reached = self.state.sequence
+        partitions, produce, done = found.partition[:count], self._producer.produce, 0
+        reports: list[object] = [None] * count
+        for number in set(partitions):
+            if not self._counts[number]:
+                reports[partitions.index(number)] = partial(self._delivered, number)
+        columns = found.value, found.key, partitions, reports, repeat(None), found.timestamp_ms, found.headers
         try:
-            for value, key, partition, time_ms, headers, sequence in islice(zip(*found, strict=True), count):
-                report = None if counts[partition] else partial(self._delivered, partition)
+            for record in zip(repeat(self.name), *columns):
                 try:
-                    produce(name, value, key, partition, report, None, time_ms, headers)
+                    produce(*record)
                 except (BufferError, KafkaException):  # the slower call waits for room, or explains the error
-                    self.produce(name, value, key, partition, report, None, time_ms, headers)
-                counts[partition] += 1
-                lasts[partition] = reached = sequence
+                    self.produce(*record)
+                done += 1
         finally:
-            self.state.sequence = reached
+            lasts = dict(zip(partitions[:done], found.sequence, strict=False))
+            for number, written in Counter(partitions[:done]).items():
+                self._counts[number] += written
+                self.state.lasts[number] = lasts[number]
+            self.state.sequence = found.sequence[done - 1] if done else self.state.sequence
 
     def _delivered(self, partition: int, error: object, record: Any) -> None:
         if error is None and (offset := record.offset()) is not None:

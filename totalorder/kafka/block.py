@@ -149,6 +149,8 @@ class RecordBlock:
     def headers(self) -> list[Headers]:
         """Return the headers of each record."""
         data = self.data
+        if len(self.table) >= _MANY and (self.table[:, END_AT] - self.table[:, HEADERS_AT]).max() == 1:
+            return [()] * len(self.table)  # each has only the count, which is 0
         return [decode_headers(data, at) if data[at] else () for at in self.table[:, HEADERS_AT].tolist()]
 
     def records(self, at: Partition) -> list[Record]:

@@ -1,5 +1,6 @@
 """Turns the record batches of all partitions of a fetch response into blocks of committed records."""
 
+import threading
 from collections.abc import Sequence
 from itertools import groupby
 from operator import itemgetter
@@ -18,7 +19,8 @@ UNPACKED_BYTES = 16 << 20
 """No further batch of a response is decompressed after this many bytes. The rest has to be fetched again."""
 _IN_PLACE = 1 << kernel.PLAIN | 1 << kernel.CONTROL
 _INFLATED = _IN_PLACE | 1 << kernel.LZ4
-_LZ4_RATIO = 255
+_SCRATCH = threading.local()
+"""Each thread's buffer for decompression. A new one for each response would cost a page fault for every 4 KB."""
 _FAULTS = {
     kernel.BAD_LENGTH: "has an impossible length",
     kernel.BAD_FORMAT: "has an unknown message format",
@@ -114,7 +116,9 @@ def _mark_aborted(data: bytes, batches: Any, aborted: Sequence[tuple[int, int]])
 
 
 def _inflate(data: bytes, batches: Any, compiled: Compiled) -> tuple[Any, Any] | None:
-    out, moved = np.empty(min(UNPACKED_BYTES, _LZ4_RATIO * len(data)), np.uint8), batches.copy()
+    if len(getattr(_SCRATCH, "buffer", ())) != UNPACKED_BYTES:
+        _SCRATCH.buffer = np.empty(UNPACKED_BYTES, np.uint8)
+    out, moved = _SCRATCH.buffer, batches.copy()
     size = compiled.inflate(np.frombuffer(data, np.uint8), moved, out)
     return None if size < 0 else (out[:size], moved)
 

@@ -11,8 +11,10 @@ from typing import Any, NamedTuple
 from totalorder.kafka.decoding import kernel
 
 _LOG = logging.getLogger("totalorder.subscriber")
-RATE, BURST = 2_000, 20_000
+RATE, BURST = 2_000, 10_000
 """The kernel is loaded when a process has decoded BURST more records than RATE a second allows."""
+_YIELD_S, _MAX_YIELD_S = 0.000_1, 1.0
+"""While it loads, a decoding thread waits this long for each record, up to this limit for one response."""
 
 
 class Compiled(NamedTuple):
@@ -62,15 +64,23 @@ class Loader:
         self.compiled: Compiled | None = None
         self._clock, self._counted_at, self._excess = clock, clock(), 0.0
         self._started = Lock()
+        self._thread: Thread | None = None
 
     def count(self, records: int) -> None:
-        """Notes that records were decoded."""
+        """Notes that records were decoded, and leaves the interpreter to the loading thread for a moment.
+
+        That thread releases the interpreter's lock at each file access, and a busy reader would keep it for 5 ms.
+        """
         now = self._clock()
         self._excess, self._counted_at = max(0.0, self._excess - RATE * (now - self._counted_at)) + records, now
         if self._excess > BURST and self._started.acquire(blocking=False):
             # Not a daemon: a process that exits while LLVM runs may crash, and would never fill the cache.
             with suppress(RuntimeError):  # The interpreter is shutting down.
-                Thread(target=self.load, name="totalorder-compiler", daemon=False).start()
+                thread = Thread(target=self.load, name="totalorder-compiler", daemon=False)
+                thread.start()
+                self._thread = thread
+        if self.compiled is None and self._thread is not None:
+            self._thread.join(min(_MAX_YIELD_S, records * _YIELD_S))
 
     def load(self) -> None:
         """Loads the kernel now. If that fails, decoding continues in Python."""
