@@ -1,13 +1,15 @@
 """Starts a process: sends its first request and builds a machine that resumes where previous processes stopped."""
 
+import logging
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Literal, NamedTuple
 
 from totalorder.errors import EventsLost, SettingsError
 from totalorder.kafka.transport import Partition, Record, Transport
-from totalorder.sequencer.wire.control import Answer, Grant, Retired
+from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Retired
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Progress, SavedPosition, before_subscription
 from totalorder.subscriber.delivery.machine import DeliveryMachine
@@ -26,7 +28,10 @@ from totalorder.subscriber.session.deadline import RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
 from totalorder.subscriber.session.subscription import SubscriptionManager
 from totalorder.subscriber.start import check_place
+from totalorder.text import few
 
+_LOG = logging.getLogger("totalorder.subscriber")
+_MOST_NAMED = 10
 _MOST_WAITING = 20_000
 """A stamps partition is paused when this many of its stamps wait for their events."""
 _RECEIPTS_REMEDY = (
@@ -184,28 +189,58 @@ class Takeover:
         """Extend a position that records no pattern by the matching topics whose first event comes after it.
 
         Earlier releases saved no pattern. Other topics start at the grant, as after any change of the subscription.
+        A matching topic that was deleted since is added too, so that the machine reports its events as lost.
         """
-        held = set(saved.topics.values())
-        new = tuple(name for name in grant.topics if name not in held and grant.clock[name])
-        is_plain = bool(held) and not saved.patterns and not saved.pending and grant.min_subscriptions == 1
-        if not new or not is_plain or if_all_match(choice.pattern, held) is None:
+        if choice.pattern is None or saved.patterns:
             return saved
-        after = saved.g if self._stored is None else max(saved.g, self._stored.claimed_g)
-        locator = self._locator(TopicFilter(new, NO_TOPIC), grant)
+        saved_through = saved.pending[-1].g if saved.pending else saved.switched_g
+        pending = (*saved.pending, *self._changes_between(saved_through, grant))
+        if not (sets := _last_matching_sets(saved, pending, choice.pattern)):
+            return saved
+        held = sets[min(sets)]
+        after = max(min(sets), 0 if self._stored is None else self._stored.claimed_g)
+        new = [name for name in grant.topics if name not in held and grant.clock[name]]
+        retired = [one for one in self._history.answers if isinstance(one, Retired) and choice.selects(one.topic)]
+        deleted = {one.topic for one in retired if one.g > max(after, saved_through)} - {*held, *grant.topics}
+        if not (new or deleted) or (found := self._scan(saved, [*new, *sorted(deleted)], after, grant)) is None:
+            return saved
+        gained = deleted.union(name for name in new if found.clock[grant.ids[name]] == 0)
+        if not gained:
+            return saved
+        if grant.min_subscriptions != 1:  # their first events have no order, so the machine applies on_lost
+            return replace(saved, pending=pending, patterns=dict.fromkeys(sets, choice.pattern))
+        gained.update(name for name in grant.topics if not grant.clock[name])
+        patterns = {g: "|".join(map(re.escape, sorted(gained.union(topics)))) for g, topics in sets.items()}
+        return replace(
+            saved, pending=pending, stamps=found.stamps, stamps_partitions=found.stamps_partitions, patterns=patterns
+        )
+
+    def _changes_between(self, after: int, grant: Grant) -> list[Link]:
+        """Return the id's subscription changes after g `after` and before `grant`, in order and without duplicates."""
+        own = {one.g: one for one in self._history.answers if isinstance(one, Grant | Ended) and one.id == grant.id}
+        return [own[g] for g in sorted(own) if after < g < grant.g]
+
+    def _scan(self, saved: Progress, topics: Sequence[str], after: int, grant: Grant) -> Progress | None:
+        """Return the clocks of `topics` at g `after`, with marks for all stamps partitions from where `saved` resumes.
+
+        If those stamps were deleted, raises EventsLost, or returns None with on_lost="skip".
+        """
+        locator = self._locator(TopicFilter(tuple(name for name in topics if name in grant.topics), NO_TOPIC), grant)
+        batches = [mark.batch for mark in saved.stamps.values()]
+        batches = batches or [change.batch - 1 for change in self._changes_between(saved.g, grant)]
         try:
-            marks = locator.marks_after(min(mark.batch for mark in saved.stamps.values()))
-            found = locator.progress(marks, after, grant)
-        except EventsLost:
-            return saved  # the machine reports missing stamps, and the grant the topics that start late
+            return locator.progress(locator.marks_after(min(batches, default=0)), after, grant)
+        except EventsLost as error:
+            names = few([repr(name) for name in topics], _MOST_NAMED)
+            what = f"Subscriber {grant.id!r} cannot find the first events of {names}. {error.what}"
+            if self._options.on_lost != "skip":
+                remedy = 'on_lost="skip" (--on-lost skip) continues without their earlier events'
+                raise EventsLost(what, remedy=remedy, gone=error.gone) from None
+            _LOG.warning("%s", what)
+            return None
         finally:
             locator.log.stop()
             self._waiting.restart()
-        whole = [name for name in new if found.clock[grant.ids[name]] == 0]
-        if not whole or found.stamps_partitions != saved.stamps_partitions:
-            return saved
-        unwritten = [name for name in grant.topics if not grant.clock[name]]
-        pattern = "|".join(map(re.escape, sorted({*held, *whole, *unwritten})))
-        return replace(saved, stamps=found.stamps, patterns={saved.g: pattern})
 
     def _locator(self, choice: TopicFilter, grant: Grant) -> StartLocator:
         domain, partitions = self._options.domain, grant.stamps_partitions
@@ -244,3 +279,15 @@ class Takeover:
             retired = (one for one in self._history.answers if isinstance(one, Retired) and one.g < grant.g)
             after = max([after, *(one.g for one in retired if choice.selects(one.topic))])
         return replace(progress, patterns={after: choice.pattern})
+
+
+def _last_matching_sets(saved: Progress, changes: Sequence[Link], pattern: str) -> dict[int, tuple[str, ...]]:
+    """Return the sets after the last one that `pattern` cannot have chosen, each under the g after which it applies."""
+    sets = {saved.g: tuple(saved.topics.values())}
+    for change in changes:
+        if isinstance(change, Grant):
+            sets[change.g] = change.topics
+        elif change.reason != "expired":  # a set continues after its lease has expired
+            sets[change.g] = ()
+    other = max((g for g, topics in sets.items() if not topics or if_all_match(pattern, topics) is None), default=-1)
+    return {g: topics for g, topics in sets.items() if g > other}

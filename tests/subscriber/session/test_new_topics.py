@@ -6,17 +6,20 @@ import random
 import re
 import sqlite3
 from contextlib import closing, suppress
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
 from sim.audits import DuckAuditor, ask_all
 from sim.kafka import SimCrash, SimTransport
 from sim.lineage import lineage_of
+from sim.recovery import recover
 from sim.small_domain import Simulation
 from sim.truth import Truth
 
 import totalorder as to
 from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sinks.schema import TABLES
 
 PATTERN = "a|new.*"
@@ -166,6 +169,99 @@ def test_position_without_a_pattern_gains_topics_within_a_live_reservation(tmp_p
     shop.running = True
     shop.write("new1", "a", "new1")
     assert values(rest(shop.open(live=True, positions=store))) == shop.expected()[has_store:]
+
+
+def killed_after_start(shop, **options):
+    """Leave a position that has no pattern, and whose grant is still pending."""
+    shop.write("a", "a")
+    return shop.subscriber(["a"], start="earliest", **options)
+
+
+@pytest.mark.parametrize(("live", "has_store", "lease_s"), [(False, False, 0), (False, True, 30), (True, True, 0)])
+def test_position_without_a_pattern_gains_topics_after_a_pending_grant(tmp_path, caplog, live, has_store, lease_s):
+    shop, store = Shop(), to.SqlitePositions(tmp_path / "shop.db") if has_store else None
+    killed_after_start(shop, positions=store, lease_s=lease_s)
+    shop.write("new1", "a")
+    shop.tick(100)
+    shop.write("new2", "new1")
+    shop.open(positions=store, live=live)
+    shop.write("new3", "new1")
+    assert values(rest(shop.open(positions=store, live=live))) == shop.expected()
+    assert "not delivered" not in caplog.text
+
+
+@pytest.mark.parametrize("first", [["a"], ["a", "b"]])
+def test_position_without_a_pattern_gains_topics_across_several_pending_grants(first):
+    shop = Shop()
+    shop.write("new0", "a", "a")
+    shop.subscriber(first, start=shop.open(to.Reader).poll(10).position)
+    shop.subscriber(["a"])
+    shop.write("new0", "new1", "new2", "a")
+    shop.subscriber(["a", "new0", "new1"])
+    shop.write("new2", "new0", "new3", "new1")
+    expected = shop.expected()
+    assert values(rest(shop.open())) == expected[1:3] + expected[4:]  # new0 is older, so it starts at its grant
+
+
+@pytest.mark.long
+def test_position_without_a_pattern_gains_topics_after_a_crash_at_any_call_of_the_start():
+    for calls in count(1):
+        shop = Shop(stamps_partitions=2)
+        shop.write("new0", "a")
+        shop.subscriber(["a"], start=shop.open(to.Reader).poll(10).position)
+        shop.write("new1", "a")
+        transport, started = shop.transport(), None
+        transport.crash_in = calls
+        with suppress(SimCrash):
+            started = shop.open(transport=transport)
+        shop.write("new2", "new1")
+        assert values(rest(shop.open())) == shop.expected()[1:]
+        if started is not None:
+            break
+
+
+@pytest.mark.parametrize("is_pending", [False, True])
+def test_position_without_a_pattern_gains_topics_after_a_split(is_pending):
+    shop = Shop(stamps_partitions=1)
+    old = killed_after_start(shop)
+    if not is_pending:
+        old.ack(rest(old)[-1])
+        old.close()
+    assert recover(shop.sequencer, 1, split_by=4)
+    shop.write("new1", "a", "new2")
+    assert [event.topic for event in rest(shop.open())] == ["a", "a"] * is_pending + ["new1", "a", "new2"]
+
+
+def test_position_without_a_pattern_obeys_on_lost_for_a_deleted_topic():
+    shop = Shop()
+    killed_after_start(shop)
+    shop.write("new1", "a")
+    shop.delete("new1")
+    with pytest.raises(to.EventsLost, match=r"new1.* was deleted"):
+        rest(shop.open())
+    assert [type(item) for item in rest(shop.open(on_lost="skip"))] == [to.Event, to.Event, to.Lost, to.Event]
+
+
+def test_position_without_a_pattern_obeys_on_lost_for_expired_stamps(caplog):
+    shop = Shop()
+    killed_after_start(shop)
+    shop.write("new1", "a")
+    for at in (Partition("d.stamps", number) for number in range(4) if number != stamps_partition("a", 4)):
+        shop.kafka.trim(at, shop.kafka.end(at))
+    for _ in range(2):
+        with pytest.raises(to.EventsLost, match=r"new1.*--on-lost skip"):
+            shop.open()
+    assert [event.topic for event in rest(shop.open(on_lost="skip"))] == ["a"] * 3
+    assert "first events of 'new1'" in caplog.text
+
+
+def test_position_without_a_pattern_obeys_on_lost_with_two_min_subscriptions():
+    shop = Shop(min_subscriptions=2)
+    shop.subscriber(["a"]).close()
+    shop.write("a", "new1")
+    with pytest.raises(to.EventsLost, match="'new1' matches its pattern and had events before its grant"):
+        rest(shop.open())
+    assert [event.topic for event in rest(shop.open(on_lost="skip"))] == ["a"]
 
 
 def test_change_to_a_pattern_starts_an_old_topic_at_the_change(caplog):
