@@ -14,6 +14,8 @@ from totalorder.cdc.assembly import problems
 from totalorder.cdc.assembly.backlog import Backlog, Events, Point
 from totalorder.cdc.assembly.choice import Choice
 from totalorder.cdc.assembly.connector import Connector
+from totalorder.cdc.assembly.delivery import Delivery
+from totalorder.cdc.assembly.diagnosis import Diagnosis
 from totalorder.cdc.assembly.pending import Held, Pending
 from totalorder.cdc.assembly.records import (
     Boundary,
@@ -93,17 +95,19 @@ class Assembler:
         self._owners: dict[str, Connector] = {}
         """The connector of each table's topic."""
         self.connectors: dict[str, Connector] = {}
+        self._deliveries: dict[str, Delivery] = {}
+        self._diagnoses: dict[str, Diagnosis] = {}
         for prefix, chosen in tables.items():
-            connector = self.connectors[prefix] = Connector(
-                prefix,
-                chosen if isinstance(chosen, Choice) else Choice(chosen),
+            choice = chosen if isinstance(chosen, Choice) else Choice(chosen)
+            connector = self.connectors[prefix] = Connector(prefix, choice, self._backlog, skip=self._skip)
+            delivery = self._deliveries[prefix] = Delivery(
+                connector,
                 self._backlog,
                 schemas=self._schemas,
-                skip=self._skip,
-                partition_count=partitions,
                 merges_by_key=not keeps_records,
                 is_resyncing=prefix in resyncing,
             )
+            self._diagnoses[prefix] = Diagnosis(connector, delivery, partitions)
             for table in connector.choice.listed:
                 self._add_table(connector, table)
             self._handlers[topic_of(prefix, "transaction")] = self._boundary_handler(connector)
@@ -302,23 +306,23 @@ class Assembler:
             self._is_stuck = False
 
     def _release(self, most: int | None, read: int | None) -> None:
-        backlog, ready, connectors = self._backlog, self._ready, self.connectors
+        backlog, ready, deliveries = self._backlog, self._ready, self._deliveries
         queue = backlog.queue
         while queue and (most is None or len(ready) < most):
             head, item = queue[0], None
             if head.is_gone:
                 pass
-            elif isinstance(head, Pending) and (connector := connectors[head.prefix]).is_whole(head, read):
-                item = connector.deliver(head)
+            elif isinstance(head, Pending) and (delivery := deliveries[head.prefix]).is_whole(head, read):
+                item = delivery.deliver(head)
             elif isinstance(head, Events):
                 backlog.release(head)
                 for event in head.all():
                     self._deliver_event(event, _offset_key(event))
-            elif isinstance(head, Snapshot) and connectors[head.prefix].is_ready(head, read):
-                item = connectors[head.prefix].deliver_snapshot(head)
+            elif isinstance(head, Snapshot) and deliveries[head.prefix].is_ready(head, read):
+                item = deliveries[head.prefix].deliver_snapshot(head)
             else:
                 assert isinstance(head, Pending | Snapshot), "scans have no place of their own"
-                if not connectors[head.prefix].replace(head):
+                if not deliveries[head.prefix].replace(head):
                     break
             queue.popleft()
             if item is not None:
@@ -328,7 +332,7 @@ class Assembler:
         """Raise an error if delivery is waiting for something that cannot come. Returns whether to try again."""
         backlog = self._backlog
         head = backlog.queue[0] if backlog.queue else None
-        if isinstance(head, Pending | Snapshot) and self.connectors[head.prefix].check_missing(head):
+        if isinstance(head, Pending | Snapshot) and self._diagnoses[head.prefix].check_missing(head):
             return True
         if isinstance(oldest := next(iter(backlog.held), None), Pending):
             self.connectors[oldest.prefix].check_oldest(oldest)
@@ -341,7 +345,7 @@ class Assembler:
         head = self._backlog.queue[0] if self._backlog.queue else None
         if isinstance(head, Pending | Snapshot) and not head.is_gone and self._failure is None:
             try:
-                self.connectors[head.prefix].check_interrupted(head)
+                self._diagnoses[head.prefix].check_interrupted(head)
             except Error as error:
                 self._failure = error
 
@@ -353,7 +357,7 @@ class Assembler:
                 return found
         head: Held | None = backlog.queue[0] if backlog.queue else next(iter(backlog.held), None)
         if isinstance(head, Pending | Snapshot | Scan) and not head.is_gone:
-            return self.connectors[head.prefix].describe(head)
+            return self._diagnoses[head.prefix].describe(head)
         return None
 
     def point(self) -> Point | None:
