@@ -14,7 +14,8 @@ try:
 except ImportError as error:
     raise EnvironmentProblem(
         "totalorder.cdc needs the package msgspec",
-        remedy="Install the extra from the checkout or URL that totalorder came from: pip install '.[cdc]'",
+        remedy="Install the extra from the wheel, checkout or URL that totalorder came from. "
+        "With a wheel: pip install 'FILE.whl[cdc]'. In a checkout: pip install '.[cdc]'",
     ) from error
 
 Deserializer = Callable[[Event], Any]

@@ -61,7 +61,10 @@ class Encoder:
                     remedy=f"{fix}, and start again{needs if column.affinity and self._schema is None else ''}",
                 ) from None
             except (UnknownEncoding, *FAILURES) as error:
-                remedy = "Give the column the source's type, and check the connector with `totalorder cdc check`"
+                remedy = (
+                    "Give the column the source's type, and run `totalorder cdc check --connector FILE`. A corrected "
+                    f"connector setting applies only to new records. {RESYNC}"
+                )
                 raise Mismatch(
                     f"unknown encoding in the column {names[at]!r}, whose value is {value!r:.80}",
                     remedy=f"{error if isinstance(error, UnknownEncoding) else remedy}. "

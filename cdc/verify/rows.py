@@ -1,6 +1,7 @@
 """Compares the rows of one table. Keys and hashes are kept in a temporary SQLite file, which bounds the memory."""
 
 import json
+import os
 import sqlite3
 import zlib
 from collections.abc import Iterator, Sequence
@@ -45,8 +46,9 @@ def scratch_file() -> Iterator[sqlite3.Connection]:
             scratch.executescript(_SCRATCH)
             yield scratch
         except sqlite3.OperationalError as error:
+            variable = "SQLITE_TMPDIR" if os.environ.get("SQLITE_TMPDIR") else "TMPDIR"  # SQLite prefers the first
             raise EnvironmentProblem(
-                f"Cannot write a temporary file: {error}", remedy="Free some space, or set TMPDIR"
+                f"Cannot write a temporary file: {error}", remedy=f"Free some space, or set {variable}"
             ) from None
 
 

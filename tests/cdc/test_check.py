@@ -6,7 +6,9 @@ from contextlib import closing
 
 import pytest
 from debezium import model
-from debezium.published import published
+from debezium.published import published, take
+from harness.thread_sequencer import ThreadSequencer
+from kafka.admin import ConfigResource, ConfigResourceType
 from waiting import wait_until
 
 import totalorder as to
@@ -133,3 +135,37 @@ def test_the_command_checks_settings_topics_records_and_the_target(broker, kafka
     assert f"problem: Topic {flat.topic} is not read by the domain" in text
     assert f"problem: Record {flat.topic}:0:0 does not have Debezium's structure" in text
     assert f"warning: Topic {name}.public.absent does not exist" in text
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_transactions_arrive_after_the_advice_on_flags_domain_and_topics(broker, kafka_admin, unique_name, capsys):
+    name, by_key = unique_name("cdc"), unique_name("keyed")
+
+    def check(*words):
+        with pytest.raises(SystemExit):
+            main(["cdc", "check", "-b", broker.bootstrap_servers, *words])
+        return "".join(capsys.readouterr())
+
+    def until(text, domain):
+        wait_until(lambda: text in check("--prefix", name, "--domain", domain), f"the check prints {text!r}")
+
+    def set_policy(policy):
+        topic = f"{name}.{source.tables[name][0]}"
+        kafka_admin.alter_configs([ConfigResource(ConfigResourceType.TOPIC, topic, {"cleanup.policy": policy})])
+
+    with published(broker, kafka_admin, name) as source:
+        source.send(source.records(1, 2, 3))
+        assert "Give --prefix" in check()
+        with ThreadSequencer(source.servers, by_key, source.topics, partitions=1, topic_by="key"):
+            until("Use a domain with topic_by=topic", by_key)
+        set_policy("compact")
+        until("Set cleanup.policy=delete", name)
+        with pytest.raises(to.SettingsError, match=r"Set cleanup\.policy=delete"):
+            source.stream(start="earliest")
+        set_policy("delete")
+        until("Problems: 0", name)
+        written = [at for at in (1, 2, 3) if source.commits[at].writes]
+        with source.stream(start="earliest") as stream:
+            found = [(each.id, [change.table for change in each.changes]) for each in take(stream, len(written))]
+    assert found == [(source.id(at), [write.table for write in source.commits[at].writes]) for at in written] != []

@@ -48,6 +48,17 @@ def test_unsuitable_targets_are_refused_before_anything_is_written(shop):
     assert values(shop.exported(used)) == [b"v", *values(shop.order(2))]
 
 
+def test_another_partition_count_is_left_out_or_given_to_a_new_topic(shop):
+    shop.create(out := f"{shop.domain}.out", 2)
+    shop.publish(6)
+    with pytest.raises(SettingsError, match="Leave out --partitions, or export to a new topic"):
+        shop.run(partitions=3)
+    shop.export(6)
+    shop.export(6, partitions=3, to=f"{out}3")
+    assert values(shop.exported()) == values(shop.exported(f"{out}3")) == values(shop.order(6))
+    assert [len(shop.partitions(name)) for name in (out, f"{out}3")] == [2, 3]
+
+
 def test_a_reset_without_a_saved_position_needs_another_start(shop):
     shop.publish(2)
     with pytest.raises(SettingsError, match="Give another --start"):

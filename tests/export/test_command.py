@@ -4,6 +4,7 @@ import subprocess
 
 import pytest
 from operations.domain import free_port, get, scrape
+from ordered_topics.shop import values
 from waiting import wait_until
 
 from totalorder.cli.app import main
@@ -75,6 +76,26 @@ def test_a_flag_without_effect_gets_a_warning(words, flags, caplog):
 def test_the_brokers_default_replication_applies_only_on_request():
     given = [{"id": "x", "to": "out", "replication_factor": value} for value in (None, -1, 2)]
     assert [load_export_settings(None, flags).replicas for flags in given] == [None, -1, 2]
+
+
+@pytest.mark.broker
+@pytest.mark.slow
+def test_the_export_is_complete_once_each_usage_error_is_corrected(shop, capsys):
+    shop.publish(4)
+    timeout = "transaction.timeout.ms"
+    flags = {"--skip": "shop:1", "--to-kafka": f"{timeout}=1", "--to": shop.orders}
+    for remedy, correction in (
+        ("--reset needs --start", {"--start": "earliest"}),
+        ("--skip needs --cdc. Leave it out", {"--skip": None}),
+        ("at least twice the commit interval", {"--to-kafka": f"{timeout}=60000"}),
+        ("Use another --to", {"--to": f"{shop.domain}.out"}),
+    ):
+        assert shop.call("--reset", *map("=".join, flags.items())) == 2
+        assert remedy in capsys.readouterr().err
+        flags = {flag: value for flag, value in (flags | correction).items() if value}
+    assert shop.call("--reset", *map("=".join, flags.items())) == 0
+    shop.export(4, None)
+    assert values(shop.exported()) == values(shop.order(4))
 
 
 @pytest.mark.broker

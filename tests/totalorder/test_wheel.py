@@ -1,8 +1,6 @@
 """A base install of the wheel has the files that the docs mention, and commands name the extra that they need."""
 
-import shutil
 import stat
-import tomllib
 import zipfile
 from pathlib import Path
 
@@ -10,7 +8,6 @@ import pytest
 from harness.fresh_python import FreshPython
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]["package-dir"]
 NOWHERE = ("--bootstrap-servers", "127.0.0.1:1")
 
 
@@ -18,13 +15,7 @@ NOWHERE = ("--bootstrap-servers", "127.0.0.1:1")
 def base(tmp_path_factory: pytest.TempPathFactory) -> FreshPython:
     """A Python in which the project's wheel is installed, without extras."""
     made = FreshPython(tmp_path_factory.mktemp("base"), "totalorder")
-    source = made.root / "source"
-    for folder in FOLDERS.values():
-        shutil.copytree(ROOT / folder, source / folder, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md"):
-        shutil.copy(ROOT / name, source)
-    made.run("pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", str(made.root), str(source))
-    made.run("pip", "install", "-q", "--no-deps", *map(str, made.root.glob("*.whl")))
+    made.install_wheel()
     made.environment["TOTALORDER_CACHE"] = str(made.root / "cache")
     return made
 
@@ -60,6 +51,7 @@ def test_readme_says_how_an_installed_job_is_submitted(base: FreshPython, tmp_pa
         ("spark", ["audit", "--tables", "tables"]),
         ("spark", ["sql", "--tables", "tables", "SELECT 1"]),
         ("demo", ["demo"]),
+        ("cdc", ["cdc", "check", "--prefix", "shop", *NOWHERE]),
         *(("bench", ["bench", name, "--smoke"]) for name in ("kernel", "growth", "peers")),
     ],
 )

@@ -39,6 +39,6 @@ def problem_of(error: ModuleNotFoundError) -> EnvironmentProblem | None:
 def _missing(extra: str) -> EnvironmentProblem:
     return EnvironmentProblem(
         f"This command needs the extra {extra!r}, which is missing or incomplete",
-        remedy="Install it from the checkout or URL that totalorder came from. "
-        f"In a checkout: pip install '.[{extra}]'",
+        remedy="Install it from the wheel, checkout or URL that totalorder came from. "
+        f"With a wheel: pip install 'FILE.whl[{extra}]'. In a checkout: pip install '.[{extra}]'",
     )

@@ -1,6 +1,8 @@
 """`totalorder cdc apply` as an operator runs it, on records that the test writes."""
 
 import json
+import os
+import re
 import sqlite3
 import subprocess
 import sys
@@ -14,6 +16,7 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
 from fakes.schema_registry import SchemaRegistry
+from harness.fresh_python import FreshPython
 from harness.thread_sequencer import ThreadSequencer
 from waiting import wait_until
 
@@ -48,7 +51,7 @@ class Shop:
     def __init__(self, stack, servers, name, folder):
         self._stack, self._servers, self._name, self._folder = stack, servers, name, folder
         self._producer, self._xid = stack.enter_context(clients.producer(servers)), 0
-        self.registry = None
+        self.registry, self.python = None, [sys.executable]
         self.file = folder / "replica.db"
         sql(self.file, SCHEMA)
 
@@ -82,7 +85,7 @@ class Shop:
     def apply(self, *flags, adopt=True):
         flags += ("--adopt",) * adopt
         words = ["--prefix", self._name, "--id", "replica", "--to", f"sqlite:///{self.file}", *map(str, flags)]
-        command = [sys.executable, "-m", "totalorder.cli", "cdc", "apply", "-d", self._name, "-b", self._servers]
+        command = [*self.python, "-m", "totalorder.cli", "cdc", "apply", "-d", self._name, "-b", self._servers]
         process = self._stack.enter_context(subprocess.Popen([*command, *words], stderr=subprocess.PIPE, text=True))
         self._stack.callback(process.kill)
         return process
@@ -166,6 +169,26 @@ def test_tables_with_rows_are_adopted_as_the_error_advises(shop):
     shop.insert(id=2)
     assert "give --adopt" in shop.apply(adopt=False).communicate(timeout=BOUND_S)[1]
     shop.until(shop.apply(), [1, 2])
+
+
+@pytest.mark.broker
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("origin", ["checkout", "wheel"])
+def test_a_base_install_replicates_after_the_advised_pip_command(shop, tmp_path, origin):
+    """It uses the package index."""
+    base = FreshPython(tmp_path / "base", "totalorder")
+    base.install_wheel()
+    shop.python = [base.bin / "python", "-I"]
+    shop.insert(id=1)
+    error = shop.apply().communicate(timeout=BOUND_S)[1]
+    command = re.search(rf"{origin}: (pip install '.*?')", error)[1]
+    assert command in base.run("python", "-c", "from totalorder.cdc import Transactions", code=1)
+    (wheel,) = base.root.glob("*.whl")
+    base.environment = os.environ | {"PATH": base.environment["PATH"]}
+    base.folder = base.root / "source" if origin == "checkout" else base.root
+    base.run("/bin/sh", "-c", command.replace("FILE.whl", wheel.name))
+    shop.until(shop.apply(), [1])
 
 
 def test_a_new_id_refuses_tables_with_rows(tmp_path, capsys):

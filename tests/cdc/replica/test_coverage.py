@@ -136,9 +136,16 @@ def test_a_table_that_turns_out_to_be_no_partition_is_left_out_after_a_restart(r
 
 
 @pytest.mark.parametrize(
-    ("tables", "exclude", "message"),
-    [(["m"], ["m*"], "both chosen and excluded"), ([], ["*"], "All its tables"), (["typo"], [], "no table")],
+    ("wrong", "message", "corrected"),
+    [
+        ((["m"], ["m*"]), "both chosen and excluded. Correct --table or --exclude-table", (["m"], ["o*"])),
+        (([], ["*"]), "All its tables are excluded. Correct --exclude-table", ([], ["other"])),
+        ((["typo"], []), "no table", (["m"], [])),
+    ],
 )
-def test_contradictory_flags_are_refused(replica, tables, exclude, message):
+def test_contradictory_flags_are_refused_until_they_are_corrected(replica, wrong, message, corrected):
+    replica.records = replica.source.snapshot(**SCANNED) + replica.source.insert(low=[2])
     with pytest.raises(SettingsError, match=message):
-        replica.run(tables, exclude)
+        replica.run(*wrong)
+    replica.run(*corrected)
+    assert (replica.ids(), replica.ids("other")) == ([1, 2, 11], [])

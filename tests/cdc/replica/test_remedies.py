@@ -1,9 +1,12 @@
 """The writer's advice on keys, rights and connector settings leads to the source's rows."""
 
+import re
+
 import pytest
 from debezium.replica import delete, insert, only_postgresql, replica_at, truncate
 
 from totalorder.cdc import Change
+from totalorder.cdc.check import POSTGRES, check_settings
 from totalorder.cdc.replica.writer import CannotApply
 from totalorder.errors import SettingsError
 
@@ -67,6 +70,18 @@ def test_a_snapshot_with_the_advised_setting_has_the_exact_value(new_target, set
             replica.commit([row(*before)])
         replica.commit([truncate("t"), row(*after)], is_snapshot=True)
         assert replica.rows("t", "v::text") == [(text,)]
+
+
+def test_an_unknown_encoding_is_corrected_by_the_check_and_a_new_snapshot(new_target):
+    settings = {"connector.class": POSTGRES, "value.converter.schemas.enable": "false", "binary.handling.mode": "hex"}
+    encoded = {"hex": "00ff10", "bytes": "AP8Q"}
+    with replica_at(new_target("CREATE TABLE t (id int PRIMARY KEY, v bytea)")) as replica:
+        with pytest.raises(CannotApply, match=r"unknown encoding.*`totalorder cdc check --connector FILE.*--resync"):
+            replica.commit([insert("t", id=1, v=encoded["hex"])])
+        [finding] = [each for each in check_settings(settings, "shop") if each.text.startswith("binary.handling.mode")]
+        mode = re.search(r"Set it to (\w+)", finding.text)[1]
+        replica.commit([truncate("t"), insert("t", id=1, v=encoded[mode])], is_snapshot=True)
+        assert replica.rows("t") == [(1, b"\x00\xff\x10")]
 
 
 @pytest.mark.parametrize("kind", ["sqlite"])

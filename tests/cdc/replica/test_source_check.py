@@ -1,13 +1,18 @@
 """`totalorder cdc check --source` on a real catalog. Each test follows the advice that it gets."""
 
+import os
 import re
+import signal
 
 import pytest
+from waiting import wait_until
 
 from totalorder.cdc.check import check_settings
 from totalorder.cdc.source.databases import check_databases
 from totalorder.cdc.source.selection import Selection
 from totalorder.cli.app import main
+from totalorder.demo.cdc.postgres import Postgres
+from totalorder.demo.processes import Processes
 
 pytestmark = pytest.mark.slow
 
@@ -188,3 +193,25 @@ def test_a_target_with_another_definition_is_refused(sql, check, new_target, col
 @pytest.mark.usefixtures("sql")
 def test_an_empty_source_does_not_pass(check):
     assert "no table to replicate" in check()[0]
+
+
+@pytest.mark.long
+def test_changes_are_decoded_after_the_advised_wal_level_and_a_restart(monkeypatch):
+    monkeypatch.setattr("totalorder.demo.cdc.postgres._SETTINGS", ("fsync=off", "unix_socket_directories="))
+    starts, start = [], Postgres._start
+    monkeypatch.setattr(Postgres, "_start", lambda *arguments: starts.append(arguments) or start(*arguments))
+    with Processes("totalorder.demo.cdc.worker") as processes, Postgres(processes) as server:
+        server.create(SOURCE, TABLE)
+        advice = ["The source has wal_level=replica. Set it to logical, and restart the server"]
+        assert problems(server.url(SOURCE), {}) == advice
+        server.sql(SOURCE, "ALTER SYSTEM SET wal_level = logical")
+        assert problems(server.url(SOURCE), {}) == advice
+        os.kill(server._server.pid, signal.SIGINT)
+        processes.dismiss([server._server], timeout_s=60)
+        server._server = start(*starts[-1])
+        wait_until(lambda: "ready to accept" in server._server.log_text(), "the server restarts", bound_s=60)
+        assert not problems(server.url(SOURCE), {})
+        server.sql(SOURCE, "SELECT pg_create_logical_replication_slot('slot', 'test_decoding')")
+        server.sql(SOURCE, "INSERT INTO t VALUES (1, 2.5)")
+        changes = server.sql(SOURCE, "SELECT data FROM pg_logical_slot_get_changes('slot', NULL, NULL)")
+    assert ("table public.t: INSERT: id[integer]:1 n[numeric]:2.50",) in changes

@@ -1,9 +1,14 @@
 """`totalorder cdc verify` on real databases. The tests write the replica's rows and its cursor themselves."""
 
+import os
+import re
 import sqlite3
+import subprocess
+import sys
 import tracemalloc
 from collections import deque
 from contextlib import closing
+from itertools import count
 
 import pytest
 
@@ -110,6 +115,21 @@ def test_a_stopped_replica_is_unknown_until_it_continues(both, change):
     assert "unknown: public.t (id=1)" in both.text
     both.apply(change.replace("TRUNCATE", "DELETE FROM"), lsn)
     assert both.verify() == 0
+
+
+@only_postgres
+def test_a_slow_replica_is_equal_with_a_longer_wait(both, monkeypatch):
+    def catch_up():
+        if next(rounds) == 10:
+            both.apply(change, lsn)
+
+    both.create(ITEMS)
+    lsn, rounds = both.source(change := "UPDATE t SET n = 1"), count()
+    before_each_round(monkeypatch, catch_up)
+    assert both.verify("--wait", "0") == 2
+    assert "raise --wait" in both.text
+    rounds = count()
+    assert both.verify("--wait", "60") == 0
 
 
 @pytest.mark.parametrize("schema", [ITEMS, KEYLESS + "ALTER TABLE t REPLICA IDENTITY FULL"], ids=["key", "keyless"])
@@ -264,3 +284,27 @@ def test_bad_input_exits_with_2(both):
         assert both.verify(*flags) == 2
         assert named in both.text
         assert both.postgres.password not in both.text
+    assert both.verify("--table", "tt") == 2
+    suggested = re.search(r"Did you mean \W?([\w.]+)\W?\? Correct --table", both.text)[1]
+    assert both.verify("--table", suggested, "--id", "replica") == 0
+    assert both.text == "Tables compared: 1. Rows: 2. Different: 0. Unknown: 0.\n"
+
+
+@only_postgres
+@pytest.mark.long
+@pytest.mark.parametrize("variable", ["TMPDIR", "SQLITE_TMPDIR"])
+def test_an_unusable_temporary_directory_is_replaced_as_advised(both, tmp_path, variable):
+    def verify():
+        command = [sys.executable, "-m", "totalorder.cli", "cdc", "verify", "--source", both.source_url]
+        return subprocess.run([*command, "--to", both.url], env=variables, capture_output=True, text=True, check=False)
+
+    # The keys exceed SQLite's cache, and the path exceeds its limit of 512 bytes.
+    both.create(
+        "CREATE TABLE t (k text PRIMARY KEY); INSERT INTO t SELECT repeat('x', 2000) || generate_series(1, 900)"
+    )
+    (unusable := tmp_path.joinpath(*["d" * 200] * 3)).mkdir(parents=True)
+    variables = os.environ | {variable: str(unusable)}
+    failed = verify()
+    assert failed.returncode == 2
+    variables[re.search(r"Cannot write a temporary file.* set (\w+)", failed.stderr)[1]] = str(tmp_path)
+    assert verify().stdout == "Tables compared: 1. Rows: 900. Different: 0. Unknown: 0.\n"

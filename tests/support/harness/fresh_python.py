@@ -3,11 +3,15 @@
 import importlib.metadata
 import os
 import re
+import shutil
 import subprocess
 import sysconfig
+import tomllib
 import venv
 from pathlib import Path
 
+ROOT = Path(__file__).resolve().parents[3]
+FOLDERS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]["package-dir"]
 SCRIPTS = sysconfig.get_path("scripts")
 
 
@@ -72,6 +76,16 @@ class FreshPython:
             link = self.site / path.name
             if path.exists() and not link.exists():
                 link.symlink_to(path)
+
+    def install_wheel(self) -> None:
+        """Copy the project to `root`/source, build its wheel in `root`, and install it without extras."""
+        source = self.root / "source"
+        for folder in FOLDERS.values():
+            shutil.copytree(ROOT / folder, source / folder, ignore=shutil.ignore_patterns("__pycache__"))
+        for name in ("pyproject.toml", "README.md"):
+            shutil.copy(ROOT / name, source)
+        self.run("pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", str(self.root), str(source))
+        self.run("pip", "install", "-q", "--no-deps", *map(str, self.root.glob("*.whl")))
 
     def run(self, *command: str, code: int = 0) -> str:
         """Run a command, check its exit code and return its output."""
