@@ -3,6 +3,8 @@
 
 PYTHON ?= python3
 VENV := .venv/bin
+# Without cached bytecode, each worker of each run would compile all tests again.
+unexport PYTHONDONTWRITEBYTECODE
 # Arguments for pytest or the demo: make test ARGS="-k broker"
 ARGS ?=
 # The seed of make torture and make fuzz.

@@ -84,6 +84,8 @@ def install_packages() -> None:
     say("compiling the stamping and reading kernels")
     for module in ("sequencer import kernel", "kafka.librdkafka import ffi_columns as kernel"):
         subprocess.run([str(VENV_PYTHON), "-c", f"from totalorder.{module}; kernel.warm()"], check=True)
+    decoder = "from totalorder.kafka.decoding.compiler import compile_kernel; compile_kernel()"
+    subprocess.run([str(VENV_PYTHON), "-c", decoder], check=True)
     subprocess.run([str(VENV_PYTHON), str(ROOT / "scripts" / "bytecode.py")], check=True)
     STAMP.write_text(wanted)
 

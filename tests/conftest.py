@@ -29,6 +29,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 def pytest_configure() -> None:
     """Restore Ctrl-C: a shell starts background jobs with SIGINT ignored, and child processes would inherit that."""
+    gc.set_threshold(10_000)  # Collection and the simulations create many objects that live long.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
