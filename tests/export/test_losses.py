@@ -6,8 +6,10 @@ import pytest
 from ordered_topics.shop import advice, values
 
 from totalorder import Contradiction, EventsLost, StateError
+from totalorder.cli.app import main
 from totalorder.export import records
 from totalorder.export.integrity import NEW_TOPIC
+from totalorder.export.sources import parse_any_position
 from totalorder.export.topic import OrderedTopic
 from totalorder.export.verify import Verdict
 from totalorder.kafka.librdkafka.transactions import TransactionalWriter
@@ -110,7 +112,7 @@ def test_on_lost_skip_continues_without_repeats_when_the_stamps_differ(shop):
     assert shop.verify() == Verdict(equal=1, earlier=13)
 
 
-def test_stamps_that_differ_need_a_new_topic_if_the_last_records_were_deleted(shop):
+def test_stamps_that_differ_need_a_new_topic_after_a_reset_or_without_the_last_records(shop):
     with shop.exporting() as running:
         export_unstamped(shop, running)
         shop.send(shop.payments, b"last payment")
@@ -118,12 +120,33 @@ def test_stamps_that_differ_need_a_new_topic_if_the_last_records_were_deleted(sh
     shop.sequencer.last_topic = shop.orders
     shop.sequencer.stamping.set()
     order = shop.order(13)
+    with pytest.raises(Contradiction) as forced:
+        shop.run(parse_any_position(running.export.topic.saved["position"]), resets=True, on_lost="skip")
+    assert forced.value.remedy == NEW_TOPIC
     shop.trim(f"{shop.domain}.out")
     with pytest.raises(StateError, match="has deleted the last records") as error:
         shop.run(on_lost="skip")
     assert error.value.remedy == NEW_TOPIC
     shop.export(13, advice(error, "--to")[-1], to=f"{shop.domain}.new")
     assert values(shop.exported(f"{shop.domain}.new")) == values(order)
+
+
+@pytest.mark.long
+@pytest.mark.xfail(reason="The export restarts after a mismatch in a federation, and does not stop")
+def test_stamps_that_differ_in_a_federation_need_a_new_topic(shop, tmp_path):
+    site = f'rank = 0\ndomain = "{shop.domain}"\nbootstrap_servers = "{shop.servers}"'
+    (path := tmp_path / "federation.toml").write_text(f'name = "shop"\n[sites.eu]\n{site}')
+    with pytest.raises(SystemExit, match="0"):
+        main(["sites", "join", "--federation", str(path)])
+    given = {"federation": str(path), "topics": [f"eu/{topic}" for topic in shop.topics]}
+    with shop.exporting(**given) as running:
+        shop.sequencer.unread = export_unstamped(shop, running)[:1]
+        shop.sequencer.stamping.set()
+        with pytest.raises(Contradiction) as error:
+            running.join()
+    assert error.value.remedy == NEW_TOPIC
+    shop.export(11, advice(error, "--to")[-1], to=f"{shop.domain}.new", **given)
+    assert values(shop.exported(f"{shop.domain}.new")) == values(shop.order(11))
 
 
 def test_a_position_whose_stamps_were_deleted_continues_after_the_advised_reset(shop):
