@@ -7,13 +7,14 @@ from datetime import datetime
 from typing import Any
 
 from totalorder.errors import Error, SettingsError
-from totalorder.sites.core.merge import Delivery, Gap, Lane
+from totalorder.sites.core.merge import Delivery, Gap, Item, Lane
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Topics, topic_names
-from totalorder.sites.events import SiteBatch, SiteItem, item_of, loss_error
+from totalorder.sites.events import SiteBatch, SiteItem, SitePart, batch_of, loss_error
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.directory import SiteDirectory
 from totalorder.sites.session.links import Links
+from totalorder.sites.session.runs import payload_of
 from totalorder.sites.session.stream import MergedStream, SiteWait
 from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.api.source import Source
@@ -106,19 +107,19 @@ class FederationSource(Source):
         """Return the lane of the next item that may be delivered now."""
 
     @abstractmethod
-    def _take(self, lane: Lane) -> tuple[Delivery, bool]:
-        """Take that item, and return whether it may be a redelivery."""
+    def _take(self, lane: Lane, most: int) -> tuple[Delivery, list[Item], bool]:
+        """Take up to `most` items of one slice. Returns the first delivery, and whether they may be redeliveries."""
 
-    def _note(self, delivery: Delivery, *, is_redelivered: bool) -> None:
-        """Record that the application receives an item, as number `_delivered`."""
+    def _note(self, part: SitePart) -> None:
+        """Record that the application receives these items."""
 
     def take(self) -> SiteItem | None:
         """See Source."""
-        return next(iter(self._ready(1)), None)
+        return parts[0].made(0) if (parts := self._ready(1)) else None
 
     def take_batch(self, most: int) -> SiteBatch[Any]:
         """See Source."""
-        return SiteBatch(self._ready(most))
+        return batch_of(self._ready(most))
 
     def empty_batch(self) -> SiteBatch[Any]:
         """See Source."""
@@ -129,13 +130,13 @@ class FederationSource(Source):
         if timeout_s > 0:
             self.stream.wait(timeout_s)
 
-    def _ready(self, most: int) -> list[SiteItem]:
+    def _ready(self, most: int) -> list[SitePart]:
         self._notify_listeners()
         if self._deferred is not None:
             raise self._deferred
-        found: list[SiteItem] = []
+        found: list[SitePart] = []
         dropped = 0
-        while len(found) < most and dropped < _MOST_DROPPED:
+        while most > 0 and dropped < _MOST_DROPPED:
             try:
                 lane = self._peek()
             except Error as error:
@@ -147,26 +148,27 @@ class FederationSource(Source):
                 break
             payload = lane.items[0][0].payload
             is_lost = isinstance(payload, Lost | Gap)
-            if is_lost and found and (not self._skips_lost or not isinstance(found[-1], Lost)):
+            if is_lost and found and (not self._skips_lost or not found[-1].is_lost):
                 break
             if is_lost and not self._skips_lost:
                 raise loss_error(lane.site, payload)
-            delivery, is_redelivered = self._take(lane)
-            if is_lost or self.selection is None or self.selection.passes(payload):
-                found.append(self._deliver(delivery, is_redelivered=is_redelivered))
-            else:
-                dropped += 1
+            delivery, items, is_redelivered = self._take(lane, most)
+            if self.selection is not None and not is_lost:
+                passed = [item for item in items if self.selection.passes(payload_of(item))]
+                items, dropped = passed, dropped + len(items) - len(passed)
+            if items:
+                found.append(self._deliver(delivery, items, is_redelivered=is_redelivered))
+                most -= len(items)
         return found
 
-    def _deliver(self, delivery: Delivery, *, is_redelivered: bool) -> SiteItem:
-        self._delivered += 1
-        self._note(delivery, is_redelivered=is_redelivered)
-        domain = self._domains[delivery.site]
-        item = item_of(delivery, domain, sequence=self._delivered, is_redelivered=is_redelivered, source=self._nonce)
-        self._late += delivery.is_late
-        self._losses += isinstance(item, Lost)
-        self._redelivered += is_redelivered
-        return item
+    def _deliver(self, delivery: Delivery, items: list[Item], *, is_redelivered: bool) -> SitePart:
+        part = SitePart(delivery, items, self._delivered + 1, is_redelivered, self._domains[delivery.site], self._nonce)
+        self._delivered += len(items)
+        self._note(part)
+        self._late += delivery.is_late * len(items)
+        self._losses += part.is_lost
+        self._redelivered += is_redelivered * len(items)
+        return part
 
     # --- state --------------------------------------------------------------------------------------------------------
 
@@ -186,7 +188,7 @@ class FederationSource(Source):
         buffered = sum(len(lane.items) for lane in merge.lanes.values())
         is_held = buffered or self.stream.is_stalled  # an idle federation always awaits its sites
         holds = [Hold(wait=Wait(kind="site", topic=wait.site), for_s=wait.waited_s) for wait in waits if is_held]
-        heads = (lane.items[0][0].payload for lane in merge.lanes.values() if lane.items)
+        heads = (payload_of(lane.items[0][0]) for lane in merge.lanes.values() if lane.items)
         times_s = (head.timestamp_ms / 1000 for head in heads if isinstance(head, Event) and head.timestamp_ms >= 0)
         return FederationMetrics(
             delivered=self._delivered,

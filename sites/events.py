@@ -1,14 +1,18 @@
 """The items that a federation delivers: events, losses and batches that also name their site."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+
+import numpy as np
 
 from totalorder.errors import Error, EventsLost
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sites.core.merge import Delivery, Gap
+from totalorder.sites.core.merge import Delivery, Gap, Item
 from totalorder.sites.core.position import FederationPosition
-from totalorder.subscriber.batch import RowBatch
+from totalorder.sites.session.runs import TimedRun, payload_of
+from totalorder.subscriber.batch import Ints, RowBatch
+from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import Event, Lost, TypedEvent
 from totalorder.subscriber.live.events import LiveEvent
 
@@ -16,6 +20,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 P = TypeVar("P")
+_LEAST_ROWS = 8
+"""With fewer events per part, a batch builds its events at once, because each part of a column has a fixed cost."""
 
 
 class _AtSite:
@@ -121,20 +127,116 @@ def loss_error(site: str, lost: Lost | Gap) -> EventsLost:
     )
 
 
-Item = TypeVar("Item", bound=SiteItem)
+class SitePart(NamedTuple):
+    """One loss, or events of one slice and payload that were taken with `delivery`. They are numbered from `first`."""
+
+    delivery: Delivery
+    items: list[Item]
+    first: int
+    is_redelivered: bool
+    domain: str
+    source: str
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the part is a loss."""
+        return isinstance(self.delivery.item.payload, Lost | Gap)
+
+    def made(self, at: int) -> SiteItem:
+        """Build one item. It does not refer to the shared payload, so keeping or pickling it keeps no other event."""
+        item = self.items[at]
+        own = self.delivery.of(Item(item.slice_ms, item.g, item.topic, payload_of(item), *item[4:7]))
+        return item_of(
+            own, self.domain, sequence=self.first + at, is_redelivered=self.is_redelivered, source=self.source
+        )
 
 
-class SiteBatch(RowBatch[Item]):
+def _made(parts: list[SitePart]) -> list[Any]:
+    return [part.made(at) for part in parts for at in range(len(part.items))]
+
+
+class _LazyEvents(Sequence[Event]):
+    """The events of parts whose payloads are TimedRuns. They are built when the first is needed."""
+
+    def __init__(self, parts: list[SitePart]) -> None:
+        self.parts, self._count = parts, sum(len(part.items) for part in parts)
+
+    @cached_property
+    def rows(self) -> list[tuple[TimedRun, Ints]]:
+        """The run of each part, and the part's rows in it."""
+        return [(part.items[0].payload, np.array([item.row for item in part.items])) for part in self.parts]
+
+    @cached_property
+    def columns(self) -> list[EventColumns]:
+        """The columns of each part."""
+        return [run.columns[rows] for run, rows in self.rows]
+
+    @cached_property
+    def _events(self) -> list[Event]:
+        return _made(self.parts)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[Event]:
+        return iter(self._events)
+
+    def __getitem__(self, at: int | slice) -> Any:
+        if isinstance(at, slice) and (count := len(range(self._count)[at])) in (0, self._count) and at.step is None:
+            return self if count else []
+        return self._events[at]
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return list, (self._events,)  # the stored form of a SiteBatch
+
+
+T = TypeVar("T", bound=SiteItem)
+
+
+class SiteBatch(RowBatch[T]):
     """An EventBatch of a federation. It also has the column `site`, and its `position` is a FederationPosition."""
 
-    def __init__(self, items: Sequence[Item]) -> None:
+    def __init__(self, items: Sequence[T]) -> None:
         lost = tuple(item for item in items if isinstance(item, Lost))
         super().__init__(lost, cast("Sequence[Event]", items[len(lost) :]))
 
     @cached_property
     def site(self) -> list[str]:
         """The site of each event."""
+        if parts := _parts_of(self):
+            return [site for part in parts for site in [part.delivery.site] * len(part.items)]
         return [cast("SiteEvent[Any]", event).site for event in self._events]
+
+    @cached_property
+    def n(self) -> Ints:
+        """See EventBatch."""
+        return self._stamp_column("n")
+
+    @cached_property
+    def g(self) -> Ints:
+        """See EventBatch."""
+        return self._stamp_column("g")
+
+    def _stamp_column(self, name: str) -> Ints:
+        if isinstance(self._events, _LazyEvents) and self._is_stamped:
+            return np.concatenate([getattr(run, name)[rows] for run, rows in self._events.rows])
+        return np.array([getattr(event, name) for event in self._events], np.int64)
+
+    @property
+    def sequence(self) -> int:
+        """See EventBatch."""
+        return parts[-1].first + len(parts[-1].items) - 1 if (parts := _parts_of(self)) else super().sequence
+
+    def _last_position(self) -> Any:
+        return last_delivery(self).position
+
+    @property
+    def _columns(self) -> list[EventColumns]:
+        return self._events.columns if isinstance(self._events, _LazyEvents) else []
+
+    @property
+    def _is_stamped(self) -> bool:
+        return parts[0].items[0].stamp is None if (parts := _parts_of(self)) else super()._is_stamped
 
     def to_arrow(self, *, headers: bool = False) -> "pa.Table":
         """Return a table like `EventBatch.to_arrow`, with `site` as its first column."""
@@ -144,13 +246,29 @@ class SiteBatch(RowBatch[Item]):
         return table.add_column(0, "site", pa.array(self.site, pa.string()).dictionary_encode())
 
 
+def batch_of(parts: list[SitePart]) -> SiteBatch[Any]:
+    """Return a batch of parts. It stays in columns if all of them are."""
+    events = _LazyEvents(parts)
+    if len(events) <= _LEAST_ROWS * len(parts) or any(part.items[0].row is None for part in parts):
+        return SiteBatch(_made(parts))
+    return SiteBatch[Any]([])._of((), events)
+
+
+def _parts_of(item: object) -> list[SitePart]:
+    return item._events.parts if isinstance(item, SiteBatch) and isinstance(item._events, _LazyEvents) else []
+
+
 def last_delivery(item: Any) -> Delivery:
     """Return the place in the order of a federation's item, or of the last item of its batch."""
+    if parts := _parts_of(item):
+        return parts[-1].delivery.of(parts[-1].items[-1])
     return cast("_AtSite", _last(item))._delivery
 
 
 def is_from(item: object, source: str) -> bool:
     """Return whether the Subscriber with this nonce has delivered the item or non-empty batch."""
+    if parts := _parts_of(item):
+        return parts[-1].source == source
     return isinstance(last := _last(item), _AtSite) and last._source == source
 
 

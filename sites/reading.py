@@ -5,7 +5,7 @@ from typing import Literal
 
 from totalorder.errors import Error, SettingsError
 from totalorder.sites.consumer import FederationSource
-from totalorder.sites.core.merge import Delivery, Lane
+from totalorder.sites.core.merge import Delivery, Item, Lane
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.subscriber.api.source import ReadingSource
@@ -55,8 +55,10 @@ class FederationReadingSource(FederationSource, ReadingSource):
             self._is_over = (lane.next_ms, lane.rank, lane.items[0][0].g or 0) > self._last
         return None if self._is_over else lane
 
-    def _take(self, lane: Lane) -> tuple[Delivery, bool]:
-        return self.stream.merge.take(lane), False
+    def _take(self, lane: Lane, most: int) -> tuple[Delivery, list[Item], bool]:
+        delivery = self.stream.merge.take(lane)
+        may_end = self._last is not None and (delivery.time_ms, lane.rank) == self._last[:2]
+        return delivery, [delivery.item, *self.stream.merge.take_more(delivery, 0 if may_end else most - 1)], False
 
     @property
     def finished(self) -> bool:

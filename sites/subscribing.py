@@ -8,10 +8,10 @@ from typing import Any
 
 from totalorder.errors import Defect, Error, Fenced, SettingsError, SubscriptionEnded
 from totalorder.sites.consumer import FederationMetrics, FederationSource
-from totalorder.sites.core.merge import Delivery, Lane
+from totalorder.sites.core.merge import Delivery, Item, Lane
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Topics, topic_names
-from totalorder.sites.events import is_from, last_delivery
+from totalorder.sites.events import SitePart, is_from, last_delivery
 from totalorder.sites.session.directory import WAIT_S
 from totalorder.sites.session.links import SiteClient
 from totalorder.sites.session.receipts import SiteReceipts
@@ -82,14 +82,13 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
                 self.is_stopped = True
         return None if self.is_paused or (self.is_draining and self.is_stopped) else lane
 
-    def _take(self, lane: Lane) -> tuple[Delivery, bool]:
-        return self.subscription.take(lane)
+    def _take(self, lane: Lane, most: int) -> tuple[Delivery, list[Item], bool]:
+        return self.subscription.take(lane, most)
 
-    def _note(self, delivery: Delivery, *, is_redelivered: bool) -> None:
+    def _note(self, part: SitePart) -> None:
         self.subscription.last_delivered = self._delivered
         if self._receipts is not None:
-            flags = {"is_late": delivery.is_late, "is_redelivered": is_redelivered}
-            self._receipts.note(delivery.site, delivery.item, self._delivered, **flags)
+            self._receipts.note(part)
 
     def rest(self, timeout_s: float) -> None:
         """See SubscriptionSource."""

@@ -270,6 +270,11 @@ class EventBatch(Generic[Handed]):
         return True
 
 
+def columns_of(batch: EventBatch[Any]) -> list[EventColumns]:
+    """Return a batch's events as columns, in parts. A RowBatch that holds Event objects has none."""
+    return batch._columns
+
+
 def stamped_texts(origin: Position, g: Ints) -> list[str]:
     """Return the text of the Position at each g."""
     start = str(origin.at(0))[:-1]

@@ -1,10 +1,14 @@
 """Turns the events and positions of a live reader into consecutive live spans."""
 
+from collections.abc import Iterable
+
 import msgspec
 
 from totalorder.errors import Error
 from totalorder.relay.core.spans import START, WHOLE_DOMAIN, Entry, EventEntry, Key, LiveEntry, LiveSpan
-from totalorder.subscriber.live_position import AnyPosition, LivePosition, confirmed_of
+from totalorder.subscriber.event import Event
+from totalorder.subscriber.live.events import place_in
+from totalorder.subscriber.live_position import UNBOUNDED, AnyPosition, LivePosition, confirmed_of
 
 
 class LiveChunker:
@@ -23,11 +27,25 @@ class LiveChunker:
         if not (isinstance(position, LivePosition) and position.kind in "ek" and isinstance(entry, EventEntry)):
             self._restart(confirmed_of(position).g)
             return
-        if position.key <= self._through:
-            raise Error("The slice log has gone back in time")
         last_g = position.confirmed.g + (0 if position.window is None else position.window.span)
-        self._entries.append(LiveEntry(*msgspec.structs.astuple(entry), position.key, last_g))  # type: ignore[call-arg]
-        self._through = position.key
+        self._append(LiveEntry(*msgspec.structs.astuple(entry), position.key, last_g))  # type: ignore[call-arg]
+
+    def add_events(self, events: Iterable[Event]) -> None:
+        """Do `add` for each event of a live Reader, without building its position."""
+        for event in events:
+            place = place_in(event)
+            assert place is not None, "a relay's live event has no position"
+            if place.kind in "ek":
+                last_g = place.g + (0 if place.window is None else min(place.window[0], UNBOUNDED))
+                self._append(LiveEntry(0, event.topic, 0, *event[1:9], place.key, last_g))
+            else:
+                self._restart(place.g)
+
+    def _append(self, entry: LiveEntry) -> None:
+        if entry.sort_key <= self._through:
+            raise Error("The slice log has gone back in time")
+        self._entries.append(entry)
+        self._through = entry.sort_key
 
     def take(self, frontier: LivePosition | None = None) -> LiveSpan:
         """Return the span of what was added since the last call, and up to the reader's frontier if that is known."""

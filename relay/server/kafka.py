@@ -12,6 +12,7 @@ from totalorder.relay.core.spans import WHOLE_DOMAIN, Entry, EventEntry, LiveSpa
 from totalorder.relay.live.chunks import LiveChunker
 from totalorder.relay.server.feed import Chunk, FeedStart
 from totalorder.subscriber import AsyncReader, Event, LivePosition, Lost, Position
+from totalorder.subscriber.batch import EventBatch, columns_of
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS
 
 _BATCH_EVENTS = 1_000
@@ -53,13 +54,12 @@ class KafkaFeed:
             chunker = LiveChunker(reader.position.g)
             while True:
                 yield chunker.take(reader.live_frontier)
-                for event in await reader.poll_batch(_BATCH_EVENTS, _POLL_S, progress=True):
-                    chunker.add(event.position, _entry_of(event))
+                chunker.add_events(await reader.poll_batch(_BATCH_EVENTS, _POLL_S, progress=True))
 
     @asynccontextmanager
     async def _reading(
         self, trees: frozenset[str], start: FeedStart, **arguments: Any
-    ) -> AsyncIterator[AsyncReader[Event | Lost]]:
+    ) -> AsyncIterator[AsyncReader[Any]]:
         arguments |= {"pattern": ALL_TOPICS} if WHOLE_DOMAIN in trees else {"topics": sorted(trees)}
         if isinstance(start, int):
             assert self._origin is not None, "the feed is not open"
@@ -106,7 +106,7 @@ async def _chunks(
         batch = await reader.poll_batch(_BATCH_EVENTS, _POLL_S, progress=True)
         if len(batch) < _BATCH_EVENTS:
             drained_at = clock()
-        held += map(_entry_of, batch)
+        held += _entries_of(batch)
         through = max(after, reader.frontier.g)
         # Losses that share a g may arrive in several batches. They wait here until the frontier has passed them.
         count = bisect_right(held, through, key=lambda entry: entry.g)
@@ -115,10 +115,14 @@ async def _chunks(
         after = through
 
 
-def _entry_of(e: Event | Lost) -> Entry:
-    if isinstance(e, Lost):
-        return LossEntry(e.g, e.topic, e.n, e.kafka_topic, e.topic_id, e.partition, e.first_offset, e.last_offset)
-    g, n = (e.g, e.n) if e.is_stamped else (0, 0)
-    return EventEntry(
-        g, e.topic, n, e.kafka_topic, e.topic_id, e.partition, e.offset, e.key, e.value, e.headers, e.timestamp_ms
-    )
+def _entries_of(batch: EventBatch[Event | Lost]) -> list[Entry]:
+    events: list[Entry] = []
+    for part in columns_of(batch):
+        rows, (topics, *others) = slice(len(events), len(events) + len(part)), part.fields()
+        events += map(EventEntry, batch.g[rows].tolist(), topics, batch.n[rows].tolist(), *others)
+    assert len(events) == len(batch), "a batch by stamps is not in columns"
+    return [*map(_loss_entry, batch.lost), *events]
+
+
+def _loss_entry(e: Lost) -> LossEntry:
+    return LossEntry(e.g, e.topic, e.n, e.kafka_topic, e.topic_id, e.partition, e.first_offset, e.last_offset)

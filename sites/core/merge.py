@@ -8,11 +8,12 @@ delivered when it has waited too long or too many are waiting. Events that arriv
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, NamedTuple
 
 from totalorder.errors import Contradiction, SettingsError
 from totalorder.sites.core.membership import NEVER, NOTICE_MS, Absence, Membership, last_slice_time, order_time
-from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition, Within, inside
+from totalorder.sites.core.position import AFTER_ALL, Cursor, FederationPosition, Within, inside
 from totalorder.sites.core.schedule import Phase, Schedule, all_topics, remaining, topics_at
 from totalorder.sites.core.stamps import AwaitedStamp
 
@@ -24,7 +25,7 @@ class Item(NamedTuple):
 
     An event before its stamp has `within` and no `g`. A loss that may affect any topic has no `topic`. A loss with
     `slice_ms` 0 belongs to no slice, and directly follows the item before it. `place` is the Kafka partition and offset
-    in a live stream.
+    in a live stream. With `row`, the item is that event of a `payload` which it shares with its neighbours.
     """
 
     slice_ms: int
@@ -34,6 +35,7 @@ class Item(NamedTuple):
     place: tuple[Hashable, int] | None = None
     stamp: AwaitedStamp | None = None
     within: Within | None = None
+    row: int | None = None
 
     @property
     def through_ms(self) -> int:
@@ -67,6 +69,11 @@ class Delivery(NamedTuple):
     def position(self) -> FederationPosition:
         """The position after the item."""
         return inside(self.stamped_position, self.withins)
+
+    def of(self, item: Item) -> "Delivery":
+        """Return the delivery of an item that `Merge.take_more` returned after this one."""
+        withins = self.withins if item.within is None else {**self.withins, self.site: item.within}
+        return Delivery(self.site, item, self.time_ms, self.is_late, self.base, withins)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,11 +111,14 @@ class Lane:
         """
         for item in items:
             slice_ms = item.slice_ms or self.frontier_ms + 1
-            if slice_ms <= self.frontier_ms or self._is_repeated(item):
+            if slice_ms <= self.frontier_ms or (
+                item.place is not None and self._is_repeated(item.slice_ms, *item.place)
+            ):
                 continue
             self.items.append((item if item.slice_ms else item._replace(slice_ms=slice_ms), now))
             self.frontier_ms, self.newest_ms = slice_ms - 1, slice_ms
-            self.read_g = max(self.read_g, UNKNOWN_G if item.g is None else item.g)
+            if item.g is not None and item.g > self.read_g:
+                self.read_g = item.g
         self.frontier_ms = max(self.frontier_ms, frontier_ms)
         self.newest_ms = max(self.newest_ms, frontier_ms)
         if g > self.read_g:
@@ -117,13 +127,10 @@ class Lane:
                 self._marks.pop()
             self._marks.append((self.newest_ms, g))
 
-    def _is_repeated(self, item: Item) -> bool:
+    def _is_repeated(self, slice_ms: int, partition: Hashable, offset: int) -> bool:
         """A live stream restarts at the last stamp, so it can repeat the start of an incomplete slice."""
-        if item.place is None:
-            return False
-        if item.slice_ms > self.newest_ms:
+        if slice_ms > self.newest_ms:
             self._offsets.clear()
-        partition, offset = item.place
         if offset <= self._offsets.get(partition, -1):
             return True
         self._offsets[partition] = offset
@@ -311,6 +318,30 @@ class Merge:
             self._base = lane, item.slice_ms, self.position()
         self._remove(lane)
         return Delivery(lane.site, item, time_ms, is_late, self._base[2], self._withins())
+
+    def take_more(self, taken: Delivery, most: int) -> list[Item]:
+        """Directly after `take`, deliver up to `most` more events of the same slice and payload. See `Delivery.of`.
+
+        No other site's event can come between them, so they need no `peek`.
+        """
+        lane, first, found = self.lanes[taken.site], taken.item, list[Item]()
+        items, slice_ms, payload = lane.items, first.slice_ms, first.payload
+        if most <= 0 or first.row is None or (first.g is not None and lane.unstamped is not None):
+            return found
+        wanted = topics_at(self.schedule, taken.time_ms)[lane.site]
+        for item, _ in islice(items, most):
+            if item.slice_ms != slice_ms or item.payload is not payload or item.topic not in wanted:
+                break
+            found.append(item)
+        if found and first.g is None and (len(found) == len(items) or items[len(found)][0].slice_ms != slice_ms):
+            found.pop()  # the last live event of a slice moves the cursor, so it has another base
+        if found:
+            for _ in found[1:]:
+                items.popleft()
+            self._remove(lane)
+            self._key = max(self._key, (taken.time_ms, lane.rank, found[-1].g or 0))
+            lane.unstamped = found[-1] if first.g is None else None
+        return found
 
     def _withins(self) -> dict[str, Within]:
         return {site: item.within for site, lane in self.lanes.items() if (item := lane.unstamped) and item.within}

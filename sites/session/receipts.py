@@ -18,9 +18,9 @@ from totalorder.errors import BrokerUnavailable
 from totalorder.sequencer.wire.receipts import Receipts, encode_receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
-from totalorder.sites.core.merge import Item
 from totalorder.sites.core.saved import Process
 from totalorder.sites.core.stamps import AwaitedStamp
+from totalorder.sites.events import SitePart
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.directory import WAIT_S
 from totalorder.sites.session.links import Links
@@ -61,22 +61,31 @@ class SiteReceipts:
         self._sending: dict[str, tuple[Future[None], int]] = {}
         self._send_at = 0.0
 
-    def note(self, site: str, delivered: Item, sequence: int, *, is_late: bool, is_redelivered: bool) -> None:
-        """Record the delivery of an event or a loss."""
-        item, stamp = delivered.payload, delivered.stamp
-        if delivered.g is None and stamp is None:
+    def note(self, part: SitePart) -> None:
+        """Record the delivery of some events or a loss."""
+        site, first, found = part.delivery.site, part.items[0], part.items[0].payload
+        if first.g is None and first.stamp is None:
             return
-        is_lost, source = isinstance(item, Lost), Source(item.kafka_topic, item.topic_id, item.partition)
-        offset, (n, g) = item.first_offset if is_lost else item.offset, (0, 0) if stamp else (item.n or 0, item.g)
-        topic, now_ms = item.topic or item.kafka_topic, time.time_ns() // 1_000_000
-        waiting = self._waiting.setdefault(site, [])
-        waiting.append(_Receipt(topic, source, is_late, stamp, sequence, offset, n, g, is_redelivered, is_lost, now_ms))
+        is_late, is_lost = part.delivery.is_late, isinstance(found, Lost)
+        if first.row is None:
+            source, n = Source(found.kafka_topic, found.topic_id, found.partition), 0 if first.stamp else found.n or 0
+            records = [(source, found.first_offset if is_lost else found.offset, n)]
+        else:
+            records = found.records
+        waiting, shared = (
+            self._waiting.setdefault(site, []),
+            (part.is_redelivered, is_lost, time.time_ns() // 1_000_000),
+        )
+        for sequence, item in enumerate(part.items, part.first):
+            source, offset, n = records[item.row or 0]
+            topic = item.topic or source.topic
+            waiting.append(_Receipt(topic, source, is_late, item.stamp, sequence, offset, n, item.g or 0, *shared))
         if len(waiting) >= _MOST:
             raise BrokerUnavailable(
                 f"Receipts cannot be sent: site {site!r} has not accepted the last {_MOST:,}",
                 remedy="Check its brokers, or set receipts=False",
             )
-        if not len(waiting) % (_MOST // 10):
+        if len(waiting) % (_MOST // 10) < len(part.items):
             self._send_at = 0.0
 
     def finish(self, *, waits: bool) -> None:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError
 from totalorder.sites.core.membership import NEVER
-from totalorder.sites.core.merge import Delivery, Lane
+from totalorder.sites.core.merge import Delivery, Item, Lane
 from totalorder.sites.core.position import AFTER_ALL, FederationPosition
 from totalorder.sites.core.saved import Progress, Reservation, Saved, position_unknown
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics, remaining
@@ -263,15 +263,19 @@ class Subscription:
             else:
                 self._allowed, self._allowed_ms = request.reserved, request.passed_ms
 
-    def take(self, lane: Lane) -> tuple[Delivery, bool]:
-        """Take the item that `peek` found. Also returns whether a previous process may have delivered it.
+    def take(self, lane: Lane, most: int) -> tuple[Delivery, list[Item], bool]:
+        """Take the item that `peek` found, and the next ones of its slice, which the same reservation covers.
 
-        The caller increments `last_delivered` if the application receives it.
+        Returns the first delivery, up to `most` items, and whether a previous process may have delivered them. The
+        caller increases `last_delivered` if the application receives them.
         """
-        delivery = self.stream.merge.take(lane)
-        item, self._active_until = delivery.item, self._links.now() + _ACTIVE_S
-        self._delivered[lane.site] = (item.through_ms, NEVER if item.g is None else item.g)
-        return delivery, (item.slice_ms, item.g or 0) <= self._flagged.get(lane.site, (0, 0))
+        delivery, flagged = self.stream.merge.take(lane), self._flagged.get(lane.site, (0, 0))
+        items, self._active_until = [delivery.item], self._links.now() + _ACTIVE_S
+        is_redelivered = (delivery.item.slice_ms, delivery.item.g or 0) <= flagged
+        if not is_redelivered or (delivery.item.slice_ms, NEVER) <= flagged:
+            items += self.stream.merge.take_more(delivery, most - 1)
+        self._delivered[lane.site] = (items[-1].through_ms, NEVER if items[-1].g is None else items[-1].g)
+        return delivery, items, is_redelivered
 
     # --- positions ----------------------------------------------------------------------------------------------------
 

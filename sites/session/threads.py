@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 
 from totalorder.errors import BrokerUnavailable, Contradiction, EventsLost, SequencerUnavailable
 from totalorder.kafka.factory import Client
-from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core.merge import Item
 from totalorder.sites.core.position import UNKNOWN_G, Within
@@ -23,9 +22,9 @@ from totalorder.sites.core.stamps import AwaitedStamps
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.client import KafkaSiteClient, reader_arguments
 from totalorder.sites.session.links import Update
+from totalorder.sites.session.runs import TimedRun
 from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.live.events import place_in
 from totalorder.subscriber.position import Position
 
 T = TypeVar("T")
@@ -157,21 +156,27 @@ class KafkaLinks:
         with reader, closing(AwaitedStamps()) as stamps:
             reader.report_stamps(stamps.settle)
             while True:
-                timed = reader.poll_timed(_POLL_S, self._max_buffered)
-                if early := [slice_ms for slice_ms, _ in timed if 0 < slice_ms <= last[0]]:
+                timed, items = reader.poll_runs(_POLL_S, self._max_buffered), list[Item]()
+                firsts_ms = (each.times_ms[0] if isinstance(each, TimedRun) else each[0] for each in timed)
+                if early := [slice_ms for slice_ms in firsts_ms if 0 < slice_ms <= last[0]]:
                     raise Contradiction(
                         f"Event arrived after its slice: site {site.name!r} was complete through {last[0]}, and then "
                         f"had an event with slice time {early[0]}",
                         remedy="Check whether the site's slice log was recreated",
                     )
-                items = [self._item(site, slice_ms, found, stamps) for slice_ms, found in timed]
+                for each in timed:
+                    if isinstance(each, TimedRun):
+                        items += each.items(stamps if self._live else None)
+                    else:
+                        items.append(self._item(site, *each, stamps))
                 frontier = (reader.frontier_ms, reader.frontier.g)
                 yield Update(items, *frontier) if items or frontier != last else None
                 last = frontier
 
     def _item(self, site: Site, slice_ms: int, found: Event | Lost, stamps: AwaitedStamps) -> Item:
+        source = Source(found.kafka_topic, found.topic_id, found.partition)
         if isinstance(found, Lost):
-            place = ((found.topic_id, found.partition), found.last_offset) if self._live and slice_ms else None
+            place = (source, found.last_offset) if self._live and slice_ms else None
             return Item(slice_ms, found.g, found.topic, found, place)
         if not slice_ms:
             raise EventsLost(
@@ -180,12 +185,8 @@ class KafkaLinks:
                 remedy='Use start="earliest" or start="now", or read that site on its own',
             )
         if self._live:
-            stamp = stamps.of(Source(found.kafka_topic, found.topic_id, found.partition), found.offset)
-            place = (found.topic_id, found.partition), found.offset
-            if (where := place_in(found)) is None:
-                return Item(slice_ms, stamp.g or None, found.topic, found, place, stamp)
-            within = Within._make((*where.key, topic_ref(found.topic_id)))
-            return Item(slice_ms, None, found.topic, found, place, stamp, within)
+            stamp = stamps.of(source, found.offset)
+            return Item(slice_ms, stamp.g or None, found.topic, found, (source, found.offset), stamp)
         return Item(slice_ms, found.g, found.topic, found)
 
     def wait(self, timeout_s: float) -> None:

@@ -1,40 +1,92 @@
 """`TimedReader`: a Reader that also gives the slice time of each event, for a merge of several sites."""
 
+import math
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.sites.session.runs import TimedRun
 from totalorder.subscriber.api.domain_reading import LiveReadingSource
 from totalorder.subscriber.api.event_stream import EventStream
-from totalorder.subscriber.event import Event, Handed, Lost
+from totalorder.subscriber.delivery.effects import Deliveries
+from totalorder.subscriber.event import Event, Handed, Lost, events_of
+from totalorder.subscriber.live.events import LivePart
+from totalorder.subscriber.live.keys import TIME
 from totalorder.subscriber.live.reading import TimedReading
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.start import Start
 
+Timed = TimedRun | tuple[int, Event | Lost]
+"""A run, or a single item after its slice time. A single event has its stamp."""
+
+
+class _RunReading(TimedReading):
+    """Delivers runs, and single items where the stamps need a check for each."""
+
+    def deliver_timed(self, time_ms: int, most: int) -> Timed | None:
+        """Deliver up to `most` items. `time_ms` is the result of `next_time`."""
+        if not self._stamped.ready:
+            return self._unstamped_run(most)
+        block = self._stamped.ready.block(most) if time_ms and not self.ledger.pending else None
+        if block is not None and (run := self._stamped_run(block, time_ms)) is not None:
+            return run
+        return None if (item := self.deliver_next()) is None else (time_ms, item)
+
+    def _unstamped_run(self, most: int) -> TimedRun:
+        """Like `_deliver_run`, which drops the keys if events have no positions."""
+        most = min(most, self._options.max_unconfirmed - self.ledger.pending)
+        columns, keys, _ = self.machine.take_run(most, self._g_limit())
+        part = LivePart(columns, self.ledger.deliver_run(columns), 0, None, self._stamped.ready.origin)
+        self._reached.update(columns.ends())
+        self._stamps_lead_until = -math.inf
+        self.delivered_live += len(columns)
+        make = partial(part.made, range(len(columns)))
+        return TimedRun(columns=columns, times_ms=keys[:, TIME].tolist(), make_events=make, keys=keys)
+
+    def _stamped_run(self, block: Deliveries, time_ms: int) -> TimedRun | None:
+        """Deliver a block as far as its slices are known and in order."""
+        if len(block) == 1 or (self._reached and block.columns.are_below(self._reached).any()):
+            return None
+        times = self.machine.keys_of(block.columns)[:, TIME]
+        if times[0] != time_ms:
+            return None
+        if len(falls := (times[1:] < times[:-1]).nonzero()[0]):  # an unknown time is the lowest
+            block = block.part(0, falls.item(0) + 1)
+        rows, times_ms = block.rows, times[: len(block)].tolist()
+        last_ms = self.machine.time_of(block.sources[rows.source.item(-1)], rows.offset.item(-1))  # moves the frontier
+        assert last_ms == times_ms[-1], "an event lies in two slices"
+        part = self._deliver_block(block)
+        assert isinstance(part, LivePart), "a checked block was refused"
+        assert len(part.events) == len(block), "a checked block was delivered in part"
+        make = partial(part.made, range(len(block))) if self._options.live else partial(events_of, block, part.origin)
+        return TimedRun(columns=part.events, times_ms=times_ms, make_events=make, n=rows.n, g=rows.g)
+
 
 class _TimedSource(LiveReadingSource):
-    live: TimedReading
+    live: _RunReading
 
-    def _open_feed(self) -> TimedReading:
+    def _open_feed(self) -> _RunReading:
+        assert not self.options.late_limits, "late events have no slice times"
         self.session.warns_of_unseen = False  # a federation passes a position even when the user starts "now"
-        self.live = TimedReading(self.session, self._connect_live(), self.options)
+        self.live = _RunReading(self.session, self._connect_live(), self.options)
         return self.live
 
-    def take_timed(self, most: int) -> list[tuple[int, Any]]:
-        """Return up to `most` items, each after its slice time."""
-        found, ready = list[tuple[int, Event | Lost]](), self.session.ready
-        while len(found) < most and (time_ms := self.live.next_time()) is not None:
+    def take_timed(self, most: int) -> list[Timed]:
+        """Return up to `most` items."""
+        found, ready = list[Timed](), self.session.ready
+        while most > 0 and (time_ms := self.live.next_time()) is not None:
             if found and ready and isinstance(ready.front, Lost):
                 break  # it may raise
-            if (item := self.live.deliver_next()) is not None:
-                found.append((time_ms, item))
+            if (timed := self.live.deliver_timed(time_ms, most)) is not None:
+                found.append(timed)
+                most -= len(timed.times_ms) if isinstance(timed, TimedRun) else 1
         return found
 
 
 class TimedReader(EventStream[Handed]):
-    """A Reader that follows the slice log, with or without `live`. Use `poll_timed` and no other way of polling.
+    """A Reader that follows the slice log, with or without `live`. Poll only with `poll_runs` or `poll_timed`.
 
     It has no `until`, `where` or `deserializer`. Its constructor raises Error if the domain has no slice log.
     """
@@ -50,7 +102,7 @@ class TimedReader(EventStream[Handed]):
 
     def report_stamps(self, callback: Callable[[Source, int, int, int], None]) -> None:
         """With `live`, have `callback` called with each event's stamp. See LiveSession.on_stamp."""
-        self._source.live.on_stamp = callback
+        self._source.live.on_stamp = callback if self._source.options.live else None
 
     def poll_timed(self, timeout_s: float = 0.0, max_events: int = 1_000) -> list[tuple[int, Handed]]:
         """Return the next items with their slice times, as soon as there is one or `frontier_ms` has advanced.
@@ -65,6 +117,13 @@ class TimedReader(EventStream[Handed]):
         Returns:
             Pairs of a time in milliseconds and an item.
         """
+        found: list[Any] = []
+        for each in self.poll_runs(timeout_s, max_events):
+            found += zip(each.times_ms, each.events, strict=True) if isinstance(each, TimedRun) else [each]
+        return found
+
+    def poll_runs(self, timeout_s: float, max_events: int) -> list[Timed]:
+        """Like `poll_timed`, but leave the events in columns."""
         return self._await(partial(self._source.take_timed, max_events), timeout_s, lambda: self.frontier_ms) or []
 
     @property

@@ -1,6 +1,7 @@
 """What applications and operators see, on simulated sites."""
 
 import asyncio
+import pickle
 import random
 import sqlite3
 from contextlib import closing
@@ -12,9 +13,12 @@ import pytest
 from federations.network import Network, SimLinks
 
 import totalorder as to
+from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sites import consumer
 from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.core.membership import Seal, encode_entry
+from totalorder.sites.core.merge import Merge
+from totalorder.sites.session.runs import TimedRun
 
 
 class Shop(Network):
@@ -448,3 +452,55 @@ def test_a_recreated_domain_is_refused(shop):
 def test_what_is_not_supported_is_refused_by_name(shop, settings, message):
     with pytest.raises(to.SettingsError, match=message):
         shop.subscriber(**settings)
+
+
+def burst(shop, topics="a" * 60):
+    for site, topic in product((shop.eu, shop.us), topics):
+        site.publish(topic)
+    shop.rest(1)
+
+
+@pytest.mark.parametrize("live", [False, True])
+@pytest.mark.parametrize("settings", [{}, {"where": "_topic = 'a'"}, {"max_buffered_events": 30}])
+def test_whole_slices_give_the_same_deliveries_as_single_events(monkeypatch, live, settings):
+    def history():
+        shop, seen = Shop(monkeypatch), []
+        for topics in (["eu/a", "us/a"], ["eu/a", "eu/b", "us/a"], ["eu/b", "us/a"]):
+            with shop.subscriber(topics, live=live, nonce=str(len(seen)), **settings) as subscriber:
+                burst(shop, "aaaaaaaaaaaab" * 5)
+                for most in (17, 100, 100, 13, 100, 100, 13):
+                    batch = subscriber.poll_batch(most, 5)
+                    seen += [batch.value, batch.site, batch.sequence, batch.position if batch else None]
+                    seen += [(event, event.redelivered, str(event.position)) for event in batch]
+                    seen.append(str(subscriber._source.stream.merge.exact_position()))
+                    if most == 17:
+                        subscriber.ack(batch)
+                seen.append(replace(subscriber.metrics(), lag_s=0))
+        shop.rest(1)
+        sent = [decode_receipts(one.value, dict(one.headers)) for one in shop.eu.receipts + shop.us.receipts]
+        return seen, [list(zip(r.sequence, r.offset, r.n, r.g, r.redelivered, strict=True)) for r in sent]
+
+    by_slices = history()
+    monkeypatch.setattr(Merge, "take_more", lambda *_: [])
+    assert by_slices == history()
+
+
+def test_batches_end_at_a_position_within_a_slice(shop):
+    burst(shop)
+    events = drain(shop.reader())
+    reader = shop.reader(until=events[90].position)
+    assert [event for _ in range(20) for event in reader.poll_batch(100, 5)] == events[:91]
+
+
+def test_a_batch_builds_events_only_on_request(shop, monkeypatch):
+    subscriber = shop.subscriber()
+    burst(shop, "a" * 200)
+    batch = next(each for each in (subscriber.poll_batch(10, 5) for _ in range(40)) if each._columns)
+    with monkeypatch.context() as patch:
+        patch.setattr(TimedRun, "events", property(lambda _: pytest.fail("an event was built")))
+        table, position = batch.split(10)[0].to_arrow(), batch.position
+        subscriber.ack(batch)
+    stored = pickle.dumps(batch)
+    assert b"TimedRun" not in stored
+    copy = pickle.loads(stored)
+    assert (copy.to_arrow(), copy.position, list(copy)) == (table, position, list(batch))

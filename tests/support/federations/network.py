@@ -3,13 +3,21 @@
 import random
 from collections import deque
 from concurrent.futures import Future
+from itertools import groupby
+
+import numpy as np
 
 from totalorder.errors import BrokerUnavailable, Contradiction, SequencerUnavailable
+from totalorder.kafka.block import RecordBlock
+from totalorder.kafka.transport import Record
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core.merge import Item
 from totalorder.sites.core.position import Within
 from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.links import Update
+from totalorder.sites.session.runs import TimedRun
+from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.live.events import LiveEvent
 
@@ -108,6 +116,21 @@ class Network:
         self.meanwhile()
 
 
+def in_runs(items):
+    """Give neighbours a shared payload, as a real stream does. A single event keeps its own."""
+    found = []
+    for is_live, group in groupby(items, lambda item: item.g is None):
+        if len(some := list(group)) > 1:
+            events, rows = [item.payload for item in some], np.arange(len(some))
+            records = RecordBlock.of([Record(event.topic, *event[3:9]) for event in events])
+            sources, topics = [Source(*event[1:4]) for event in events], [event.topic for event in events]
+            columns, g = EventColumns(records, rows, sources, rows, topics), None if is_live else records.offsets
+            run = TimedRun(columns=columns, times_ms=[i.slice_ms for i in some], make_events=events.copy, n=g, g=g)
+            some = [item._replace(payload=run, row=row) for row, item in enumerate(some)]
+        found += some
+    return found
+
+
 class SimFollower:
     def __init__(self, site, topics, g, within, live, rng):
         self.site, self.topics, self.g, self.live, self.rng = site, topics, max(g, 0), live, rng
@@ -136,7 +159,7 @@ class SimFollower:
         items = [self._item(g) for g in range(first + 1, self.g + 1) if site.events[g - 1][0] in self.topics]
         pending = (site.sliced[g][0] - 1 for g in range(self.g, len(site.sliced)) if site.events[g][0] in self.topics)
         stamped_g = max(self.start_g, min(self.g, site.stamped_g))
-        self.outbox.append(Update(items, next(pending, site.time_ms), stamped_g if self.topics else -1))
+        self.outbox.append(Update(in_runs(items), next(pending, site.time_ms), stamped_g if self.topics else -1))
 
     def _item(self, g):
         topic, slice_ms = self.site.events[g - 1][0], self.site.sliced[g - 1][0]
