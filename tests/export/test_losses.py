@@ -132,7 +132,6 @@ def test_stamps_that_differ_need_a_new_topic_after_a_reset_or_without_the_last_r
 
 
 @pytest.mark.long
-@pytest.mark.xfail(reason="The export restarts after a mismatch in a federation, and does not stop")
 def test_stamps_that_differ_in_a_federation_need_a_new_topic(shop, tmp_path):
     site = f'rank = 0\ndomain = "{shop.domain}"\nbootstrap_servers = "{shop.servers}"'
     (path := tmp_path / "federation.toml").write_text(f'name = "shop"\n[sites.eu]\n{site}')

@@ -100,6 +100,8 @@ class EventFeed:
         self._scope = scope_of(frozenset(settings.topics), settings.pattern)
         self._writing: tuple[Batch, int] | None = None
         """The batch that is being written, and the sequence number before it."""
+        self._mismatch = ""
+        """The last difference from the stamps. A federation finds a committed one again only after its start."""
 
     @property
     def stands_by(self) -> bool:
@@ -135,6 +137,9 @@ class EventFeed:
                 try:
                     yield self._subscriber
                 except LiveMismatch as error:  # the next start finds out whether the difference is committed
+                    if settings.federation is not None and error.what == self._mismatch:
+                        raise LiveMismatch(error.what, remedy=NEW_TOPIC) from None
+                    self._mismatch = error.what
                     raise Restart(error.what) from None
                 finally:
                     if store.current is not None:
