@@ -504,3 +504,12 @@ def test_a_batch_builds_events_only_on_request(shop, monkeypatch):
     assert b"TimedRun" not in stored
     copy = pickle.loads(stored)
     assert (copy.to_arrow(), copy.position, list(copy)) == (table, position, list(batch))
+
+
+def test_a_batch_tags_only_the_delivered_part_of_a_slice(shop):
+    with shop.subscriber() as first:
+        burst(shop)
+        assert len(list(islice(first, 30))) == 30
+    second = shop.subscriber()
+    flags = [event.redelivered for _ in range(20) for event in second.poll_batch(100, 5)]
+    assert flags == [True] * 30 + [False] * 90
