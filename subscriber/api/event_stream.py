@@ -96,7 +96,7 @@ class EventStream(ABC, Generic[Handed]):
     def _poll(self, timeout_s: float | None) -> Any:
         """Return the next item. With None as the timeout, return it only if that needs no I/O and no callback."""
         source = self._source
-        item = self._guard.attempt(source.take_at_once) if source.has_fast_path and not self._closed else None
+        item: Any = self._guard.attempt(source.take_at_once) if source.has_fast_path and not self._closed else None
         if item is None:
             self._check()
             item = None if timeout_s is None else self._await(source.take, timeout_s)
