@@ -1,6 +1,5 @@
 """`TimedReader`: a Reader that also gives the slice time of each event, for a merge of several sites."""
 
-import math
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -35,13 +34,8 @@ class _RunReading(TimedReading):
         return None if (item := self.deliver_next()) is None else (time_ms, item)
 
     def _unstamped_run(self, most: int) -> TimedRun:
-        """Like `_deliver_run`, which drops the keys if events have no positions."""
-        most = min(most, self._options.max_unconfirmed - self.ledger.pending)
-        columns, keys, _ = self.machine.take_run(most, self._g_limit())
-        part = LivePart(columns, self.ledger.deliver_run(columns), 0, None, self._stamped.ready.origin)
-        self._reached.update(columns.ends())
-        self._stamps_lead_until = -math.inf
-        self.delivered_live += len(columns)
+        part, keys = self._deliver_run(most)
+        columns = part.events
         make = partial(part.made, range(len(columns)))
         return TimedRun(columns=columns, times_ms=keys[:, TIME].tolist(), make_events=make, keys=keys)
 

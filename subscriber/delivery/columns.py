@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -56,6 +57,7 @@ class EventColumns:
 
     def fields(self) -> list[Sequence[Any]]:
         """Return the columns of Event from `topic` to `timestamp_ms`. There must be an event."""
-        records, places = self.records, zip(*self.each_source(), strict=True)
+        records, sources = self.records, self.each_source()
+        places = [list(map(itemgetter(field), sources)) for field in range(len(Source._fields))]
         payloads = records.keys(), records.values(), records.headers()
         return [self.topics(), *places, records.offsets.tolist(), *payloads, records.timestamps.tolist()]

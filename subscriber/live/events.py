@@ -16,7 +16,7 @@ from totalorder.subscriber.live_position import LivePosition, event_texts
 from totalorder.subscriber.position import Position
 
 P = TypeVar("P")
-_STEP = 256
+_STEP = 512
 """The number of events that a batch builds at a time."""
 _STAMP_FIELDS = ("n", "g", "entries")
 _PLACE = Event._fields.index("entries")

@@ -9,9 +9,8 @@ from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.subscriber.fetch.stamps_scanner import headers_of
 from totalorder.subscriber.live.ledger import place_of
-from totalorder.subscriber.live.places import Located, Place
 from totalorder.subscriber.live.session import LiveSession
-from totalorder.subscriber.live_position import Key, LivePosition, scope_of
+from totalorder.subscriber.live_position import LivePosition, scope_of
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.reader_session import ReaderSession
 
@@ -64,10 +63,6 @@ class TimedReading(LiveReading):
     _search_end: int | None = None
     """An end offset of the log from after the next event was stamped, so its slice lies before it."""
     _is_rewound = False
-
-    def _live_place(self, record: Located, key: Key, last_g: int) -> Place:  # noqa: ARG002
-        """Return only the key. An event that its stamp delivers has no Place, and `on_stamp` has reported its g."""
-        return Place(0, "e", key, None, None)
 
     def next_time(self) -> int | None:
         """Return the slice time of the next item, 0 if it has none, or None if more of the log must be read first."""

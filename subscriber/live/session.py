@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from totalorder.errors import Contradiction
+from totalorder.kafka.block import Ints
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.limits import MAX_COUNT
@@ -21,9 +22,9 @@ from totalorder.subscriber.live.feed import LiveFeed
 from totalorder.subscriber.live.keys import are_ascending, key_in, unknown_keys
 from totalorder.subscriber.live.ledger import Ledger, place_of
 from totalorder.subscriber.live.machine import LiveMachine
-from totalorder.subscriber.live.places import Located, Place, Places, StampedPlaces
+from totalorder.subscriber.live.places import Place, Places, StampedPlaces
 from totalorder.subscriber.live.prepared import PreparedEvents
-from totalorder.subscriber.live_position import Key, LiveMismatch
+from totalorder.subscriber.live_position import LiveMismatch
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
 from totalorder.subscriber.session.stamped import StampedSession
@@ -464,11 +465,8 @@ class LiveSession(Observer, ABC, Generic[S]):
             sequence = self.ledger.deliver_live(source, offset, crc)
         self._reached[source], self._stamps_lead_until = offset + 1, -math.inf
         self.delivered_live += 1
-        where = self._live_place(fields[2:5], key, last_g)
+        where = self._places.live(fields[2:5], key, last_g) if self._has_places else None
         return tuple.__new__(LiveEvent, (*fields, None, None, where, tag, sequence, self._stamped.ready.origin))
-
-    def _live_place(self, record: Located, key: Key, last_g: int) -> Place | None:
-        return self._places.live(record, key, last_g) if self._has_places else None
 
     def _lacks_slice(self) -> bool:
         """Return whether the next stamped event should wait until the log has been read as far as its slice."""
@@ -574,9 +572,12 @@ class LiveSession(Observer, ABC, Generic[S]):
             return self._deliver_stamped() if block is None else self._deliver_block(block)
         if not self.available:
             return None
-        return self._deliver_live(self._tag()) if most <= 0 or self.machine.is_next_late else self._deliver_run(most)
+        if most <= 0 or self.machine.is_next_late:
+            return self._deliver_live(self._tag())
+        return self._deliver_run(most)[0]
 
-    def _deliver_run(self, most: int) -> LivePart:
+    def _deliver_run(self, most: int) -> tuple[LivePart, Ints]:
+        """Deliver the machine's next events, and return them with their keys."""
         most, leases = min(most, self._options.max_unconfirmed - self.ledger.pending), self._checkpoints.leases
         events, keys, last_g = self.machine.take_run(most, self._g_limit() - leases)
         first = self.ledger.deliver_run(events)
@@ -584,7 +585,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._stamps_lead_until = -math.inf
         self.delivered_live += len(events)
         places = self._places.live_run(events, keys, last_g + leases) if self._has_places else None
-        return LivePart(events, first, len(events) if self._tag() else 0, places, self._stamped.ready.origin)
+        return LivePart(events, first, len(events) if self._tag() else 0, places, self._stamped.ready.origin), keys
 
     def _deliver_block(self, block: Deliveries) -> LivePart | Event | Lost | None:
         """Do `_deliver_stamped` for the next events at once, up to the first that it would refuse or keep waiting."""

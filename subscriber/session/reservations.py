@@ -11,11 +11,14 @@ from totalorder.subscriber.session.deadline import TIMED_SEND_S
 from totalorder.subscriber.session.ownership import OwnershipCheck
 from totalorder.subscriber.session.reservation_sizer import ReservationSizer
 
+_BACKLOG = 500
+
 
 class Reservations:
     """The delivery reservations of one process.
 
-    `last_delivered` returns the last delivery number, which may change while grants are read.
+    `last_delivered` returns the last delivery number, which may change while grants are read. `known_g` returns the
+    greatest g that is known to be stamped.
     """
 
     def __init__(
@@ -28,17 +31,23 @@ class Reservations:
         *,
         clock: Callable[[], float],
         last_delivered: Callable[[], int],
+        known_g: Callable[[], int],
     ) -> None:
         self._ready, self._positions, self._committer, self._ownership = ready, positions, committer, ownership
         self._pace, self._clock, self._last_delivered = pace, clock, last_delivered
+        self._known_g = known_g
         self.allowed_g = 0
         """Events up to this g may be delivered."""
         self.is_withheld = False
         """Whether a ready event is being withheld because ownership of the id is not confirmed yet."""
 
     def next_g(self) -> int:
-        """Return the greatest g that the next reservation should cover."""
-        return self._ready.max_g(self._pace.ahead)
+        """Return the greatest g that the next reservation should cover.
+
+        A fast application empties the ready queue many times per interval, so a backlog is reserved beyond the queue.
+        """
+        g, beyond = self._ready.max_g(self._pace.ahead), self._pace.ahead - len(self._ready)
+        return max(g, min(g + beyond, self._known_g())) if len(self._ready) >= _BACKLOG else g
 
     def reserve_ready(self, least: int) -> bool:
         """Reserve at least `least` events, and return whether the next events may be delivered."""

@@ -134,6 +134,7 @@ class Session(StampedSession[DeliveryMachine]):
             self._ownership,
             self._pace,
             clock=self._clock,
+            known_g=lambda: self._machine.known_g,
             last_delivered=lambda: self.last_delivered,
         )
         self.reporter.started(self._machine.topics)

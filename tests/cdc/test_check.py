@@ -111,8 +111,11 @@ def test_settings_are_read_from_both_forms_of_the_rest_api():
 @pytest.mark.slow
 def test_the_command_checks_settings_topics_records_and_the_target(broker, kafka_admin, unique_name, tmp_path, capsys):
     name = unique_name("cdc")
-    (tmp_path / "worker").write_text(WORKER)
     (tmp_path / "connector").write_text(json.dumps(settings(name)))
+    with pytest.raises(SystemExit, match="2"):
+        main(["cdc", "check", "--connector", str(tmp_path / "worker")])
+    assert "Check --connector" in capsys.readouterr().err
+    (tmp_path / "worker").write_text(WORKER)
 
     def check(*words):
         files = ["--connector", str(tmp_path / "worker"), "--connector", str(tmp_path / "connector")]

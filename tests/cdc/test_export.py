@@ -172,3 +172,4 @@ def test_a_lost_position_needs_a_new_topic(source, kafka_admin):
 def test_settings_that_would_split_transactions_are_refused(flags):
     with pytest.raises(to.SettingsError, match="Not available with --cdc"):
         load_export_settings(None, {"id": "x", "to": "out", "cdc": "shop", **flags})
+    assert load_export_settings(None, {"id": "x", "to": "out", "cdc": "shop"}).cdc == "shop"

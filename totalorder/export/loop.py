@@ -123,8 +123,9 @@ class Export:
             if topic.is_open and now >= due:
                 feed.commit()
             topic.check_active()
+            topic.send_if_due()
             try:
-                for batch in feed.poll(min(_POLL_S, due - now) if topic.is_open else _POLL_S):
+                for batch in feed.poll(min(_POLL_S, min(due, topic.send_at) - now) if topic.is_open else _POLL_S):
                     self.polled_at = time.monotonic()
                     if due <= now:
                         due = self.polled_at + interval_s

@@ -4,13 +4,17 @@ docs/reference/formats.md specifies them.
 """
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import repeat, takewhile
+from collections.abc import Iterable, Sequence
+from itertools import repeat, starmap, takewhile
 from typing import Any, NamedTuple
 
+import numpy as np
 from kafka.partitioner import murmur2
 
 from totalorder.export.hashing import MAX_KEY_BYTES, murmur2_all
+from totalorder.kafka.block import Ints
+from totalorder.kafka.headers import encode_headers
+from totalorder.kafka.producing.encoding import bodies_of, varint
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.events import LiveBatch, position_text
@@ -18,23 +22,19 @@ from totalorder.subscriber.live_position import LivePosition, RecordRef
 
 TOPIC, PARTITION, OFFSET = "totalorder.topic", "totalorder.partition", "totalorder.offset"
 POSITION, SEQUENCE, SITE, LOST = "totalorder.position", "totalorder.sequence", "totalorder.site", "totalorder.lost"
+_ADDED = TOPIC, PARTITION, OFFSET, POSITION, SEQUENCE
 VERSION = 1
 Headers = Sequence[tuple[str, bytes | None]]
 _FEW_KEYS = 8
 
 
 class Records(NamedTuple):
-    """The records of one batch, as columns of equal length. A timestamp of 0 stands for the current time.
+    """The records of one batch, as columns of equal length. A timestamp of 0 stands for the current time."""
 
-    `headers` can be read once. Its lists are built as they are needed, which keeps them in the processor's cache.
-    """
-
-    value: Sequence[bytes | None] = ()
-    key: Sequence[bytes | None] = ()
-    partition: Sequence[int] = ()
-    timestamp_ms: Sequence[int] = ()
-    headers: Iterable[list[tuple[str, Any]]] = ()
-    sequence: Sequence[int] = ()
+    body: list[bytes]
+    partition: Ints
+    timestamp_ms: Ints
+    sequence: Sequence[int]
 
 
 def as_batch(items: Iterable[Event | Lost]) -> EventBatch[Any]:
@@ -49,14 +49,19 @@ def as_batch(items: Iterable[Event | Lost]) -> EventBatch[Any]:
 def records_of(batch: EventBatch[Any], first: int, place: "Placement") -> Records:
     """Returns a marker in every partition for each loss, and a record for each event, numbered from `first`."""
     numbers = range(first + len(batch.lost), first + len(batch.lost) + len(batch))
-    times = (batch.timestamp_ms + (batch.timestamp_ms == 0)).tolist()
-    found = Records(batch.value, batch.key, place.of_batch(batch), times, _headers(batch, numbers), numbers)
-    markers = [
-        (None, None, at, 0, marker_headers(lost, number), number)
-        for number, lost in enumerate(batch.lost, first)
-        for at in range(place.partitions)
-    ]
-    return Records(*zip(*markers, *zip(*found, strict=True), strict=True)) if markers else found
+    bodies, times = bodies_of(batch.key, batch.value, *_headers(batch, numbers)), batch.timestamp_ms
+    found = Records(bodies, np.array(place.of_batch(batch), np.int64), times + (times == 0), numbers)
+    if not batch.lost:
+        return found
+    marked = np.arange(first, numbers.start).repeat(place.partitions).tolist()
+    headers = [encode_headers(marker_headers(lost, number)) for number, lost in enumerate(batch.lost, first)]
+    markers = bodies_of([None] * len(headers), [None] * len(headers), headers)
+    return Records(
+        [*(markers[number - first] for number in marked), *bodies],
+        np.append(np.arange(len(marked)) % place.partitions, found.partition),
+        np.append(np.zeros(len(marked), np.int64), found.timestamp_ms),
+        [*marked, *numbers],
+    )
 
 
 def header(headers: Headers, name: str) -> bytes | None:
@@ -105,39 +110,48 @@ class Placement:
 def headers_of(event: Event, sequence: int) -> list[tuple[str, Any]]:
     """Returns the event's own headers, followed by those that the export adds."""
     own = (*event.headers, (SITE, site)) if (site := getattr(event, "site", None)) else event.headers
-    (added,) = _added([event.kafka_topic], [event.partition], [event.offset], [position_text(event)], [sequence])
-    return [*own, *added]
+    values = event.kafka_topic, event.partition, event.offset, position_text(event), sequence
+    return [*own, *zip(_ADDED, map(str, values), strict=True)]
 
 
-def _headers(batch: EventBatch[Any], numbers: range) -> Iterator[list[tuple[str, Any]]]:
-    own: Sequence[Headers] = batch.headers
-    if sites := getattr(batch, "site", None):
-        own = [(*headers, (SITE, site)) for headers, site in zip(own, sites, strict=True)]
-    places = batch.kafka_topic, batch.partition.tolist(), batch.offset.tolist()
-    added = _added(*places, batch.position_texts(), numbers)
-    return ([*first, *last] for first, last in zip(own, added, strict=True)) if any(own) else map(list, added)
+def _headers(batch: EventBatch[Any], numbers: range) -> list[Iterable[bytes]]:
+    """Returns `headers_of` for a batch, as the columns that `bodies_of` takes."""
+    sites = getattr(batch, "site", None)
+    count = len(_ADDED) + bool(sites)
+    own: Iterable[bytes] = repeat(varint(count))
+    if any(batch.headers):
+        own = [b"".join([varint(count + len(headers)), *starmap(_encoded, headers)]) for headers in batch.headers]
+    return [
+        own,
+        *([_repeating(SITE, sites)] if sites else []),
+        _repeating(TOPIC, batch.kafka_topic),
+        _repeating(PARTITION, batch.partition.tolist()),
+        *_distinct(OFFSET, _decimals(batch.offset.tolist())),
+        *_distinct(POSITION, list(map(str.encode, batch.position_texts()))),
+        *_distinct(SEQUENCE, _decimals(numbers)),
+    ]
 
 
-def _added(
-    topics: list[str], partitions: list[int], offsets: list[int], positions: list[str], numbers: Sequence[int]
-) -> Iterator[tuple[tuple[str, Any], ...]]:
-    by_topic = {topic: (TOPIC, topic.encode()) for topic in set(topics)}
-    by_partition = {partition: (PARTITION, b"%d" % partition) for partition in set(partitions)}
-    return zip(
-        map(by_topic.__getitem__, topics),
-        map(by_partition.__getitem__, partitions),
-        zip(repeat(OFFSET), _decimals(offsets)),
-        zip(repeat(POSITION), positions),
-        zip(repeat(SEQUENCE), _decimals(numbers)),
-        strict=True,
-    )
+def _encoded(name: str, value: bytes | str | None) -> bytes:
+    raw, data = name.encode(), value.encode() if isinstance(value, str) else value
+    return b"".join((varint(len(raw)), raw, varint(-1 if data is None else len(data)), data or b""))
+
+
+def _repeating(name: str, column: Sequence[str | int]) -> Iterable[bytes]:
+    return map({value: _encoded(name, str(value)) for value in set(column)}.__getitem__, column)
+
+
+def _distinct(name: str, column: list[bytes]) -> tuple[Iterable[bytes], ...]:
+    sizes = set(map(len, column))
+    starts = {size: varint(len(name)) + name.encode() + varint(size) for size in sizes}
+    return repeat(starts[min(sizes)]) if len(sizes) == 1 else map(starts.__getitem__, map(len, column)), column
 
 
 def _decimals(numbers: Sequence[int]) -> list[bytes]:
     return (b"%d " * len(numbers) % tuple(numbers)).split()
 
 
-def marker_headers(lost: Lost, sequence: int) -> list[tuple[str, Any]]:
+def marker_headers(lost: Lost, sequence: int) -> tuple[tuple[str, bytes], ...]:
     """Returns the headers of a loss marker, which has no key and no value."""
     facts = {
         "v": VERSION,
@@ -149,7 +163,7 @@ def marker_headers(lost: Lost, sequence: int) -> list[tuple[str, Any]]:
         "last_offset": lost.last_offset,
     }
     text = json.dumps(facts, separators=(",", ":"))
-    return [(LOST, text), (POSITION, str(lost.position)), (SEQUENCE, b"%d" % sequence)]
+    return (LOST, text.encode()), (POSITION, str(lost.position).encode()), (SEQUENCE, b"%d" % sequence)
 
 
 def is_marker(headers: Headers) -> bool:

@@ -1,16 +1,12 @@
 """`OrderedTopic`: writes batches of events to an ordered topic, in transactions that also save its state."""
 
 import time
-from collections import Counter
 from collections.abc import Iterable
-from functools import partial
-from itertools import repeat
 from typing import Any
 
-from confluent_kafka import KafkaException
 from pydantic import ValidationError
 
-from totalorder.errors import LimitExceeded, SettingsError, StateError
+from totalorder.errors import SettingsError, StateError
 from totalorder.export import records
 from totalorder.export.integrity import TargetChecks
 from totalorder.export.limits import LOG, TargetLimits, Unwritable
@@ -19,7 +15,8 @@ from totalorder.export.state import TopicState
 from totalorder.kafka.kafka_python import replication
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic
 from totalorder.kafka.librdkafka.inspector import TopicInfo
-from totalorder.kafka.librdkafka.transactions import State, TransactionalWriter, check_topic_name
+from totalorder.kafka.librdkafka.transactions import State, check_topic_name
+from totalorder.kafka.producing.writer import BatchWriter
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost, place
 
@@ -27,7 +24,7 @@ _DESCRIBE_S = 10.0
 """How often a busy export checks the topic's id, partitions, configs and end offsets."""
 
 
-class OrderedTopic(TransactionalWriter):
+class OrderedTopic(BatchWriter):
     """Call `prepare`, `take_over`, and then `write` and `commit` in turn. The caller's state must not have "export".
 
     Args:
@@ -109,9 +106,7 @@ class OrderedTopic(TransactionalWriter):
 
     def take_over(self) -> State | None:
         """See TransactionalWriter. It also checks the last records, and the writer is active only if they pass."""
-        limit = self._limits.record_bytes
-        self._tuning["message.max.bytes"] = str(min(max(limit, 1_000), 1_000_000_000))
-        self._tuning["batch.size"] = str(min(limit, int(self._tuning["batch.size"])))
+        self._tuning["message.max.bytes"] = str(self._limits.record_bytes)
         saved = super().take_over()
         try:
             ranges = self._load(saved)
@@ -122,8 +117,6 @@ class OrderedTopic(TransactionalWriter):
         self._next = [offsets.stop for offsets in ranges]
         """The offset at which each partition's next transaction should start."""
         self._counts = [0] * len(ranges)
-        self._first: dict[int, int] = {}
-        """The offset of the open transaction's first record in each partition."""
         self._committed_lasts, self.uncommitted = list(self.state.lasts), 0
         return saved
 
@@ -163,24 +156,29 @@ class OrderedTopic(TransactionalWriter):
     def write(self, batch: Iterable[Event | Lost]) -> None:
         """Adds a record for each event, and a marker in every partition for each loss. Each takes one sequence number.
 
-        Raises Unwritable at the first event that the topic cannot hold, and the errors of `produce`.
+        Raises Unwritable at the first event that the topic cannot hold, and the errors of `commit`.
         """
         self.begin()
         items, state, first = records.as_batch(batch), self.state, self.state.sequence + 1
         found = records.records_of(items, first, self._place)
         count, refusal = self._writable(items, found)
-        try:
-            self._produce(found, count)
-        except LimitExceeded:
-            refusal = self._limits.too_large(items[state.sequence + 1 - first - len(items.lost)])
-        finally:
-            self.uncommitted += state.sequence + 1 - first
+        if (fitting := self.count_fitting(found.body)) < count:
+            if (row := found.sequence[fitting] - first - len(items.lost)) < 0:
+                raise Unwritable(f"Loss marker too large for {self.name}", remedy="Raise its max.message.bytes")
+            count, refusal = fitting, self._limits.too_large(items[row])
+        written = self.append(self.name, found.partition[:count], found.body[:count], found.timestamp_ms[:count])
+        for number, rows in written.items():
+            self._counts[number] += len(rows)
+            state.lasts[number] = found.sequence[rows[-1]]
+            state.sequence = max(state.sequence, state.lasts[number])
+        self.uncommitted += state.sequence + 1 - first
         if refusal is not None:
             raise refusal
+        self.send_if_due()
 
     def _writable(self, items: EventBatch[Any], found: records.Records) -> tuple[int, Unwritable | None]:
         """Returns the number of records before the first that must not be written, and the error for that one."""
-        markers, times = len(found.sequence) - len(items), items.timestamp_ms + (items.timestamp_ms == 0)
+        times = found.timestamp_ms[(markers := len(found.sequence) - len(items)) :]
         first_ms = int(times[times > 0].min()) if (times > 0).any() else None
         if first_ms is not None and first_ms < self._limits.times()[0]:
             self._describe(self.state)  # the user may just have set the retention
@@ -200,31 +198,6 @@ class OrderedTopic(TransactionalWriter):
                 )
         return len(found.sequence), None
 
-    def _produce(self, found: records.Records, count: int) -> None:
-        partitions, produce, done = found.partition[:count], self._producer.produce, 0
-        reports: list[object] = [None] * count
-        for number in set(partitions):
-            if not self._counts[number]:
-                reports[partitions.index(number)] = partial(self._delivered, number)
-        columns = found.value, found.key, partitions, reports, repeat(None), found.timestamp_ms, found.headers
-        try:
-            for record in zip(repeat(self.name), *columns):
-                try:
-                    produce(*record)
-                except (BufferError, KafkaException):  # the slower call waits for room, or explains the error
-                    self.produce(*record)
-                done += 1
-        finally:
-            lasts = dict(zip(partitions[:done], found.sequence, strict=False))
-            for number, written in Counter(partitions[:done]).items():
-                self._counts[number] += written
-                self.state.lasts[number] = lasts[number]
-            self.state.sequence = found.sequence[done - 1] if done else self.state.sequence
-
-    def _delivered(self, partition: int, error: object, record: Any) -> None:
-        if error is None and (offset := record.offset()) is not None:
-            self._first[partition] = offset
-
     def commit(self, state: State | None) -> None:
         """See TransactionalWriter. `state["position"]`, if there is one, is where a Reader would continue."""
         state = {**((self.saved or {}) if state is None else state)}
@@ -238,7 +211,8 @@ class OrderedTopic(TransactionalWriter):
         """Compares the offsets with the number of records. They differ if anything else has happened to the topic."""
         self._flush()
         state, written = self.state, [number for number, count in enumerate(self._counts) if count]
-        is_expected = all(self._first.get(number, self._next[number]) == self._next[number] for number in written)
+        first = {at.partition: offset for at, offset in self._producer.first_offsets.items() if at.topic == self.name}
+        is_expected = all(first[number] == self._next[number] for number in written)
         if not is_expected or time.monotonic() >= self._describe_at:
             ranges = self.inspector.ranges(self.name, self._describe(state).partitions)
             is_expected &= all(offsets.stop >= end for offsets, end in zip(ranges, self._next, strict=True))
@@ -246,14 +220,6 @@ class OrderedTopic(TransactionalWriter):
             sequence = state.sequence - self.uncommitted
             self.checks.check_records(state.model_copy(update={"lasts": self._committed_lasts, "sequence": sequence}))
         for number in written:
-            state.checked[number] = self._first.get(number, state.checked[number])
-            self._next[number] = self._first.get(number, self._next[number]) + self._counts[number] + 1
+            state.checked[number] = first[number]
+            self._next[number] = first[number] + self._counts[number] + 1
             self._counts[number] = 0
-        self._first.clear()
-
-    def abort(self) -> None:
-        """See TransactionalWriter. Call `take_over` before writing again, because the numbers have advanced."""
-        was_open = self.is_open
-        super().abort()
-        if was_open:
-            self._drop_producer()

@@ -11,7 +11,7 @@ from kafka.errors import CorruptRecordError, UnsupportedCodecError
 
 from totalorder.kafka.block import WIDTH, RecordBlock
 from totalorder.kafka.decoding import kernel, legacy
-from totalorder.kafka.decoding.compiler import Compiled
+from totalorder.kafka.decoding.compiler import Compiled, Loader
 from totalorder.kafka.decoding.compression import decompress
 from totalorder.kafka.decoding.kernel import BASE, BEGIN, COUNT, END, KIND, LAST, PART, PRODUCER
 
@@ -54,8 +54,10 @@ class Decoded(NamedTuple):
     fault: str
 
 
-def decode(data: bytes, parts: Sequence[Part], compiled: Compiled | None) -> list[Decoded]:
-    """Decodes each part up to its first fault. Without `compiled`, the kernel runs as Python."""
+def decode(
+    data: bytes, parts: Sequence[Part], compiled: Compiled | None, loader: Loader | None = None
+) -> list[Decoded]:
+    """Decodes each part up to its first fault. Without `compiled`, the kernel runs as Python until it is loaded."""
     if not all(0 <= part.begin <= part.end <= len(data) for part in parts):
         raise ValueError("a part lies outside the response")
     most = sum((part.end - part.begin) // kernel.MIN_BATCH_BYTES + 1 for part in parts)
@@ -65,6 +67,8 @@ def decode(data: bytes, parts: Sequence[Part], compiled: Compiled | None) -> lis
         count, records, kinds = compiled.scan(np.frombuffer(data, np.uint8), spans, batches)
     else:
         count, records, kinds = kernel.scan(data, parts, batches)
+        if loader is not None and (loaded := loader.count(records)):
+            return decode(data, parts, loaded)
     batches, faults = batches[:count], dict[int, str]()
     for number, part in enumerate(parts):
         if part.aborted:

@@ -13,8 +13,8 @@ from totalorder.kafka.decoding import kernel
 _LOG = logging.getLogger("totalorder.subscriber")
 RATE, BURST = 2_000, 10_000
 """The kernel is loaded when a process has decoded BURST more records than RATE a second allows."""
-_YIELD_S, _MAX_YIELD_S = 0.000_1, 1.0
-"""While it loads, a decoding thread waits this long for each record, up to this limit for one response."""
+_BEHIND, _YIELD_S = 2_000, 2.0
+"""A response with this many records shows a backlog. Its thread then waits up to this long for a running load."""
 
 
 class Compiled(NamedTuple):
@@ -66,10 +66,10 @@ class Loader:
         self._started = Lock()
         self._thread: Thread | None = None
 
-    def count(self, records: int) -> None:
-        """Notes that records were decoded, and leaves the interpreter to the loading thread for a moment.
+    def count(self, records: int) -> Compiled | None:
+        """Notes that records are about to be decoded in Python, and returns the kernel if it is ready by now.
 
-        That thread releases the interpreter's lock at each file access, and a busy reader would keep it for 5 ms.
+        The loading thread releases the GIL at each file access, and a busy reader would keep it for 5 ms.
         """
         now = self._clock()
         self._excess, self._counted_at = max(0.0, self._excess - RATE * (now - self._counted_at)) + records, now
@@ -79,8 +79,9 @@ class Loader:
                 thread = Thread(target=self.load, name="totalorder-compiler", daemon=False)
                 thread.start()
                 self._thread = thread
-        if self.compiled is None and self._thread is not None:
-            self._thread.join(min(_MAX_YIELD_S, records * _YIELD_S))
+        if records >= _BEHIND and self._thread is not None:
+            self._thread.join(_YIELD_S)
+        return self.compiled
 
     def load(self) -> None:
         """Loads the kernel now. If that fails, decoding continues in Python."""

@@ -271,15 +271,15 @@ class Fetcher:
     def _keep(self, answer: bytes, replies: list[Reply]) -> bool:
         """Decodes and buffers the replies. Returns whether the broker has more."""
         parts = [Part(reply.begin, reply.end, reply.entry.offset, reply.aborted) for reply in replies]
-        records, size, has_more = 0, 0, False
-        for reply, (block, offset, epoch, fault) in zip(replies, decode(answer, parts, LOADER.compiled), strict=True):
+        decoded, size, has_more = decode(answer, parts, LOADER.compiled, LOADER), 0, False
+        for reply, (block, offset, epoch, fault) in zip(replies, decoded, strict=True):
             flow = self._known[reply.at]
             flow.batch_bytes, self.buffers.changed[reply.at] = batch_size(answer, reply.begin), None
             if offset > flow.fetched:
                 flow.epoch, flow.checked_epoch = epoch, reply.entry.leader_epoch
                 self.buffers.keep(flow, block, offset)
             if block is not None:
-                records, size = records + len(block.table), size + len(block.data)
+                size += len(block.data)
             if fault:
                 self._refuse(flow, fault)
             if offset < reply.stable_offset:
@@ -287,7 +287,6 @@ class Fetcher:
                 has_more = True
             else:
                 self._behind.discard(reply.at)
-        LOADER.count(records)
         if size > MANY_BYTES:  # Ask for no more than will be decompressed.
             self._budget = min(self.limits.fetch_max_bytes, UNPACKED_BYTES // 2 * len(answer) // size)
         return has_more

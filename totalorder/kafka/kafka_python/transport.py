@@ -254,9 +254,10 @@ class KafkaPythonTransport(KafkaTransport):
 
     def _check_answers(self) -> None:
         """See KafkaTransport. The fetches show it, so this sends no request."""
+        now = time.monotonic()  # Decoding one response can take long, while another waits unread.
         self._fetch(0)
         for fetcher in self._fetchers:
-            if (reason := fetcher.trouble(time.monotonic())) is not None:
+            if (reason := fetcher.trouble(now)) is not None:
                 raise KafkaConnectionError(reason)
 
     # --- writing ------------------------------------------------------------------------------------------------------

@@ -31,7 +31,7 @@ MOST_ATTEMPTS = 3
 State = dict[str, Any]
 T = TypeVar("T")
 _SLICE_S = 0.5
-_ABORT_S = 5.0
+ABORT_S = 5.0
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 TUNABLE = {
     "batch.size": "1000000",
@@ -177,13 +177,7 @@ class TransactionalWriter:
         self._failure = None
         if self.inspector.describe(self.topic) is None:
             self.create(_state_topic(self.topic))
-        settings = {**_DEFAULTS, **consumer_settings(self._servers, self._kafka), **self._tuning, **_DECIDED}
-        try:
-            self._producer = Producer({**settings, "transactional.id": self.topic, "error_cb": self._last_error.note})
-        except KafkaException as error:
-            raise SettingsError(
-                f"librdkafka rejected its settings: {error.args[0].str()}", remedy="Correct the kafka.* settings"
-            ) from None
+        self._producer = self._connect()
         try:
             self._call(self._producer.init_transactions, "start a transactional producer")
             self.inspector.settled_ranges(self.topic, 1)
@@ -192,6 +186,15 @@ class TransactionalWriter:
             self._drop_producer()
             raise
         return self.saved
+
+    def _connect(self) -> Any:
+        settings = {**_DEFAULTS, **consumer_settings(self._servers, self._kafka), **self._tuning, **_DECIDED}
+        try:
+            return Producer({**settings, "transactional.id": self.topic, "error_cb": self._last_error.note})
+        except KafkaException as error:
+            raise SettingsError(
+                f"librdkafka rejected its settings: {error.args[0].str()}", remedy="Correct the kafka.* settings"
+            ) from None
 
     # --- transactions -------------------------------------------------------------------------------------------------
 
@@ -259,6 +262,9 @@ class TransactionalWriter:
         value = json.dumps({"v": VERSION, **state}, separators=(",", ":")).encode()
         if len(value) > MAX_STATE_BYTES:
             raise LimitExceeded(f"Saved position too large: it has {len(value)} bytes, over {MAX_STATE_BYTES}")
+        self._produce_value(value)
+
+    def _produce_value(self, value: bytes) -> None:
         self.produce(self.topic, value, KEY, 0)
 
     def _before_commit(self) -> None:
@@ -281,7 +287,7 @@ class TransactionalWriter:
         """Discards the open transaction, if any. If that fails, the writer is no longer active."""
         if self.is_open:
             try:
-                _serving(self._producer.abort_transaction, _ABORT_S)
+                _serving(self._producer.abort_transaction, ABORT_S)
             except KafkaException:
                 self._drop_producer()  # The next writer, or the transaction's timeout, ends it.
             self.is_open = False

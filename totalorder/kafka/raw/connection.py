@@ -50,7 +50,7 @@ class BrokerConnection:
         self._sock = sock
         self._unsent = memoryview(b"")
         self._buffer = memoryview(bytearray(_FIRST_BUFFER_BYTES))
-        self._have = self._throttle_at = 0
+        self._have, self._throttle_at = 0, slice(0)
         self.max_answer_bytes = MAX_ANSWER_BYTES
         self.versions: Mapping[int, tuple[int, int]] = {}
         """The lowest and highest version that the broker supports, by API key."""
@@ -88,11 +88,11 @@ class BrokerConnection:
         """The event mask for poll()."""
         return select.POLLIN | select.POLLOUT if self._unsent else select.POLLIN
 
-    def ask(self, request: bytes, *, has_tags: bool = True) -> None:
+    def ask(self, request: bytes, *, has_tags: bool = True, ends_with_throttle: bool = False) -> None:
         """Starts sending a request. The previous response must have arrived. Raises BrokerUnavailable."""
         assert not self.is_asked, "only one request may be in flight"
-        # Each response begins with the throttle time, after the correlation id and perhaps an empty list of tags.
-        self._throttle_at = 4 + has_tags
+        # Most responses begin with the throttle time, after the correlation id and perhaps an empty list of tags.
+        self._throttle_at = slice(-4, None) if ends_with_throttle else slice(4 + has_tags, 8 + has_tags)
         self.is_asked, self.asked_s, self._unsent = True, time.monotonic(), memoryview(request)
         self._send()
 
@@ -104,7 +104,7 @@ class BrokerConnection:
             return None
         answer = bytes(self._buffer[4 : self._have])
         self._have, self.is_asked, self.took_s = 0, False, time.monotonic() - self.asked_s
-        THROTTLING.note(int.from_bytes(answer[self._throttle_at : self._throttle_at + 4], signed=True) / 1000)
+        THROTTLING.note(int.from_bytes(answer[self._throttle_at], signed=True) / 1000)
         return answer
 
     def _send(self) -> None:

@@ -1,0 +1,143 @@
+"""The batch writer on a real broker, read back with librdkafka."""
+
+import os
+import signal
+from contextlib import ExitStack, closing
+from itertools import count, repeat
+
+import numpy as np
+import pytest
+
+from totalorder.errors import BrokerUnavailable, Error, SettingsError
+from totalorder.kafka.kafka_python.topic_creation import NewTopic
+from totalorder.kafka.librdkafka.transactions import TransactionLost
+from totalorder.kafka.producing.brokers import Brokers
+from totalorder.kafka.producing.encoding import CODECS, bodies_of
+from totalorder.kafka.producing.writer import BatchWriter
+from totalorder.local_cluster import LocalCluster
+
+pytestmark = pytest.mark.broker
+VALUES = [b"%0100d" % number for number in range(40)]
+
+
+@pytest.fixture
+def topic(new_topic):
+    return new_topic()
+
+
+@pytest.fixture
+def start(broker, topic):
+    with ExitStack() as stack:
+
+        def start(settings=()):
+            writer = BatchWriter(f"{topic}.position", broker.bootstrap_servers, {"linger.ms": "0", **dict(settings)})
+            stack.enter_context(closing(writer)).take_over()
+            return writer
+
+        yield start
+
+
+def write(writer, topic, values):
+    zeros = np.zeros(len(values), np.int64)
+    writer.append(topic, zeros, bodies_of(values, values, repeat(b"\0")), zeros)
+    writer.send_if_due()
+
+
+def committed(writer, topic):
+    [offsets] = writer.inspector.settled_ranges(topic, 1)
+    return [record.value for record in writer.inspector.read(topic, {0: offsets})[0]]
+
+
+def test_the_broker_accepts_every_compression(start, topic):
+    for compression in CODECS:
+        writer = start({"compression.type": compression})
+        write(writer, topic, VALUES)
+        writer.commit({})
+    assert committed(writer, topic) == VALUES * len(CODECS)
+
+
+def test_lost_responses_repeat_no_record(start, topic, monkeypatch):
+    receive, calls = Brokers.receive, count()
+
+    def lossy(self, wire, response):
+        found = receive(self, wire, response)
+        if "FindCoordinator" not in response.name and next(calls) % 2 == 0:
+            raise wire.lost("the response was lost")
+        return found
+
+    monkeypatch.setattr(Brokers, "receive", lossy)
+    writer = start({"batch.size": "1500"})
+    for at in range(0, 40, 20):
+        write(writer, topic, VALUES[at : at + 3])
+        write(writer, topic, VALUES[at + 3 : at + 20])
+        writer.commit({"at": at})
+    assert committed(writer, topic) == VALUES
+    assert writer.take_over() == {"at": 20}
+
+
+def test_a_replaced_or_aborted_transaction_is_never_committed(start, topic):
+    write(old := start(), topic, [b"replaced"])
+    new = start()
+    for _ in range(2):
+        with pytest.raises(TransactionLost):
+            old.commit({})
+    write(new, topic, [b"aborted"])
+    new.abort()
+    assert new.take_over() is None
+    write(new, topic, [b"kept"])
+    new.commit({})
+    assert committed(new, topic) == [b"kept"]
+
+
+def test_a_refused_batch_ends_the_transaction(start, topic, new_topic):
+    writer, small = start({"compression.type": "none"}), new_topic(max_message_bytes="500")
+    write(writer, topic, VALUES)
+    write(writer, small, VALUES)
+    for _ in range(2):
+        with pytest.raises(Error, match="MessageSizeTooLarge"):
+            writer.commit({})
+    assert (committed(writer, topic), writer.read()) == ([], None)
+
+
+def test_an_outage_ends_the_writer_after_its_limit(start, monkeypatch):
+    def silent(_, wire, __):
+        raise wire.lost("no route")
+
+    writer = start()
+    monkeypatch.setattr("totalorder.kafka.producing.writer.OUTAGE_S", 0.05)
+    monkeypatch.setattr(Brokers, "receive", silent)
+    with pytest.raises(BrokerUnavailable, match="no route"):
+        writer.commit({})
+    assert not writer.is_active
+
+
+@pytest.mark.parametrize("name", ["compression.type", "linger.ms"])
+def test_an_invalid_setting_is_named(start, name):
+    with pytest.raises(SettingsError, match=name):
+        start({name: "fast"})
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_transactions_continue_over_tls_while_each_broker_fails():
+    with (
+        LocalCluster(secure=True) as cluster,
+        closing(BatchWriter("out.position", cluster.bootstrap_servers, cluster.kafka | {"linger.ms": "0"})) as writer,
+    ):
+        writer.create(NewTopic(name="out", partitions=1, configs={}))
+        writer.take_over()
+        write(writer, "out", VALUES)
+        os.kill(frozen := cluster.node(cluster.leader("out")).pid, signal.SIGSTOP)
+        try:
+            write(writer, "out", VALUES)
+            writer.commit({})
+        finally:
+            os.kill(frozen, signal.SIGCONT)
+        for node in cluster.nodes:  # One of them is the coordinator.
+            cluster.wait_until_in_sync()
+            write(writer, "out", VALUES)
+            node.kill()
+            write(writer, "out", VALUES)
+            writer.commit({})
+            node.start()
+        assert committed(writer, "out") == VALUES * 8

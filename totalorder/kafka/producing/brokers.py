@@ -1,0 +1,150 @@
+"""A producer's connections: to the leaders of its partitions, and to its transaction coordinator."""
+
+import time
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from kafka.errors import UnknownTopicOrPartitionError, for_code
+from kafka.protocol.metadata import FindCoordinatorRequest, FindCoordinatorResponse
+
+from totalorder.errors import BrokerUnavailable, Error
+from totalorder.kafka.fetching.routes import is_transient
+from totalorder.kafka.kafka_python.connections import SILENT_S
+from totalorder.kafka.raw.client import MetadataClient
+from totalorder.kafka.raw.connection import WAIT_S, BrokerConnection, Connector, receive_all
+from totalorder.kafka.raw.protocol import Address, Cluster
+from totalorder.kafka.topic_ids import NamedPartition
+
+T = TypeVar("T")
+REQUEST_MS = 30_000
+_CONNECT_S = 5.0
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.5
+_CONCURRENT_TRANSACTIONS, _NOT_ATTEMPTED = 51, 55
+_TRANSACTION_KEY = 1
+
+
+class Refused(Exception):
+    """A broker has returned an error code that no retry would change."""
+
+    def __init__(self, code: int, detail: str | None = None) -> None:
+        super().__init__(f"{for_code(code).__name__}{f': {detail}' if detail else ''}")
+        self.code = code
+
+
+class _Busy(BrokerUnavailable):
+    """The coordinator is still ending the previous transaction."""
+
+
+def check(*codes: int, detail: str | None = None) -> None:
+    """Raises Refused or BrokerUnavailable unless all error codes are 0."""
+    for code in (failed := [code for code in codes if code]):
+        if code not in (_CONCURRENT_TRANSACTIONS, _NOT_ATTEMPTED) and not is_transient(code):
+            raise Refused(code, detail)
+    if failed:
+        raise (_Busy if _CONCURRENT_TRANSACTIONS in failed else BrokerUnavailable)(for_code(min(failed)).__name__)
+
+
+class Brokers:
+    """Sends kafka-python's request objects. Use it within `retrying`, because any call may raise BrokerUnavailable."""
+
+    def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str], transactional_id: str) -> None:
+        self._connector, self._id = Connector(bootstrap_servers, kafka), transactional_id
+        self._metadata = MetadataClient(bootstrap_servers, kafka, timeout_s=_CONNECT_S)
+        self._wires: dict[Address, BrokerConnection] = {}
+        self._cluster: Cluster | None = None
+        self._coordinator: Address | None = None
+        self._topic_ids: dict[str, str] = {}
+        self._turn = 0
+        self._left_s = self._checked_at = 0.0
+
+    def retrying(self, attempt: Callable[[], T], timeout_s: float) -> T:
+        """Repeats an attempt with fresh metadata until it succeeds. Raises its last error after the timeout."""
+        self._left_s, self._checked_at, pause_s = timeout_s, time.monotonic(), _FIRST_PAUSE_S
+        while True:
+            try:
+                return attempt()
+            except BrokerUnavailable as error:
+                if self._is_overdue():
+                    raise
+                if not isinstance(error, _Busy):
+                    self._cluster = self._coordinator = None
+            time.sleep(pause_s)
+            pause_s = min(_LONGEST_PAUSE_S, 1.5 * pause_s)
+
+    def _is_overdue(self) -> bool:
+        """A step that took longer than any request means that this process was suspended, which does not count."""
+        before, self._checked_at = self._checked_at, time.monotonic()
+        self._left_s -= min(self._checked_at - before, 2 * _CONNECT_S)
+        return self._left_s <= 0
+
+    # --- addresses ----------------------------------------------------------------------------------------------------
+
+    def leaders(self, places: Collection[NamedPartition]) -> dict[Address, list[NamedPartition]]:
+        """Groups partitions by their leaders. Raises Refused if a topic was deleted."""
+        names = {at.topic for at in places}
+        if (cluster := self._cluster) is None or not names <= cluster.topics.keys():
+            cluster = self._cluster = self._metadata.describe(names | self._topic_ids.keys(), from_next=True)
+            check(*cluster.errors.values())
+            self._topic_ids |= {name: topic.topic_id for name, topic in cluster.topics.items()}
+            missing = {name: self._topic_ids[name] for name in names & self._topic_ids.keys() - cluster.topics.keys()}
+            if gone := self._metadata.gone(missing):
+                raise Refused(UnknownTopicOrPartitionError.errno, f"{min(gone)} was deleted")
+        found: dict[Address, list[NamedPartition]] = {}
+        for at in places:
+            leaders = cluster.topics[at.topic].leaders if at.topic in cluster.topics else ()
+            if at.partition >= len(leaders) or leaders[at.partition] not in cluster.brokers:
+                raise BrokerUnavailable(f"{at.topic}[{at.partition}] has no leader")
+            found.setdefault(cluster.brokers[leaders[at.partition]], []).append(at)
+        return found
+
+    def _members(self) -> list[Address]:
+        return sorted(self._metadata.describe((), from_next=True).brokers.values())
+
+    def ask_coordinator(self, request: Any, response: Any) -> Any:
+        """Returns the coordinator's response, which has the class `response`."""
+        if self._coordinator is None:
+            members, self._turn = self._members(), self._turn + 1
+            question = FindCoordinatorRequest[2](key=self._id, key_type=_TRANSACTION_KEY)
+            found = self.receive(self.send(members[self._turn % len(members)], question), FindCoordinatorResponse[2])
+            check(found.error_code)
+            self._coordinator = Address(found.host, found.port)
+        return self.receive(self.send(self._coordinator, request), response)
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def send(self, address: Address, request: Any, *, is_produce: bool = False) -> BrokerConnection:
+        """Starts a request. One that the broker has not answered is given up together with its connection."""
+        if (wire := self._wires.get(address)) is not None and (not wire.is_usable or wire.is_over()):
+            self._wires.pop(address).close()
+        if address not in self._wires:
+            self._wires[address] = self._connector.open(address, _CONNECT_S)
+        request.with_header(client_id=self._metadata.client_id)
+        encoded = request.encode(header=True, framed=True)
+        self._wires[address].ask(encoded, has_tags=False, ends_with_throttle=is_produce)
+        return self._wires[address]
+
+    def receive(self, wire: BrokerConnection, response: Any) -> Any:
+        """Waits for a response, unless the broker leaves the cluster."""
+        doubt_at = (started := time.monotonic()) + SILENT_S
+        while (outcome := receive_all([wire], time.monotonic() + WAIT_S).get(wire)) is None:
+            if self._is_overdue() or time.monotonic() > started + REQUEST_MS / 1000 + _CONNECT_S:
+                raise wire.lost("the request timed out")
+            if time.monotonic() > doubt_at:
+                if self._has_left(wire.address):
+                    raise wire.lost("it has left the cluster")
+                doubt_at = time.monotonic() + SILENT_S
+        if isinstance(outcome, Error):
+            raise outcome
+        return response.decode(outcome, header=True)
+
+    def _has_left(self, address: Address) -> bool:
+        with suppress(BrokerUnavailable):
+            return address not in self._members()
+        return False
+
+    def close(self) -> None:
+        """Closes all connections."""
+        self._metadata.close()
+        while self._wires:
+            self._wires.popitem()[1].close()

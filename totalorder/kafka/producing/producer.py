@@ -1,0 +1,148 @@
+"""`BatchProducer`: Kafka's transaction protocol for a caller that has many records at a time."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from itertools import groupby
+from operator import attrgetter
+from typing import Any
+
+from kafka.protocol.producer import (
+    AddPartitionsToTxnRequest,
+    AddPartitionsToTxnResponse,
+    EndTxnRequest,
+    EndTxnResponse,
+    InitProducerIdRequest,
+    InitProducerIdResponse,
+    ProduceRequest,
+    ProduceResponse,
+)
+
+from totalorder.errors import BrokerUnavailable
+from totalorder.kafka.producing.brokers import REQUEST_MS, Brokers, check
+from totalorder.kafka.producing.encoding import Author
+from totalorder.kafka.producing.queue import PartitionQueue
+from totalorder.kafka.raw.connection import BrokerConnection
+from totalorder.kafka.topic_ids import NamedPartition
+
+_ALL_REPLICAS = -1
+
+
+class BatchProducer:
+    """One epoch of a transactional id. It runs in the caller's thread, and after an error it may only abort and close.
+
+    It never renews its epoch, so a producer that was replaced, or whose transaction expired, stays fenced. Each call
+    waits out an outage of up to `timeout_s`, and raises Refused or BrokerUnavailable.
+    """
+
+    def __init__(self, brokers: Brokers, name: str, *, transaction_ms: int, batch_bytes: int, compression: str) -> None:
+        self._brokers, self._name, self._transaction_ms = brokers, name, transaction_ms
+        self._batch_bytes, self._compression = batch_bytes, compression
+        self._author = Author()
+        self._queues: dict[NamedPartition, PartitionQueue] = defaultdict(PartitionQueue)
+        self._added: set[NamedPartition] = set()
+        """The partitions that the coordinator has added to the open transaction."""
+        self._flights: list[BrokerConnection] = []
+        self._unanswered: set[NamedPartition] = set()
+        """The partitions with a batch that may still reach their leader."""
+        self.first_offsets: dict[NamedPartition, int] = {}
+        """The offset of the open transaction's first record in each partition, once that is acknowledged."""
+
+    def init_transactions(self, timeout_s: float) -> None:
+        """Fences every earlier producer of the id, and ends its transaction."""
+        request = InitProducerIdRequest[1](transactional_id=self._name, transaction_timeout_ms=self._transaction_ms)
+        found = self._coordinate(request, InitProducerIdResponse[1], timeout_s)
+        self._author = Author(found.producer_id, found.producer_epoch)
+
+    def begin_transaction(self) -> None:
+        """Starts a transaction, which takes no request."""
+        self.first_offsets = {}
+
+    def append(self, at: NamedPartition, bodies: Iterable[bytes], times: Iterable[int]) -> None:
+        """Queues records."""
+        self._queues[at].bodies += bodies
+        self._queues[at].times += times
+
+    def send(self, timeout_s: float) -> None:
+        """Sends all queued records. The requests usually stay in flight while the caller prepares more."""
+        self._brokers.retrying(self._exchange, timeout_s)
+        if any(queue.bodies for queue in self._queues.values()):  # A batch was full, or had to be repeated.
+            self.flush(timeout_s)
+
+    def flush(self, timeout_s: float) -> None:
+        """Waits until all in-sync replicas have every record."""
+
+        def attempt() -> None:
+            self._exchange()
+            self._collect()
+
+        while any(self._queues.values()):
+            self._brokers.retrying(attempt, timeout_s)
+
+    def commit_transaction(self, timeout_s: float) -> None:
+        """Flushes and commits."""
+        self.flush(timeout_s)
+        self._end(timeout_s, commits=True)
+
+    def abort_transaction(self, timeout_s: float) -> None:
+        """Aborts, unless a batch could arrive afterwards and block consumers. Then Kafka aborts later."""
+        self._brokers.retrying(self._collect, timeout_s)
+        if not self._unanswered:
+            self._end(timeout_s, commits=False)
+
+    def close(self) -> None:
+        """Disconnects."""
+        self._brokers.close()
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def _coordinate(self, request: Any, response: Any, timeout_s: float) -> Any:
+        def attempt() -> Any:
+            found = self._brokers.ask_coordinator(request, response)
+            check(found.error_code)
+            return found
+
+        return self._brokers.retrying(attempt, timeout_s)
+
+    def _end(self, timeout_s: float, *, commits: bool) -> None:
+        if self._added:
+            self._coordinate(EndTxnRequest[1](self._name, *self._author, commits), EndTxnResponse[1], timeout_s)
+            self._added.clear()
+
+    def _exchange(self) -> None:
+        """Takes the responses in flight, and sends each partition's next batch."""
+        self._collect()
+        waiting = {at for at, queue in self._queues.items() if queue}
+        leaders = self._brokers.leaders(waiting)
+        if new := waiting - self._added:
+            request = AddPartitionsToTxnRequest[1](self._name, *self._author, _by_topic(new, attrgetter("partition")))
+            topics = self._brokers.ask_coordinator(request, AddPartitionsToTxnResponse[1]).results_by_topic_v3_and_below
+            check(*(each.partition_error_code for topic in topics for each in topic.results_by_partition))
+            self._added |= new
+        for address, places in leaders.items():
+            request = ProduceRequest[8](self._name, _ALL_REPLICAS, REQUEST_MS, _by_topic(places, self._batch))
+            self._unanswered.update(places)
+            self._flights.append(self._brokers.send(address, request, is_produce=True))
+
+    def _batch(self, at: NamedPartition) -> tuple[int, bytes]:
+        return at.partition, self._queues[at].batch(self._author, self._batch_bytes, self._compression)
+
+    def _collect(self) -> None:
+        """Takes the responses in flight. A batch without an acknowledgement stays in its queue."""
+        while self._flights:
+            response = self._brokers.receive(self._flights.pop(), ProduceResponse[8])
+            results = {
+                NamedPartition(topic.name, each.index): each
+                for topic in response.responses
+                for each in topic.partition_responses
+            }
+            if not results or not results.keys() <= self._unanswered:
+                raise BrokerUnavailable("a broker's response does not name the partitions that were written")
+            self._unanswered -= results.keys()
+            for at, result in sorted(results.items(), key=lambda item: item[1].error_code != 0):
+                check(result.error_code, detail=result.error_message)
+                self._queues[at].acknowledge()
+                self.first_offsets.setdefault(at, result.base_offset)
+
+
+def _by_topic(places: Iterable[NamedPartition], entry: Callable[[NamedPartition], Any]) -> list[tuple[str, list[Any]]]:
+    return [(topic, list(map(entry, own))) for topic, own in groupby(sorted(places), attrgetter("topic"))]
