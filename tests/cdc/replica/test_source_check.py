@@ -132,7 +132,10 @@ def test_the_setting_advised_for_a_column_is_accepted(sql, url, declared, settin
     assert not check_databases(url, None, Selection(), advised, None)[1]
 
 
-def test_another_publication_is_checked_once_it_is_named(sql, url, check):
+def test_another_publication_is_checked_once_it_is_named(sql, url, check, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main(["cdc", "check", "--prefix", "shop", "--publication", "own"])
+    assert "Give --source too" in capsys.readouterr().err
     sql(TABLE + "CREATE PUBLICATION own")
     [finding] = check_databases(url, None, Selection(), None, None)[1]
     assert finding.text.endswith("give --publication")
