@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from kafka.errors import UnknownTopicOrPartitionError, for_code
 from kafka.protocol.metadata import FindCoordinatorRequest, FindCoordinatorResponse
 
-from totalorder.errors import BrokerUnavailable, Error
+from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.fetching.routes import is_transient
 from totalorder.kafka.kafka_python.connections import SILENT_S
 from totalorder.kafka.raw.client import MetadataClient
@@ -64,7 +64,7 @@ class Brokers:
         while True:
             try:
                 return attempt()
-            except BrokerUnavailable as error:
+            except (BrokerUnavailable, SettingsError) as error:  # A starting broker refuses valid logins.
                 if self._is_overdue():
                     raise
                 if not isinstance(error, _Busy):

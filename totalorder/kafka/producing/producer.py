@@ -25,6 +25,8 @@ from totalorder.kafka.raw.connection import BrokerConnection
 from totalorder.kafka.topic_ids import NamedPartition
 
 _ALL_REPLICAS = -1
+_REQUEST_BYTES = 4 << 20
+"""A request takes no further batch at this size. A broker disconnects a client whose request is too large."""
 
 
 class BatchProducer:
@@ -119,12 +121,19 @@ class BatchProducer:
             check(*(each.partition_error_code for topic in topics for each in topic.results_by_partition))
             self._added |= new
         for address, places in leaders.items():
-            request = ProduceRequest[8](self._name, _ALL_REPLICAS, REQUEST_MS, _by_topic(places, self._batch))
-            self._unanswered.update(places)
+            batches = self._batches(places)
+            request = ProduceRequest[8](self._name, _ALL_REPLICAS, REQUEST_MS, _by_topic(batches, batches.get))
+            self._unanswered.update(batches)
             self._flights.append(self._brokers.send(address, request, is_produce=True))
 
-    def _batch(self, at: NamedPartition) -> tuple[int, bytes]:
-        return at.partition, self._queues[at].batch(self._author, self._batch_bytes, self._compression)
+    def _batches(self, places: Iterable[NamedPartition]) -> dict[NamedPartition, tuple[int, bytes]]:
+        found, size = {}, 0
+        for at in places:
+            batch = self._queues[at].batch(self._author, self._batch_bytes, self._compression)
+            found[at], size = (at.partition, batch), size + len(batch)
+            if size >= _REQUEST_BYTES:
+                break
+        return found
 
     def _collect(self) -> None:
         """Takes the responses in flight. A batch without an acknowledgement stays in its queue."""

@@ -14,6 +14,7 @@ from totalorder.kafka.librdkafka.transactions import TransactionLost
 from totalorder.kafka.producing.brokers import Brokers
 from totalorder.kafka.producing.encoding import CODECS, bodies_of
 from totalorder.kafka.producing.writer import BatchWriter
+from totalorder.kafka.raw.connection import BrokerConnection
 from totalorder.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.broker
@@ -97,6 +98,21 @@ def test_a_refused_batch_ends_the_transaction(start, topic, new_topic):
         with pytest.raises(Error, match="MessageSizeTooLarge"):
             writer.commit({})
     assert (committed(writer, topic), writer.read()) == ([], None)
+
+
+def test_large_records_for_many_partitions_take_several_requests(start, new_topic, monkeypatch):
+    writer, topic, ask, sizes = start({"compression.type": "none"}), new_topic(partitions=8), BrokerConnection.ask, []
+
+    def measured(wire, request, **options):
+        sizes.append(len(request))
+        ask(wire, request, **options)
+
+    monkeypatch.setattr(BrokerConnection, "ask", measured)
+    bodies = bodies_of([None] * 8, [bytes(900_000)] * 8, repeat(b"\0"))
+    writer.append(topic, np.arange(8), bodies, np.zeros(8, np.int64))
+    writer.commit({})
+    assert max(sizes) < 5_000_000
+    assert writer.inspector.settled_ranges(topic, 8) == [range(2)] * 8
 
 
 def test_an_outage_ends_the_writer_after_its_limit(start, monkeypatch):
