@@ -69,8 +69,11 @@ def test_the_fast_path_still_obeys_pause_and_close_and_refuses_foreign_events(si
     own = [next(one) for _ in range(21)][-1]
     with pytest.raises(ForeignEvent):
         one.ack(foreign)
-    other.pause()
-    assert other.poll() is None
+    for _ in range(10):
+        next(other)
+        other.pause()
+        assert other.poll() is None
+        other.resume()
     one.close()
     for call in (one.poll, lambda: one.ack(own)):
         with pytest.raises(Error, match="closed"):
