@@ -67,7 +67,7 @@ class CallGuard:
         self._thread = threading.get_ident()
 
     def attempt(self, step: Callable[..., T], argument: object = None) -> T | None:
-        """Run a step as `with` would, at a third of its cost. Return None instead if `with` would raise, or has."""
+        """Run a step as `with` would, with fewer calls. Return None instead if `with` would raise, or has."""
         if self.failure is not None or self._process != _Here.id:
             return None
         try:
