@@ -22,10 +22,10 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup classes browser demo test test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
+.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
 
 help:
-	@echo "make setup | classes | demo | test | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
@@ -44,13 +44,20 @@ demo:
 	@$(VENV)/totalorder demo $(ARGS)
 
 # Three workers, because broker tests wait so much that two would leave a third of two cores idle. Each starts its own
-# broker and Spark when a test first needs them. tests/support/tiers.py defines the tiers.
+# broker and Spark when a test first needs them. A file stays on one worker, so its own servers start only once.
+# tests/support/tiers.py defines the tiers.
+PYTEST := $(VENV)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder --durations 10
 test: classes
-	@$(VENV)/python -m pytest -n 3 --maxschedchunk 1 -m "not slow and not long" $(ARGS)
+	@$(PYTEST) -m "not slow and not long" $(ARGS)
+
+# The part of make test that needs no Java.
+test-unit:
+	@$(PYTHON) scripts/setup.py --no-java
+	@$(PYTEST) -m "not slow and not long and not broker and not spark" $(ARGS)
 
 # The other tests that CI runs.
 test-slow: browser
-	@$(VENV)/python -m pytest -n 3 --maxschedchunk 1 -m "slow and not long" $(ARGS)
+	@$(PYTEST) -m "slow and not long" $(ARGS)
 
 # Tests that CI has no time for. Run them before a release, and after a change to their subject.
 test-long: browser

@@ -1,13 +1,15 @@
 """Precompiles the modules that Python would otherwise compile in every process. Setup runs this in `.venv`.
 
 Spark's workers import pyspark from a zip archive of sources, in which Python cannot cache bytecode. That costs one CPU
-second in each of the four processes that a job starts. The project's own packages are compiled too, for environments
-that set PYTHONDONTWRITEBYTECODE.
+second in each of the four processes that a job starts. The installed packages and the project's own are compiled too,
+for environments that set PYTHONDONTWRITEBYTECODE.
 """
 
 import compileall
 import py_compile
+import re
 import shutil
+import sysconfig
 import tempfile
 from importlib.util import find_spec
 from pathlib import Path
@@ -34,6 +36,7 @@ def add_bytecode(archive: Path) -> None:
 
 
 def main() -> None:
+    compileall.compile_dir(sysconfig.get_path("purelib"), rx=re.compile(r"site-packages/.*/tests/"), quiet=2, workers=0)
     for folder in _FOLDERS:
         compileall.compile_dir(ROOT / folder, quiet=1)
     spark = find_spec("pyspark")

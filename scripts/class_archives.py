@@ -36,9 +36,10 @@ def record(folder: Path) -> None:
     from totalorder.config import make_settings
     from totalorder.kafka.kafka_python import clients
     from totalorder.sinks.runner import SPARK, Lineage
-    from totalorder.sinks.session import QUICK, end_session, start_delta_session
+    from totalorder.sinks.session import QUICK, start_delta_session
     from totalorder.sinks.settings import LineageSettings
     from totalorder.streaming.runner import Sequencer
+    from totalorder.streaming.spark.session import stop_session
     from totalorder.subscriber import Subscriber
 
     os.environ["JDK_JAVA_OPTIONS"] = f'"-XX:ArchiveClassesAtExit={folder / "broker"}" {QUIET}'
@@ -65,7 +66,7 @@ def record(folder: Path) -> None:
             with Lineage(tables, until_caught_up=True, spark=spark.newSession()) as lineage:
                 lineage.wait(_TIMEOUT_S)
         finally:
-            end_session(spark)
+            stop_session(spark, _TIMEOUT_S)  # Writing the archive takes a minute on a slow machine.
 
 
 def install(archive: Path, program: Program) -> None:

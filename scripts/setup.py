@@ -30,6 +30,8 @@ def main() -> None:
     use_a_python_that_fits()
     sys.path.insert(0, str(ROOT))  # Makes totalorder/ importable before it is installed.
     install_packages()
+    if "--no-java" in sys.argv:
+        return
     ensure_java()
     fetch_jars()
     if "--browser" in sys.argv:
@@ -78,16 +80,25 @@ def install_packages() -> None:
     say("installing Python packages (about 500 MB the first time)")
     # Install the build tools first and disable build isolation, which would use their latest, unpinned versions.
     pip("setuptools")
-    # Skip dependency resolution: all packages are pinned.
-    pip("--no-build-isolation", "--no-deps", "-r", str(CONSTRAINTS))
+    # Skip dependency resolution: all packages are pinned. pip would compile bytecode on one core.
+    pip("--no-build-isolation", "--no-deps", "--no-compile", "-r", str(CONSTRAINTS))
     pip("--no-build-isolation", "--no-deps", "-e", str(ROOT))
-    say("compiling the stamping and reading kernels")
-    for module in ("sequencer import kernel", "kafka.librdkafka import ffi_columns as kernel"):
-        subprocess.run([str(VENV_PYTHON), "-c", f"from totalorder.{module}; kernel.warm()"], check=True)
-    decoder = "from totalorder.kafka.decoding.compiler import compile_kernel; compile_kernel()"
-    subprocess.run([str(VENV_PYTHON), "-c", decoder], check=True)
-    subprocess.run([str(VENV_PYTHON), str(ROOT / "scripts" / "bytecode.py")], check=True)
+    compile_code()
     STAMP.write_text(wanted)
+
+
+def compile_code() -> None:
+    """Fills the caches of Python and numba."""
+    say("compiling the packages and the kernels")
+    subprocess.run([str(VENV_PYTHON), str(ROOT / "scripts" / "bytecode.py")], check=True)
+    programs = (
+        "from totalorder.sequencer import kernel; kernel.warm()",
+        "from totalorder.kafka.librdkafka import ffi_columns; ffi_columns.warm()",
+        "from totalorder.kafka.decoding.compiler import compile_kernel; compile_kernel()",
+    )
+    processes = [subprocess.Popen([str(VENV_PYTHON), "-c", program]) for program in programs]
+    if {process.wait() for process in processes} != {0}:
+        fail("a kernel could not be compiled (see above)")
 
 
 def fingerprint() -> str:

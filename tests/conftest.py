@@ -8,7 +8,7 @@ import pytest
 from hypothesis import settings
 from kafka import KafkaAdminClient
 from kafka.errors import InvalidReplicationFactorError
-from tiers import is_slow
+from tiers import markers_of
 from waiting import wait_until
 
 from totalorder.broker import LocalBroker
@@ -36,10 +36,12 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the slow tier before `-m` selects tests."""
+    """Mark the tiers before `-m` selects tests. Files with Spark go first, so that none runs alone at the end."""
     for item in items:
-        if is_slow(item):
-            item.add_marker(pytest.mark.slow)
+        for name in markers_of(item):
+            item.add_marker(name)
+    on_spark = {item.path for item in items if item.get_closest_marker("spark")}
+    items.sort(key=lambda item: item.path not in on_spark)
 
 
 def pytest_collection_finish() -> None:

@@ -384,8 +384,8 @@ def is_submitted() -> bool:
     return "PYSPARK_GATEWAY_PORT" in os.environ
 
 
-def stop_session(spark: SparkSession) -> None:
-    """Stops Spark, and waits for the JVM to exit if this process started it."""
+def stop_session(spark: SparkSession, timeout_s: float = _JAVA_END_S) -> None:
+    """Stops Spark, and waits for the JVM to exit if this process started it. It is killed after `timeout_s`."""
     gateway: Any = SparkContext._gateway
     process = getattr(gateway, "proc", None)
     try:
@@ -394,15 +394,15 @@ def stop_session(spark: SparkSession) -> None:
         structlog.get_logger().warning("while stopping Spark", error=text_of(error)[:200])
     finally:
         if process is not None:
-            _end(gateway, process)
+            _end(gateway, process, timeout_s)
 
 
-def _end(gateway: Any, process: Any) -> None:
+def _end(gateway: Any, process: Any, timeout_s: float = _JAVA_END_S) -> None:
     with contextlib.suppress(Py4JError, OSError):
         gateway.shutdown()
     process.stdin.close()
     try:
-        process.wait(_JAVA_END_S)
+        process.wait(timeout_s)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()

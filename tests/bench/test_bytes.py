@@ -123,6 +123,7 @@ def test_cuts_are_of_the_batches_and_can_be_read(broker: LocalBroker) -> None:
     assert [cut.cut for cut in found] == [1, 2, 3]
 
 
+@pytest.mark.long
 @pytest.mark.broker
 def test_the_command_answers_with_one_json_object(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "totalorder.cli", "bench", "bytes", "--smoke", "--json", "--out", str(tmp_path)]

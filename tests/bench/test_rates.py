@@ -90,7 +90,7 @@ def test_the_iterator_is_compared_with_poll_and_the_rest_with_consume():
     assert found == [(2, 1), (4, 1), (6, 3), (20, 5)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("compression", "codec", "batched"), [("lz4", 3, False), ("none", 0, True)])
 def test_the_producer_writes_the_described_load(broker, new_topic, compression, codec, batched):
     servers, topics = broker.bootstrap_servers, tuple(new_topic("load", partitions=2) for _ in range(2))

@@ -113,7 +113,7 @@ def test_the_relays_replica_delivers_everything_even_after_the_neighbours_timed_
         assert all(each.via_replica and each.time_ms > 0 for each in trace.deliveries[home])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_command_writes_its_data_and_plots(tmp_path):
     outcome = command.run(Request(size=Size.SMOKE, say=print, out=tmp_path))
     data, *plots = outcome.write()

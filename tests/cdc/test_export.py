@@ -87,8 +87,8 @@ def failure(source, kind, **given):
     return error
 
 
+@pytest.mark.long
 @pytest.mark.broker
-@pytest.mark.slow
 def test_the_advised_flags_pass_a_repeated_table_a_damaged_record_and_a_foreign_record(source):
     script, given = Script(source.connector), {"to": f"{source.name}.rows"}  # its position topic looks like a table's
     source.send(script.snapshot(parent=[1], child=[1]))
@@ -131,8 +131,8 @@ def test_resync_continues_from_a_new_snapshot_after_records_were_deleted(source)
     assert (first, sorted(snapshot), last) == (1, [1, 2, 3], 4)
 
 
+@pytest.mark.long
 @pytest.mark.broker
-@pytest.mark.slow
 def test_resync_with_an_ordinary_topic_continues_after_the_advised_reset(source):
     script, given = Script(source.connector), {"topics": [source.clicks]}
     source.send(script.insert(parent=[1]))

@@ -68,6 +68,7 @@ def test_a_reset_without_a_saved_position_needs_another_start(shop):
     assert values(shop.exported()) == values(shop.order(2))
 
 
+@pytest.mark.long
 def test_a_changed_target_is_refused_until_it_is_reset(shop):
     out = f"{shop.domain}.out"
     shop.publish(10)

@@ -37,6 +37,7 @@ def test_kcat_prints_the_order(shop):
     assert lines[-1].endswith(b",totalorder.sequence=60")
 
 
+@pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.timeout(600)
 def test_spark_writes_the_order_to_a_delta_table(shop, tmp_path):

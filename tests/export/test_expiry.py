@@ -74,6 +74,7 @@ def test_an_export_continues(shop, admin):
     assert values(shop.exported()) == values(shop.order(8))
 
 
+@pytest.mark.long
 def test_a_cdc_export_continues_unless_a_transaction_keeps_expiring(broker, admin, unique_name):
     with published(broker, admin, unique_name("cdc")) as source, cdc.exporting(source, to_kafka=SHORT) as running:
         script, topic = Script(source.connector), running.export.topic
@@ -92,6 +93,7 @@ def test_a_cdc_export_continues_unless_a_transaction_keeps_expiring(broker, admi
         assert cdc.ids(source) == [1, 2, 3, 4]
 
 
+@pytest.mark.long
 def test_kafka_positions_repeat_the_transaction_or_ask_for_it(shop, admin, monkeypatch):
     shop.create(out := f"{shop.domain}.out")
     name, seen = f"{shop.domain}.position", []
@@ -118,6 +120,7 @@ def test_kafka_positions_repeat_the_transaction_or_ask_for_it(shop, admin, monke
     assert (values(shop.partitions()[0]), seen) == (order, [*order, order[2]])
 
 
+@pytest.mark.long
 def test_an_edge_gateway_continues(broker, admin, monkeypatch):
     def commit_late(producer):
         monkeypatch.undo()

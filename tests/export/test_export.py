@@ -87,6 +87,7 @@ def test_a_pattern_exports_new_topics_from_their_first_events_whether_running_or
     assert shop.verify(**pattern) == Verdict(equal=111)
 
 
+@pytest.mark.long
 def test_a_wider_pattern_applies_from_the_restart(shop):
     shop.publish(4)
     shop.export(2, pattern=shop.orders)
@@ -96,6 +97,7 @@ def test_a_wider_pattern_applies_from_the_restart(shop):
     assert shop.verify(pattern=f"{shop.domain}-.*") == Verdict(equal=4, earlier=2)
 
 
+@pytest.mark.long
 def test_an_old_event_raises_only_a_retention_that_nobody_has_set(shop, caplog):
     out, day_ms = f"{shop.domain}.out", 86_400_000
     shop.create(archive := f"{shop.domain}-archive", retention_ms="-1")

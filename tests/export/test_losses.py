@@ -75,6 +75,7 @@ def _close_without_stamps(monkeypatch):
 # --- sources ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_running", [True, False])
 def test_a_topic_that_is_deleted_before_its_stamps_causes_no_stop_and_no_repeat(shop, is_running):
     with shop.exporting() as running:
@@ -96,6 +97,7 @@ def test_a_topic_that_is_deleted_before_its_stamps_causes_no_stop_and_no_repeat(
     assert shop.verify(pattern=f"{shop.domain}-.*") == Verdict(equal=7, unverifiable=7)
 
 
+@pytest.mark.long
 def test_on_lost_skip_continues_without_repeats_when_the_stamps_differ(shop):
     with shop.exporting(partitions=2) as running:
         export_unstamped(shop, running)
@@ -112,6 +114,7 @@ def test_on_lost_skip_continues_without_repeats_when_the_stamps_differ(shop):
     assert shop.verify() == Verdict(equal=1, earlier=13)
 
 
+@pytest.mark.long
 def test_stamps_that_differ_need_a_new_topic_after_a_reset_or_without_the_last_records(shop):
     with shop.exporting() as running:
         export_unstamped(shop, running)
@@ -148,6 +151,7 @@ def test_stamps_that_differ_in_a_federation_need_a_new_topic(shop, tmp_path):
     assert values(shop.exported(f"{shop.domain}.new")) == values(shop.order(11))
 
 
+@pytest.mark.long
 def test_a_position_whose_stamps_were_deleted_continues_after_the_advised_reset(shop):
     with shop.exporting() as running:
         export_unstamped(shop, running)
@@ -231,6 +235,7 @@ def write(shop, events, until, **given):
         return topic.saved
 
 
+@pytest.mark.long
 def test_verify_compares_every_record_that_retention_has_left(shop):
     out = f"{shop.domain}.out"
     shop.publish(20)

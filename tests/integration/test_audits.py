@@ -87,6 +87,7 @@ def world() -> World:
 ASKED = [name for name, audit in AUDITS.items() if not audit.parameters]
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_nothing_is_found_in_honest_tables(on_spark: Engine) -> None:
     results = ask(on_spark, honest_world(history(11)), *ASKED)
@@ -360,6 +361,7 @@ def test_each_delivery_has_one_latency(engine: Engine, world: World) -> None:
     assert sum(count for _, count in engine(world).query(LATENCIES)[1]) == len(firsts)
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_given_up_tails_and_histories_are_shown(on_spark: Engine) -> None:
     """A second process starts afresh, two events after the last one that the first received."""
@@ -398,6 +400,7 @@ def test_latencies_are_those_of_the_rows(engine: Engine) -> None:
     assert [row["part"] for row in rows(result)[:3]] == [part for part, _ in parts]
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_what_informs_fits_on_80_columns(on_spark: Engine, world: World) -> None:
     for result in ask(on_spark, world, "latency", "who-received", topic="a", n="7"):
@@ -514,6 +517,7 @@ def test_sql_prints_a_table_or_lines(delta: Path, capfd: pytest.CaptureFixture[s
     assert "o'clock\\" in capfd.readouterr().out
 
 
+@pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.parametrize(
     ("sql", "told"),
@@ -542,6 +546,7 @@ def test_what_python_has_no_value_for_is_shown_as_spark_writes_it(
     assert row["t"] == (told or {"+58881-01-01": ["2026-01-02 03:04:05.006"]})
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_a_question_opens_what_it_names_and_nothing_else(
     delta: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
@@ -564,6 +569,7 @@ def test_a_question_opens_what_it_names_and_nothing_else(
     assert opened == ["deliveries", "batches", "subscriptions", "events"], "events last: a batch comes after its events"
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_large_tables_are_asked_as_small_ones_are_and_columns_before_rows(
     delta: Path, spark: SparkSession, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
@@ -582,6 +588,7 @@ def test_large_tables_are_asked_as_small_ones_are_and_columns_before_rows(
         assert "nonsense" in capfd.readouterr().err
 
 
+@pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.parametrize(("few", "partitions", "planned_anew"), [(20_000, "1", "false"), (1, "4", "true")])
 def test_few_rows_are_asked_in_one_piece(
@@ -597,6 +604,7 @@ def test_few_rows_are_asked_in_one_piece(
     assert own.conf.get("spark.sql.codegen.wholeStage") == "false"
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_small_files_may_hold_more_than_is_read_at_once(
     written: Path, spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -667,6 +675,7 @@ def test_faults_that_spark_finds_are_told_in_one_line(
         Auditor.of_views(spark, sql=[]).ask(parse_audit("mine", "SELECT :x"))
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_tables_of_a_version_without_ids_are_refused(
     delta: Path, spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]

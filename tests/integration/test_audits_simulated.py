@@ -69,6 +69,7 @@ def agreed(spark: SparkSession, tables: Mapping[str, pa.Table], names: Sequence[
     return results
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "names"), [(4, HARDEST), *(pytest.param(seed, (), marks=pytest.mark.long) for seed in (4, 2))]
 )

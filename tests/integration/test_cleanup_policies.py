@@ -30,6 +30,7 @@ def strict() -> Iterator[SecureBroker]:
         yield running
 
 
+@pytest.mark.long
 def test_it_is_as_it_was_made_and_nothing_where_acls_hide_it(
     strict: SecureBroker, make_transport: Callable[..., KafkaTransport]
 ) -> None:

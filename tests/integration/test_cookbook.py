@@ -103,6 +103,7 @@ def test_balances_are_right_though_the_process_is_killed(own: LocalBroker, tmp_p
     assert seen() == sums
 
 
+@pytest.mark.long
 def test_no_order_comes_before_its_customer_and_replicas_agree(shop_servers: str, tmp_path: Path) -> None:
     servers, shop = shop_servers, tmp_path / "shop.db"
     replicas = [tmp_path / f"{name}.db" for name in ("one", "two", "late")]
@@ -138,6 +139,7 @@ def test_no_order_comes_before_its_customer_and_replicas_agree(shop_servers: str
     assert len(states[0]) == 7
 
 
+@pytest.mark.long
 def test_an_incident_is_replayed_between_two_places(shop_servers: str) -> None:
     settings: dict[str, Any] = {"domain": "shop", "bootstrap_servers": shop_servers}
     with (
@@ -159,6 +161,7 @@ def test_an_incident_is_replayed_between_two_places(shop_servers: str) -> None:
     assert [line["orders"] for line in orders] == [at // 3 + 1 for at in range(20)]
 
 
+@pytest.mark.long
 def test_a_new_version_takes_over_and_the_old_one_ends(own: LocalBroker, tmp_path: Path) -> None:
     path, servers = tmp_path / "desk.db", own.bootstrap_servers
 

@@ -147,6 +147,7 @@ def test_topics_by_key_on_two_shards_with_events_that_name_none(
     assert [n for name, n, _ in sorted(events.values()) if name == "k0"] == list(range(1, 11))
 
 
+@pytest.mark.long
 def test_the_job_continues_after_a_broker_restart(spark: SparkSession, domain: str, tmp_path: Path) -> None:
     with LocalBroker(data_dir=tmp_path / "broker") as own:
         with kafka_clients.admin(own.bootstrap_servers) as admin:
@@ -168,6 +169,7 @@ def test_the_job_continues_after_a_broker_restart(spark: SparkSession, domain: s
         assert messages.index("the broker does not answer") < messages.index("the broker answers again")
 
 
+@pytest.mark.long
 def test_an_event_without_a_topic_can_stop_the_job(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:
@@ -272,6 +274,7 @@ def test_new_topics_and_partitions_are_discovered(
     assert_by_engine(settings)
 
 
+@pytest.mark.long
 def test_checkpoints_that_are_refused(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:
@@ -292,6 +295,7 @@ def test_checkpoints_that_are_refused(
         Sequencer(lost, spark=spark).start()
 
 
+@pytest.mark.long
 def test_deleted_receipts_topic_is_tolerated_and_recreated(
     broker: LocalBroker,
     kafka_admin: KafkaAdminClient,
@@ -339,7 +343,9 @@ def stamp_three_batches(settings: Settings, spark: SparkSession, producer: Kafka
             until_processed(sequencer, events=number + 1)
 
 
-@pytest.mark.parametrize("damage", [_lose_all, _lose_files, _cut_newest_change])
+@pytest.mark.parametrize(
+    "damage", [_lose_all, *(pytest.param(each, marks=pytest.mark.long) for each in (_lose_files, _cut_newest_change))]
+)
 def test_lost_state_is_refused_and_nothing_more_is_stamped(
     damage: Callable[[Path], None],
     broker: LocalBroker,
@@ -360,6 +366,7 @@ def test_lost_state_is_refused_and_nothing_more_is_stamped(
     assert len(read_log(settings).events()) == 3
 
 
+@pytest.mark.long
 def test_outdated_checkpoint_is_refused_at_every_start_and_left_unchanged(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:

@@ -114,6 +114,7 @@ def subscribe(settings: Settings, log: Log, id_: str, *topics: str) -> None:
     Subscriber(topics, id=id_, domain=settings.domain, bootstrap_servers=log.servers).close()
 
 
+@pytest.mark.long
 def test_what_is_gone_when_the_job_starts_stops_it_or_stands_in_the_order(
     log: Log, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:

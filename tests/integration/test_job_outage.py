@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.broker, pytest.mark.spark]
 BOUND_S = 150.0
 
 
+@pytest.mark.long
 def test_a_broker_that_freezes_is_borne_and_named(
     spark: SparkSession, unique_name: Callable[[str], str], tmp_path: Path
 ) -> None:

@@ -155,6 +155,7 @@ def listening(pid: int) -> set[str]:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [SequencerProcess, SubmittedProcess])
 def test_ctrl_c_before_it_is_ready_is_answered(
     kind: type[SequencerProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -175,6 +175,7 @@ def test_a_topic_that_is_made_again_is_another_one_of_the_same_name(
     world.judge(settings, b)
 
 
+@pytest.mark.long
 def test_topics_made_again_while_they_are_read_are_never_mixed_up(
     world: World, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
@@ -221,6 +222,7 @@ def test_topics_made_again_in_a_moment_lose_nothing_that_was_published_to_the_ne
         world.judge(settings, topic)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("again", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_a_deleted_topic_stops_the_job_where_it_was_told_so(
     world: World, spark: SparkSession, domain: str, tmp_path: Path, again: bool
@@ -248,6 +250,7 @@ def test_a_deleted_topic_stops_the_job_where_it_was_told_so(
     world.judge(settings, b)
 
 
+@pytest.mark.long
 def test_a_topic_is_retired_by_hand(world: World, spark: SparkSession, domain: str, tmp_path: Path) -> None:
     a, b = f"{domain}.a", f"{domain}.b"
     world.make(a)

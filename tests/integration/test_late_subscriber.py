@@ -41,6 +41,7 @@ def said(events: list[Event]) -> list[tuple[Any, ...]]:
     return [(*event[:11], event.position) for event in events]
 
 
+@pytest.mark.long
 def test_who_begins_late_has_what_one_had_that_was_there(
     broker: LocalBroker,
     spark: SparkSession,

@@ -434,6 +434,7 @@ def test_the_parts_of_a_batch_may_come_in_two_runs(make_world: MakeWorld, spark:
     assert_complete(kafka)
 
 
+@pytest.mark.long
 def test_it_goes_on_while_it_runs_and_stops_when_asked(make_world: MakeWorld, spark: SparkSession) -> None:
     kafka = make_world()
     kafka.push()
@@ -582,6 +583,7 @@ def test_times_beyond_python_s_and_a_root_of_two_lines(spark: SparkSession, tmp_
     assert (len(columns), found) == (2, [("+58884-10-23 08:00:00.000007", "+58884-10-23 08:00:00")])
 
 
+@pytest.mark.long
 def test_what_a_start_reads_comes_in_parts(
     spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -604,6 +606,7 @@ def test_what_a_start_reads_comes_in_parts(
     assert sorted(known.column("g").to_pylist()) == memory.rows("subscriptions").column("g").to_pylist()[1:3]
 
 
+@pytest.mark.long
 def test_cuts_go_on_at_a_key_cut_that_counts(spark: SparkSession, tmp_path: Path) -> None:
     """Replay, step by step, a process that lost the race for Spark's log. The in-memory tables are the reference."""
     world, memory, tables = busy_world(), MemoryTables(), LineageTables(spark, str(tmp_path), "d")
@@ -626,6 +629,7 @@ def test_cuts_go_on_at_a_key_cut_that_counts(spark: SparkSession, tmp_path: Path
     assert tables.marks().first_partitions == memory.marks().first_partitions > 0
 
 
+@pytest.mark.long
 def test_a_restart_resumes_at_the_same_point_with_and_without_spark(spark, tmp_path):
     """Only Spark reads a URI. The last batch is left out, as after a crash between two commits."""
     tmp_path /= "batch=7"  # not a partition directory

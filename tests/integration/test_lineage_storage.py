@@ -109,6 +109,7 @@ def test_config_supplies_the_root_and_spark_settings_below_the_flags(root, tmp_p
         assert words in capfd.readouterr().err
 
 
+@pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.usefixtures("_shared_spark")
 def test_a_row_that_a_deletion_vector_hides_is_missing(spark, root, capfd):

@@ -38,6 +38,7 @@ def expire(admin: KafkaAdminClient, settings: Settings) -> None:
         admin.delete_records(consumer.end_offsets([*partitions, TopicPartition(names.cuts, 0)]))
 
 
+@pytest.mark.long
 def test_a_running_job_tells_its_state_and_is_recovered_from_that(
     broker: LocalBroker,
     spark: SparkSession,

@@ -28,6 +28,7 @@ def stages_of(spark: SparkSession, group: str) -> list[tuple[int, int]]:
     return [(len(job.stageIds), stage.numTasks) for job, stage in zip(jobs, last, strict=True) if stage is not None]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("shards", "stages", "tasks"), [(1, 1, 1), (2, 2, 2)])
 def test_one_shard_is_one_task_and_more_are_a_shuffle(
     shards: int,

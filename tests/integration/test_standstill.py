@@ -63,6 +63,7 @@ def until(job: Sequencer, condition: Callable[[], bool], what: str) -> None:
     assert not job.wait(0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "step"),
     [

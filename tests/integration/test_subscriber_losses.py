@@ -150,6 +150,7 @@ def vanish(transport: KafkaTransport) -> tuple[list[Partition], list[Record]]:
     return gone, found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("again", [0, 3, 10, 15])
 def test_a_topic_read_by_its_id_never_gives_the_records_of_another(
     transport: KafkaTransport,

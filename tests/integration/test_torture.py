@@ -4,6 +4,7 @@ import pytest
 from torture import Storm
 
 
+@pytest.mark.long
 @pytest.mark.broker
 @pytest.mark.spark
 @pytest.mark.timeout(1200)

@@ -45,6 +45,7 @@ def job(kafka, servers="localhost:9092"):
     return make_settings(topics=("events",), checkpoint_dir="x", bootstrap_servers=servers, kafka=kafka)
 
 
+@pytest.mark.long
 @pytest.mark.broker
 @pytest.mark.parametrize("client", ["raw", "producer"], ids=["kafka-python", "librdkafka"])
 def test_the_python_clients_connect_with_every_form(keys, servers, client):
@@ -58,6 +59,7 @@ def test_the_python_clients_connect_with_every_form(keys, servers, client):
     assert failures == {}
 
 
+@pytest.mark.long
 @pytest.mark.broker
 @pytest.mark.timeout(400)
 def test_sparks_java_client_connects_with_every_form(keys, servers, tmp_path):

@@ -32,6 +32,7 @@ def use_once(kind, *arguments):
         use()
 
 
+@pytest.mark.long
 @every_client
 def test_oidc_client_credentials(kind, service, provider, topic):
     use_once(kind, f"SASL_SSL://{service.oidc}", provider.settings(ROOT), topic)

@@ -193,18 +193,28 @@ def assembled(mark: SnapshotMark, states: list[State]) -> Snapshot:
     return assembler.snapshot()
 
 
-@pytest.fixture
-def lost() -> History:
-    """A domain with two shards, a subscription and a retired topic."""
+def with_new_snapshot(seed: int) -> History:
+    found = history(seed)
+    told = found.marks[-1].batch
+    while found.marks[-1].batch == told:
+        found.run_and_tell(1)
+    return found
+
+
+@pytest.fixture(scope="module")
+def lost_seed() -> int:
     for seed in range(999):
-        found = history(seed)
-        told = found.marks[-1].batch
-        while found.marks[-1].batch == told:
-            found.run_and_tell(1)
+        found = with_new_snapshot(seed)
         cold = found.states[0].cold
         if found.config.shards == 2 and cold.retired and cold.subscriptions and cold.sources:
-            return found
+            return seed
     raise AssertionError
+
+
+@pytest.fixture
+def lost(lost_seed: int) -> History:
+    """A domain with two shards, a subscription and a retired topic."""
+    return with_new_snapshot(lost_seed)
 
 
 def test_parts_may_come_twice_and_mixed_and_of_other_batches(lost: History) -> None:

@@ -17,6 +17,7 @@ def ungated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Line, "_certain", lambda _self, rows, last: int((rows.g <= last).sum()))
 
 
+@pytest.mark.long
 def test_violated_guarantee_is_found_shrunk_and_reproducible(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not run(Case(1, STEPS)).failure
     ungated(monkeypatch)

@@ -39,7 +39,7 @@ LIVE = (Case(924), Case(1024))
 unconfirmed events, whose positions are higher than it expected."""
 REGRESSIONS = tuple(replace(case, without=(*case.without, "supersedes", "live")) for case in _FOUND)
 GROUPS = [
-    pytest.param((*map(Case, range(40)), *REGRESSIONS), id="40 seeds"),
+    pytest.param((*map(Case, range(20)), *REGRESSIONS), id="20 seeds"),
     # This includes the first group, because the coverage totals below need the runs that reach rare cases.
     pytest.param((*map(Case, range(200)), *REGRESSIONS), id="200 seeds", marks=pytest.mark.long),
 ]

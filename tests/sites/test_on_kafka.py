@@ -151,7 +151,7 @@ def test_a_cut_link_delays_only_its_readers(shop, client):
         assert checker.disagreements({name: values(events) for name, events in got.items()}) == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_seal_rejoin_status_and_read(shop, capsys):
     with shop.subscriber("s", home="us") as subscriber:
         shop.publish("us", "eu")

@@ -312,6 +312,7 @@ def test_the_last_batch_is_completed(job: Job, answers: slice, partitions: list[
     assert_recovered(job, expected, cut, report)
 
 
+@pytest.mark.long
 def test_a_check_tells_and_writes_nothing_and_what_was_recovered_can_be_lost_again(job: Job) -> None:
     cut = job.cut("ab-ggab")
     expected = job.stamp(cut, partitions=[1])
@@ -327,6 +328,7 @@ def test_a_check_tells_and_writes_nothing_and_what_was_recovered_can_be_lost_aga
     assert again == replace(report, incarnation=3, missing_answers=0, missing_stamps=0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("check", [True, False])
 def test_settings_that_leave_out_what_the_domain_reads_are_refused(job: Job, check: bool) -> None:
     """The job would refuse a checkpoint that was built with these settings."""
@@ -416,6 +418,7 @@ def test_behind_a_snapshot_the_past_is_not_needed(job: Job) -> None:
     assert report.snapshot == report.batch - 1
 
 
+@pytest.mark.long
 def test_a_trimmed_control_topic_still_allows_recoveries(job: Job) -> None:
     later_ms = 2**62
     with pytest.raises(StateError, match="no snapshot of incarnation 1"):
@@ -586,6 +589,7 @@ def test_a_claim_of_which_nothing_came_is_no_past(begun: Job) -> None:
         recover(begun.settings, check=True)
 
 
+@pytest.mark.long
 def test_a_directory_that_holds_a_checkpoint_and_other_settings_are_refused(job: Job) -> None:
     job.run("abgabgabgabgabg")
     for name, value in (("min_subscriptions", 2), ("keyframe_every", 5), ("topic_by", "topic")):
@@ -723,6 +727,7 @@ def test_what_a_tenant_asked_before_the_job_had_its_key_stays_refused(begun: Job
     assert_recovered(begun, begun.states, begun.cuts[-1], report)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["recover", "reshard"])
 def test_a_key_that_was_taken_out_signs_for_the_past_alone(begun: Job, tmp_path: Path, command: str) -> None:
     """The job dies before it writes the rejection to the grants topic, and no stamp reveals the rejection."""

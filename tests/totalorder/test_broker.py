@@ -77,6 +77,7 @@ time.sleep(600)
     wait_until(lambda: not Path(data_dir).exists(), "its temporary folder is removed")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGHUP])
 def test_command_says_its_address_and_stops_on_a_signal_in_the_background_too(sent: signal.Signals) -> None:
     """A shell starts background jobs with SIGINT ignored, and the process inherits that."""

@@ -59,6 +59,7 @@ class Image(FreshPython):
                 shutil.copy(source, to)
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_the_image_can_be_made_and_runs_the_job(tmp_path: Path) -> None:
     image = Image(tmp_path, "totalorder[spark,relay,msk,cdc,registry]")

@@ -55,6 +55,7 @@ def test_one_that_does_not_fit_is_named(tmp_path: Path, fault: str, source: str,
     assert "Traceback" not in checked.stderr
 
 
+@pytest.mark.long
 def test_a_fault_that_tests_miss_is_told(tmp_path: Path) -> None:
     """Runs the whole tool on a two-file tree, with one killed, one surviving and one equivalent mutant."""
     script, lists, room = tmp_path / "scripts" / "mutants.py", tmp_path / "tests" / "mutants", tmp_path / "sequencer"

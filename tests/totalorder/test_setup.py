@@ -25,6 +25,7 @@ def setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     monkeypatch.setattr(module, "INPUTS", inputs)
     monkeypatch.setattr(module, "VENV_PYTHON", Path(sys.executable))
     monkeypatch.setattr(module, "STAMP", tmp_path / "stamp")
+    monkeypatch.setattr(module, "compile_code", lambda: None)
     return module
 
 

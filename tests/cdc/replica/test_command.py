@@ -162,8 +162,8 @@ def test_a_replica_without_a_snapshot_waits_until_it_is_started_with_adopt(shop)
     shop.until(shop.apply(), [1])
 
 
+@pytest.mark.long
 @pytest.mark.broker
-@pytest.mark.slow
 def test_tables_with_rows_are_adopted_as_the_error_advises(shop):
     sql(shop.file, "INSERT INTO orders VALUES (1, 2)")
     shop.insert(id=2)

@@ -89,6 +89,7 @@ class Operator:
         return ended.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", ["3.7", pytest.param("3.4", marks=pytest.mark.long)])
 def test_replicas_end_equal_after_each_repair(broker, unique_name, version):
     name, servers = unique_name("repair").replace("-", "_"), broker.bootstrap_servers

@@ -255,6 +255,7 @@ def test_a_key_of_the_wrong_type_is_a_difference(both, key):
     assert "is only in the replica" in both.text
 
 
+@pytest.mark.long
 @only_postgres
 def test_memory_does_not_grow_with_the_rows_or_the_differences(both):
     both.create(ITEMS)

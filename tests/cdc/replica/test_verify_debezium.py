@@ -23,6 +23,7 @@ def sqlite_table(name, columns):
     return f"CREATE TABLE {name} (id int PRIMARY KEY, {', '.join(map(' '.join, kinds.items()))});"
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_replicas_are_equal_until_a_row_is_damaged(broker, unique_name, tmp_path, capsys):
     name, servers = unique_name("shop").replace("-", "_"), broker.bootstrap_servers

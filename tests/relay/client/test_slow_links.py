@@ -27,6 +27,7 @@ say(values);
 """
 
 
+@pytest.mark.long
 def test_every_kind_of_client_gets_an_event_that_takes_ten_seconds(order, start_relay, node):
     relay = start_relay(heartbeat_s=0.05)  # The clients tolerate 1.1 s of silence, and at most 9 s after failures.
     values = [*["small"] * 50, "é😀+" * 150_000, "last"]

@@ -48,6 +48,7 @@ def relay_process(broker):
         process.communicate()
 
 
+@pytest.mark.long
 def test_all_clients_get_a_readers_order_across_the_death_of_their_relay(
     broker, new_topic, unique_name, relay_process, page
 ):

@@ -70,7 +70,7 @@ PLANTED_LIVE = {
 }  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("fault", PLANTED | PLANTED_LIVE)
 def test_the_checker_finds_a_planted_fault(fault, monkeypatch):
     owner, name, old, new, expected = (PLANTED | PLANTED_LIVE)[fault]

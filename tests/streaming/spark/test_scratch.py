@@ -33,6 +33,7 @@ def test_a_directory_in_use_or_without_a_lock_is_kept(tmp_path):
     assert list(tmp_path.iterdir()) == [unknown]
 
 
+@pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.timeout(900)
 def test_the_next_start_removes_the_jars_of_a_killed_job(tmp_path):

@@ -107,6 +107,7 @@ finally:
 """
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_ctrl_c_while_java_starts_leaves_no_java_behind() -> None:
     done = subprocess.run([sys.executable, "-c", _INTERRUPTED], capture_output=True, text=True, timeout=200)
@@ -173,6 +174,7 @@ finally:
 """
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_a_stop_while_java_starts_is_obeyed_before_spark_is_there() -> None:
     done = subprocess.run([sys.executable, "-c", _STOPPED], capture_output=True, text=True, timeout=200)

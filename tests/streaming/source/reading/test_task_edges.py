@@ -366,6 +366,7 @@ def create(broker: LocalBroker, topic: str, partitions: int = 1, **configs: str)
         admin.wait_for_topics([topic])
 
 
+@pytest.mark.long
 def test_a_broker_that_restarts_amid_a_read(kind: Kind, own_broker: LocalBroker, unique_name: Any) -> None:
     topic, count = unique_name("restart"), 150_000
     create(own_broker, topic)
@@ -383,6 +384,7 @@ def test_a_broker_that_restarts_amid_a_read(kind: Kind, own_broker: LocalBroker,
     reader.close()
 
 
+@pytest.mark.long
 def test_a_silent_broker_is_told_of_and_forgiven(kind: Kind, own_broker: LocalBroker, unique_name: Any) -> None:
     topic = unique_name("silent")
     create(own_broker, topic)

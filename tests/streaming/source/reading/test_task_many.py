@@ -81,6 +81,7 @@ def readers(broker: LocalBroker) -> Iterator[list[NativeRangeReader]]:
         each.close()
 
 
+@pytest.mark.long
 @pytest.mark.broker
 def test_each_batch_brings_what_came_whoever_read_the_one_before(live: Live, readers: list[NativeRangeReader]) -> None:
     """As with Spark's workers, one reader gets most batches and finds that another has advanced its partitions."""

@@ -82,6 +82,7 @@ def test_what_fits_reads(kind: Callable[[dict[str, str]], RangeReader], secure: 
         assert read(kind, secure.both, login("SASL_SSL") | store, LONG_S) == 1
 
 
+@pytest.mark.long
 def test_scram_reads_looks_and_writes(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:
     """The sampler's requests use kafka-python, and everything else uses librdkafka."""
     secure.add_scram_user("bob", "s3cret word")

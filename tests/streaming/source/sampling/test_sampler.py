@@ -156,6 +156,7 @@ def test_an_open_transaction_holds_the_end(
         ends_become(looker, [7])
 
 
+@pytest.mark.long
 def test_a_thousand_partitions(
     broker: LocalBroker, kafka_admin: KafkaAdminClient, questions: MetadataClient, new_topic: Callable[..., str]
 ) -> None:
@@ -340,6 +341,7 @@ def test_a_frozen_broker_holds_looks_back_for_a_while_and_is_silent_then(own: Lo
         assert looker.figures().silent_places == 0
 
 
+@pytest.mark.long
 def test_a_stop_while_the_broker_is_frozen_is_quick(own: LocalBroker) -> None:
     sources = with_topic(own)
     with looking(own.bootstrap_servers, sources, look_patience_ms=60_000) as (looker, looks):
@@ -353,6 +355,7 @@ def test_a_stop_while_the_broker_is_frozen_is_quick(own: LocalBroker) -> None:
             assert time.monotonic() - begun_s < 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", [LocalBroker.stop, LocalBroker.kill])
 def test_a_restarted_broker_is_looked_at_again(own: LocalBroker, end: Callable[[LocalBroker], None]) -> None:
     sources = with_topic(own)
@@ -370,6 +373,7 @@ def test_a_restarted_broker_is_looked_at_again(own: LocalBroker, end: Callable[[
     asked.close()
 
 
+@pytest.mark.long
 def test_a_broker_that_comes_later_is_waited_for(own: LocalBroker) -> None:
     sources = with_topic(own)
     own.stop()
@@ -391,6 +395,7 @@ def login(password: str, protocol: str = "SASL_SSL") -> dict[str, str]:
     return {"security.protocol": protocol, "sasl.mechanism": "PLAIN", "sasl.jaas.config": line}
 
 
+@pytest.mark.long
 def test_a_login_that_holds_for_a_while_is_renewed() -> None:
     lifetime_s = 5.0
     with SecureBroker(settings={"connections.max.reauth.ms": str(round(1000 * lifetime_s))}) as secure:

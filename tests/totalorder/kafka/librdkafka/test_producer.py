@@ -109,6 +109,7 @@ def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureBroker]:
         yield running
 
 
+@pytest.mark.long
 def test_login_and_tls_as_the_java_client_names_them(secure: SecureBroker, tmp_path: Path) -> None:
     with kafka_clients.admin(secure.bootstrap_servers) as admin:
         admin.create_topics({"d.cuts": {"num_partitions": 1}})
