@@ -22,7 +22,7 @@ def batch(rows: int, ms: int) -> BatchTime:
     return BatchTime(rows=rows, ms={WHOLE: ms})
 
 
-def test_batches_are_read_from_the_log_and_other_lines_passed_over() -> None:
+def test_batches_are_parsed_from_the_log_and_other_lines_are_skipped() -> None:
     said = {"event": "batch", "events": 90, "controls": 10, "trigger_ms": 45}
     lines = ["starting Spark …", _READY, json.dumps(said), '"batch"', '{"event": "batch", "ev', json.dumps(said)]
     assert batches_of(lines) == [batch(100, 45)] * 2
@@ -53,12 +53,12 @@ def _job(tmp_path: Path, code: str) -> Job:
     return Job([sys.executable, "-c", code], tmp_path / "log")
 
 
-def test_a_job_that_ends_before_it_is_ready_is_an_error_with_its_last_words(tmp_path: Path) -> None:
+def test_job_that_exits_before_it_is_ready_raises_with_its_last_output(tmp_path: Path) -> None:
     with pytest.raises(Error, match=r"Job has exited .*no broker"), _job(tmp_path, "raise SystemExit('no broker')"):
         pytest.fail("a job that exits must not become ready")
 
 
-def test_a_job_is_ended_in_good_order(tmp_path: Path) -> None:
+def test_job_is_stopped_gracefully(tmp_path: Path) -> None:
     code = f"""
 import signal, sys, threading
 ended = threading.Event()

@@ -68,7 +68,7 @@ def test_a_scalar_batch_is_the_same_without_entries_and_holds_its_place_in_the_c
         assert (read.previous_digest, read.digest) == ("before", bare.digest)
 
 
-def test_both_kinds_deliver_the_same_and_only_entries_let_a_subscriber_go_on_before_the_last_stamps() -> None:
+def test_vector_and_scalar_stamps_deliver_the_same_but_only_vectors_deliver_early() -> None:
     cost = delivery_cost(Workload(topics=100, shape=0.349), subscribers=200, size=300, batches=2, readers=5)
     assert cost.vector.delivered == cost.scalar.delivered > 0.2
     assert cost.vector.early > 0.05
@@ -91,7 +91,7 @@ def test_the_size_of_the_log_is_what_lies_in_the_brokers_files(broker: LocalBrok
 
 
 @pytest.mark.broker
-def test_what_is_measured_is_told_apart(broker: LocalBroker) -> None:
+def test_sizes_are_measured_separately_for_each_encoding_and_batch_size(broker: LocalBroker) -> None:
     plan = Plan(subscribers=200, settle=500, batches={100: 2, 2_500: 1})
     measured = measure(Workload(topics=100, shape=0.349), 2, plan, broker.bootstrap_servers)
     few, many = measured.by_batch[100], measured.by_batch[2_500]
@@ -103,7 +103,7 @@ def test_what_is_measured_is_told_apart(broker: LocalBroker) -> None:
 
 
 @pytest.mark.broker
-def test_cuts_are_of_the_batches_and_can_be_read(broker: LocalBroker) -> None:
+def test_cuts_match_their_batches_and_can_be_decoded(broker: LocalBroker) -> None:
     domain = small()
     with CutsLog(broker.bootstrap_servers, "bytes-cuts") as log:
         assembler, encoder, found = CutsAssembler(domain="bytes-cuts"), CutEncoder(), list[Cut]()

@@ -156,7 +156,7 @@ def found_for(plan: Plan) -> Found:
 
 
 @pytest.mark.parametrize("size", Size)
-def test_what_is_found_is_in_the_data_and_the_tables(size: Size) -> None:
+def test_results_appear_in_the_data_and_the_tables(size: Size) -> None:
     plan = Plan.of(size)
     data = json.loads(json.dumps(data_of(plan, found_for(plan))))
     assert data["size"]["0.349"][0] == {

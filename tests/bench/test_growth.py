@@ -20,7 +20,7 @@ def test_the_exponent_is_that_of_a_power() -> None:
     assert slope(x, [5 / value for value in x]) == pytest.approx(-1)
 
 
-def test_a_point_tells_what_the_domain_holds() -> None:
+def test_point_measurements_grow_with_the_subscription_size() -> None:
     small = measure(Scale(topics=20, subscribers=50, size=5))
     large = measure(Scale(topics=20, subscribers=50, size=10))
     assert small.topic_subscriptions == 250
@@ -34,7 +34,7 @@ def test_a_point_tells_what_the_domain_holds() -> None:
     assert min(small.batch_ms, small.save_ms, small.recovery_ms, small.first_batch_ms) > 0
 
 
-def test_what_does_not_depend_on_the_machine_keeps_its_claims(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machine_independent_exponents_stay_within_their_claims(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(growth, "_SETTLE", 2_000)
     monkeypatch.setattr(growth, "_REPEATS", 1)
     scales = {
@@ -70,7 +70,7 @@ def test_only_the_smallest_sizes_may_exceed_a_claim(
     assert any("cold bytes" in line for line in outcome.broken) == fails
 
 
-def test_it_answers_with_points_and_exponents_and_writes_them(tmp_path: Path) -> None:
+def test_run_returns_and_writes_points_and_exponents(tmp_path: Path) -> None:
     said: list[str] = []
     outcome = growth.run(Request(size=Size.SMOKE, say=said.append, out=tmp_path / "new"))
     data = json.loads(json.dumps(outcome.data))

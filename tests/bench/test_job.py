@@ -40,7 +40,7 @@ def test_speed_is_all_rows_over_all_time() -> None:
     assert events_per_s([batch(1_000, 100), batch(3_000, 300), batch(1_000, 600)]) == 5_000
 
 
-def test_parts_are_medians_and_the_rest_is_what_no_part_says() -> None:
+def test_phase_times_are_medians_and_rest_is_the_unattributed_time() -> None:
     found = parts_ms([batch(1, 100, addBatch=60, walCommit=10), batch(1, 50, addBatch=50), batch(1, 90, addBatch=70)])
     assert (found["triggerExecution"], found["addBatch"], found["walCommit"], found["rest"]) == (90, 60, 0, 20)
     assert set(found) == {"triggerExecution", "rest", *PARTS}

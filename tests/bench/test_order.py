@@ -47,7 +47,7 @@ def test_topic_order_is_measured_where_there_is_such_a_setting(size: Size) -> No
     assert kinds == {"plain", "log-append"} | ({TOPIC_ORDER} & Settings.model_fields.keys())
 
 
-def test_pairs_are_in_mixed_order_but_a_clock_is_alone() -> None:
+def test_pairs_are_shuffled_but_grouped_by_clock_and_name_order() -> None:
     live = cases_of(PLAIN, read=False)
     cases = drawn(live, 10 * len(live))
     assert {cases.count(each) for each in live} == {10}

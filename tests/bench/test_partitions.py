@@ -75,7 +75,7 @@ def test_ratios_are_the_job_over_each_copy() -> None:
     assert at["job"]["trigger_ms"] == 40
 
 
-def test_one_that_falls_behind_has_no_percentiles_and_no_ratio() -> None:
+def test_lagging_pipeline_has_no_percentiles_and_no_ratio() -> None:
     data = summary(RATES, found())["64"]
     at = data["rates"]["3000"]
     assert (at["tuned"]["p50_ms"], at["tuned"]["p99_ms"], at["p50_to_tuned"]) == (None, None, None)
@@ -114,7 +114,7 @@ def test_a_layout_of_which_nothing_was_seen_has_a_row_of_dashes() -> None:
     assert all(set(row[2:]) == {"-"} for table in tables(data)[:4] for row in table.rows)
 
 
-def test_a_receiver_may_be_asked_again_and_ends_when_nobody_listens() -> None:
+def test_receiver_serves_repeated_requests_and_ends_when_its_pipe_closes() -> None:
     ours, theirs = multiprocessing.Pipe()
     left = iter([[struct.pack("<d", float(number))] for number in (0, 1, 2, 0, 1, 2)])
     thread = threading.Thread(target=note_arrivals, args=(theirs, lambda: next(left, [])), daemon=True)

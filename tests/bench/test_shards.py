@@ -68,7 +68,7 @@ def test_a_line_through_costs_has_no_negative_part() -> None:
     assert steep.share > 0
 
 
-def test_more_cores_carry_what_the_scarcer_side_carries() -> None:
+def test_modelled_throughput_is_limited_by_the_slower_stage() -> None:
     reading, stamping = Costs(each=2e-6, share=1e-6), Costs(each=1e-6, share=9e-6)
     shards, speed = carried(10, reading, stamping)
     by_hand = {k: min(1 / (1e-6 + 9e-6 / k), (10 - k) / (2e-6 + 1e-6 * k)) for k in range(1, 10)}

@@ -25,7 +25,7 @@ def test_each_event_counts_for_the_part_in_which_it_was_sent() -> None:
     assert [set(part.round().tolist()) for part in parts[1:]] == [{250}, {250}]
 
 
-def test_turns_count_together_and_tables_hold_what_data_hold() -> None:
+def test_trials_are_aggregated_and_the_tables_match_the_data() -> None:
     turns = {
         client: [
             Turn(

@@ -43,7 +43,7 @@ def test_every_reader_has_its_row_in_each_table() -> None:
     assert rest.rows[0][1:] == ("0.50", "100", "0.4%")
 
 
-def test_the_default_acknowledgement_has_rows_of_its_own_among_all_faces_alone() -> None:
+def test_saving_each_ack_is_measured_only_in_the_api_comparison() -> None:
     plan = Plan.of(Size.FULL)
     readers = plan.readers_of("faces")
     rates, _ = tables({"faces": {reader: [reading(cpu_s=1.0)] for reader in readers}})

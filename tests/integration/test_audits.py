@@ -125,7 +125,7 @@ IN_STEP = (
 """Audits that compare tables, or count."""
 
 
-def test_a_lineage_that_began_late_is_judged_from_there_on(engine: Engine, world: World) -> None:
+def test_lineage_that_started_late_passes_the_audits(engine: Engine, world: World) -> None:
     cut = min(row["g"] for row in world["events"] if row["batch"] == 4)
     for table in ("events", "batches"):
         world.tables[table] = [row for row in world[table] if row["batch"] >= 4]
@@ -133,7 +133,7 @@ def test_a_lineage_that_began_late_is_judged_from_there_on(engine: Engine, world
     assert [r.audit.name for r in ask(engine, world, *IN_STEP) if r.verdict == "violated"] == []
 
 
-def test_what_is_not_known_in_full_yet_is_not_judged(engine: Engine, world: World) -> None:
+def test_lagging_tables_cause_no_violation(engine: Engine, world: World) -> None:
     """Stamps partition 1 and the responses lag the other tables."""
     world.tables["events"] = [r for r in world["events"] if r["stamps_partition"] != 1 or r["batch"] <= 6]
     world.tables["batches"] = [r for r in world["batches"] if r["stamps_partition"] != 1 or r["batch"] <= 6]
@@ -182,7 +182,7 @@ def test_a_topic_that_joins_a_group_is_missed_where_it_did_not_advance(engine: E
     assert [(row["g"], row["missing_entry"], row["reason"]) for row in rows(result)] == [(4, "c", "joined or left")]
 
 
-def test_a_circle_of_three_that_no_pair_shows_is_found(engine: Engine) -> None:
+def test_cycle_of_three_subscribers_is_found_although_all_pairs_agree(engine: Engine) -> None:
     world = honest_world([change("r", "ab"), change("s", "bc"), change("t", "ac"), *events("abc")])
     first, second = received_by(world, "t")
     first["delivery_index"], second["delivery_index"] = 2, 1
@@ -208,7 +208,7 @@ def test_a_forged_g_neither_hides_a_disagreement_nor_makes_one(engine: Engine) -
     assert {(row["one"], row["other"]) for row in rows(pairwise)} == {("r", "t"), ("s", "t")}
 
 
-def test_pairs_that_disagree_are_those_of_the_dumb_twin(engine: Engine) -> None:
+def test_disagreeing_pairs_match_the_reference(engine: Engine) -> None:
     """300 random small domains at once, each with subscribers and topics of its own, and any g."""
     rng = random.Random(7)
     template = honest_world([change("r", "a"), *events("a")])["deliveries"][0]
@@ -243,7 +243,7 @@ def test_slices_of_a_topic_and_of_its_successor_in_one_batch_are_told_apart(engi
     assert {result.audit.name: result.rows for result in ask(engine, world, *names)} == dict.fromkeys(names, ())
 
 
-def test_what_is_lost_begins_where_stamps_end_as_soon_as_they_are_known(engine: Engine, world: World) -> None:
+def test_retired_audit_passes_while_the_stamps_lag(engine: Engine, world: World) -> None:
     """Responses are ahead of stamps: the old topic's last batches are not in the tables yet."""
     (retired,) = (row for row in world["subscriptions"] if row["kind"] == "retired")
     ends = [row["batch"] for row in world["batches"] if row["g"] >= retired["g"]]
@@ -277,7 +277,7 @@ def test_of_several_cuts_of_a_number_the_last_counts(engine: Engine, world: Worl
     assert [result.verdict for result in ask(engine, world, *names)] == ["violated", "holds", "violated"]
 
 
-def test_without_cuts_nothing_is_said_of_them(engine: Engine, world: World) -> None:
+def test_cut_audits_are_empty_without_cuts(engine: Engine, world: World) -> None:
     world.tables["cuts"] = []
     names = ("cuts", "slices", "taken-by-cut")
     assert [result.verdict for result in ask(engine, world, *names)] == ["empty"] * 3
@@ -286,7 +286,7 @@ def test_without_cuts_nothing_is_said_of_them(engine: Engine, world: World) -> N
 # --- losses -----------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_told_as_lost_is_missing_nowhere_and_listed(engine: Engine) -> None:
+def test_reported_losses_are_listed_and_are_not_violations(engine: Engine) -> None:
     world = lossy_world()
     results = {result.audit.name: result for result in ask(engine, world, *ASKED)}
     assert {name: result.rows for name, result in results.items() if result.verdict == "violated"} == {}
@@ -308,7 +308,7 @@ def test_a_fault_about_a_loss_is_found(engine: Engine, name: str, plant: Planted
     assert [{key: row[key] for key in told} for row, told in zip(rows(result), expected, strict=True)] == expected
 
 
-def test_what_goes_with_its_stamps_is_listed_and_excuses_nothing_else(engine: Engine) -> None:
+def test_events_in_a_stamp_gap_are_listed_and_excuse_no_other_gap(engine: Engine) -> None:
     """r and s lose the same stamps and resume at different positions. s also omits an event."""
     world = honest_world([change("r", "ab"), change("s", "ab"), *events("abababab")])
     stamps = f"{world['deliveries'][0]['domain']}.stamps"
@@ -338,7 +338,7 @@ def test_deliveries_beyond_all_stamps_are_shown(engine: Engine, world: World) ->
     assert shown.rows == ((last["subscriber"], 1, 10**6, 10**6),)
 
 
-def test_what_was_lost_with_a_topic_is_shown(engine: Engine, world: World) -> None:
+def test_events_lost_with_a_deleted_topic_are_listed(engine: Engine, world: World) -> None:
     (shown,) = ask(engine, world, "losses")
     (answer,) = (row for row in world["subscriptions"] if row["kind"] == "retired")
     ((partition, begin, end),) = answer["lost"]
@@ -363,7 +363,7 @@ def test_each_delivery_has_one_latency(engine: Engine, world: World) -> None:
 
 @pytest.mark.long
 @pytest.mark.spark
-def test_given_up_tails_and_histories_are_shown(on_spark: Engine) -> None:
+def test_discarded_events_and_subscriber_histories_are_listed(on_spark: Engine) -> None:
     """A second process starts afresh, two events after the last one that the first received."""
     items = [change("r", "ab"), change("s", "ab"), *events("abab"), change("r", "ab"), *events("ab")]
     world = honest_world(items)
@@ -402,7 +402,7 @@ def test_latencies_are_those_of_the_rows(engine: Engine) -> None:
 
 @pytest.mark.long
 @pytest.mark.spark
-def test_what_informs_fits_on_80_columns(on_spark: Engine, world: World) -> None:
+def test_informational_audits_fit_in_80_columns(on_spark: Engine, world: World) -> None:
     for result in ask(on_spark, world, "latency", "who-received", topic="a", n="7"):
         console = Console(width=80, file=io.StringIO())
         show_rows(console, result.columns, result.rows)
@@ -414,13 +414,13 @@ def test_what_informs_fits_on_80_columns(on_spark: Engine, world: World) -> None
 # --- what the audits cannot check -------------------------------------------------------------------------------------
 
 
-def test_who_was_granted_and_has_no_receipts_is_named(engine: Engine, world: World) -> None:
+def test_granted_subscriber_without_receipts_is_listed_as_unchecked(engine: Engine, world: World) -> None:
     world.tables["deliveries"] = [row for row in world["deliveries"] if row["subscriber"] not in ("s", "u")]
     world["subscriptions"].append(world["subscriptions"][0] | {"subscriber": "x", "kind": "rejected", "g": 10**6})
     assert engine(world).not_judged() == ("s", "u")
 
 
-def test_a_process_that_tells_nothing_is_named_though_others_of_its_id_tell(engine: Engine, world: World) -> None:
+def test_process_without_receipts_is_listed_although_its_id_has_other_receipts(engine: Engine, world: World) -> None:
     """Otherwise a single receipt in an id's name would hide that all others are missing."""
     told: dict[str, set[str]] = {}
     for row in world["deliveries"]:
@@ -431,7 +431,7 @@ def test_a_process_that_tells_nothing_is_named_though_others_of_its_id_tell(engi
     assert engine(world).not_judged() == (f"{name} (process {nonce})",)
 
 
-def test_nobody_who_tells_is_named(engine: Engine, world: World) -> None:
+def test_subscribers_with_receipts_are_not_listed_as_unchecked(engine: Engine, world: World) -> None:
     assert engine(world).not_judged() == ()
 
 
@@ -451,7 +451,7 @@ def test_a_receipt_from_far_beyond_all_stamps_is_found_an_hour_later(engine: Eng
     assert [row["g"] for row in rows(ask(engine, world, "published")[0]) if row["g"] == 10**15] == []
 
 
-def test_what_has_nothing_to_judge_does_not_hold(engine: Engine, world: World) -> None:
+def test_audit_without_input_rows_is_empty_instead_of_holding(engine: Engine, world: World) -> None:
     world.tables["deliveries"] = []
     world.tables["events"] = []
     names = ["pairwise-order", "gaps", "published", "subscribed", "entries", "missing-entries", "numbers", "batches"]
@@ -533,7 +533,7 @@ def test_sql_prints_a_table_or_lines(delta: Path, capfd: pytest.CaptureFixture[s
         ("batch_time", "2026-11-01 12:00:00.205"),
     ],
 )
-def test_what_python_has_no_value_for_is_shown_as_spark_writes_it(
+def test_values_that_python_cannot_represent_are_printed_as_spark_formats_them(
     delta: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str], sql: str, told: object
 ) -> None:
     query = f"SELECT {sql} AS t, {sql} AS t FROM batches ORDER BY batch LIMIT 1"
@@ -548,7 +548,7 @@ def test_what_python_has_no_value_for_is_shown_as_spark_writes_it(
 
 @pytest.mark.long
 @pytest.mark.spark
-def test_a_question_opens_what_it_names_and_nothing_else(
+def test_query_opens_only_the_tables_that_it_uses(
     delta: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     opened: list[str] = []
@@ -571,7 +571,7 @@ def test_a_question_opens_what_it_names_and_nothing_else(
 
 @pytest.mark.long
 @pytest.mark.spark
-def test_large_tables_are_asked_as_small_ones_are_and_columns_before_rows(
+def test_large_tables_give_the_same_results_and_columns_are_validated_first(
     delta: Path, spark: SparkSession, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     two = ("--only", "digests", "--only", "gaps")
@@ -591,7 +591,7 @@ def test_large_tables_are_asked_as_small_ones_are_and_columns_before_rows(
 @pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.parametrize(("few", "partitions", "planned_anew"), [(20_000, "1", "false"), (1, "4", "true")])
-def test_few_rows_are_asked_in_one_piece(
+def test_small_tables_are_queried_with_one_shuffle_partition(
     spark: SparkSession, written: Path, monkeypatch: pytest.MonkeyPatch, few: int, partitions: str, planned_anew: str
 ) -> None:
     own = spark.newSession()
@@ -655,7 +655,7 @@ def test_times_of_96_bits_are_read_as_they_are(spark: SparkSession, written: Pat
 
 
 @pytest.mark.spark
-def test_faults_that_spark_finds_are_told_in_one_line(
+def test_spark_query_errors_are_reported_in_one_line(
     delta: Path, spark: SparkSession, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     damaged = tmp_path / "damaged"

@@ -31,7 +31,7 @@ def strict() -> Iterator[SecureBroker]:
 
 
 @pytest.mark.long
-def test_it_is_as_it_was_made_and_nothing_where_acls_hide_it(
+def test_cleanup_policy_is_returned_unless_acls_hide_it(
     strict: SecureBroker, make_transport: Callable[..., KafkaTransport]
 ) -> None:
     transport = make_transport(strict.login, LOGIN)

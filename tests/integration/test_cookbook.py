@@ -188,7 +188,7 @@ def test_a_new_version_takes_over_and_the_old_one_ends(own: LocalBroker, tmp_pat
     assert [version for version, _ in groupby(done(), lambda row: row[1])] == ["v1", "v2"]
 
 
-def test_an_asyncio_service_answers_what_it_has_followed(shop_servers: str) -> None:
+def test_asyncio_service_serves_the_state_that_it_has_consumed(shop_servers: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
 

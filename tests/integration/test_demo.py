@@ -51,7 +51,7 @@ def _left_behind(temporary: Path) -> list[str]:
     return _processes(temporary) + files
 
 
-def test_a_quick_run_keeps_every_promise_and_plain_consumers_do_not(tmp_path: Path) -> None:
+def test_quick_run_keeps_every_guarantee_and_plain_consumers_do_not(tmp_path: Path) -> None:
     with _start(tmp_path) as demo:
         out, log = demo.communicate(timeout=_PATIENCE_S)
     assert demo.returncode == 0, log.decode()
@@ -82,7 +82,7 @@ def test_a_quick_run_keeps_every_promise_and_plain_consumers_do_not(tmp_path: Pa
 @pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -signal.SIGKILL)])
 @pytest.mark.long
-def test_nothing_is_left_of_a_run_that_is_broken_off(tmp_path: Path, number: signal.Signals, code: int) -> None:
+def test_interrupted_run_leaves_no_processes_or_files(tmp_path: Path, number: signal.Signals, code: int) -> None:
     with _start(tmp_path) as demo:
         # Wait for Spark's JVM, which is the hardest process to clean up.
         wait_until(

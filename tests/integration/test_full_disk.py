@@ -67,7 +67,7 @@ def check(settings: Settings, events: int) -> None:
 
 
 @pytest.mark.long
-def test_a_full_disk_under_the_checkpoint_ends_the_job_and_the_order_goes_on_when_there_is_room(
+def test_full_checkpoint_disk_stops_the_job_and_a_restart_continues_the_order(
     broker: LocalBroker,
     spark: SparkSession,
     new_topic: Callable[..., str],
@@ -101,7 +101,7 @@ def test_a_full_disk_under_the_checkpoint_ends_the_job_and_the_order_goes_on_whe
 
 
 @pytest.mark.long
-def test_a_full_disk_under_the_broker_is_an_outage_until_there_is_room(
+def test_full_broker_disk_is_an_outage_until_space_is_freed(
     spark: SparkSession, unique_name: Callable[[str], str], disk: Path, tmp_path: Path
 ) -> None:
     with LocalBroker(data_dir=disk / "broker") as broker:

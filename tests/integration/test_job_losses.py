@@ -115,7 +115,7 @@ def subscribe(settings: Settings, log: Log, id_: str, *topics: str) -> None:
 
 
 @pytest.mark.long
-def test_what_is_gone_when_the_job_starts_stops_it_or_stands_in_the_order(
+def test_loss_before_startup_stops_the_job_or_is_recorded_in_the_order(
     log: Log, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
     strict = settings_for(domain, log.servers, tmp_path / "first", topics=(log.a, log.b))
@@ -159,7 +159,7 @@ def test_what_is_gone_when_the_job_starts_stops_it_or_stands_in_the_order(
     judge(anew)
 
 
-def test_what_is_removed_while_the_job_runs_stands_in_the_order(
+def test_loss_while_the_job_runs_is_recorded_in_the_order(
     log: Log, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
     """Batches are seconds apart. Events published in between are planned, then deleted before they are read."""
@@ -183,7 +183,7 @@ def test_what_is_removed_while_the_job_runs_stands_in_the_order(
     judge(settings)
 
 
-def test_without_leave_a_loss_while_the_job_runs_ends_it(
+def test_loss_while_the_job_runs_stops_it_by_default(
     log: Log, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
     settings = settings_for(domain, log.servers, tmp_path, topics=(log.a,), trigger_ms=2_000)
@@ -208,7 +208,7 @@ def is_stamped(settings: Settings, log: Log) -> bool:
 
 
 @pytest.mark.long
-def test_a_batch_that_is_planned_anew_over_a_state_that_was_committed_comes_out_as_if_it_never_was(
+def test_replanned_batch_ignores_the_state_that_its_first_attempt_committed(
     log: Log, kafka_admin: KafkaAdminClient, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
     """Spark keeps the state of a task that failed to write. The retry has other input and must use the earlier state.

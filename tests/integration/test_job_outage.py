@@ -25,7 +25,7 @@ BOUND_S = 150.0
 
 
 @pytest.mark.long
-def test_a_broker_that_freezes_is_borne_and_named(
+def test_frozen_broker_is_tolerated_and_logged(
     spark: SparkSession, unique_name: Callable[[str], str], tmp_path: Path
 ) -> None:
     with LocalBroker() as broker:
@@ -50,7 +50,7 @@ def test_a_broker_that_freezes_is_borne_and_named(
 
 
 @pytest.mark.long
-def test_lineage_asks_a_broker_again_that_does_not_answer_at_once(
+def test_lineage_retries_an_unresponsive_broker(
     broker: LocalBroker,
     spark: SparkSession,
     new_topic: Callable[..., str],

@@ -46,7 +46,7 @@ def assert_chained(log: DomainLog) -> None:
 
 
 @pytest.mark.long
-def test_killed_between_sink_and_commit_then_stopped_in_good_order(
+def test_job_killed_between_sink_and_commit_replays_the_batch_and_stops_gracefully(
     broker: LocalBroker, new_topic: NewTopic, unique_name: Callable[[str], str], tmp_path: Path
 ) -> None:
     topics = [new_topic(stem, partitions=2) for stem in "ab"]
@@ -113,7 +113,7 @@ class SubmittedProcess(SequencerProcess):
 
 @pytest.mark.long
 @pytest.mark.long
-def test_under_spark_submit_it_is_as_quiet_and_ends_with_its_java(
+def test_job_under_spark_submit_logs_only_json_and_exits_with_its_jvm(
     broker: LocalBroker,
     new_topic: NewTopic,
     unique_name: Callable[[str], str],
@@ -157,7 +157,7 @@ def listening(pid: int) -> set[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [SequencerProcess, SubmittedProcess])
-def test_ctrl_c_before_it_is_ready_is_answered(
+def test_ctrl_c_before_the_job_is_ready_stops_it(
     kind: type[SequencerProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("JAVA_HOME", str(find_java().path))
@@ -170,7 +170,7 @@ def test_ctrl_c_before_it_is_ready_is_answered(
     assert code == (0 if kind is SequencerProcess else 128 + signal.SIGINT)
 
 
-def test_ctrl_c_while_python_still_loads_is_answered(tmp_path: Path) -> None:
+def test_ctrl_c_during_imports_exits_without_a_traceback(tmp_path: Path) -> None:
     flags = {"topics": "a", "checkpoint_dir": tmp_path, "bootstrap_servers": "127.0.0.1:1", "broker_timeout_s": 1}
     with SequencerProcess(**flags, log_format="console") as process:
         process.until("the first line", lambda: process.lines)
@@ -191,7 +191,7 @@ def test_ctrl_c_while_python_still_loads_is_answered(tmp_path: Path) -> None:
         ({"topics": "a"}, 2, "checkpoint_dir is missing"),
     ],
 )
-def test_a_start_that_fails_says_so_in_one_message(
+def test_failed_start_prints_a_message_without_a_traceback(
     flags: dict[str, object], code: int, says: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -141,7 +141,7 @@ def record_of(settings: Settings) -> DomainRecord:
     return DomainRecord.decode((Path(settings.checkpoint_dir) / RECORD).read_text(encoding="utf-8"), "here")
 
 
-def test_a_topic_that_is_made_again_is_another_one_of_the_same_name(
+def test_recreated_topic_is_stamped_as_a_new_topic(
     world: World, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
     a, b = f"{domain}.e.a", f"{domain}.e.b"
@@ -176,7 +176,7 @@ def test_a_topic_that_is_made_again_is_another_one_of_the_same_name(
 
 
 @pytest.mark.long
-def test_topics_made_again_while_they_are_read_are_never_mixed_up(
+def test_topics_recreated_while_they_are_read_are_never_mixed_up(
     world: World, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
     """At each deletion some events are planned, some are being read, and some are still unseen."""
@@ -198,7 +198,7 @@ def test_topics_made_again_while_they_are_read_are_never_mixed_up(
 
 
 @pytest.mark.long
-def test_topics_made_again_in_a_moment_lose_nothing_that_was_published_to_the_new_ones(
+def test_quickly_recreated_topics_lose_no_new_events(
     world: World, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
     """Topics are recreated between two discoveries, and become either longer or shorter than their predecessors."""
@@ -224,7 +224,7 @@ def test_topics_made_again_in_a_moment_lose_nothing_that_was_published_to_the_ne
 
 @pytest.mark.long
 @pytest.mark.parametrize("again", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_a_deleted_topic_stops_the_job_where_it_was_told_so(
+def test_deleted_topic_stops_the_job_if_so_configured(
     world: World, spark: SparkSession, domain: str, tmp_path: Path, again: bool
 ) -> None:
     a, b = f"{domain}.a", f"{domain}.b"
@@ -251,7 +251,7 @@ def test_a_deleted_topic_stops_the_job_where_it_was_told_so(
 
 
 @pytest.mark.long
-def test_a_topic_is_retired_by_hand(world: World, spark: SparkSession, domain: str, tmp_path: Path) -> None:
+def test_topic_can_be_retired_with_the_cli(world: World, spark: SparkSession, domain: str, tmp_path: Path) -> None:
     a, b = f"{domain}.a", f"{domain}.b"
     world.make(a)
     world.make(b)
@@ -274,7 +274,7 @@ def test_a_topic_is_retired_by_hand(world: World, spark: SparkSession, domain: s
 
 
 @pytest.mark.long
-def test_a_batch_that_is_half_written_is_not_answered_again_by_other_keys(
+def test_partly_written_batch_is_not_replayed_with_other_control_keys(
     world: World, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
     """No stamp shows whether the request was accepted."""

@@ -41,7 +41,7 @@ exec {python} "$@"
 
 @pytest.mark.long
 @pytest.mark.long
-def test_ready_is_said_when_a_worker_has_answered_and_a_slow_one_is_borne(
+def test_job_retries_a_slow_worker_and_logs_ready_only_after_it_responds(
     broker: LocalBroker,
     spark: SparkSession,
     new_topic: Callable[..., str],
@@ -89,7 +89,7 @@ def stamping_workers() -> list[int]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("processes", [source_processes, pytest.param(stamping_workers, marks=pytest.mark.long)])
-def test_a_killed_python_process_is_borne_and_the_order_goes_on(
+def test_job_survives_a_killed_python_process(
     processes: Callable[[], list[int]],
     broker: LocalBroker,
     spark: SparkSession,

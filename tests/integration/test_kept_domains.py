@@ -50,7 +50,7 @@ IS_READ = {name: is_read(path.parent) for name, path in ARCHIVES.items()}
 
 @pytest.mark.long  # tests/upgrade continues the domain of each release in CI.
 @pytest.mark.parametrize("name", ARCHIVES)
-def test_it_goes_on_or_is_refused_by_a_version(name: str, spark: SparkSession, tmp_path: Path) -> None:
+def test_stored_domain_continues_or_is_refused_by_its_version(name: str, spark: SparkSession, tmp_path: Path) -> None:
     domain = unpacked(ARCHIVES[name], tmp_path)
     with LocalBroker(data_dir=domain.broker) as broker:
         if IS_READ[name]:
@@ -134,7 +134,9 @@ def newer_ends(checkpoint: Path) -> None:
 
 
 @pytest.mark.parametrize("raise_version", [newer_record, newer_ends])
-def test_another_version_stops_the_job_before_it_stamps(raise_version: Callable[[Path], None], tmp_path: Path) -> None:
+def test_unsupported_version_stops_the_job_before_it_stamps(
+    raise_version: Callable[[Path], None], tmp_path: Path
+) -> None:
     (name, *_) = [name for name in ARCHIVES if IS_READ[name]]
     domain = unpacked(ARCHIVES[name], tmp_path)
     raise_version(domain.checkpoint)

@@ -42,7 +42,7 @@ def said(events: list[Event]) -> list[tuple[Any, ...]]:
 
 
 @pytest.mark.long
-def test_who_begins_late_has_what_one_had_that_was_there(
+def test_late_subscriber_gets_the_same_events_as_an_early_one(
     broker: LocalBroker,
     spark: SparkSession,
     new_topic: Callable[..., str],

@@ -281,7 +281,7 @@ def test_values_and_records_of_any_size_come_in_parts(
 
 
 @pytest.mark.long
-def test_a_topic_that_was_made_anew_is_another_one(
+def test_recreated_topic_is_recorded_as_a_new_topic(
     make_world: MakeWorld, spark: SparkSession, kafka_admin: KafkaAdminClient
 ) -> None:
     """The new topic has records at all offsets of the deleted one."""
@@ -309,7 +309,7 @@ def test_a_topic_that_was_made_anew_is_another_one(
     assert [row[:8] for row in lost.rows] == [("with its topic", None, name, old, 0, 3, 4, 2)]
 
 
-def test_a_topic_that_is_made_anew_while_it_is_read_gives_nothing(
+def test_records_of_a_topic_recreated_during_the_read_are_discarded(
     make_world: MakeWorld, spark: SparkSession, kafka_admin: KafkaAdminClient
 ) -> None:
     """The topic may be recreated before the record metadata is read, or between that and the values."""
@@ -398,7 +398,7 @@ def die_before(table: str, patched: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-def test_what_kafka_has_twice_is_written_once_and_must_be_the_same(make_world: MakeWorld, spark: SparkSession) -> None:
+def test_duplicate_records_are_written_once_and_must_be_identical(make_world: MakeWorld, spark: SparkSession) -> None:
     kafka = make_world()
     world = kafka.world
     kafka.push()
@@ -435,7 +435,7 @@ def test_the_parts_of_a_batch_may_come_in_two_runs(make_world: MakeWorld, spark:
 
 
 @pytest.mark.long
-def test_it_goes_on_while_it_runs_and_stops_when_asked(make_world: MakeWorld, spark: SparkSession) -> None:
+def test_running_job_follows_new_records_and_stops_on_request(make_world: MakeWorld, spark: SparkSession) -> None:
     kafka = make_world()
     kafka.push()
     with Lineage(kafka.settings, spark=spark) as lineage:
@@ -451,9 +451,7 @@ def test_it_goes_on_while_it_runs_and_stops_when_asked(make_world: MakeWorld, sp
 
 
 @pytest.mark.long
-def test_one_whose_java_is_stopped_says_so_goes_on_with_it_and_ends_in_time(
-    make_world: MakeWorld, spark: SparkSession
-) -> None:
+def test_suspended_jvm_is_logged_and_tolerated_until_the_timeout(make_world: MakeWorld, spark: SparkSession) -> None:
     kafka, java = make_world(), java_process()
     assert java is not None
     kafka.push()
@@ -584,7 +582,7 @@ def test_times_beyond_python_s_and_a_root_of_two_lines(spark: SparkSession, tmp_
 
 
 @pytest.mark.long
-def test_what_a_start_reads_comes_in_parts(
+def test_startup_reads_the_tables_in_chunks(
     spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     memory, tables = MemoryTables(), LineageTables(spark, str(tmp_path), "d")
@@ -607,7 +605,7 @@ def test_what_a_start_reads_comes_in_parts(
 
 
 @pytest.mark.long
-def test_cuts_go_on_at_a_key_cut_that_counts(spark: SparkSession, tmp_path: Path) -> None:
+def test_cuts_resume_at_a_key_cut_that_was_not_superseded(spark: SparkSession, tmp_path: Path) -> None:
     """Replay, step by step, a process that lost the race for Spark's log. The in-memory tables are the reference."""
     world, memory, tables = busy_world(), MemoryTables(), LineageTables(spark, str(tmp_path), "d")
     tables.open()
@@ -665,7 +663,7 @@ def test_a_stop_is_obeyed_between_two_tables(spark: SparkSession, tmp_path: Path
 
 
 @pytest.mark.long
-def test_what_is_missing_in_kafka_stops_the_job(
+def test_deleted_kafka_records_stop_the_job(
     make_world: MakeWorld, spark: SparkSession, kafka_admin: KafkaAdminClient
 ) -> None:
     kafka = make_world()
@@ -846,7 +844,7 @@ class CatchingUp(LineageProcess):
 
 
 @pytest.mark.long
-def test_a_signal_ends_it_in_good_order_and_it_says_whether_it_has_caught_up(make_world: MakeWorld) -> None:
+def test_signal_stops_the_job_gracefully_and_it_reports_whether_it_caught_up(make_world: MakeWorld) -> None:
     kafka = make_world()
     kafka.push()
     flags = {name: getattr(kafka.settings, name) for name in ("domain", "bootstrap_servers", "tables")}
@@ -870,7 +868,7 @@ def test_a_signal_ends_it_in_good_order_and_it_says_whether_it_has_caught_up(mak
 
 
 @pytest.mark.long
-def test_one_that_goes_on_for_ever_ends_well_by_a_signal_and_with_words_where_its_java_is_gone(
+def test_continuous_job_exits_0_on_a_signal_and_1_if_its_jvm_dies(
     make_world: MakeWorld,
 ) -> None:
     kafka = make_world()

@@ -85,7 +85,7 @@ def test_a_reader_and_its_command_give_what_a_subscriber_got(
     assert err == f"read through {last[-1].position}\n"
 
 
-def test_bad_input_is_told(
+def test_bad_input_is_reported(
     broker: LocalBroker, unique_name: Callable[[str], str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     where = ("--domain", unique_name("domain"), "-b", broker.bootstrap_servers)

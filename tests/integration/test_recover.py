@@ -84,7 +84,7 @@ def publish(producer: KafkaProducer, topics: list[str], numbers: range) -> None:
     producer.flush()
 
 
-def test_a_lost_checkpoint_is_made_anew_and_subscribers_go_on(
+def test_lost_checkpoint_is_rebuilt_and_subscribers_continue(
     broker: LocalBroker,
     spark: SparkSession,
     new_topic: Callable[..., str],

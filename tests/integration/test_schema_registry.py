@@ -203,7 +203,7 @@ def test_two_schemas_of_one_topic_are_read_as_written_or_as_the_application_want
     assert as_wanted == [{"note": "none", **each} for each in new]
 
 
-def test_an_id_in_a_header_will_do_and_no_value_is_none(shop_of: MakeShop) -> None:
+def test_schema_id_in_a_header_is_used_and_a_null_value_gives_none(shop_of: MakeShop) -> None:
     shop = shop_of(1)
     (topic,) = shop.topics
     serializer, headers = shop.avro(SECOND, schema_id_serializer=header_schema_id_serializer), [("own", b"1")]
@@ -309,7 +309,7 @@ class Troubled:
 
 
 @pytest.mark.parametrize("trouble", TROUBLES.values(), ids=TROUBLES)
-def test_it_ends_there_and_the_event_is_still_to_come(shop_of: MakeShop, trouble: Trouble) -> None:
+def test_undecodable_event_ends_run_and_stays_pending(shop_of: MakeShop, trouble: Trouble) -> None:
     """This is the default behaviour. The error names the topic, partition, offset, reason and remedy."""
     troubled = Troubled(shop_of(1), trouble)
     name = re.escape(troubled.topic)
@@ -330,7 +330,7 @@ def test_it_ends_there_and_the_event_is_still_to_come(shop_of: MakeShop, trouble
 
 
 @pytest.mark.parametrize("trouble", OF_REGISTRY.values(), ids=OF_REGISTRY)
-def test_it_is_tried_again_until_the_registry_answers(shop_of: MakeShop, trouble: Trouble) -> None:
+def test_decoding_is_retried_until_the_registry_responds(shop_of: MakeShop, trouble: Trouble) -> None:
     troubled = Troubled(shop_of(1), trouble)
     troubled.run(2, heal_after=2, retry=Retry(first_s=0.01))
     assert troubled.seen == [0, 1, 2]
@@ -348,7 +348,7 @@ def only_one_on(topic: str, servers: str) -> ParkedEvent:
 
 
 @pytest.mark.parametrize("kind", ["down", "unknown id", "no magic byte"])
-def test_it_is_put_aside_with_its_bytes(shop_of: MakeShop, new_topic: NewTopic, kind: str) -> None:
+def test_undecodable_event_is_parked_with_its_bytes(shop_of: MakeShop, new_topic: NewTopic, kind: str) -> None:
     trouble = TROUBLES[kind]
     troubled = Troubled(shop_of(1), trouble)
     aside = new_topic("parked", cleanup_policy="compact")
@@ -362,7 +362,7 @@ def test_it_is_put_aside_with_its_bytes(shop_of: MakeShop, new_topic: NewTopic, 
     assert re.search(trouble.says, parked.about.error)
 
 
-def test_in_asyncio_a_slow_registry_holds_up_who_asks_and_nobody_else(shop_of: MakeShop) -> None:
+def test_slow_registry_does_not_block_the_event_loop_when_decoding_in_a_thread(shop_of: MakeShop) -> None:
     """Decode in a thread, as the docs recommend. The registry responds only after another task has seen the request."""
     shop = shop_of(1)
     (topic,) = shop.topics

@@ -38,7 +38,7 @@ def place(event: to.Event | Taken) -> tuple[Any, ...]:
     return event.kafka_topic, event.topic_id, event.partition, event.offset, event.n, event.g, event.value
 
 
-def test_an_id_goes_to_and_fro_between_two_programs(
+def test_subscriber_id_can_alternate_between_two_implementations(
     broker: LocalBroker, new_topic: NewTopic, unique_name: Callable[[str], str]
 ) -> None:
     topics = [new_topic(stem, partitions=2) for stem in "ab"]

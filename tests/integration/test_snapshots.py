@@ -39,7 +39,7 @@ def expire(admin: KafkaAdminClient, settings: Settings) -> None:
 
 
 @pytest.mark.long
-def test_a_running_job_tells_its_state_and_is_recovered_from_that(
+def test_running_job_writes_a_snapshot_and_is_recovered_from_it(
     broker: LocalBroker,
     spark: SparkSession,
     kafka_admin: KafkaAdminClient,

@@ -71,7 +71,7 @@ def until(job: Sequencer, condition: Callable[[], bool], what: str) -> None:
         (WORKER, "while a task reads, stamps and writes"),
     ],
 )
-def test_a_python_process_that_is_stopped_is_told_and_borne_and_then_named(
+def test_suspended_python_process_is_logged_and_ends_the_job_at_the_timeout(
     name: str,
     step: str,
     broker: LocalBroker,
@@ -122,7 +122,7 @@ def test_a_python_process_that_is_stopped_is_told_and_borne_and_then_named(
     "when", ["running", *(pytest.param(when, marks=pytest.mark.long) for when in ("starting", "ending"))]
 )
 @pytest.mark.long
-def test_a_java_that_is_stopped_ends_the_process_with_words(
+def test_suspended_jvm_ends_the_job_with_a_stall_message(
     when: str, broker: LocalBroker, new_topic: Callable[..., str], unique_name: Callable[[str], str], tmp_path: Path
 ) -> None:
     given = {

@@ -71,7 +71,7 @@ def test_subscribe_and_inspect(
         assert "0 to 0" in err
 
 
-def test_a_mistyped_topic_is_told_where_a_person_sees_it(
+def test_mistyped_topic_causes_a_warning_on_stderr(
     broker: LocalBroker, new_topic: Callable[..., str], unique_name: Callable[[str], str]
 ) -> None:
     topic, mistyped, domain = new_topic("orders"), unique_name("oders"), unique_name("domain")
@@ -100,7 +100,7 @@ def publish(producer: KafkaProducer, topic: str) -> None:
     producer.flush(10)
 
 
-def test_says_what_is_wrong(
+def test_errors_have_a_message_and_an_exit_code(
     broker: LocalBroker, unique_name: Callable[[str], str], run: Callable[..., tuple[int, str, str]]
 ) -> None:
     where = ("--domain", unique_name("domain"), "--bootstrap-servers", broker.bootstrap_servers)

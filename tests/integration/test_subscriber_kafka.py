@@ -164,7 +164,7 @@ def test_an_event_of_exactly_the_size_limit_is_delivered(
     assert {event.topic: len(event.value or b"") for event in events} == sizes
 
 
-def test_a_partition_that_ends_in_markers_is_read_on_behind_them(
+def test_reading_continues_after_trailing_transaction_markers(
     broker: LocalBroker, new_topic: NewTopic, unique_name: Callable[[str], str], client: Client
 ) -> None:
     topic, domain, servers = new_topic("orders"), unique_name("domain"), broker.bootstrap_servers
@@ -212,7 +212,7 @@ def test_lost_events_stop_the_subscriber_by_name(
             assert take(subscriber, 1)[0].value == b"4"
 
 
-def test_goes_on_behind_stamps_that_are_gone(
+def test_subscriber_can_skip_deleted_stamps(
     broker: LocalBroker,
     producer: KafkaProducer,
     kafka_admin: KafkaAdminClient,
@@ -238,7 +238,7 @@ def test_goes_on_behind_stamps_that_are_gone(
     assert [(event.value, event.n) for event in events] == [(b"4", 4), (b"5", 5)]
 
 
-def test_goes_on_without_what_is_lost_and_nothing_else(
+def test_subscriber_skips_only_the_deleted_events(
     broker: LocalBroker,
     producer: KafkaProducer,
     kafka_admin: KafkaAdminClient,
@@ -290,7 +290,7 @@ def test_every_compression_that_producers_use_is_read(
     assert found == values
 
 
-def test_events_have_their_turn_however_many_answers_come(
+def test_events_are_not_starved_by_a_stream_of_responses(
     broker: LocalBroker, producer: KafkaProducer, new_topic: NewTopic, make_transport: MakeTransport
 ) -> None:
     """One prompt topic always has fetched records, because each in turn is reread from its start."""
@@ -313,7 +313,7 @@ def test_events_have_their_turn_however_many_answers_come(
         transport.close()
 
 
-def test_a_topic_is_read_however_often_something_comes_of_others(
+def test_topic_is_not_starved_by_a_busy_one(
     broker: LocalBroker,
     producer: KafkaProducer,
     kafka_admin: KafkaAdminClient,
@@ -414,7 +414,7 @@ def test_a_paused_partition_goes_on_where_it_was(
     assert found == {paused.topic: list(range(30)), other.topic: list(range(30))}
 
 
-def test_a_partition_that_is_moved_while_its_records_come_gives_those_from_there(
+def test_seek_during_a_fetch_returns_records_from_the_new_offset(
     broker: LocalBroker, new_topic: NewTopic, make_transport: MakeTransport
 ) -> None:
     """A client prefetches. No record fetched before a seek may be returned after it."""
@@ -536,7 +536,7 @@ def test_goes_on_with_a_topic_that_was_created_again(
     assert {source.topic_id for source in position.sources if source.topic == topic} == {topic_id}
 
 
-def test_what_was_stamped_of_a_deleted_topic_and_not_read_is_lost(
+def test_unread_stamped_events_of_a_deleted_topic_are_lost(
     broker: LocalBroker,
     producer: KafkaProducer,
     kafka_admin: KafkaAdminClient,
@@ -624,7 +624,7 @@ def test_a_topic_of_a_pattern_joins_and_what_is_there_is_drained(
     assert [event.g for event in events] == [event.g for event in everything]
 
 
-def test_partitions_that_a_topic_gets_while_it_is_read_are_asked_about_and_read(
+def test_partitions_added_during_reading_are_discovered_and_read(
     broker: LocalBroker, kafka_admin: KafkaAdminClient, new_topic: NewTopic, client: Client
 ) -> None:
     """This happens after a split of the stamps topic, because clients cache the partition count."""

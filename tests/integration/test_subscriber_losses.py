@@ -178,7 +178,7 @@ def test_a_topic_read_by_its_id_never_gives_the_records_of_another(
     assert transport.vanished() == []
 
 
-def test_a_topic_that_is_made_again_in_a_moment_gives_nothing_under_the_former_id(
+def test_quickly_recreated_topic_returns_no_records_under_the_old_id(
     transport: KafkaTransport, producer: KafkaProducer, kafka_admin: KafkaAdminClient, new_topic: NewTopic
 ) -> None:
     """The client may not notice the deletion: it keeps fetching at its offset, where the new topic has records."""
@@ -261,7 +261,7 @@ def test_a_topic_read_by_its_id_is_gone_when_it_is_deleted(
     assert {record.at for record in found[10:]} == {lasting}
 
 
-def test_what_a_paused_reader_has_fetched_of_a_former_topic_is_not_of_the_present_one(
+def test_records_fetched_before_a_pause_are_not_attributed_to_the_recreated_topic(
     broker: LocalBroker,
     producer: KafkaProducer,
     kafka_admin: KafkaAdminClient,
@@ -302,7 +302,7 @@ def told(at: Partition, offset: int) -> confluent_kafka.Message:
 
 @pytest.mark.parametrize("is_read", [False, True])
 @pytest.mark.parametrize("ahead", [0, 3])
-def test_a_missing_offset_that_is_told_late_is_no_loss(
+def test_stale_missing_offset_error_is_not_a_loss(
     broker: LocalBroker, producer: KafkaProducer, new_topic: NewTopic, is_read: bool, ahead: int
 ) -> None:
     """librdkafka can report an error of an earlier assignment again during the current one."""

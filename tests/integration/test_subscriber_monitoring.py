@@ -70,7 +70,7 @@ def subscribed(own: LocalBroker, domain: str) -> Iterator[Told]:
         yield told
 
 
-def test_a_dead_sequencer_is_told_when_events_come_and_a_broker_that_stops_for_a_while_too(
+def test_dead_sequencer_and_frozen_broker_are_reported_as_stalls(
     own: LocalBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
     with subscribed(own, "dead") as told:
@@ -91,7 +91,7 @@ def test_a_dead_sequencer_is_told_when_events_come_and_a_broker_that_stops_for_a
         told.until(lambda _: told.stalls[-1].over and told.stalls[-1].wait.kind == "broker")
 
 
-def test_who_is_fenced_says_so_in_the_log(own: LocalBroker, caplog: pytest.LogCaptureFixture) -> None:
+def test_fenced_subscriber_logs_an_error(own: LocalBroker, caplog: pytest.LogCaptureFixture) -> None:
     domain = "fenced"
     with ThreadSequencer(own.bootstrap_servers, domain, ["orders"]):
         old = Told(own.bootstrap_servers, domain)

@@ -41,7 +41,7 @@ def own(_own: LocalBroker) -> LocalBroker:
     return _own
 
 
-def test_bears_a_restart_of_the_broker_and_names_one_that_stays_away(own: LocalBroker, client: Client) -> None:
+def test_subscriber_survives_a_broker_restart_and_fails_after_a_long_outage(own: LocalBroker, client: Client) -> None:
     servers, domain = own.bootstrap_servers, f"restarted-{client}"
     with ThreadSequencer(servers, domain, ["orders"]):
         subscriber = Subscriber(
@@ -72,7 +72,7 @@ def test_bears_a_restart_of_the_broker_and_names_one_that_stays_away(own: LocalB
 
 
 @pytest.mark.long
-def test_a_frozen_broker_is_borne_and_ends_the_subscriber_at_the_time_set(own: LocalBroker, client: Client) -> None:
+def test_frozen_broker_is_tolerated_until_the_outage_timeout(own: LocalBroker, client: Client) -> None:
     servers, domain, bearable_s = own.bootstrap_servers, f"frozen-{client}", 12.0
     with ThreadSequencer(servers, domain, ["orders"]):
         subscriber = Subscriber(
@@ -102,7 +102,7 @@ def test_a_frozen_broker_is_borne_and_ends_the_subscriber_at_the_time_set(own: L
     assert bearable_s - 1 < said_s <= took_s + 1 < 2 * bearable_s
 
 
-def test_what_was_under_way_when_a_broker_fell_silent_is_written_and_so_is_all_behind_it(
+def test_records_sent_during_a_broker_freeze_are_all_written_in_order(
     own: LocalBroker, make_transport: Callable[..., KafkaTransport]
 ) -> None:
     """This also holds after a pause longer than the outage timeout, as on a suspended machine."""
@@ -137,7 +137,7 @@ def test_what_was_under_way_when_a_broker_fell_silent_is_written_and_so_is_all_b
     reader.close()
 
 
-def test_a_broker_that_answers_and_takes_no_records_ends_the_subscriber_at_the_time_set(
+def test_broker_that_accepts_no_records_ends_the_subscriber_at_the_outage_timeout(
     broker: LocalBroker,
     new_topic: Callable[..., str],
     unique_name: Callable[[str], str],
@@ -162,9 +162,7 @@ def test_a_broker_that_answers_and_takes_no_records_ends_the_subscriber_at_the_t
             _until(lambda: subscriber.poll(1), 30)
 
 
-def test_a_producer_ends_in_time_though_no_broker_gives_it_an_id(
-    own: LocalBroker, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_producer_closes_in_time_without_a_producer_id(own: LocalBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kafka_clients, "CLOSE_TIMEOUT_S", 0.2)
     with kafka_clients.producer(own.bootstrap_servers) as producer:
         assert producer.partitions_for("orders") == {0, 1}
@@ -199,7 +197,7 @@ def signalled(when: Callable[[], bool]) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("waits", ["ack", "close"])
-def test_a_call_that_waits_for_a_broker_says_so_and_hears_a_signal(
+def test_call_that_waits_for_a_broker_logs_it_and_can_be_interrupted(
     waits: str, own: LocalBroker, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Without the signal, the call would wait longer than any test may take."""

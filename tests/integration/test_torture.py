@@ -8,7 +8,7 @@ from torture import Storm
 @pytest.mark.broker
 @pytest.mark.spark
 @pytest.mark.timeout(1200)
-def test_a_short_storm_breaks_no_promise() -> None:
+def test_short_fault_injection_run_violates_no_guarantee() -> None:
     with Storm(1, print, lineage=False, disks=False, nodes=1) as storm:
         for name in ("kill a subscriber", "stop the driver for a while", "kill Java", "kill the broker"):
             storm.rage(1, [name])

@@ -134,7 +134,7 @@ def chordless_cycle(rule: Rule = operator.eq) -> PaperModel:
     return model
 
 
-def test_b_paper_orders_four_events_in_a_circle() -> None:
+def test_b_paper_orders_four_events_in_a_cycle() -> None:
     model = chordless_cycle()
     assert model.timestamps == {
         "e1": {"1": 1, "2": 0, "4": 1},  # after e4
@@ -157,7 +157,7 @@ def test_b_paper_orders_four_events_in_a_circle() -> None:
 
 
 @pytest.mark.parametrize("min_subscriptions", [1, 2])
-def test_b_ours_has_one_order_so_no_circle(min_subscriptions: int) -> None:
+def test_b_ours_has_one_order_so_no_cycle(min_subscriptions: int) -> None:
     for order in itertools.permutations("1234"):
         items = held(s1="12", s2="23", s3="34", s4="14", s5="1234") + events(order)
         assert_our_rules_hold(items, min_subscriptions)

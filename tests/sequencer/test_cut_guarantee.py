@@ -114,7 +114,7 @@ def sorted_batch(slices: list[list[Append]]) -> list[Append]:
 
 
 @given(seed=st.integers(0, 2**32), count=st.integers(0, 40))
-def test_what_is_later_by_more_than_a_look_is_never_before(seed: int, count: int) -> None:
+def test_events_more_than_one_offset_sample_apart_keep_their_order(seed: int, count: int) -> None:
     rng = random.Random(seed)
     records, looks = appends(rng, count), looks_at(rng)
     slices = [[record for record in records if slice_of(record, looks) == number] for number in range(len(looks))]

@@ -76,7 +76,7 @@ def test_delta_coding_leaves_out_only_what_did_not_advance(items: list[Item], m:
 
 
 @given(items=histories, shards=st.integers(2, 4), rng=st.randoms(use_true_random=False))
-def test_shards_do_not_show(items: list[Item], shards: int, rng: random.Random) -> None:
+def test_shard_count_does_not_affect_the_output(items: list[Item], shards: int, rng: random.Random) -> None:
     batches = cut(rows_of(items), rng)
     _, one = run(batches, configs())
     states, many = run(batches, configs(shards=shards))
@@ -176,7 +176,7 @@ def test_control_records_take_positions_and_carry_the_frontier_of_grants() -> No
     assert [(e.stamps[0].g, e.stamps[0].control_g) for e in effects] == [(3, 1), (5, 4)]
 
 
-def test_what_a_topic_owes_adds_up_over_changes_and_batches() -> None:
+def test_pending_entries_accumulate_across_changes_and_batches() -> None:
     items: list[Item] = [
         change("r", "T"),
         Event("T"),

@@ -112,7 +112,7 @@ def test_the_examples_are_what_the_program_writes(name: str) -> None:
     assert beside_frames(vectors(name)) == beside_frames(plain(made()[name])), "the format has changed: make vectors"
 
 
-def test_what_is_in_the_frames_of_the_examples_is_what_they_say() -> None:
+def test_example_frames_decompress_to_their_documented_content() -> None:
     packed = [vector for name in FILES.keys() - {"slices"} for vector in vectors(name) if "unpacked" in vector]
     assert len(packed) > 15
     assert all(unframed(value(vector)).hex() == vector["unpacked"] for vector in packed)
@@ -329,7 +329,7 @@ AGAIN: dict[str, Callable[[Vector], bytes]] = {
 
 
 @pytest.mark.parametrize("name", sorted(AGAIN))
-def test_what_is_read_is_written_alike(name: str) -> None:
+def test_decoded_vectors_encode_to_the_same_bytes(name: str) -> None:
     for vector in vectors(name):
         assert AGAIN[name](vector) == value(vector), vector["name"]
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings, strategies as st
 
 
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
-def test_what_is_right_is_decoded(target: Target) -> None:
+def test_valid_samples_are_decoded(target: Target) -> None:
     decoded = [attack(target, sample) for sample in target.samples]
     if target.name == "requests":  # one example is a claim, and two of the others are signed
         assert decoded == [*[False] * 6, True, True, False]
@@ -23,7 +23,7 @@ def test_what_is_right_is_decoded(target: Target) -> None:
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
 @settings(max_examples=25, deadline=None)
 @given(seed=st.integers(0, 1 << 64), junk=st.binary(max_size=64))
-def test_what_is_changed_is_decoded_or_refused(target: Target, seed: int, junk: bytes) -> None:
+def test_mutated_samples_are_decoded_or_refused(target: Target, seed: int, junk: bytes) -> None:
     attack(target, mutated(target, random.Random(seed)))
     attack(target, junk)
 
@@ -33,7 +33,7 @@ JSON = [target for target in TARGETS if target.is_json]
 
 
 @pytest.mark.parametrize("target", JSON, ids=lambda target: target.name)
-def test_json_that_is_deep_or_vast_is_refused(target: Target) -> None:
+def test_deeply_nested_or_huge_json_is_refused(target: Target) -> None:
     for text in (b"[" * 200_000, b'{"v":' * 100_000, b"[" + b"[]," * 300_000 + b"[]]", b"9" * 10_000, b"-1e999"):
         assert not attack(target, text)
 
@@ -61,7 +61,7 @@ def test_json_that_is_deep_or_vast_is_refused(target: Target) -> None:
         ("domain.json", {"incarnation": float("inf")}),
     ],
 )
-def test_what_was_found_once_is_refused(name: str, changed: dict[str, object]) -> None:
+def test_known_bad_inputs_are_refused(name: str, changed: dict[str, object]) -> None:
     target = BY_NAME[name]
     assert not attack(target, json.dumps(json.loads(target.samples[0]) | changed).encode())
 

@@ -126,7 +126,7 @@ def stamped(effects: Sequence[Effects]) -> Iterator[tuple[int, str, int, Source,
 
 @settings(max_examples=150, deadline=None)
 @given(rng=st.randoms(use_true_random=False), shards=st.integers(1, 3))
-def test_the_engine_does_what_the_twin_says(rng: random.Random, shards: int) -> None:
+def test_engine_matches_the_reference(rng: random.Random, shards: int) -> None:
     log, twin = Log(rng), Twin()
     states = [initial_state(config) for config in configs(shards=shards, partitions=3)]
     known: dict[Source, int] = {}
@@ -219,7 +219,7 @@ def test_a_grant_leaves_retired_topics_out() -> None:
     assert grant.next_offsets == {src("a", 0, "2"): 1}
 
 
-def test_a_start_that_the_domain_recorded_is_where_what_is_lost_begins() -> None:
+def test_lost_range_begins_at_the_recorded_start_offset() -> None:
     state = initial_state(configs(partitions=1)[0])
     starts = {src("a", 0, "1"): 3, src("a", 1, "1"): 4, src("b", 0, "1"): 9}
     value = encode_request(retire(OLD, p0=5, p1=4, p2=2))

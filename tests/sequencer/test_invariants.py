@@ -16,13 +16,13 @@ from totalorder.sequencer.wire.invariants import due, looking
 ITEMS: list[Item] = [Change("s", frozenset("ab")), Event("a"), Event("a"), Event("b"), Event("a")]
 
 
-def test_each_so_many_th_chance_is_taken_counted_anew_for_each_run() -> None:
+def test_invariants_are_checked_every_nth_call_counted_per_run() -> None:
     for _ in range(2):
         with looking(3):
             assert [due() for _ in range(7)] == [False, False, True, False, False, True, False]
 
 
-def test_nothing_is_looked_at_where_nobody_asks() -> None:
+def test_invariants_are_not_checked_when_disabled() -> None:
     with looking(0):
         assert not any(due() for _ in range(100))
 
@@ -43,7 +43,7 @@ BREAKS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("named", BREAKS)
-def test_what_is_broken_is_named(named: str) -> None:
+def test_broken_invariant_is_named(named: str) -> None:
     before, after = states()
     check_step(before, after, 1)
     broken = replace(after, hot=replace(after.hot, **BREAKS[named]))
@@ -52,7 +52,7 @@ def test_what_is_broken_is_named(named: str) -> None:
     assert named in str(failed.value)
 
 
-def test_groups_that_count_wrongly_are_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_group_counts_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(groups, "_lower", lambda *_: [])
     changes = [*ITEMS, Change("s", frozenset("a"))]
     with looking(1), pytest.raises(AssertionError, match="group counts do not match the subscriptions"):

@@ -58,7 +58,7 @@ def runs(draw: st.DrawFn) -> tuple[list[list[int]], int, list[Run]]:
 
 @settings(max_examples=150, deadline=None)
 @given(runs())
-def test_the_kernel_stamps_as_its_twin_does(drawn: tuple[list[list[int]], int, list[Run]]) -> None:
+def test_kernel_matches_the_reference(drawn: tuple[list[list[int]], int, list[Run]]) -> None:
     members, every, listed = drawn
     topics = len(members)
     twin = PlainStamper(
@@ -106,14 +106,14 @@ def listed_topics(recency: Recency) -> list[int]:
     return found
 
 
-def test_a_walk_that_is_given_up_finds_the_same() -> None:
+def test_abandoned_recency_walk_gives_the_same_stamps() -> None:
     """Between two events of one topic, more topics advance than the recency walk can cover."""
     topics = 4 * kernel._LONGEST_WALK
     members = [list(range(1, topics))] + [[] for _ in range(topics - 1)]
     stamps_as_its_twin(members, [0, *range(1, topics), 0, 5, 7, 0], every=64)
 
 
-def test_entries_find_room_however_many_there_are() -> None:
+def test_entry_arrays_grow_as_needed() -> None:
     """Keyframes of large groups produce many times more entries than the arrays initially hold."""
     topics = 150
     members = [[peer for peer in range(topics) if peer != topic] for topic in range(topics)]

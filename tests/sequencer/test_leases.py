@@ -105,7 +105,7 @@ def told(answer: Answer) -> tuple[str, str, int]:
 
 
 @given(history=batches, always_hot=st.sampled_from([0, 1, 64]), begun_ms=st.sampled_from([0, 1_000_000]))
-def test_leases_end_when_the_twin_says_so_over_restarts(
+def test_lease_expiry_matches_the_reference_across_restarts(
     history: list[tuple[int, list[Action]]], always_hot: int, begun_ms: int
 ) -> None:
     twin, job, time_ms = ReferenceLeases(), Job(configs()[0]), begun_ms

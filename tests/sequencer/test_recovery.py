@@ -38,7 +38,7 @@ def replace_bounds(answer: Answer) -> Answer:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_recovered_is_what_was_lost(seed: int) -> None:
+def test_recovery_rebuilds_the_state_that_was_lost(seed: int) -> None:
     lost = history(seed)
     made, log = lost.recovery()
     assert not log.begun()
@@ -53,7 +53,7 @@ def is_refused(lost: History) -> bool:
     return True
 
 
-def test_what_was_signed_is_recovered_with_the_keys_that_it_was_signed_with() -> None:
+def test_signed_requests_are_recovered_only_with_their_keys() -> None:
     refused = 0
     for seed in range(6):
         rng = random.Random(seed)
@@ -84,7 +84,7 @@ def with_a_new_key(seed: int) -> History:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_what_was_refused_before_its_key_was_known_stays_refused(seed: int) -> None:
+def test_request_refused_before_its_key_was_added_stays_refused(seed: int) -> None:
     lost = with_a_new_key(seed)
     lost.former_keys = (OLD,)
     made, _ = lost.recovery()
@@ -93,7 +93,7 @@ def test_what_was_refused_before_its_key_was_known_stays_refused(seed: int) -> N
 
 @pytest.mark.parametrize("keys", [(OLD,), (NEW,), ()])
 @pytest.mark.parametrize("seed", range(10))
-def test_without_a_key_of_the_past_nothing_wrong_is_recovered(seed: int, keys: tuple[str, ...]) -> None:
+def test_missing_former_key_never_gives_a_wrong_state(seed: int, keys: tuple[str, ...]) -> None:
     lost = with_a_new_key(seed)
     lost.signatures = Signatures(keys=keys, domain="d") if keys else None
     with suppress(StateError):
@@ -101,7 +101,7 @@ def test_without_a_key_of_the_past_nothing_wrong_is_recovered(seed: int, keys: t
 
 
 @pytest.mark.parametrize(("keys", "why"), [((NEW,), "offset 1 .* accepted as signed"), ((), "offset 2 .* as unsigned")])
-def test_a_missing_key_is_told_also_where_no_digest_shows_it(keys: tuple[str, ...], why: str) -> None:
+def test_missing_key_is_reported_even_if_no_digest_differs(keys: tuple[str, ...], why: str) -> None:
     """A renewal changes no stamp."""
     rng, both = random.Random(0), Signatures(keys=(OLD, NEW), domain="d")
     lost = History(rng, config_of(rng), signatures=both)
@@ -136,7 +136,7 @@ def signed_by_the_old_key(keys: tuple[str, ...], *, shown: bool, answered: bool)
 
 
 @pytest.mark.parametrize("shown", [False, True])
-def test_a_key_that_was_taken_out_does_not_count_where_the_job_died_before_it_said_so(shown: bool) -> None:
+def test_removed_key_does_not_verify_an_unanswered_request(shown: bool) -> None:
     lost = signed_by_the_old_key((NEW,), shown=shown, answered=False)
     made, _ = lost.recovery()
     assert canonical(made.states) == canonical(lost.states)
@@ -144,14 +144,14 @@ def test_a_key_that_was_taken_out_does_not_count_where_the_job_died_before_it_sa
 
 
 @pytest.mark.parametrize("shown", [False, True])
-def test_a_key_that_was_taken_out_counts_where_grants_say_that_it_did(shown: bool) -> None:
+def test_removed_key_verifies_a_request_that_was_granted(shown: bool) -> None:
     lost = signed_by_the_old_key((NEW, OLD), shown=shown, answered=True)
     made, _ = lost.recovery()
     assert canonical(made.states) == canonical(lost.states)
     assert "a1" in made.state.cold.subscriptions
 
 
-def test_where_stamps_alone_say_so_it_takes_the_keys_under_which_the_job_died() -> None:
+def test_grant_visible_only_in_stamps_needs_the_keys_of_the_crashed_job() -> None:
     """Trying every removed key would accept signatures from a key that was revoked long before."""
     lost = signed_by_the_old_key((NEW, OLD), shown=True, answered=False)
     with pytest.raises(StateError, match="does not follow from the control topic"):
@@ -163,7 +163,9 @@ def test_where_stamps_alone_say_so_it_takes_the_keys_under_which_the_job_died() 
 @pytest.mark.parametrize(
     ("ran", "now", "said"), [((NEW,), (NEW, OLD), "rejected as unsigned"), ((NEW, OLD), (NEW,), "accepted as signed")]
 )
-def test_a_batch_is_not_answered_once_more_by_other_keys(ran: tuple[str, ...], now: tuple[str, ...], said: str) -> None:
+def test_batch_is_not_replayed_with_keys_that_change_its_responses(
+    ran: tuple[str, ...], now: tuple[str, ...], said: str
+) -> None:
     lost = signed_by_the_old_key(ran, shown=False, answered=True)
     requests, other = [(1, lost.control[1])], Signatures(keys=now, domain="d")
     Verdicts.of(lost.answers).require_same(requests, Signatures(keys=ran, domain="d"))
@@ -182,7 +184,7 @@ def test_a_split_before_the_first_batch_gives_the_state_that_a_later_recovery_fi
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_batch_that_was_cut_anywhere_is_seen_and_comes_out_as_it_was(seed: int) -> None:
+def test_batch_interrupted_anywhere_is_detected_and_reproduced(seed: int) -> None:
     lost = history(seed, batches=12)
     batch = lost.next_batch()
     before = canonical(lost.states)
@@ -211,7 +213,7 @@ def test_a_batch_that_was_cut_anywhere_is_seen_and_comes_out_as_it_was(seed: int
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_goes_on_with_other_shards_as_the_lost_job_would_have(seed: int) -> None:
+def test_recovery_with_other_shards_continues_with_the_same_stamps(seed: int) -> None:
     lost = history(seed)
     shards = lost.rng.randint(1, lost.config.stamps_partitions)
     made, _ = lost.recovery(replace(lost.config, shards=shards))
@@ -232,7 +234,7 @@ def begun_parts(lost: History, at: int) -> list[Record]:
     return [record for record in lost.stamps[at] if record[1]["part"] == b"0" and record[1]["parts"] != b"1"]
 
 
-def test_parts_of_an_attempt_say_what_was_begun_and_those_of_older_batches_do_not() -> None:
+def test_only_parts_of_the_next_batch_count_as_a_partly_written_batch() -> None:
     lost = next(found for seed in range(99) if begun_parts(found := history(seed), 0))
     lost.stamps[0].append(begun_parts(lost, 0)[0])
     made, log = lost.recovery()
@@ -249,7 +251,7 @@ def test_parts_of_an_attempt_say_what_was_begun_and_those_of_older_batches_do_no
     assert [(one.partition, one.batch, one.time_ms) for one in log.begun()] == [(0, made.batch + 1, batch.time_ms)]
 
 
-def test_a_later_incarnation_goes_on_from_an_earlier_one() -> None:
+def test_later_incarnation_continues_from_an_earlier_one() -> None:
     lost = history(3)
     made, _ = lost.recovery()
     lost.states = [
@@ -265,7 +267,7 @@ def test_a_later_incarnation_goes_on_from_an_earlier_one() -> None:
 # --- errors -----------------------------------------------------------------------------------------------------------
 
 
-def test_stamps_that_were_removed_are_missed() -> None:
+def test_deleted_stamps_are_detected() -> None:
     lost = history(1)
     log = StampsLog("d", lost.config.stamps_partitions)
     headers = [dict(headers) for _, headers in lost.stamps[0]]
@@ -340,7 +342,7 @@ def test_a_job_whose_domain_was_taken_over_stops() -> None:
         assert step(state, claimed(incarnation, offset), {}, claimed_at=899)[0] is state
 
 
-def test_control_tells_what_comes_next_and_passes_claims_over() -> None:
+def test_control_log_returns_the_next_offset_and_skips_claims() -> None:
     log = ControlLog([(3, b"a"), (4, encode_claim(Claim(incarnation=1, owner="o"))), (7, b"b")], Verdicts.of(()))
     assert log.upcoming() == 3
     assert log.take(1) == [(3, b"a")]

@@ -46,7 +46,7 @@ def answers(batches: Sequence[Sequence[Row]]) -> list[Answer]:
     return [answer for each in effects for answer in each.answers]
 
 
-def test_it_stands_where_it_was_told_and_the_partition_goes_on_behind_it() -> None:
+def test_skip_is_ordered_at_its_request_and_the_partition_continues_after_it() -> None:
     first = [event(0, 1), event(1, 2)]
     second = [asked(0, skip(2, 9), 3)]
     third = [event(9, 4)]
@@ -60,25 +60,25 @@ def test_it_stands_where_it_was_told_and_the_partition_goes_on_behind_it() -> No
     assert states[0].hot.next_offsets.tolist() == [10]
 
 
-def test_a_grant_behind_it_begins_behind_it() -> None:
+def test_grant_after_a_skip_starts_after_the_skipped_range() -> None:
     subscribe = encode_request(Subscribe(id="r", generation=1, nonce="n", topics=("T",), lease_s=0, stamps_ends={}))
     _, grant = answers([[asked(0, skip(0, 7, partition=3), 1), asked(1, subscribe, 2)]])
     assert grant.next_offsets == {src("k", 3): 7}  # type: ignore[union-attr]
 
 
-def test_it_is_told_once() -> None:
+def test_repeated_skip_reports_each_lost_offset_once() -> None:
     """A job that was killed may report the loss again, possibly with a larger range."""
     said = answers([[event(0, 1)], [asked(0, skip(1, 5), 2), asked(1, skip(1, 5), 3)], [asked(2, skip(1, 8), 4)]])
     assert [answer.lost for answer in said if isinstance(answer, Skipped)] == [{0: (1, 5)}, {}, {0: (5, 8)}]
 
 
-def test_what_was_stamped_is_not_called_lost() -> None:
+def test_stamped_offsets_are_not_reported_as_lost() -> None:
     (told,) = answers([[event(0, 1), event(3, 2)], [asked(0, skip(0, 6), 3)]])
     assert isinstance(told, Skipped)
     assert told.lost == {0: (4, 6)}
 
 
-def test_a_partition_begins_where_the_domain_recorded_it() -> None:
+def test_skipped_range_begins_at_the_recorded_start_offset() -> None:
     state = initial_state(configs(partitions=1)[0])
     _, done = step(state, Batch.of(BATCH_MS, [asked(0, skip(0, 9), 1)]), {src("k"): 5})
     (told,) = done.answers
@@ -86,12 +86,12 @@ def test_a_partition_begins_where_the_domain_recorded_it() -> None:
     assert told.lost == {0: (5, 9)}
 
 
-def test_what_comes_of_it_all_the_same_stops_the_job() -> None:
+def test_event_within_a_skipped_range_stops_the_job() -> None:
     with pytest.raises(StateError, match=r"already processed: offset 3 of k\[0\], but the next expected offset is 9"):
         run([[asked(0, skip(0, 9), 1)], [event(3, 2)]], configs())
 
 
-def test_nothing_more_of_a_retired_topic_is_lost() -> None:
+def test_skip_for_a_retired_topic_is_rejected() -> None:
     retire = encode_request(Retire(id="job", nonce="n", topic="k", topic_id="id-k", seen={0: 4}))
     rows = [[event(0, 1)], [asked(0, retire, 2), asked(1, skip(1, 9), 3)], [asked(2, skip(1, 9), 4)]]
     told, *refused = answers(rows)
@@ -101,7 +101,7 @@ def test_nothing_more_of_a_retired_topic_is_lost() -> None:
     ] * 2
 
 
-def test_control_is_no_event_topic(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skip_for_the_control_topic_or_beyond_the_topic_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     (refused,) = answers([[asked(0, skip(0, 9, topic=f"{DOMAIN}.control"), 1)]])
     assert isinstance(refused, Rejection)
     assert "no event topic" in refused.reason
@@ -111,7 +111,7 @@ def test_control_is_no_event_topic(monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(told, Skipped)
 
 
-def test_who_has_not_the_domains_key_passes_over_nothing() -> None:
+def test_skip_without_the_control_key_is_rejected() -> None:
     signatures = Signatures(keys=(KEY,), domain=DOMAIN)
     state = initial_state(configs(partitions=1)[0])
     state, done = step(state, Batch.of(BATCH_MS, [asked(0, skip(0, 9), 1)]), {}, signatures=signatures)
@@ -125,7 +125,7 @@ def test_who_has_not_the_domains_key_passes_over_nothing() -> None:
     assert isinstance(done.answers[0], Skipped)
 
 
-def test_who_has_not_the_domains_key_retires_no_topic_that_comes_in_the_same_batch() -> None:
+def test_unsigned_retire_does_not_affect_a_new_topic_in_the_same_batch() -> None:
     """Events of a new topic that follow the rejected request are still stamped."""
     signatures = Signatures(keys=(KEY,), domain=DOMAIN)
     forged = encode_request(Retire(id="job", nonce="n", topic="k", topic_id="id-k", seen={0: 0}))
@@ -137,7 +137,7 @@ def test_who_has_not_the_domains_key_retires_no_topic_that_comes_in_the_same_bat
 
 
 @pytest.mark.parametrize("word", [b"retire", rb"\u0072etire"])
-def test_what_comes_behind_the_end_of_its_topic_is_given_no_number(word: bytes) -> None:
+def test_event_after_a_retire_request_allocates_no_topic_number(word: bytes) -> None:
     """This holds for any spelling of the request, because recovery cannot reproduce an id that no stamp shows."""
     value = encode_request(Retire(id="job", nonce="n", topic="k", topic_id="id-k", seen={0: 0}))
     batch = Batch.of(BATCH_MS, [asked(0, value.replace(b"retire", word), 1), event(0, 2)])
@@ -148,7 +148,9 @@ def test_what_comes_behind_the_end_of_its_topic_is_given_no_number(word: bytes) 
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.booleans(), st.integers(1, 3)), max_size=20), st.data())
-def test_cuts_and_shards_change_nothing(items: list[tuple[str, bool, int]], data: st.DataObject) -> None:
+def test_skips_do_not_depend_on_batch_boundaries_or_shards(
+    items: list[tuple[str, bool, int]], data: st.DataObject
+) -> None:
     """Losses, their positions and the end offsets do not depend on batch boundaries or the number of shards."""
     reached: dict[str, int] = {}
     rows: list[Row] = []
@@ -171,7 +173,7 @@ def test_cuts_and_shards_change_nothing(items: list[tuple[str, bool, int]], data
         assert names == reached
 
 
-def test_one_whose_kind_is_written_with_escapes_is_one_too() -> None:
+def test_skip_request_with_json_escapes_is_recognized() -> None:
     """JSON allows such escapes, and the job and recovery must both recognize the request."""
     escaped = skip(0, 7).replace(b'"skip"', b'"\\u0073\\u006bip"')
     assert escaped != skip(0, 7)
@@ -181,6 +183,6 @@ def test_one_whose_kind_is_written_with_escapes_is_one_too() -> None:
     assert told.lost == {0: (0, 7)}
 
 
-def test_one_that_is_not_signed_counts_for_nothing_where_it_must_be() -> None:
+def test_unsigned_skip_is_ignored_when_signatures_are_required() -> None:
     signatures = Signatures(keys=(KEY,), domain=DOMAIN)
     assert list(skips_in([skip(0, 7)], signatures)) == []

@@ -105,7 +105,7 @@ def has_only_what_is_late(lost: History, mark: SnapshotMark) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_batch_that_was_cut_anywhere_comes_out_from_a_snapshot_as_it_was(seed: int) -> None:
+def test_batch_interrupted_anywhere_is_reproduced_from_a_snapshot(seed: int) -> None:
     lost = history(seed)
     mark = lost.rng.choice(lost.marks)
     batch, before = lost.next_batch(), canonical(lost.states)
@@ -162,7 +162,7 @@ def claimed(offset: int, owner: str = "lost", incarnation: int = 1, *more: Row) 
     return Batch.of(10**7, [Row("d.control", 0, offset, control=claim), *more], cut=99)
 
 
-def test_the_jobs_own_claim_asks_for_a_snapshot_and_nobody_elses_does() -> None:
+def test_only_the_jobs_own_claim_requests_a_snapshot() -> None:
     state = history(1).states[0]
     assert step(state, claimed(900), {}, claimed_at=3)[1].asked_at == 900
     for batch in (claimed(900, "other"), claimed(900, incarnation=3), claimed(3), claimed(2)):
@@ -228,7 +228,7 @@ def test_parts_may_come_twice_and_mixed_and_of_other_batches(lost: History) -> N
     assert canonical(list(map(with_counts, found.states))) == canonical(lost.states)
 
 
-def test_what_is_missing_or_says_two_things_is_refused(lost: History) -> None:
+def test_missing_or_conflicting_shard_state_is_refused(lost: History) -> None:
     mark, (one, other) = lost.marks[-1], lost.states
     with pytest.raises(StateError, match="lacks the state of shard 1"):
         assembled(mark, [one])
@@ -239,7 +239,7 @@ def test_what_is_missing_or_says_two_things_is_refused(lost: History) -> None:
         assembled(mark, [one, later])
 
 
-def test_a_part_that_is_missing_is_missed_and_a_digest_must_be_that_of_the_state(lost: History) -> None:
+def test_missing_part_or_wrong_digest_is_refused(lost: History) -> None:
     whole, other_digest = SnapshotAssembler(mark=lost.marks[-1]), SnapshotAssembler(mark=lost.marks[-1])
     for state in lost.states:
         records = list(encode_parts(state, 100))
@@ -344,7 +344,7 @@ def of_one_partition(*, stamps_ends: bool) -> History:
 
 @pytest.mark.parametrize("stamps_ends", [True, False])
 @pytest.mark.parametrize("late", [[1], [1, 2], [2], [3], [2, 3], [3, 4]])
-def test_what_comes_late_says_nothing_of_what_is_there(late: list[int], stamps_ends: bool) -> None:
+def test_stale_duplicates_do_not_hide_deleted_stamps(late: list[int], stamps_ends: bool) -> None:
     """A stale duplicate neither invalidates a complete log nor makes up for missing batches."""
     lost = of_one_partition(stamps_ends=stamps_ends)
     (mark,), records = lost.marks, list(lost.stamps[0])

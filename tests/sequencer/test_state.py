@@ -31,7 +31,7 @@ def through_bytes(state: State) -> State:
 
 
 @given(items=histories, m=st.sampled_from([1, 2]), rng=st.randoms(use_true_random=False))
-def test_a_state_that_went_through_bytes_goes_on_alike(items: list[Item], m: int, rng: random.Random) -> None:
+def test_decoded_state_behaves_like_the_original(items: list[Item], m: int, rng: random.Random) -> None:
     rows = rows_of(items)
     at = rng.randint(0, len(rows))
     (state,), _ = run([rows[:at]], configs(m=m))
@@ -51,7 +51,7 @@ def test_a_step_leaves_the_state_before_it_alone() -> None:
     assert (encode_hot(state.hot), encode_cold(state.cold)) == before
 
 
-def test_a_batch_without_news_leaves_the_cold_state_untouched() -> None:
+def test_batch_with_only_known_topics_leaves_the_cold_state_unchanged() -> None:
     rows = rows_of(events("TTTTTT"))
     _, effects = run([rows[:3], rows[3:]], configs())
     assert [effect.cold_changed for effect in effects] == [True, False]

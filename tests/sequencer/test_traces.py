@@ -22,5 +22,5 @@ def test_the_trace_is_as_written(path: Path) -> None:
     assert traced == script
 
 
-def test_there_are_scripts() -> None:
+def test_trace_scripts_exist() -> None:
     assert len(SCRIPTS) >= 5

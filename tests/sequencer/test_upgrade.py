@@ -93,12 +93,12 @@ def _cuts(vectors: list[Vector]) -> list[Any]:
 
 
 def _state(vectors: list[Vector]) -> list[Any]:
-    """Decodes a state. `test_the_engine_goes_on_from_a_state` checks its content."""
+    """Decodes a state. `test_engine_continues_from_a_stored_state` checks its content."""
     return [(decode_hot if vector["part"] == "hot" else decode_cold)(value(vector)) and None for vector in vectors]
 
 
 def _snapshots(vectors: list[Vector]) -> list[Any]:
-    """Decodes the marks. `test_a_recovery_goes_on_from_a_snapshot` checks the states."""
+    """Decodes the marks. `test_stored_snapshot_gives_the_stored_state` checks the states."""
     marks = [decode_mark(value(vector), headers(vector), DOMAIN) for vector in vectors]
     return [mark and json.loads(encode_mark(mark).value) for mark in marks]
 
@@ -138,7 +138,7 @@ def is_read(folder: str, *names: str) -> bool:
     )
 
 
-def test_there_are_formats_as_they_are_now() -> None:
+def test_current_formats_have_stored_fixtures() -> None:
     """After changing a format version, run: make vectors ARGS="--keep NAME"."""
     assert any(is_read(folder, *VERSIONS) and (KEPT / folder / "domain.tar.xz").exists() for folder in FILES)
     assert READ.keys() == VERSIONS.keys() == made().keys() - {"history"}
@@ -155,7 +155,7 @@ def contains(found: Any, kept: Any) -> bool:
 
 @pytest.mark.parametrize("name", sorted(READ))
 @pytest.mark.parametrize("folder", sorted(FILES))
-def test_what_was_written_is_read_or_refused_by_its_version(folder: str, name: str) -> None:
+def test_stored_records_are_read_or_refused_by_their_version(folder: str, name: str) -> None:
     if name not in FILES[folder]:
         pytest.skip("it was not there yet")
     vectors, version = FILES[folder][name]["vectors"], FILES[folder][name]["version"]
@@ -169,7 +169,7 @@ def test_what_was_written_is_read_or_refused_by_its_version(folder: str, name: s
 
 
 @pytest.mark.parametrize("folder", sorted(FILES))
-def test_records_go_where_former_ones_went(folder: str) -> None:
+def test_record_keys_and_partitions_match_earlier_releases(folder: str) -> None:
     """With another key or partition, new records would not replace the old ones during compaction."""
     if is_read(folder, "grants"):
         for vector in FILES[folder]["grants"]["vectors"]:
@@ -185,7 +185,7 @@ def test_records_go_where_former_ones_went(folder: str) -> None:
 
 
 @pytest.mark.parametrize("folder", sorted(FILES))
-def test_the_engine_goes_on_from_a_state(folder: str) -> None:
+def test_engine_continues_from_a_stored_state(folder: str) -> None:
     if not is_read(folder, "state", "control", "grants", "stamps"):
         pytest.skip("its state is refused")
     parts = {(one["shard"], one["part"]): value(one) for one in FILES[folder]["state"]["vectors"]}
@@ -205,7 +205,7 @@ def test_the_engine_goes_on_from_a_state(folder: str) -> None:
 
 
 @pytest.mark.parametrize("folder", sorted(FILES))
-def test_a_recovery_goes_on_from_a_snapshot(folder: str) -> None:
+def test_stored_snapshot_gives_the_stored_state(folder: str) -> None:
     """The recovered states must equal those that the snapshot was made from."""
     if not is_read(folder, "snapshots", "state"):
         pytest.skip("its snapshots are refused, or there were none yet")
@@ -224,7 +224,7 @@ def test_a_recovery_goes_on_from_a_snapshot(folder: str) -> None:
 
 @pytest.mark.parametrize("saved", ["", "nothing is acknowledged", "a change lies behind", "behind the change"])
 @pytest.mark.parametrize("folder", sorted(FILES))
-def test_a_subscriber_goes_on_from_a_position(folder: str, saved: str) -> None:
+def test_subscriber_continues_from_a_stored_position(folder: str, saved: str) -> None:
     """It resumes from an earlier release's saved position or grant, using that release's responses and stamps."""
     if not is_read(folder, "positions", "grants", "stamps"):
         pytest.skip("its positions or stamps are refused")
@@ -279,7 +279,7 @@ def raised(vector: Vector, name: str, version: int | None) -> Vector:
 
 @pytest.mark.parametrize("name", sorted(VERSIONS))
 @pytest.mark.parametrize("more", [-1, 1, 1_000, None])
-def test_another_version_is_refused_and_both_are_named(name: str, more: int | None) -> None:
+def test_unsupported_version_error_names_both_versions(name: str, more: int | None) -> None:
     version = None if more is None else VERSIONS[name] + more
     if version in READ_TOO.get(name, ()):
         version = min(READ_TOO[name]) - 1
@@ -381,7 +381,7 @@ REFUSED: list[tuple[str, Change]] = [
 
 
 @pytest.mark.parametrize(("name", "change"), PASSED_OVER)
-def test_what_is_said_beside_is_passed_over(name: str, change: Change) -> None:
+def test_unknown_extra_fields_are_ignored(name: str, change: Change) -> None:
     vectors = made()[name]
     changed = [change(vector) for vector in vectors]
     assert changed != vectors
@@ -389,7 +389,7 @@ def test_what_is_said_beside_is_passed_over(name: str, change: Change) -> None:
 
 
 @pytest.mark.parametrize(("name", "change"), REFUSED)
-def test_what_would_be_read_by_guess_is_refused(name: str, change: Change) -> None:
+def test_incompatible_record_changes_are_refused(name: str, change: Change) -> None:
     vectors = [vector for vector in made()[name] if int(vector.get("headers", {}).get("parts", 1)) == 1]
     for at, vector in enumerate(vectors):
         if name == "control" and vector["content"]["kind"] == "claim":
@@ -400,7 +400,7 @@ def test_what_would_be_read_by_guess_is_refused(name: str, change: Change) -> No
 
 
 @pytest.mark.parametrize("kind", sorted({vector["content"]["kind"] for vector in made()["grants"]}))
-def test_an_answer_that_says_less_is_refused(kind: str) -> None:
+def test_response_with_a_missing_field_is_refused(kind: str) -> None:
     (vector, *_) = [vector for vector in made()["grants"] if vector["content"]["kind"] == kind]
     for name in vector["content"]:
         rest = {key: one for key, one in vector["content"].items() if key != name}
@@ -408,7 +408,7 @@ def test_an_answer_that_says_less_is_refused(kind: str) -> None:
             decode_answer(json.dumps(rest).encode())
 
 
-def test_a_saved_position_keeps_changes_that_say_more() -> None:
+def test_saved_position_keeps_pending_changes_that_have_unknown_fields() -> None:
     """Pending changes are responses, and a process saves them again with the fields that it knows."""
     (vector,) = [one for one in made()["positions"] if one["content"]["pending"]]
     more = [answer | LATER for answer in vector["content"]["pending"]]

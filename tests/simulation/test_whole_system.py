@@ -47,7 +47,7 @@ GROUPS = [
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("cases", GROUPS)
-def test_promise_holds_in_every_world(cases) -> None:
+def test_guarantees_hold_in_every_simulation_run(cases) -> None:
     delivered = lost = redelivered = leaps = snapshots = compacted = live = 0
     for case in cases:
         outcome = run(case)

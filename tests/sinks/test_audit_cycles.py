@@ -41,7 +41,7 @@ def found_on_disk(received: Received) -> list[CycleLink]:
 
 @settings(deadline=None)
 @given(received, st.sampled_from([find_circle, found_on_disk]))
-def test_a_circle_is_found_where_there_is_one(received: Received, find: Callable[[Received], list[CycleLink]]) -> None:
+def test_cycle_is_found_if_one_exists(received: Received, find: Callable[[Received], list[CycleLink]]) -> None:
     circle = find(received)
     assert bool(circle) == has_circle(received)
     for link, following in zip(circle, [*circle[1:], *circle[:1]], strict=True):
@@ -50,13 +50,13 @@ def test_a_circle_is_found_where_there_is_one(received: Received, find: Callable
         assert link.later == following.earlier
 
 
-def test_a_circle_is_shown_by_its_turns_only() -> None:
+def test_cycle_lists_only_the_events_where_the_subscriber_changes() -> None:
     circle = {"r": ["a", "w", "x", "b"], "s": ["b", "y", "c"], "t": ["c", "z", "a"]}
     assert sorted(find_circle(circle)) == [("r", "a", "b"), ("s", "b", "c"), ("t", "c", "a")]
     assert sorted(find_circle({"r": ["a", "w", "x", "b"], "s": ["b", "a"]})) == [("r", "a", "b"), ("s", "b", "a")]
 
 
-def test_it_is_a_table_function_of_rows() -> None:
+def test_cycle_search_works_as_a_table_function() -> None:
     function = CycleFinder()
     for subscriber, event in (("r", "a"), ("r", "b"), ("s", "b"), ("s", "a")):
         function.eval({"subscriber": subscriber, "event": event})  # type: ignore[arg-type]

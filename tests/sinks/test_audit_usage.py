@@ -81,7 +81,7 @@ WHO = ["audit", "--tables", "ROOT", "--only", "who-received", "--param", "topic=
         (["audit", "--tables", "ROOT/events"], ["events is a single table"]),
     ],
 )
-def test_a_mistake_is_told_before_spark_starts(
+def test_usage_error_is_reported_before_spark_starts(
     root: Path, args: list[str], words: list[str], capfd: pytest.CaptureFixture[str]
 ) -> None:
     (root / "file").touch()
@@ -104,7 +104,7 @@ def test_each_table_that_is_absent_is_named(root: Path, name: str, capfd: pytest
     "query",
     ["SELECT ':x'", 'SELECT date_format(g, "HH :mm")', "SELECT 1 -- :x", r"SELECT 'it\'s :x'", "SELECT '1'::INT"],
 )
-def test_what_only_looks_like_a_parameter_asks_for_no_value(
+def test_text_that_resembles_a_parameter_needs_no_value(
     root: Path, query: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run("sql", "--tables", root, query) == 2
@@ -174,7 +174,7 @@ def test_each_row_is_printed_when_it_is_there(told: Any) -> None:
     assert row.index("holds") == first.index("verdict")
 
 
-def test_who_is_not_judged_stands_below_the_table(told: Any) -> None:
+def test_unchecked_subscribers_are_listed_below_the_table(told: Any) -> None:
     _, _, text = told("holds", ("r", "s"), *TWO)
     assert "\n\nnot checked (no receipts): r, s\n" in text
     assert "positions up to 9 are not complete" in text
@@ -183,14 +183,14 @@ def test_who_is_not_judged_stands_below_the_table(told: Any) -> None:
     assert "s19 and 10 more The order was checked" in " ".join(many.split())
 
 
-def test_nothing_to_judge_does_not_read_as_holds(told: Any) -> None:
+def test_empty_audit_is_not_reported_as_holding(told: Any) -> None:
     code, _, text = told("empty", (), *TWO)
     assert code == 0
     assert "holds" not in text
     assert "empty: the tables have no rows for this audit to check" in text
 
 
-def test_json_is_one_object_a_line_and_ends_with_who_is_not_judged(told: Any) -> None:
+def test_json_has_one_object_per_line_and_ends_with_unchecked_subscribers(told: Any) -> None:
     code, before, last = told("violated", ("r",), *TWO, "--json")
     assert code == 1
     first, second, end = (json.loads(line) for line in "".join([*before, last]).splitlines())
@@ -220,7 +220,7 @@ def test_rows_that_do_not_fit_are_a_line_for_each_value() -> None:
     ]
 
 
-def test_an_audit_of_ones_own_may_only_ask(tmp_path: Path) -> None:
+def test_custom_audit_must_be_a_read_only_query(tmp_path: Path) -> None:
     changing = tmp_path / "a.sql"
     changing.write_text("-- title: all is well\nDELETE FROM deliveries")
     with pytest.raises(SettingsError, match=r"Only read-only queries are allowed: .*a\.sql is not one"):
@@ -236,5 +236,5 @@ def test_an_audit_of_ones_own_may_only_ask(tmp_path: Path) -> None:
         "TABLE x",
     ],
 )
-def test_a_question_is_let_through_whatever_it_quotes(sql: str) -> None:
+def test_query_is_accepted_whatever_text_it_quotes(sql: str) -> None:
     audit.check_is_query(sql, "the query")

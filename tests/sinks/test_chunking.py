@@ -5,13 +5,13 @@ import numpy as np
 from totalorder.sinks.chunking import chunks, runs
 
 
-def test_runs_hold_as_much_as_they_may_and_what_is_too_large_goes_alone() -> None:
+def test_runs_fill_up_to_the_limit_and_an_oversized_item_gets_its_own() -> None:
     sizes = np.array([3, 3, 4, 50, 0, 10, 1])
     assert list(runs(sizes, 10)) == [(0, 3), (3, 4), (4, 6), (6, 7)]
     assert list(runs(sizes, 1000)) == [(0, 7)]
     assert list(runs(sizes[:0], 10)) == []
 
 
-def test_a_chunk_ends_with_what_fills_it() -> None:
+def test_chunk_ends_with_the_item_that_reaches_the_limit() -> None:
     assert list(chunks([3, 3, 4, 50, 1], int, 10)) == [[3, 3, 4], [50], [1]]
     assert list(chunks([], int, 10)) == []

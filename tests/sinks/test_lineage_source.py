@@ -36,13 +36,13 @@ def all_topics(found: TopicFacts) -> dict[str, TopicFacts]:
     return {f"d.{kind}": found for kind in KINDS}
 
 
-def test_it_begins_where_the_tables_end_and_elsewhere_at_the_log_s_beginning() -> None:
+def test_reading_starts_where_the_tables_end_or_else_at_the_log_start() -> None:
     assert starts("d", marks(5), all_topics(facts(3, 9))) == {
         f"d.{kind}": {0: 5, 1: 3} for kind in KINDS if kind != "cuts"
     } | {"d.cuts": {0: 5}}
 
 
-def test_cuts_are_read_again_from_a_key_cut_on() -> None:
+def test_cuts_are_reread_from_a_key_cut() -> None:
     again = replace(marks(5), cuts_offset=2)
     assert starts("d", again, all_topics(facts(0, 9)))["d.cuts"] == {0: 2}
     assert starts("d", again, all_topics(facts(3, 9)))["d.cuts"] == {0: 3}, "a missing cut is detected by its number"
@@ -50,12 +50,12 @@ def test_cuts_are_read_again_from_a_key_cut_on() -> None:
         starts("d", again, all_topics(facts(0, 9)) | {"d.cuts": facts(0, 4)})
 
 
-def test_stamps_may_be_gone_before_the_mark_since_their_numbers_tell() -> None:
+def test_trimmed_stamps_are_read_from_the_log_start() -> None:
     found = all_topics(facts(0, 9)) | {"d.stamps": facts(7, 9)}
     assert starts("d", marks(5), found)["d.stamps"] == {0: 7, 1: 7}
 
 
-def test_the_beginning_of_a_partition_that_is_younger_than_the_tables_is_missed() -> None:
+def test_trimmed_start_of_a_newly_added_partition_is_an_error() -> None:
     split, whole = replace(marks(5), first_partitions=1), all_topics(facts(0, 9))
     trimmed = whole | {"d.stamps": facts(3, 9)}
     with pytest.raises(EventsLost, match=r"d\.stamps\[1\], which a split created, from offset 0 to 3"):

@@ -31,16 +31,16 @@ def job(tmp_path: Path) -> Lineage:
         ),
     ],
 )
-def test_where_it_is(job: Lineage, status: Status, step: str | None) -> None:
+def test_step_describes_the_query_status(job: Lineage, status: Status, step: str | None) -> None:
     assert job.step(status) == step
 
 
-def test_at_its_end_it_is_there_whatever_the_query_says(job: Lineage) -> None:
+def test_step_is_shutdown_after_stop(job: Lineage) -> None:
     job.stop()
     assert job.step(Status()) == "its shutdown"
 
 
-def test_tasks_of_a_cluster_are_not_judged(tmp_path: Path) -> None:
+def test_watchdog_does_not_end_the_job_during_cluster_tasks(tmp_path: Path) -> None:
     job = Lineage(LineageSettings(tables=str(tmp_path), master="yarn"))
     assert not job.may_end(Status(stages=((1, 0),)))
     assert job.may_end(Status())
@@ -55,7 +55,7 @@ class Query:
         raise Py4JNetworkError("Answer from Java side is empty")
 
 
-def test_a_standstill_is_the_cause_of_what_fails_with_it(job: Lineage) -> None:
+def test_stall_is_reported_instead_of_the_query_failure_that_it_causes(job: Lineage) -> None:
     job._query = Query()  # type: ignore[assignment]
     job._watchdog.verdict = VERDICT
     with pytest.raises(Error, match="stood still") as told:
@@ -63,7 +63,7 @@ def test_a_standstill_is_the_cause_of_what_fails_with_it(job: Lineage) -> None:
     assert told.value is VERDICT
 
 
-def test_it_ends_by_a_verdict_while_the_query_runs(job: Lineage) -> None:
+def test_wait_raises_the_stall_error_while_the_query_runs(job: Lineage) -> None:
     class Running:
         isActive = True  # noqa: N815
 
@@ -73,7 +73,7 @@ def test_it_ends_by_a_verdict_while_the_query_runs(job: Lineage) -> None:
         job.wait(1)
 
 
-def test_one_that_stood_still_at_its_end_did_not_end_well(job: Lineage) -> None:
+def test_stall_during_shutdown_is_an_error(job: Lineage) -> None:
     job.stop()
     job.check_end()
     job._watchdog.verdict = VERDICT
@@ -81,7 +81,7 @@ def test_one_that_stood_still_at_its_end_did_not_end_well(job: Lineage) -> None:
         job.check_end()
 
 
-def test_who_started_it_is_told_when_it_is_given_up(tmp_path: Path) -> None:
+def test_wait_raises_when_the_watchdog_abandons_the_job(tmp_path: Path) -> None:
     told: list[Error] = []
     job = Lineage(LineageSettings(tables=str(tmp_path)), on_abandoned=told.append)
     job.abandon(VERDICT)

@@ -56,7 +56,7 @@ def shown(*results: Result, figures: Figures = FIGURES) -> str:
     return page(results, figures, tables="/x&y", now=NOW)
 
 
-def test_it_is_well_formed_and_asks_for_nothing_from_elsewhere() -> None:
+def test_report_is_well_formed_and_loads_no_external_resources() -> None:
     text = shown(result("holds"), result("violated", ("<b>",), (None,), more=True))
     for svg in re.findall(r"<svg.*?</svg>", text, re.DOTALL):
         ElementTree.fromstring(svg)
@@ -76,7 +76,7 @@ def test_verdicts_and_rows_are_there_escaped() -> None:
     assert "Every guarantee that was checked held" in shown(result("holds"))
 
 
-def test_what_is_not_judged_is_told_and_does_not_read_as_held() -> None:
+def test_unchecked_subscribers_and_empty_audits_are_not_shown_as_holding() -> None:
     mute = replace(FIGURES, not_judged=("<u>", "v"))
     text = shown(result("holds"), result("empty"), figures=mute)
     assert "<p>Not checked (no receipts): &lt;u&gt;, v.</p>" in text
@@ -89,7 +89,7 @@ def test_what_is_not_judged_is_told_and_does_not_read_as_held() -> None:
     assert "Not checked" not in shown(result("holds"))
 
 
-def test_what_was_lost_is_told_above_all_verdicts() -> None:
+def test_losses_are_listed_above_the_verdicts() -> None:
     place = {"kafka_topic": "<a>", "topic_id": "i", "partition": 2, "first_lost": 5, "last_lost": 6, "lost_g": 1234}
     row = place | {"how": "with its topic", "subscriber": None}
     text = shown(result("holds"), figures=replace(FIGURES, lost=[row]))
@@ -116,7 +116,7 @@ def test_a_group_s_parts_are_put_together() -> None:
     assert (of_t["topic"], of_t["to_stamp_p50"]) == ("t", 4)
 
 
-def test_a_step_back_is_drawn_for_who_left_the_order_and_nobody_else() -> None:
+def test_backward_step_is_drawn_only_for_the_out_of_order_subscriber() -> None:
     text = shown(result("holds"))
     assert text.count('class="back"') == 1
     assert text.count('class="way"') == 3
@@ -125,7 +125,7 @@ def test_a_step_back_is_drawn_for_who_left_the_order_and_nobody_else() -> None:
     assert text.count('class="join') == 3, "three events that both received"
 
 
-def test_it_is_whole_without_any_delivery() -> None:
+def test_report_renders_without_deliveries() -> None:
     nothing = Figures(received=[], bins={}, percentiles=[], known=(0, 0), not_judged=(), lost=())
     text = shown(result("holds"), figures=nothing)
     assert "<svg" not in text

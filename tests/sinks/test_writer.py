@@ -77,7 +77,7 @@ def test_a_crash_before_any_table_heals(crash_before: str) -> None:
 
 
 @pytest.mark.parametrize("writes", [1, 2, 3])
-def test_runs_that_die_after_a_few_writes_get_there(writes: int) -> None:
+def test_repeatedly_crashing_runs_complete_the_tables(writes: int) -> None:
     world, tables = busy_world(max_part_bytes=1), MemoryTables()
     crashes = 0
     while dies(world, tables, writes):
@@ -104,7 +104,7 @@ def test_a_batch_whose_parts_straddle_two_runs_is_read_again_from_its_first(limi
     assert contents(tables) == written_at_once(world)
 
 
-def test_what_kafka_has_twice_is_written_once() -> None:
+def test_duplicate_records_are_written_once() -> None:
     world, tables = busy_world(), MemoryTables()
     once = written_at_once(world)
     for effects in list(world.effects):
@@ -182,7 +182,7 @@ def test_a_crash_between_two_parts_of_one_batch_heals(monkeypatch: pytest.Monkey
 # --- recreated topics -------------------------------------------------------------------------------------------------
 
 
-def test_events_at_one_place_of_two_topics_of_one_name_are_two() -> None:
+def test_same_offset_in_a_recreated_topic_is_a_different_event() -> None:
     world, tables = world_made_anew(), MemoryTables()
     run_once(world, tables)
     rows = sorted(tables.tables["events"].to_pylist(), key=lambda row: row["g"])
@@ -200,7 +200,7 @@ def test_events_at_one_place_of_two_topics_of_one_name_are_two() -> None:
         assert place == placed[row["topic"], row["n"]]
 
 
-def test_events_of_a_topic_that_was_made_anew_are_gone_and_not_those_of_the_new_one() -> None:
+def test_events_of_a_deleted_topic_are_not_read_from_its_replacement() -> None:
     world, tables = world_made_anew(), MemoryTables()
     written = run_once(world, tables)
     rows = tables.tables["events"].to_pylist()
@@ -210,7 +210,7 @@ def test_events_of_a_topic_that_was_made_anew_are_gone_and_not_those_of_the_new_
     assert all(row["read_crc32"] == row["crc32"] for row in rows if row not in gone)
 
 
-def test_an_answer_says_what_was_retired_and_lost() -> None:
+def test_retired_row_has_the_topic_and_its_lost_ranges() -> None:
     world, tables = world_made_anew(), MemoryTables()
     run_once(world, tables)
     of_a, of_b = (row for row in tables.tables["subscriptions"].to_pylist() if row["kind"] == "retired")
@@ -224,7 +224,7 @@ def test_an_answer_says_what_was_retired_and_lost() -> None:
     assert all(row["generation"] is not None for row in others)
 
 
-def test_what_is_lost_is_in_both_tables() -> None:
+def test_losses_appear_in_subscriptions_and_deliveries() -> None:
     record = LogRecord(partition=0, offset=4, time_ms=1, value=None, headers={})
     who: dict[str, Any] = {"id": "job", "nonce": "n", "batch": 2, "incarnation": 1}
     answer = Skipped(**who, g=9, offset=3, topic="a", topic_id="id-a", lost={7: (5, 8)})
@@ -255,7 +255,7 @@ def test_what_is_lost_is_in_both_tables() -> None:
     assert [(row["n"], row["tag"]) for row in rows] == [(1, None), (2, "redelivered"), (3, "lost"), (0, "lost again")]
 
 
-def test_a_batch_says_where_it_ends_in_what_it_advances() -> None:
+def test_batch_row_has_the_next_offsets_of_the_partitions_that_advanced() -> None:
     world, tables = world_made_anew(), MemoryTables()
     run_once(world, tables)
     told = {
@@ -267,7 +267,7 @@ def test_a_batch_says_where_it_ends_in_what_it_advances() -> None:
     assert told[6] == [("a", "id-a-anew", 0, 3), ("b", "id-b", 0, 5), ("b", "id-b-anew", 0, 1)]
 
 
-def test_a_cut_takes_of_both_topics_of_a_name() -> None:
+def test_cut_row_covers_both_a_deleted_topic_and_its_replacement() -> None:
     world, tables = world_made_anew(), MemoryTables()
     run_once(world, tables)
     taken = [(part["topic_id"], part["begin_offset"]) for part in tables.tables["cuts"].to_pylist()[4]["taken"]]
@@ -275,7 +275,7 @@ def test_a_cut_takes_of_both_topics_of_a_name() -> None:
 
 
 @pytest.mark.parametrize("writes", [1, 2, 3])
-def test_a_topic_that_was_made_anew_and_runs_that_die(writes: int) -> None:
+def test_crashing_runs_complete_the_tables_with_a_recreated_topic(writes: int) -> None:
     """This includes records that are read again when the tables already have both topics."""
     world, tables = world_made_anew(max_part_bytes=1), MemoryTables()
     while dies(world, tables, writes):
@@ -287,7 +287,7 @@ def test_a_topic_that_was_made_anew_and_runs_that_die(writes: int) -> None:
     assert contents(tables) == written_at_once(world_made_anew(max_part_bytes=1))
 
 
-def test_an_event_that_is_read_again_as_one_of_the_other_topic_is_a_contradiction() -> None:
+def test_event_reread_with_another_topic_id_is_a_contradiction() -> None:
     world, tables = world_made_anew(), MemoryTables()
     tables.crash_before = "batches"
     with pytest.raises(CrashedHere):
@@ -300,7 +300,7 @@ def test_an_event_that_is_read_again_as_one_of_the_other_topic_is_a_contradictio
         run_once(world, tables)
 
 
-def test_a_topic_may_be_made_anew_more_than_once() -> None:
+def test_topic_can_be_recreated_more_than_once() -> None:
     world, tables = DomainWorld(), MemoryTables()
     world.batch(Change("r", frozenset("a")), ("a", b"1"), Anew(topic="a"), ("a", b"2"), Anew(topic="a", lost=1))
     world.batch(("a", b"3"))
@@ -330,7 +330,7 @@ def test_every_cut_has_its_slices() -> None:
         ]
 
 
-def test_a_domain_without_cuts_has_all_else() -> None:
+def test_domain_without_cuts_fills_all_other_tables() -> None:
     world, tables = busy_world(), MemoryTables()
     world.logs["cuts"].clear()
     run_once(world, tables)
@@ -360,7 +360,7 @@ def after(cut: Cut) -> Cut:
     return Cut.of(**named, cut=cut.cut + 1, begins=ends, ends=[ends[0], ends[1] + 1, *ends[2:]], looks=[])
 
 
-def test_a_cut_that_never_ran_stands_before_the_one_that_did() -> None:
+def test_abandoned_cut_is_stored_before_its_replacement() -> None:
     for size in (1, 1000):
         world, tables = busy_world(), MemoryTables()
         last = world.cuts[-1]
@@ -375,7 +375,7 @@ def test_a_cut_that_never_ran_stands_before_the_one_that_did() -> None:
         assert tables.marks().cuts_offset == 4
 
 
-def test_a_cut_from_which_the_next_goes_on_counts_again_also_after_a_restart() -> None:
+def test_next_cut_restores_the_version_that_it_continues_also_after_a_restart() -> None:
     world, tables = busy_world(), MemoryTables()
     last = world.cuts[-1]
     world.send_cut(encode_cut(longer(last, 7), is_key=True))
@@ -404,7 +404,7 @@ def test_a_cut_that_kafka_no_longer_has_is_named(kept: int) -> None:
     assert [cut for cut, _, _ in cuts_in(tables)] == ([*range(1, kept + 1)] or [5, 6])
 
 
-def test_cuts_that_were_removed_while_the_job_stood_are_named() -> None:
+def test_cuts_deleted_while_the_job_was_down_are_reported() -> None:
     """This includes a gap that appears only on restart, when the log starts after the end of the tables."""
     world, tables = busy_world(), MemoryTables()
     run_once(world, tables)
@@ -500,7 +500,7 @@ def test_an_answer_with_another_content_is_a_contradiction() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 1000])
-def test_a_receipt_that_contradicts_a_former_one_is_told_and_left_out_and_stops_nothing(size: int) -> None:
+def test_conflicting_receipt_is_logged_and_skipped(size: int) -> None:
     """Any subscriber can write one, and the job would read it again after every restart."""
     world, tables = busy_world(), MemoryTables()
     receipts = world.deliver("r", "ab")
@@ -527,7 +527,7 @@ def test_unusable_receipts_are_left_out_and_counted_and_the_first_is_named() -> 
     assert contents(tables) == once
 
 
-def test_a_stranger_on_grants_stops_the_job() -> None:
+def test_foreign_record_on_grants_stops_the_job() -> None:
     world = busy_world()
     world.append("grants", 0, WireRecord(value=b"{}", headers=()))
     with pytest.raises(WireError):

@@ -279,13 +279,13 @@ def assert_recovered(job: Job, states: list[State], end: Cut, report: Report) ->
     assert max(answer.g for answer in log.answers) == states[0].hot.control_g
 
 
-def test_of_whole_batches(job: Job) -> None:
+def test_recovery_after_complete_batches_restores_the_state(job: Job) -> None:
     report = recover(job.settings, settle_s=SETTLE_S)
     assert_recovered(job, job.states, job.cuts[-1], report)
     assert (report.topics, report.subscriptions, report.missing_stamps) == (3, 2, 0)
 
 
-def test_of_a_cut_of_which_nothing_is_written_it_is_planned_anew(job: Job) -> None:
+def test_cut_without_any_output_is_replanned(job: Job) -> None:
     job.subscribe("t", 1, "a")
     job.cut("abg")
     assert_recovered(job, job.states, job.cuts[-1], recover(job.settings, settle_s=SETTLE_S))
@@ -313,7 +313,7 @@ def test_the_last_batch_is_completed(job: Job, answers: slice, partitions: list[
 
 
 @pytest.mark.long
-def test_a_check_tells_and_writes_nothing_and_what_was_recovered_can_be_lost_again(job: Job) -> None:
+def test_check_writes_nothing_and_recovery_can_be_repeated(job: Job) -> None:
     cut = job.cut("ab-ggab")
     expected = job.stamp(cut, partitions=[1])
     before = [len(list(records(job.settings.bootstrap_servers, topic))) for topic in sorted(job.names.own())]
@@ -364,7 +364,7 @@ def test_topics_that_have_left_are_not_read_again(job: Job) -> None:
     assert len(state.cold.sources) == 2
 
 
-def test_what_the_last_batch_passed_over_is_not_read(job: Job, kafka_admin: KafkaAdminClient) -> None:
+def test_offsets_that_the_last_batch_skipped_are_not_read(job: Job, kafka_admin: KafkaAdminClient) -> None:
     """The records have expired. The batch is on one stamps partition and contains only the skip requests."""
     (topic,) = job.settings.topics
     job.publish("ab")
@@ -379,7 +379,7 @@ def test_what_the_last_batch_passed_over_is_not_read(job: Job, kafka_admin: Kafk
     assert_recovered(job, expected, cut, recover(job.settings, settle_s=SETTLE_S))
 
 
-def test_of_two_contents_of_a_cut_the_one_that_ran_counts(job: Job) -> None:
+def test_recovery_uses_the_version_of_a_cut_that_was_stamped(job: Job) -> None:
     """A process died after publishing its cut, and the next one planned again. A losing process's cut came last."""
     job.cut("ab")
     ran = job.cut("ga")
@@ -389,7 +389,7 @@ def test_of_two_contents_of_a_cut_the_one_that_ran_counts(job: Job) -> None:
     assert_recovered(job, expected, ran, recover(job.settings, settle_s=SETTLE_S))
 
 
-def test_of_two_contents_that_end_alike_and_give_what_is_there_the_last_one_counts(job: Job) -> None:
+def test_recovery_uses_the_last_version_of_a_cut_if_several_match_the_output(job: Job) -> None:
     """Audits use the last version. The first version has a before b, in a separate slice."""
     job.subscribe("t", 1, "g")
     job.cut("ab", looks=[[(1, 1)]])
@@ -398,7 +398,7 @@ def test_of_two_contents_that_end_alike_and_give_what_is_there_the_last_one_coun
     assert_recovered(job, expected, ran, recover(job.settings, settle_s=SETTLE_S))
 
 
-def test_what_is_not_its_events_any_more_is_refused(job: Job) -> None:
+def test_last_batch_whose_events_changed_is_refused(job: Job) -> None:
     cut = job.cut("abg")
     job.rows[:] = [row._replace(crc=5) for row in job.rows]
     job.stamp(cut, partitions=[0])
@@ -407,7 +407,7 @@ def test_what_is_not_its_events_any_more_is_refused(job: Job) -> None:
     assert not (Path(job.settings.checkpoint_dir) / RECORD).exists()
 
 
-def test_behind_a_snapshot_the_past_is_not_needed(job: Job) -> None:
+def test_history_before_a_snapshot_is_not_needed(job: Job) -> None:
     job.expire()
     with pytest.raises(StateError, match="has no cuts"):
         recover(job.settings, check=True)
@@ -480,7 +480,7 @@ def test_a_domain_that_slept_longer_than_stamps_are_kept_is_recovered_from_its_s
 
 
 @pytest.mark.parametrize("is_last", [True, False])
-def test_stamps_that_are_gone_behind_a_snapshot_are_missed(job: Job, is_last: bool) -> None:
+def test_deleted_stamps_after_a_snapshot_are_detected(job: Job, is_last: bool) -> None:
     """Recovery can detect this only from the offsets, because no records are left."""
     job.tell(is_last=is_last)
     job.run("b")
@@ -489,7 +489,7 @@ def test_stamps_that_are_gone_behind_a_snapshot_are_missed(job: Job, is_last: bo
         recover(job.settings, check=True)
 
 
-def test_what_a_replaced_job_wrote_late_behind_a_snapshot_takes_nothing_away(job: Job) -> None:
+def test_stale_duplicates_after_a_snapshot_do_not_affect_recovery(job: Job) -> None:
     job.tell()
     for record in list(records(job.settings.bootstrap_servers, job.names.stamps)):
         if dict(record.headers)["batch"] == b"1":
@@ -518,7 +518,7 @@ def test_an_older_snapshot_stands_in_for_one_that_is_of_no_use(job: Job) -> None
     assert_recovered(job, states, job.cuts[-1], report)
 
 
-def test_of_marks_the_newest_are_held_however_many_there_are(job: Job) -> None:
+def test_only_the_newest_snapshot_marks_are_kept_in_memory(job: Job) -> None:
     """A client with write access to the state topic must not be able to exhaust recovery's memory with marks."""
     told = [job.tell(keys=[str(number)]) for number in range(5)]
     assert log_reader.marks(job.settings, 3) == told[:1:-1]
@@ -539,9 +539,7 @@ def test_a_domain_of_before_snapshots_is_recovered_from_its_first_batch(job: Job
     assert_recovered(job, job.states, job.cuts[-1], report)
 
 
-def test_where_the_domain_began_is_in_its_first_cut_whatever_came_behind_it(
-    begun: Job, kafka_admin: KafkaAdminClient
-) -> None:
+def test_start_offsets_come_from_the_first_cut(begun: Job, kafka_admin: KafkaAdminClient) -> None:
     """Another process planned that cut first and died. Partitions that are added later start at 0."""
     begun.publish("abgab")
     for row in begun.rows:
@@ -570,9 +568,7 @@ def test_without_its_first_cut_nobody_knows_where_the_domain_began(job: Job, kaf
         recover(job.settings, settle_s=SETTLE_S)
 
 
-def test_stamps_that_are_gone_as_a_whole_are_missed_where_cuts_and_grants_do_not_tell(
-    begun: Job, kafka_admin: KafkaAdminClient
-) -> None:
+def test_fully_deleted_stamps_are_detected_without_cuts_and_grants(begun: Job, kafka_admin: KafkaAdminClient) -> None:
     """There are no subscriptions, and the cuts outlived the stamps. The domain must not be mistaken for a new one."""
     begun.run("ab")
     begun.run("ba")
@@ -584,7 +580,7 @@ def test_stamps_that_are_gone_as_a_whole_are_missed_where_cuts_and_grants_do_not
         recover(begun.settings, settle_s=SETTLE_S)
 
 
-def test_a_claim_of_which_nothing_came_is_no_past(begun: Job) -> None:
+def test_domain_with_only_a_claim_cannot_be_recovered(begun: Job) -> None:
     with pytest.raises(StateError, match=r"has no cuts\. Either domain .* never stamped anything"):
         recover(begun.settings, check=True)
 
@@ -631,7 +627,7 @@ def test_a_checkpoint_behind_a_uri_is_made_by_spark(job: Job, tmp_path: Path) ->
     assert "already has a checkpoint" in again.stderr
 
 
-def test_a_second_writer_is_no_past(job: Job) -> None:
+def test_output_of_a_second_writer_is_refused(job: Job) -> None:
     job.time_ms += 1
     cut = job.cut("ab")
     job.stamp(cut)
@@ -640,7 +636,7 @@ def test_a_second_writer_is_no_past(job: Job) -> None:
         recover(job.settings, check=True)
 
 
-def test_a_seed_that_is_damaged_is_refused(job: Job) -> None:
+def test_damaged_or_missing_initial_state_is_refused(job: Job) -> None:
     recover(job.settings, settle_s=SETTLE_S)
     seed = Path(job.settings.checkpoint_dir) / "seed-1"
     text = seed.read_text()
@@ -661,9 +657,7 @@ def with_more(job: Job, **more: object) -> Settings:
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-def test_stamps_partitions_are_split_behind_a_batch_that_is_made_whole_first(
-    job: Job, tmp_path: Path, has_snapshot: bool
-) -> None:
+def test_reshard_completes_the_last_batch_before_splitting(job: Job, tmp_path: Path, has_snapshot: bool) -> None:
     if has_snapshot:
         job.tell()
     digests = {at: one for state in job.stamp(job.cut("ab"), partitions=[1]) for at, one in state.hot.digests.items()}
@@ -714,7 +708,7 @@ def test_nothing_is_split_unless_reshard_is_told_to(
     assert ended.value.code == code
 
 
-def test_what_a_tenant_asked_before_the_job_had_its_key_stays_refused(begun: Job, tmp_path: Path) -> None:
+def test_tenant_request_from_before_its_key_was_added_stays_refused(begun: Job, tmp_path: Path) -> None:
     pair, domain = SecretKey(id="s", raw=b"p" * 32), begun.settings.domain
     for nonce, keys in (("early", ("k" * 32,)), ("later", ("k" * 32, pair.public.line))):
         begun.signatures = Signatures(keys=keys, domain=domain)
@@ -729,7 +723,7 @@ def test_what_a_tenant_asked_before_the_job_had_its_key_stays_refused(begun: Job
 
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["recover", "reshard"])
-def test_a_key_that_was_taken_out_signs_for_the_past_alone(begun: Job, tmp_path: Path, command: str) -> None:
+def test_former_key_verifies_only_requests_that_were_already_answered(begun: Job, tmp_path: Path, command: str) -> None:
     """The job dies before it writes the rejection to the grants topic, and no stamp reveals the rejection."""
     settings, old, new = begun.settings, "o" * 32, "n" * 32
     for key, id_ in ((old, "early"), (new, "late")):

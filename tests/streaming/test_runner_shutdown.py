@@ -65,7 +65,7 @@ def test_a_start_that_fails_after_a_stop_was_asked_for_is_a_stop(sequencer: Sequ
     assert sequencer.wait(0) is True
 
 
-def test_a_clean_up_that_fails_hides_neither_a_cause_nor_what_comes_behind_it(sequencer: Sequencer) -> None:
+def test_failed_cleanup_hides_no_error_and_skips_no_later_step(sequencer: Sequencer) -> None:
     ended = []
     sequencer._unlock = lambda: ended.append("unlocked")  # type: ignore[method-assign]
     with capture_logs():
@@ -73,7 +73,7 @@ def test_a_clean_up_that_fails_hides_neither_a_cause_nor_what_comes_behind_it(se
     assert ended == ["unlocked"]
 
 
-def test_a_full_disk_is_told_by_whoever_meets_it(tmp_path: Path) -> None:
+def test_enospc_is_explained_as_a_full_disk(tmp_path: Path) -> None:
     told = explained(OSError(errno.ENOSPC, "No space left on device", "x"), "the sequencer", (str(tmp_path),))
     assert told.what.startswith("Disk is full: [Errno 28] No space left on device: 'x'; free now: ")
 
@@ -121,7 +121,7 @@ def test_workers_that_are_slow_to_be_warmed_are_waited_for(
         assert not sequencer._is_running()
 
 
-def test_kafka_settings_that_the_reading_cannot_have_are_told_before_anything_starts(tmp_path: Path) -> None:
+def test_unsupported_kafka_reader_settings_are_refused_before_startup(tmp_path: Path) -> None:
     given = make_settings(topics=("a",), checkpoint_dir=str(tmp_path), kafka={"ssl.truststore.location": "/trust.jks"})
     with pytest.raises(SettingsError, match=r"trust\.jks is not marked as PEM or PKCS12"):
         Sequencer(given).start()

@@ -13,7 +13,7 @@ FAST_WITH_JAVA = (
 SLOW = (
     "simulation/test_simulate.py",
     "simulation/test_takeovers.py",
-    "simulation/test_whole_system.py::test_promise_holds_in_every_world",
+    "simulation/test_whole_system.py::test_guarantees_hold_in_every_simulation_run",
     "sinks/test_audit_incremental.py",
     "sinks/test_audit_windows.py",
     "streaming/spark/test_environment.py",

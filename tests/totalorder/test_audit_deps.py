@@ -39,6 +39,6 @@ def test_verdicts(audit_deps: ModuleType, packages: list[object], code: int, say
 
 
 @pytest.mark.parametrize("told", ["", "[]", "{}", "Traceback"])
-def test_no_answer_is_no_good_word(audit_deps: ModuleType, told: str) -> None:
+def test_missing_audit_result_is_a_failure(audit_deps: ModuleType, told: str) -> None:
     code, words = audit_deps.verdict(told)
     assert (code, "nothing was audited" in words) == (2, True)

@@ -125,7 +125,7 @@ def test_failed_start_shows_why_and_leaves_nothing() -> None:
         _ = broker.data_dir
 
 
-def test_one_that_is_too_slow_says_so_and_shows_what_its_log_says_beside_settings(tmp_path: Path) -> None:
+def test_start_timeout_shows_the_log_without_the_settings_dump(tmp_path: Path) -> None:
     (tmp_path / "formatted").touch()
     broker = LocalBroker(data_dir=tmp_path, start_timeout_s=0)
     with pytest.raises(BrokerUnavailable, match=r"not ready after 0 s(.|\n)*may be overloaded"):

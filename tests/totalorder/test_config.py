@@ -123,7 +123,7 @@ def test_everything_missing_at_once() -> None:
         ({}, {"topic_by": "value"}, "", '--topic-by: must be "topic", "key" or "header:NAME" (given: \'value\')'),
     ],
 )
-def test_a_fault_is_told_in_plain_words_and_with_what_was_written(
+def test_settings_error_quotes_the_value_in_a_plain_message(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     environment: dict[str, str],

@@ -45,7 +45,7 @@ def test_a_file_has_a_key_a_line(tmp_path: Path) -> None:
         (b"billing:ed25519-public-" + b"0f" * 32, "there are only public keys"),
     ],
 )
-def test_what_holds_no_key_is_refused_without_a_word_of_it(tmp_path: Path, content: bytes, why: str) -> None:
+def test_invalid_key_file_is_refused_without_showing_its_content(tmp_path: Path, content: bytes, why: str) -> None:
     path = tmp_path / "keys"
     path.write_bytes(content)
     with pytest.raises(SettingsError, match=why) as caught:
@@ -104,7 +104,7 @@ def test_the_command_makes_a_pair_and_prints_only_what_the_job_needs(tmp_path: P
 
 
 @pytest.mark.parametrize(("name", "why"), [("keys", "already exists"), ("none/keys", "cannot be written")])
-def test_a_pair_is_written_over_nothing(tmp_path: Path, name: str, why: str) -> None:
+def test_new_key_pair_never_overwrites_a_file(tmp_path: Path, name: str, why: str) -> None:
     path = written(tmp_path, KEY)
     done = invoke("control-key", "billing", "--new-pair", str(tmp_path / name))
     assert isinstance(done.exception, SettingsError)
@@ -113,7 +113,7 @@ def test_a_pair_is_written_over_nothing(tmp_path: Path, name: str, why: str) -> 
 
 
 @pytest.mark.parametrize("between", ["\r", "\x0b", "\x0c", "\x1c", "\x1d", "\x1e"])
-def test_a_tenants_one_line_brings_no_control_key_with_it(tmp_path: Path, between: str) -> None:
+def test_public_key_line_cannot_smuggle_in_a_control_key(tmp_path: Path, between: str) -> None:
     """`wc -l` counts it as one line, and a terminal hides the text before a carriage return."""
     public = SecretKey(id="billing", raw=b"p" * 32).public.line
     with pytest.raises(SettingsError, match="key 2 is neither"):

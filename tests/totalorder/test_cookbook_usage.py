@@ -9,7 +9,7 @@ COOKBOOK = Path(__file__).parents[2] / "docs/cookbook"
 
 
 @pytest.mark.parametrize("script", [path.name for path in sorted(COOKBOOK.glob("*.py"))])
-def test_a_wrong_number_of_arguments_is_told(
+def test_wrong_number_of_arguments_prints_the_usage(
     script: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.syspath_prepend(COOKBOOK)

@@ -22,7 +22,7 @@ def test_without_an_interrupt_there_is_nothing_to_obey() -> None:
     obey()
 
 
-def test_what_fails_within_leaves_the_handler_as_it_was() -> None:
+def test_signal_handler_is_restored_after_an_exception() -> None:
     before = signal.getsignal(signal.SIGINT)
     with pytest.raises(ZeroDivisionError), interrupts_kept():
         _ = 1 // 0

@@ -14,7 +14,7 @@ BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 OURS = [block for block in BLOCKS if "totalorder" in block]
 
 
-def test_each_client_has_its_lines_and_ours() -> None:
+def test_each_client_has_a_before_and_after_example_that_parses() -> None:
     assert len(OURS) == 4
     assert len(BLOCKS) == 8
     for block in BLOCKS:
@@ -22,7 +22,7 @@ def test_each_client_has_its_lines_and_ours() -> None:
 
 
 @pytest.mark.parametrize("block", OURS)
-def test_what_is_called_is_there(block: str) -> None:
+def test_names_used_on_the_page_exist(block: str) -> None:
     names = {"subscriber": to.AsyncSubscriber if "await" in block else to.Subscriber, "to": to}
     calls = [node for node in ast.walk(ast.parse(block)) if isinstance(node, ast.Call)]
     ours = [call for call in calls if isinstance(call.func, ast.Attribute)]

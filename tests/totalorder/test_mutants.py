@@ -19,7 +19,7 @@ def tried(script: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_each_fault_fits_its_source() -> None:
+def test_each_mutant_matches_its_source() -> None:
     """If this fails, the source has changed, so update the mutant in tests/mutants."""
     checked = check(SCRIPT)
     assert checked.returncode == 0, checked.stderr
@@ -41,7 +41,7 @@ def test_each_fault_fits_its_source() -> None:
         ),
     ],
 )
-def test_one_that_does_not_fit_is_named(tmp_path: Path, fault: str, source: str, why: str) -> None:
+def test_invalid_mutant_is_reported(tmp_path: Path, fault: str, source: str, why: str) -> None:
     script = tmp_path / "scripts" / "mutants.py"
     lists = tmp_path / "tests" / "mutants"
     script.parent.mkdir()
@@ -56,7 +56,7 @@ def test_one_that_does_not_fit_is_named(tmp_path: Path, fault: str, source: str,
 
 
 @pytest.mark.long
-def test_a_fault_that_tests_miss_is_told(tmp_path: Path) -> None:
+def test_surviving_mutant_is_reported(tmp_path: Path) -> None:
     """Runs the whole tool on a two-file tree, with one killed, one surviving and one equivalent mutant."""
     script, lists, room = tmp_path / "scripts" / "mutants.py", tmp_path / "tests" / "mutants", tmp_path / "sequencer"
     for folder in (script.parent, lists, room):

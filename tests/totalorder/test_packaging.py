@@ -61,7 +61,7 @@ def test_completion_offers_every_public_name() -> None:
     }
 
 
-def test_the_door_is_light() -> None:
+def test_importing_the_package_loads_no_heavy_modules() -> None:
     assert not imported_by("import totalorder; totalorder.Error") & (HEAVY | {"rich", "typer"})
 
 
@@ -69,7 +69,7 @@ def test_the_subscriber_needs_no_spark() -> None:
     assert not imported_by("from totalorder import Subscriber") & {"pyspark", "delta", "pandas", "py4j", "pyarrow"}
 
 
-def test_who_has_no_key_pair_does_not_load_cryptography() -> None:
+def test_cryptography_is_not_loaded_without_a_key_pair() -> None:
     signs = "s = Signatures(keys=('k' * 32,), domain='d'); assert s.hold(b'1', 's', s.signer('s').sign(b'1'))"
     assert "cryptography" not in imported_by(f"from totalorder.sequencer.wire.signing import Signatures; {signs}")
 

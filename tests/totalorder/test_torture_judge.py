@@ -23,7 +23,7 @@ def found(*events: list[Delivered]) -> str:
     return "; ".join(violations(LOGS, dict(zip(names, events, strict=True)), {name: {"a", "b"} for name in names}))
 
 
-def test_the_judge_is_content_with_what_is_right() -> None:
+def test_checker_accepts_correct_deliveries() -> None:
     assert found(GOOD, GOOD) == ""
     again = told(("a", 0), ("a", 0), ("a", 1), ("b", 0), ("b", 1), marked=(1,))
     assert found(again, GOOD) == ""
@@ -45,11 +45,11 @@ def test_the_judge_is_content_with_what_is_right() -> None:
         (told(("b", 0), ("b", 1), ("a", 0), ("a", 1)), "a cycle of 4 events"),
     ],
 )
-def test_the_judge_finds(events: list[Delivered], words: str) -> None:
+def test_checker_finds_each_violation(events: list[Delivered], words: str) -> None:
     assert words in found(events, GOOD)
 
 
-def test_the_judge_finds_a_circle_that_no_two_make() -> None:
+def test_checker_finds_a_cycle_of_three_subscribers() -> None:
     logs: dict[Place, int] = {("a", 0, 0): 1, ("b", 0, 0): 2, ("c", 0, 0): 3}
     topics = {"s": {"a", "b"}, "t": {"b", "c"}, "u": {"c", "a"}}
     orders = {"s": "ab", "t": "bc", "u": "ca"}

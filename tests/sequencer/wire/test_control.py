@@ -52,7 +52,7 @@ def value(**changes: Any) -> bytes:
     return json.dumps({**GOOD, **changes}).encode()
 
 
-def test_requests_come_out_as_they_went_in() -> None:
+def test_requests_round_trip() -> None:
     requests: list[Request] = [
         Subscribe(id="a", generation=1, nonce="n", topics=("T", "é"), lease_s=5, stamps_ends={0: 3, 7: 0}),
         Unsubscribe(id="a", generation=2, nonce="n"),
@@ -147,7 +147,7 @@ RETIRE: dict[str, Any] = {
         ({"seen": {"0": None}}, "seen is not"),
     ],
 )
-def test_what_does_not_name_a_kafka_topic_retires_none(changed: dict[str, Any], reason: str) -> None:
+def test_retire_request_with_an_invalid_topic_is_refused(changed: dict[str, Any], reason: str) -> None:
     assert isinstance(parse_request(json.dumps(RETIRE).encode()), Retire)
     with pytest.raises(BadRequest) as caught:
         parse_request(json.dumps(RETIRE | changed).encode())
@@ -179,7 +179,7 @@ SKIP: dict[str, Any] = {
         ({"seen": {}}, "missing or unknown: 'seen'"),
     ],
 )
-def test_what_is_no_range_of_offsets_is_not_passed_over(changed: dict[str, Any], reason: str) -> None:
+def test_skip_request_with_an_invalid_range_is_refused(changed: dict[str, Any], reason: str) -> None:
     assert isinstance(parse_request(json.dumps(SKIP).encode()), Skip)
     with pytest.raises(BadRequest) as caught:
         parse_request(json.dumps(SKIP | changed).encode())
@@ -206,7 +206,7 @@ def test_bytes_of_any_kind_never_raise_anything_else(junk: bytes) -> None:
 CLAIM: dict[str, Any] = {"v": 1, "kind": "claim", "incarnation": 1, "owner": "0123abcd"}
 
 
-def test_a_claim_comes_out_as_it_went_in() -> None:
+def test_claim_round_trips() -> None:
     claim = Claim(incarnation=2, owner="0123abcd")
     assert claim_in(encode_claim(claim)) == claim
     assert json.loads(encode_claim(claim)) == {**CLAIM, "incarnation": 2}
@@ -221,7 +221,7 @@ def test_a_claim_comes_out_as_it_went_in() -> None:
         *({"owner": ["claim"]}, {"owner": "é"}),
     ],
 )
-def test_what_is_nearly_a_claim_is_none_and_is_refused_as_a_request(changed: dict[str, Any]) -> None:
+def test_malformed_claim_is_neither_a_claim_nor_a_request(changed: dict[str, Any]) -> None:
     record = json.dumps({**CLAIM, **changed}).encode()
     assert claim_in(record) is None
     with pytest.raises(BadRequest):
@@ -321,7 +321,7 @@ ANSWERS: list[Answer] = [
 
 
 @pytest.mark.parametrize("answer", ANSWERS)
-def test_answers_come_out_as_they_went_in(answer: Answer) -> None:
+def test_responses_round_trip(answer: Answer) -> None:
     assert decode_answer(encode_answer(answer)) == answer
 
 
@@ -380,7 +380,7 @@ def test_a_grant_with_a_field_of_another_kind_is_refused(field: str) -> None:
         '{"v":1,"kind":"renew","id":"s","nonce":"n","generation":1,"signature":%s}',
     ],
 )
-def test_what_is_nested_deep_has_one_answer_however_much_stack_is_left(record: str) -> None:
+def test_deep_nesting_is_refused_with_the_same_reason_at_any_depth(record: str) -> None:
     """Otherwise a value could parse but fail in `repr` and stop the job, and recovery could decide differently."""
     reasons = set()
     for depth in range(100, 1_600):

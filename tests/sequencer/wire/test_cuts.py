@@ -47,7 +47,7 @@ def same(found: Sequence[Cut], expected: Sequence[Cut]) -> None:
 
 
 @given(run=runs(), key_every=st.integers(1, 4), data=st.data())
-def test_what_goes_in_comes_out_from_the_first_key_cut_on(run: list[Cut], key_every: int, data: st.DataObject) -> None:
+def test_cuts_round_trip_from_the_first_key_cut(run: list[Cut], key_every: int, data: st.DataObject) -> None:
     encoder = CutEncoder(key_every=key_every)
     records = [encoder.encode(one) for one in run]
     begin = data.draw(st.integers(0, len(run) - 1))
@@ -56,7 +56,7 @@ def test_what_goes_in_comes_out_from_the_first_key_cut_on(run: list[Cut], key_ev
 
 
 @given(run=runs())
-def test_slices_are_those_of_a_dumb_twin(run: list[Cut]) -> None:
+def test_slices_match_the_reference(run: list[Cut]) -> None:
     for one in run:
         at = dict(zip(one.sources, one.begins.tolist(), strict=True))
         slices = []
@@ -79,14 +79,14 @@ def test_slices_are_those_of_a_dumb_twin(run: list[Cut]) -> None:
         assert again.same_as(one)
 
 
-def test_looks_are_those_of_a_batch_s_offset() -> None:
+def test_offset_samples_define_the_slices() -> None:
     """The records after the last sample form the last slice, and a sample may contain nothing new."""
     one = cut(1, [5, 0, 7], [9, 3, 7], [[(1, 2)], [], [(1, 1), (0, 3)]])
     assert one.looks == (((1, 2),), (), ((0, 3), (1, 1)))
     assert one.parts == (SlicePart(0, B, 0, 2), SlicePart(2, A, 5, 8), SlicePart(2, B, 2, 3), SlicePart(3, A, 8, 9))
 
 
-def test_a_key_cut_comes_first_and_each_so_often_and_where_more_has_changed_than_ends() -> None:
+def test_key_cut_is_written_first_periodically_and_when_more_than_end_offsets_change() -> None:
     encoder = CutEncoder()
     many = [cut(number, [number - 1], [number]) for number in range(1, 3 * KEY_EVERY)]
     keys = [headers(encoder.encode(one))["key"] for one in many]
@@ -103,7 +103,7 @@ def test_a_key_cut_comes_first_and_each_so_often_and_where_more_has_changed_than
     assert headers(encoder.encode(cut(last + 7, [last, 6], [last, 7], topic_order=("a",), domain="e")))["key"] == b"0"
 
 
-def test_where_few_batches_come_a_key_cut_comes_by_time() -> None:
+def test_key_cut_is_written_by_time_when_batches_are_rare() -> None:
     """Otherwise retention could delete the only key cut, and readers could not discover the list of topics."""
     encoder = CutEncoder()
     times = [100, 400, 699, 700, 1_299, 90_000]
@@ -131,7 +131,7 @@ def test_where_few_batches_come_a_key_cut_comes_by_time() -> None:
         ({"ends": [BIG + 1, 3, 8]}, "end offset is too large"),
     ],
 )
-def test_what_cannot_be_is_refused(wrong: dict[str, object], why: str) -> None:
+def test_invalid_cut_is_refused(wrong: dict[str, object], why: str) -> None:
     right: dict[str, object] = {
         "begins": [5, 0, 7],
         "ends": [9, 3, 7],
@@ -166,7 +166,7 @@ ONE, TWO, THREE = cut(1, [0], [4], [[(0, 1)]]), cut(2, [4], [5]), cut(3, [5], [9
 OTHER_TWO, OTHER_THREE = cut(2, [4], [6]), cut(3, [6], [9])
 
 
-def test_what_was_there_is_dropped() -> None:
+def test_duplicate_cuts_are_dropped() -> None:
     found = read(
         CutsAssembler(domain="d"), key(ONE), key(ONE), delta(TWO), key(TWO), delta(TWO), key(ONE), delta(THREE)
     )
@@ -178,14 +178,14 @@ def test_a_cut_that_never_reached_spark_s_log_is_replaced_by_the_next_of_its_num
     same(found, [ONE, TWO, OTHER_TWO, OTHER_THREE])
 
 
-def test_the_cut_from_which_the_next_goes_on_counts_whatever_came_between() -> None:
+def test_next_cut_restores_the_version_that_it_continues() -> None:
     """A second process lost the race for Spark's log, and its cut came last."""
     for last in (delta(THREE), key(THREE)):
         found = read(CutsAssembler(domain="d"), key(ONE), delta(TWO), key(OTHER_TWO), last, key(OTHER_TWO))
         same(found, [ONE, TWO, OTHER_TWO, TWO, THREE])
 
 
-def test_a_cut_that_did_not_know_of_a_new_partition_counts_no_more_for_it() -> None:
+def test_stale_cut_without_a_new_partition_does_not_replace_the_stamped_one() -> None:
     """The next cut would appear to continue it too, if its new partition could start at any offset."""
     stamped, late = cut(2, [4, 7], [5, 8]), cut(2, [4], [5])
     after = cut(3, [5, 8], [6, 8])
@@ -195,7 +195,7 @@ def test_a_cut_that_did_not_know_of_a_new_partition_counts_no_more_for_it() -> N
 
 
 @pytest.mark.parametrize("behind", [delta(THREE), key(THREE), delta(cut(4, [9], [10]))])
-def test_reading_that_began_at_a_cut_that_never_ran_begins_anew(behind: WireRecord) -> None:
+def test_reading_that_started_at_an_abandoned_cut_restarts(behind: WireRecord) -> None:
     five, six = cut(5, [10], [11]), cut(6, [11], [12])
     assembler = CutsAssembler(domain="d")
     same(read(assembler, key(OTHER_TWO)), [OTHER_TWO])
@@ -207,7 +207,7 @@ def test_reading_that_began_at_a_cut_that_never_ran_begins_anew(behind: WireReco
             read(assembler, key(cut(8, [0], [1])))
 
 
-def test_the_domain_s_first_cut_is_where_all_goes_on_from() -> None:
+def test_cuts_must_continue_from_the_first_cut_of_the_domain() -> None:
     for wrong in (delta(cut(2, [3], [5])), key(cut(2, [3], [5]))):
         with pytest.raises(Contradiction, match="cut 2 of"):
             read(CutsAssembler(domain="d"), key(ONE), wrong)
@@ -215,13 +215,13 @@ def test_the_domain_s_first_cut_is_where_all_goes_on_from() -> None:
         read(CutsAssembler(domain="d"), key(ONE), key(THREE))
 
 
-def test_what_came_first_counts_again_when_it_comes_again() -> None:
+def test_superseded_cut_is_restored_when_it_is_written_again() -> None:
     assembler = CutsAssembler(domain="d")
     same(read(assembler, key(ONE), delta(TWO), key(OTHER_TWO), key(TWO)), [ONE, TWO, OTHER_TWO, TWO])
     same(read(assembler, delta(THREE)), [THREE])
 
 
-def test_looks_alone_make_another_cut() -> None:
+def test_cuts_that_differ_only_in_offset_samples_are_distinct() -> None:
     one, other = cut(2, [4], [6]), cut(2, [4], [6], [[(0, 1)]])
     found = read(CutsAssembler(domain="d"), key(ONE), delta(one), key(other), delta(OTHER_THREE))
     same(found, [ONE, one, other, OTHER_THREE])
@@ -235,7 +235,7 @@ def test_sources_that_do_not_advance_make_another_cut_too() -> None:
     same(found, [ONE, TWO, other, after])
 
 
-def test_only_so_many_of_a_number_are_kept() -> None:
+def test_versions_kept_per_cut_number_are_limited() -> None:
     assembler = CutsAssembler(domain="d")
     read(assembler, key(ONE), *(key(cut(2, [4], [end])) for end in range(5, 100)))
     same(read(assembler, delta(cut(3, [96], [97]))), [cut(2, [4], [96]), cut(3, [96], [97])])
@@ -263,7 +263,7 @@ def test_a_cut_that_does_not_go_on_from_the_one_before_is_a_contradiction(wrong:
 
 
 @pytest.mark.parametrize("wrong", [key(cut(2, [3], [6])), delta(cut(2, [3], [6]))])
-def test_another_cut_of_a_number_goes_on_from_the_one_before_too(wrong: WireRecord) -> None:
+def test_replacement_cut_must_continue_the_previous_cut(wrong: WireRecord) -> None:
     assembler = CutsAssembler(domain="d")
     read(assembler, key(ONE), delta(TWO))
     with pytest.raises(Contradiction, match="cut 2 of"):
@@ -271,14 +271,14 @@ def test_another_cut_of_a_number_goes_on_from_the_one_before_too(wrong: WireReco
 
 
 @pytest.mark.parametrize("late", [key(cut(4, [9], [10])), delta(cut(4, [9], [10]))])
-def test_a_hole_is_named(late: WireRecord) -> None:
+def test_gap_in_cut_numbers_is_reported(late: WireRecord) -> None:
     assembler = CutsAssembler(domain="d")
     read(assembler, key(ONE), delta(TWO))
     with pytest.raises(EventsLost, match=r"d\.cuts goes from cut 2 to 4"):
         read(assembler, late)
 
 
-def test_a_sequencer_that_another_replaced_writes_for_nobody() -> None:
+def test_cuts_of_a_replaced_sequencer_are_ignored() -> None:
     second = replace(TWO, incarnation=2)
     assembler = CutsAssembler(domain="d")
     found = read(assembler, key(ONE), delta(TWO), key(second), delta(THREE), key(OTHER_TWO), key(cut(9, [0], [1])))
@@ -287,7 +287,7 @@ def test_a_sequencer_that_another_replaced_writes_for_nobody() -> None:
         read(assembler, key(replace(ONE, incarnation=3)))
 
 
-def test_what_goes_on_from_before_the_first_key_cut_is_passed_over() -> None:
+def test_delta_cuts_based_on_cuts_before_the_first_key_cut_are_skipped() -> None:
     assembler = CutsAssembler(domain="d")
     same(read(assembler, delta(ONE), delta(TWO), key(THREE), delta(OTHER_THREE), delta(TWO)), [THREE])
 
@@ -295,7 +295,7 @@ def test_what_goes_on_from_before_the_first_key_cut_is_passed_over() -> None:
 # --- invalid records --------------------------------------------------------------------------------------------------
 
 
-def test_behind_a_cut_of_which_the_ends_are_known_no_key_cut_is_needed() -> None:
+def test_no_key_cut_is_needed_after_a_cut_with_known_end_offsets() -> None:
     """A snapshot provides such a cut."""
     ends = TWO.ends.tolist()
     assembler = CutsAssembler(domain="d", behind=cut(2, ends, ends))
@@ -304,7 +304,7 @@ def test_behind_a_cut_of_which_the_ends_are_known_no_key_cut_is_needed() -> None
     assert [one.cut for one in assembler.newest] == [3]
 
 
-def test_where_retention_has_left_only_a_cut_that_never_ran_nobody_is_said_to_write_twice() -> None:
+def test_abandoned_cut_left_by_retention_is_not_blamed_on_a_second_writer() -> None:
     ends = ONE.ends.tolist()
     assembler = CutsAssembler(domain="d", behind=cut(1, ends, ends))
     read(assembler, key(cut(2, ends, [end + 100 for end in ends])))
@@ -312,7 +312,7 @@ def test_where_retention_has_left_only_a_cut_that_never_ran_nobody_is_said_to_wr
         read(assembler, delta(THREE))
 
 
-def test_what_does_not_go_on_from_the_cut_that_is_known_is_refused_and_nothing_begins_anew() -> None:
+def test_cut_that_does_not_continue_the_known_cut_is_refused() -> None:
     assembler = CutsAssembler(domain="d", behind=cut(2, [5, 5], [5, 5]))
     with pytest.raises(Contradiction, match="cut 3 of"):
         read(assembler, delta(THREE))
@@ -392,7 +392,7 @@ def test_a_head_that_no_encoder_writes(wrong: dict[str, object], is_key: bool) -
         assembler.add(value, headers(written))
 
 
-def test_nothing_may_stand_behind_the_columns() -> None:
+def test_trailing_bytes_after_the_columns_are_refused() -> None:
     head, planes = unpacked(key(ONE))
     for value in (packed(head, planes + b"\0"), packed(head, planes[:-1])):
         with pytest.raises(WireError, match="size of the columns does not match the directory"):

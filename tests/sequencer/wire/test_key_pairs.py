@@ -40,12 +40,12 @@ def signed(request: Request, key: SecretKey = OWN, domain: str = "d") -> bytes:
 
 
 @pytest.mark.parametrize("request_", REQUESTS)
-def test_what_an_id_signs_by_its_pair_holds(request_: Request) -> None:
+def test_request_signed_with_the_ids_key_pair_is_accepted(request_: Request) -> None:
     assert parse_request(signed(request_), SIGNATURES) == request_
 
 
 @pytest.mark.parametrize("request_", REQUESTS)
-def test_no_other_signature_holds(request_: Request) -> None:
+def test_other_signatures_are_refused(request_: Request) -> None:
     good = json.loads(signed(request_))
     digits = good["signature"]
     odd: list[object] = [None, "", "ü" * 128, "0" * 128, "x" * 128, digits.upper(), digits[:-2], f"{digits}\n"]
@@ -63,13 +63,13 @@ def test_a_pair_retires_no_topic() -> None:
     assert key_in(replace(OWN, id=RETIRE).public.line) is None
 
 
-def test_a_public_key_is_no_secret_to_sign_by() -> None:
+def test_public_key_is_never_used_for_signing() -> None:
     """A public key is not secret, so no id's key is derived from it and the job does not sign with it."""
     assert SIGNATURES.control_keys == (KEY,)
     assert SIGNATURES.signer(RETIRE) == Signer(key=KEY, domain="d", signer=RETIRE)
 
 
-def test_one_ids_key_is_replaced_or_taken_back_alone() -> None:
+def test_key_of_one_id_can_be_replaced_or_revoked() -> None:
     newer, other = replace(OWN, raw=b"c" * 32), replace(RENEW, id=NEIGHBOURS.id)
     both = replace(SIGNATURES, keys=(*SIGNATURES.keys, newer.public.line))
     assert [parse_request(signed(RENEW, key), both) for key in (OWN, newer)] == [RENEW, RENEW]
@@ -112,7 +112,7 @@ def test_the_examples_of_the_page_are_signed_as_it_says() -> None:
         assert signatures.hold(content, "billing", signature)
 
 
-def test_who_lacks_the_package_is_told_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_ed25519_extra_is_reported_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     secret, public = OWN.line, OWN.public.line
     monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.asymmetric.ed25519", None)
     with pytest.raises(EnvironmentProblem, match=r"pip install .\.\[ed25519\]"):

@@ -13,7 +13,7 @@ values = st.lists(st.one_of(st.integers(-300, 300), st.integers(-(2**63), 2**63 
 @example(column=[-128, 127], behind=b"")
 @example(column=[128], behind=b"")
 @example(column=[-(2**63)], behind=b"")
-def test_what_goes_in_comes_out_in_the_fewest_bytes(column: list[int], behind: bytes) -> None:
+def test_columns_round_trip_with_the_smallest_width(column: list[int], behind: bytes) -> None:
     array = np.array(column, dtype=np.int64)
     width = width_of(array)
     planes = to_planes(array, width)

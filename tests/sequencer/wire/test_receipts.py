@@ -98,14 +98,14 @@ def some(count: int = 3) -> Receipts:
 
 
 @given(receipts=journals())
-def test_what_goes_in_comes_out(receipts: Receipts) -> None:
+def test_receipts_round_trip(receipts: Receipts) -> None:
     (record,) = encode_receipts(receipts)
     out = decode_receipts(record.value, dict(record.headers))
     assert rows(out) == rows(receipts)
     assert out.redelivered.dtype == out.lost.dtype == np.bool_
 
 
-def test_only_what_was_never_stamped_has_no_number() -> None:
+def test_only_a_loss_may_lack_a_sequence_number() -> None:
     none = np.zeros(3, dtype=np.int64)
     with pytest.raises(ValueError, match="n is out of range"):
         replace(some(), n=none)
@@ -158,12 +158,12 @@ def test_no_deliveries_make_no_record() -> None:
         ({"offset": ints([1, 2])}, "differ in length"),
     ],
 )
-def test_what_cannot_be_is_refused_when_made(wrong: dict[str, Any], why: str) -> None:
+def test_invalid_receipts_cannot_be_constructed(wrong: dict[str, Any], why: str) -> None:
     with pytest.raises(ValueError, match=why):
         replace(some(), **wrong)
 
 
-def test_a_domain_that_cannot_be_is_refused() -> None:
+def test_invalid_domain_is_refused() -> None:
     with pytest.raises(SettingsError, match="domain"):
         replace(some(), domain="a b")
 
@@ -253,7 +253,7 @@ json_values = st.recursive(
 )
 
 
-def test_the_forger_can_also_write_what_is_right() -> None:
+def test_forged_record_with_a_valid_directory_is_decoded() -> None:
     assert rows(decode_receipts(forged(DIRECTORY), dict(HEADERS))) == rows(some())
 
 
@@ -301,7 +301,7 @@ def test_receipts_that_a_reader_would_not_take_go_in_several_records(monkeypatch
     assert [row for record in records for row in rows(decode_receipts(record.value, dict(HEADERS)))] == rows(many)
 
 
-def test_what_only_a_forger_writes_is_refused() -> None:
+def test_records_that_the_encoder_never_writes_are_refused() -> None:
     missing = pa.array([1, None, 1], pa.int64())
     for value, why in (
         (forged(DIRECTORY, n=missing), "a value is missing"),

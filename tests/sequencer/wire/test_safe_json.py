@@ -26,7 +26,7 @@ def units(value: Any) -> int:
 
 
 @given(value=values, ascii_only=st.booleans(), chunk=st.integers(1, 40))
-def test_values_are_counted_as_a_dumb_twin_counts_them(value: Any, ascii_only: bool, chunk: int) -> None:
+def test_value_count_matches_the_reference(value: Any, ascii_only: bool, chunk: int) -> None:
     """Strings may contain JSON syntax characters, and may span two chunks."""
     text = json.dumps(value, ensure_ascii=ascii_only).encode()
     with pytest.MonkeyPatch.context() as patch:
@@ -56,6 +56,6 @@ def test_names_may_be_full_of_commas() -> None:
         (b"9" * 4_000 + b"9" * 4_000, "bytes of JSON|integer string"),
     ],
 )
-def test_what_is_no_json_is_refused(text: bytes, why: str) -> None:
+def test_invalid_json_is_refused(text: bytes, why: str) -> None:
     with pytest.raises(ValueError, match=why):
         parse_json(text, 4 if text == b"[1,2]" else 1_000_000)

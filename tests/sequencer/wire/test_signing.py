@@ -46,7 +46,7 @@ def signer(of: Request, key: str = KEY, domain: str = "d") -> Signer:
 
 
 @pytest.mark.parametrize("request_", REQUESTS)
-def test_what_is_signed_comes_out_as_it_went_in(request_: Request) -> None:
+def test_signed_requests_round_trip(request_: Request) -> None:
     value = encode_request(request_, signer(request_))
     assert parse_request(value, SIGNATURES) == request_
     assert parse_request(value) == request_, "a signature is ignored unless one is required"
@@ -55,7 +55,7 @@ def test_what_is_signed_comes_out_as_it_went_in(request_: Request) -> None:
 
 
 @pytest.mark.parametrize("request_", REQUESTS)
-def test_what_is_not_signed_or_otherwise_is_refused(request_: Request) -> None:
+def test_missing_or_wrong_signature_is_refused(request_: Request) -> None:
     signed = json.loads(encode_request(request_, signer(request_)))
     odd: list[object] = [None, "", 7, [], "ü" * 64, "0" * 64, signed["signature"].upper(), signed["signature"][:-1]]
     values = [json.dumps(signed | {"signature": value}).encode() for value in odd]
@@ -115,7 +115,7 @@ def test_keys_are_replaced_without_a_gap() -> None:
 
 
 @given(key=st.one_of(st.text(max_size=80), st.text("0123456789abcdef:/s", min_size=60, max_size=80)))
-def test_what_is_no_key_is_refused_and_never_shown(key: str) -> None:
+def test_invalid_key_is_never_shown(key: str) -> None:
     shown, secret = "", key.rpartition(":")[2]
     try:
         shown = repr(Signer(key=key, domain="d", signer="s"))
@@ -169,7 +169,7 @@ def test_nobody_ends_the_subscription_of_another() -> None:
     assert not isinstance(ended, Rejection), "without keys, no signature is needed"
 
 
-def test_what_was_signed_once_does_nothing_when_it_is_played_again() -> None:
+def test_replayed_signed_requests_have_no_effect() -> None:
     """All requests are replayed in any order. Each generation can be used only once."""
     (config,) = configs()
     life: list[Request] = [

@@ -44,7 +44,7 @@ def reader() -> StampsAssembler:
 
 
 @given(items=histories, partitions=st.integers(1, 3))
-def test_what_goes_in_comes_out(items: list[Item], partitions: int) -> None:
+def test_stamps_round_trip(items: list[Item], partitions: int) -> None:
     batch = stamped(items, partitions)
     (record,) = encode_stamps(batch)
     (out,) = feed(reader(), [record])
@@ -70,7 +70,7 @@ def many_parts() -> tuple[StampedBatch, list[WireRecord]]:
     return batch, records
 
 
-def test_a_batch_that_is_begun_anew_counts_once() -> None:
+def test_batch_rewritten_from_its_first_part_is_returned_once() -> None:
     batch, records = many_parts()
     assembler = reader()
     found = feed(assembler, [*records[:2], *records])
@@ -85,7 +85,7 @@ def test_a_batch_is_complete_only_with_its_last_part() -> None:
     assert assembler.waiting
 
 
-def test_the_tail_of_a_batch_that_began_before_the_reader_is_passed_over() -> None:
+def test_batch_whose_first_part_was_not_read_is_skipped() -> None:
     batch, records = many_parts()
     assert [b.digest for b in feed(reader(), [*records[1:], *records])] == [batch.digest]
 
@@ -121,7 +121,7 @@ def test_parts_of_another_batch_may_stand_between_those_of_this_one() -> None:
     assert placed(reader(), log) == [(before.digest, 1), (batch.digest, 0)]
 
 
-def test_an_attempt_that_was_cut_otherwise_spoils_none() -> None:
+def test_differently_split_attempt_does_not_corrupt_the_batch() -> None:
     """Another release may split the same content at different points into the same number of parts."""
     batch, records = many_parts()
     size = 500
@@ -136,7 +136,7 @@ def _with(record: WireRecord, **headers: bytes) -> tuple[tuple[str, bytes], ...]
     return tuple((dict(record.headers) | headers).items())
 
 
-def test_attempts_that_never_end_are_few() -> None:
+def test_incomplete_attempts_in_memory_are_limited() -> None:
     _, records = many_parts()
     assembler = reader()
     assert placed(assembler, [*[records[0]] * 50, *records]) != []
@@ -282,7 +282,7 @@ def test_no_columns_unpack_to_more_than_a_record_may_hold() -> None:
             decode_part(value_of(json.dumps(directory | {"rows": rows, "entries": entries}), bytes(1_000)))
 
 
-def test_what_a_part_takes_is_known_before_its_columns_are_unpacked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_part_size_is_checked_before_decompression(monkeypatch: pytest.MonkeyPatch) -> None:
     """Equal values compress to almost nothing, so 952 bytes can expand to half a gigabyte."""
     directory, columns = raw_of(encode_stamps(stamped(events("T")))[0])
     bomb = value_of(json.dumps(directory | {"rows": 2_000_000}), bytes(20_000_000))
@@ -488,7 +488,7 @@ sources = st.dictionaries(
 
 
 @given(ends=sources)
-def test_the_event_partitions_come_out_as_they_went_in(ends: dict[Source, int]) -> None:
+def test_event_partitions_round_trip(ends: dict[Source, int]) -> None:
     """The partitions include two topics with the same name, in any order and with end offsets of any size."""
     batch = replace(stamped([change("r", "T")]), sources=tuple(ends), ends=tuple(ends.values())).sealed()
     (out,) = feed(reader(), list(encode_stamps(batch)))
@@ -519,7 +519,7 @@ def test_a_digest_covers_every_part_of_an_event_partition() -> None:
         ({"ends": (-1, 0)}, "negative end offset"),
     ],
 )
-def test_event_partitions_that_cannot_be_are_refused(odd: dict[str, Any], why: str) -> None:
+def test_invalid_event_partitions_are_refused(odd: dict[str, Any], why: str) -> None:
     batch = replace(stamped([change("r", "T")]), sources=(src("a"), src("b")), ends=(0, 0))
     assert feed(reader(), list(encode_stamps(batch.sealed())))
     with pytest.raises(WireError, match=why):

@@ -50,7 +50,7 @@ def test_a_record_comes_back_as_it_was() -> None:
     assert DomainRecord.decode(claimed.encode(), "here") == claimed
 
 
-def test_what_is_lost_comes_back_and_is_that_of_the_topics_that_are_read() -> None:
+def test_lost_ranges_round_trip_and_cover_only_active_topics() -> None:
     lost = RECORD.losing({Source("a", "id-a", 0): (3, 9), Source("a", "id-a", 7): (0, 2)})
     assert DomainRecord.decode(lost.encode(), "here") == lost != RECORD
     assert lost.lost == {Source("a", "id-a", 0): (3, 9), Source("a", "id-a", 7): (0, 2)}
@@ -58,7 +58,7 @@ def test_what_is_lost_comes_back_and_is_that_of_the_topics_that_are_read() -> No
     assert RECORD.losing({Source("a", "another", 0): (3, 9)}) == RECORD
 
 
-def test_of_a_name_one_topic_at_most_is_read() -> None:
+def test_at_most_one_topic_per_name_is_active() -> None:
     gone = RECORD.leaving({"id-a"}, "gone")
     assert not gone.event_topics
     assert gone.topic_ids == {"d.stamps": "id-s"}
@@ -160,9 +160,7 @@ def test_store_and_facts(store: FileStore, tmp_path: Path) -> None:
     assert not [path for path in tmp_path.iterdir() if path.name.endswith(".tmp")]
 
 
-def test_a_write_for_which_there_is_no_room_leaves_what_was_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_write_to_a_full_disk_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = LocalStore(tmp_path)
     store.write("domain.json", "old")
 

@@ -77,19 +77,19 @@ def naive_spans(begin: BatchEnd, end: BatchEnd, starts: dict[tuple[int, int], in
 
 
 @given(batches())
-def test_there_and_back_through_json(batch: tuple[BatchEnd, BatchEnd, Any]) -> None:
+def test_batch_end_round_trips_through_json(batch: tuple[BatchEnd, BatchEnd, Any]) -> None:
     for end in batch[:2]:
         assert BatchEnd.decode(json.loads(json.dumps(end.encode())), "it") == end
 
 
 @given(batches())
-def test_slices_are_those_that_count_offset_by_offset(
+def test_slices_match_the_reference(
     batch: tuple[BatchEnd, BatchEnd, dict[tuple[int, int], int]],
 ) -> None:
     assert slices_of(*batch) == naive_spans(*batch)
 
 
-def test_looks_are_read_by_people_as_place_and_count() -> None:
+def test_offset_samples_are_encoded_as_place_and_count_pairs() -> None:
     end = BatchEnd(cut=3, order=-1, ends={0: (5,), 4: (9, 2)}, looks=SampleColumns.of([[(0, 1), (2, 1)], [(1, 4)]]))
     assert list(end.looks) == [(Advance(0, 1), Advance(2, 1)), (Advance(1, 4),)]
     assert end.places == [(0, 0), (4, 0), (4, 1)]
@@ -167,7 +167,7 @@ MANY = MAX_LOOKS + 1
         ),
     ],
 )
-def test_what_is_damaged_is_refused_with_its_place_and_reason(change: dict[str, Any], said: str) -> None:
+def test_damaged_entry_is_refused_with_its_location_and_reason(change: dict[str, Any], said: str) -> None:
     BatchEnd.decode(GOOD, "offset 7")
     with pytest.raises(
         StateError, match=r"^(Checkpoint file is damaged|Unsupported checkpoint version): offset 7"
@@ -178,7 +178,7 @@ def test_what_is_damaged_is_refused_with_its_place_and_reason(change: dict[str, 
 
 
 @pytest.mark.parametrize("content", [None, [], "x", 7, {}, {k: v for k, v in GOOD.items() if k != "looks"}])
-def test_what_is_no_batch_end_at_all_is_refused(content: Any) -> None:
+def test_content_that_is_not_a_batch_end_is_refused(content: Any) -> None:
     with pytest.raises(StateError, match="is damaged: offset 7"):
         BatchEnd.decode(content, "offset 7")
 

@@ -83,7 +83,7 @@ def test_the_newest_batch_of_each_partition_and_the_newest_answer(domain: Domain
     assert found.answered == (2, 7)
 
 
-def test_a_batch_that_breaks_off_and_one_that_is_repeated_behind_a_newer_one(domain: Domain) -> None:
+def test_tail_is_the_partly_written_batch_despite_a_later_stale_duplicate(domain: Domain) -> None:
     (own,) = np.unique([stamped.partition for stamped in domain.effects[2].stamps if len(stamped.rows)])
     domain.write(2, own)
     domain.write(3, own, parts=slice(0, 2))
@@ -106,7 +106,7 @@ def test_aborted_records_and_markers_at_the_end(domain: Domain) -> None:
     assert domain.read().tails == {0: domain.tail(2, 0)}
 
 
-def test_what_the_sequencer_cannot_have_written(domain: Domain) -> None:
+def test_foreign_record_is_refused(domain: Domain) -> None:
     stamped = replace(domain.effects[0].stamps[0], partition=1).sealed()
     domain.producer.produce(domain.topics.stamps, encode_stamps(stamped)[0].value, partition=0)
     with pytest.raises(WireError, match=r"stamps.0. has a stamp for written-.*.1. at offset 0"):

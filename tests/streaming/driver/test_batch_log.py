@@ -60,7 +60,7 @@ def run(*, verbose: bool, **more: int) -> list[dict[str, Any]]:
     return list(map(dict, logs))
 
 
-def test_a_summary_each_few_seconds_holds_all_that_came() -> None:
+def test_periodic_summaries_cover_all_batches() -> None:
     logs = run(verbose=False)
     assert len(logs) == 60 / PERIOD_S + 1
     assert {line["event"] for line in logs} == {"batches"}
@@ -72,7 +72,7 @@ def test_a_summary_each_few_seconds_holds_all_that_came() -> None:
     assert all(len(" ".join(f"{key}={value}" for key, value in line.items())) < 132 for line in logs)
 
 
-def test_one_after_a_silence_is_said_at_once() -> None:
+def test_first_batch_after_an_idle_period_is_logged_at_once() -> None:
     clock = Clock()
     with capture_logs() as logs:
         log = BatchLog(structlog.get_logger(), verbose=False, now_s=clock)
@@ -83,7 +83,7 @@ def test_one_after_a_silence_is_said_at_once() -> None:
     assert [line["count"] for line in logs] == [1, 1]
 
 
-def test_each_batch_for_who_asks_for_it() -> None:
+def test_verbose_mode_logs_each_batch() -> None:
     logs = run(verbose=True)
     assert [line["batch"] for line in logs] == list(range(1, 301))
     assert logs[0] == {
@@ -105,7 +105,7 @@ def test_each_batch_for_who_asks_for_it() -> None:
     }
 
 
-def test_unsigned_requests_are_told_once() -> None:
+def test_unsigned_requests_cause_one_warning() -> None:
     """A client can write any number of them. In verbose mode, each batch's line still has the count."""
     (warning,) = [line for line in run(verbose=True, unsigned=2) if line["log_level"] == "warning"]
     assert warning["event"] == "unsigned control records rejected"
@@ -126,7 +126,7 @@ def test_events_of_retired_topics_are_counted_in_as_few_lines() -> None:
     assert (len(warnings), sum(line["count"] for line in warnings)) == (60 / PERIOD_S + 1, 900)
 
 
-def test_the_longest_look_of_the_batches_is_told() -> None:
+def test_summary_has_the_longest_offset_sample() -> None:
     with capture_logs() as logs:
         log = BatchLog(structlog.get_logger(), verbose=False)
         for number, look_ms in enumerate((5.0, 250.4, 7)):
@@ -136,7 +136,7 @@ def test_the_longest_look_of_the_batches_is_told() -> None:
 
 
 @pytest.mark.parametrize("verbose", [False, True])
-def test_partitions_that_looks_go_without_are_told_where_there_are_any(verbose: bool) -> None:
+def test_unresponsive_partitions_are_logged_only_if_there_are_any(verbose: bool) -> None:
     """The real-time order guarantee does not hold for these partitions while they are unresponsive."""
     with capture_logs() as logs:
         log = BatchLog(structlog.get_logger(), verbose=verbose)

@@ -101,7 +101,7 @@ def kill() -> None:
     raise Killed
 
 
-def test_of_those_begun_at_the_same_moment_one_holds_the_domain(starts: Starts) -> None:
+def test_one_of_several_simultaneous_starts_gets_the_domain(starts: Starts) -> None:
     names = ["p", "q", "r"]
     together = Barrier(len(names))
 
@@ -137,7 +137,7 @@ def test_a_second_one_is_refused_before_it_writes_anything_and_the_first_starts_
     assert first.claim == 0
 
 
-def test_one_that_comes_between_the_look_and_the_claim_of_another(
+def test_job_that_claims_between_the_check_and_the_claim_of_another_wins(
     starts: Starts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with before_claiming(monkeypatch, lambda: starts.start("quick")), pytest.raises(PreflightFailed, match=ANOTHERS):
@@ -149,9 +149,7 @@ def test_one_that_comes_between_the_look_and_the_claim_of_another(
     assert starts.start("quick") == quick
 
 
-def test_one_that_was_killed_before_its_claim_loses_the_domain_or_goes_on(
-    starts: Starts, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_job_killed_before_its_claim_can_lose_the_domain(starts: Starts, monkeypatch: pytest.MonkeyPatch) -> None:
     with before_claiming(monkeypatch, kill), pytest.raises(Killed):
         starts.start("killed")
     killed = starts.record("killed")
@@ -162,7 +160,7 @@ def test_one_that_was_killed_before_its_claim_loses_the_domain_or_goes_on(
     assert starts.record("killed").identity == killed.identity
 
 
-def test_one_that_was_killed_behind_its_claim_goes_on_with_it(starts: Starts) -> None:
+def test_job_killed_after_its_claim_keeps_the_domain(starts: Starts) -> None:
     begun = starts.start("killed")
     path = starts.root / "killed" / RECORD
     content = json.loads(path.read_text(encoding="utf-8"))
@@ -187,7 +185,7 @@ def test_no_other_record_on_control_takes_the_domain(starts: Starts, broker: Loc
     starts.refused("other", holder)
 
 
-def test_one_whose_domain_was_taken_over_does_not_start(starts: Starts) -> None:
+def test_job_whose_domain_was_taken_over_does_not_start(starts: Starts) -> None:
     holder = starts.start("holder")
     starts.send(encode_claim(Claim(incarnation=3, owner="nobody")))
     assert starts.start("holder") == holder
@@ -196,7 +194,7 @@ def test_one_whose_domain_was_taken_over_does_not_start(starts: Starts) -> None:
         starts.start("holder")
 
 
-def test_topics_that_another_made_in_the_same_moment_will_do_where_they_are_alike(
+def test_concurrently_created_topics_are_accepted_only_if_they_match(
     starts: Starts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = TopicAdmin.create

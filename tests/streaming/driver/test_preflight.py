@@ -230,7 +230,7 @@ def test_a_topic_taken_out_of_the_settings_or_deleted() -> None:
 
 
 @pytest.mark.parametrize("again", [False, True])
-def test_a_topic_that_is_gone_is_let_go(again: bool) -> None:
+def test_deleted_topic_is_dropped_from_the_active_topics(again: bool) -> None:
     given, topics = settings(), {**own(settings()), **events()}
     del topics["a"]
     if again:
@@ -247,7 +247,7 @@ def test_a_topic_that_is_gone_is_let_go(again: bool) -> None:
     assert preflight.fit(given, facts) == (("a",) if again else (), {})
 
 
-def test_what_was_stamped_of_a_topic_that_is_gone_is_not_asked_for() -> None:
+def test_stamped_offsets_of_a_deleted_topic_are_not_checked() -> None:
     """Later batches omit the topic, so no planned batch reaches the offsets that its stamps have."""
     given, topics = settings(), {**own(settings(), latest=9), **events()}
     checkpoint = begun(given, planned_offsets=dict.fromkeys(SOURCES[1:], 7), next_offsets=dict.fromkeys(SOURCES[1:], 5))
@@ -277,7 +277,7 @@ def test_retention_passed_the_checkpoint() -> None:
 
 
 @pytest.mark.parametrize("name", ["a", "d.control"])
-def test_retention_is_borne_where_that_was_asked_for_but_not_that_of_control(name: str) -> None:
+def test_on_data_loss_record_tolerates_retention_except_on_control(name: str) -> None:
     given = settings(on_data_loss="record")
     topics = {**own(given), **events()}
     topics[name] = replace(topic(f"id-{name}", earliest=8, latest=10), configs=topics[name].configs)
@@ -285,7 +285,7 @@ def test_retention_is_borne_where_that_was_asked_for_but_not_that_of_control(nam
     assert ("offsets" in said) == (name == "d.control")
 
 
-def test_what_is_lost_goes_from_where_the_next_batch_begins() -> None:
+def test_lost_range_starts_at_the_offset_of_the_next_batch() -> None:
     """Only active topics count, and only losses that are not yet in the domain record."""
     given = settings()
     checkpoint = begun(given)
@@ -309,7 +309,7 @@ def test_what_is_lost_goes_from_where_the_next_batch_begins() -> None:
 
 
 @pytest.mark.parametrize("begins", [5, 6, 7])
-def test_a_planned_batch_that_takes_what_is_lost_is_planned_anew(begins: int) -> None:
+def test_planned_batch_with_lost_offsets_is_replanned_unless_partly_written(begins: int) -> None:
     given = settings()
     checkpoint = begun(given)
     assert checkpoint.record is not None
@@ -389,7 +389,7 @@ def recovered(given: Settings, batch: int, **more: object) -> CheckpointFacts:
     return replace(checkpoint, record=record)
 
 
-def test_a_recovered_checkpoint_begins_behind_what_is_stamped_and_no_earlier() -> None:
+def test_recovered_checkpoint_must_start_after_the_last_stamped_batch() -> None:
     given = settings()
     topics = {**own(given, latest=9), **events()}
     fresh = {"committed": -1, "planned": -1, "next_offsets": READ, "planned_offsets": READ, "planned_ms": 0}
@@ -419,9 +419,7 @@ COMMITTED: dict[str, object] = {**PLANNED, "planned": 2, "planned_offsets": READ
         (PLANNED, wrote(4, read=5, answered=(4, 6))),  # The batch has only control records.
     ],
 )
-def test_what_was_written_comes_from_the_batches_that_were_planned(
-    checkpoint: dict[str, object], written: OutputTail
-) -> None:
+def test_output_of_planned_batches_is_accepted(checkpoint: dict[str, object], written: OutputTail) -> None:
     given = settings()
     assert problems(given, {**own(given, latest=9), **events()}, begun(given, **checkpoint), written) == ""
 
@@ -441,7 +439,7 @@ def test_what_was_written_comes_from_the_batches_that_were_planned(
         (COMMITTED, OutputTail(answered=(3, 5))),  # The stamps have expired.
     ],
 )
-def test_a_checkpoint_that_is_behind_what_was_written(checkpoint: dict[str, object], written: OutputTail) -> None:
+def test_checkpoint_older_than_the_output_is_refused(checkpoint: dict[str, object], written: OutputTail) -> None:
     given = settings()
     said = problems(given, {**own(given, latest=9), **events()}, begun(given, **checkpoint), written)
     assert "1 problem" in said
@@ -449,7 +447,7 @@ def test_a_checkpoint_that_is_behind_what_was_written(checkpoint: dict[str, obje
 
 
 @pytest.mark.parametrize("written", [wrote(4, read=6), wrote(4, read=5, answered=(4, 5))])
-def test_a_checkpoint_that_would_run_a_batch_again_otherwise(written: OutputTail) -> None:
+def test_checkpoint_that_would_replay_a_batch_with_another_time_is_refused(written: OutputTail) -> None:
     """This happens with an old copy of the checkpoint that has been started once."""
     given = settings()
     checkpoint = begun(given, next_offsets=READ, planned_ms=2000)

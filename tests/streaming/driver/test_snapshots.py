@@ -94,7 +94,7 @@ def driver(broker: LocalBroker, unique_name: Callable[[str], str], tmp_path: Pat
     return Driver(broker, unique_name("snapshots"), tmp_path)
 
 
-def test_it_asks_a_minute_after_the_start_and_then_each_ten_where_there_was_a_batch(driver: Driver) -> None:
+def test_snapshot_is_requested_after_a_minute_and_then_every_ten_unless_idle(driver: Driver) -> None:
     driver.now_s += FIRST_S
     assert not driver.made.is_due, "there was no batch yet"
     driver.over(0)
@@ -118,7 +118,7 @@ def test_it_asks_a_minute_after_the_start_and_then_each_ten_where_there_was_a_ba
     assert driver.made.is_due, "an unanswered request is repeated"
 
 
-def test_the_mark_says_where_all_stands_and_what_is_older_is_removed(driver: Driver) -> None:
+def test_mark_records_all_offsets_and_older_snapshots_are_deleted(driver: Driver) -> None:
     writer.write(driver.settings, driver.names.stamps, b"before")
     for number in (0, 1):
         driver.over(number)
@@ -148,7 +148,7 @@ def test_the_mark_says_where_all_stands_and_what_is_older_is_removed(driver: Dri
         )
 
 
-def test_where_a_later_batch_is_planned_the_stamps_do_not_end_with_it(driver: Driver) -> None:
+def test_mark_has_no_stamps_ends_if_a_later_batch_is_planned(driver: Driver) -> None:
     driver.over(0)
     driver.see_to_it()
     driver.planned(0)
@@ -160,7 +160,7 @@ def test_where_a_later_batch_is_planned_the_stamps_do_not_end_with_it(driver: Dr
     assert mark.stamps_ends is None
 
 
-def test_a_log_that_spark_has_shortened_is_said_and_the_older_snapshot_stays(driver: Driver) -> None:
+def test_snapshot_is_skipped_if_spark_has_purged_its_offset_log_entry(driver: Driver) -> None:
     driver.part()
     driver.over(0)
     driver.see_to_it()
@@ -174,7 +174,9 @@ def test_a_log_that_spark_has_shortened_is_said_and_the_older_snapshot_stays(dri
     assert driver.made.is_due
 
 
-def test_who_may_not_delete_says_so_and_goes_on(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_delete_older_snapshots_is_logged_and_tolerated(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
     driver.over(0)
     driver.see_to_it()
     driver.planned(0)
@@ -190,7 +192,7 @@ def test_who_may_not_delete_says_so_and_goes_on(driver: Driver, monkeypatch: pyt
     assert len(driver.told()) == 1
 
 
-def test_a_broker_that_is_away_is_asked_again(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_is_retried_after_a_broker_outage(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     driver.over(0)
     driver.see_to_it()
     driver.planned(0)
@@ -218,7 +220,7 @@ def test_topics_are_trimmed_up_to_an_offset(driver: Driver, kafka_admin: KafkaAd
     assert driver.names.state in kafka_admin.list_topics()
 
 
-def test_where_it_may_not_write_it_says_so_and_asks_for_nothing(
+def test_unwritable_state_topic_is_logged_and_no_snapshot_is_requested(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the batch that writes the snapshot would never finish."""
@@ -294,14 +296,14 @@ def snapshot(driver: Driver) -> list[Any]:
     return logs
 
 
-def test_what_the_sequencer_is_given_is_enough_for_snapshots(restricted: tuple[Driver, Acls]) -> None:
+def test_sequencer_acls_are_sufficient_for_snapshots(restricted: tuple[Driver, Acls]) -> None:
     driver, _ = restricted
     assert snapshot(driver) == []
     assert len(driver.told()) == 1
     assert len(driver.state()) == 1, "the probe is removed"
 
 
-def test_who_may_not_write_state_by_acls_is_told_so_and_asks_for_nothing(restricted: tuple[Driver, Acls]) -> None:
+def test_denied_write_acl_on_state_is_logged_and_no_snapshot_is_requested(restricted: tuple[Driver, Acls]) -> None:
     driver, acls = restricted
     acls.deny(ACLOperation.WRITE, driver.names.state)
     (line,) = snapshot(driver)
@@ -310,7 +312,7 @@ def test_who_may_not_write_state_by_acls_is_told_so_and_asks_for_nothing(restric
     assert driver.asks() == []
 
 
-def test_who_may_not_delete_from_state_by_acls_is_told_so_and_the_snapshot_is_there(
+def test_denied_delete_acl_on_state_is_logged_and_the_snapshot_is_written(
     restricted: tuple[Driver, Acls],
 ) -> None:
     driver, acls = restricted
@@ -320,7 +322,7 @@ def test_who_may_not_delete_from_state_by_acls_is_told_so_and_the_snapshot_is_th
     assert len(driver.told()) == 1
 
 
-def test_who_may_not_read_state_by_acls_recovers_nothing_without_it(restricted: tuple[Driver, Acls]) -> None:
+def test_denied_read_acl_on_state_fails_recovery(restricted: tuple[Driver, Acls]) -> None:
     """Recovery must not treat a snapshot that it may not read as if it did not exist."""
     driver, acls = restricted
     assert snapshot(driver) == []

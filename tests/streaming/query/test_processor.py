@@ -311,7 +311,7 @@ def test_a_batch_that_was_written_and_not_committed_runs_again(reached: tuple[in
     assert contents(stopped.again(tails, events(3, first=3))) == stopped.records
 
 
-def test_a_claim_alone_behind_a_restart_is_no_batch_that_runs_again() -> None:
+def test_lone_claim_after_a_restart_is_not_treated_as_a_replayed_batch() -> None:
     """A sequencer that loses the race for the domain writes such a claim. It must not stop the winner's job."""
     handle = Handle()
     _, batches = contents(run(processor(handle), [frame(events(3), 1000)]))
@@ -333,7 +333,7 @@ def told(output: pd.DataFrame) -> tuple[list[State], pd.DataFrame]:
     return states, output[output.topic != "d.state"]
 
 
-def test_the_jobs_own_claim_has_the_state_told_behind_its_batch() -> None:
+def test_jobs_own_claim_writes_a_snapshot_after_its_batch() -> None:
     handle, twin = Handle(), Handle()
     claims = [
         Row(CONTROL, 0, at, 905, control=encode_claim(Claim(incarnation=1, owner=owner)))
@@ -473,7 +473,7 @@ def test_rows_that_bring_no_record_leave_the_state_as_it_is(monkeypatch: pytest.
     assert {part: bytes(value) for part, value in handle.parts.kept.items()} == kept
 
 
-def test_what_does_not_hold_of_the_engine_is_told_as_a_defect_and_what_others_assert_is_not(
+def test_only_engine_assertions_are_reported_as_defects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def fail(*_: object, **__: object) -> None:

@@ -84,7 +84,7 @@ def test_each_batch_comes_once_and_in_order() -> None:
     assert read(reader) == list(range(12 + KEPT_PROGRESS, 12 + 2 * KEPT_PROGRESS))
 
 
-def test_batches_of_some_seconds_are_all_seen_and_brought_over_once() -> None:
+def test_progress_backlog_is_read_completely_with_few_jvm_calls() -> None:
     """The driver reads no progress while it checks topics. Afterwards it must learn what each batch retired."""
     query = Query()
     reader = ProgressReader(cast(StreamingQuery, query), dict)

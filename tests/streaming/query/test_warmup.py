@@ -46,7 +46,9 @@ class SlowSpark:
 
 
 @pytest.mark.parametrize(("kept", "word"), [(True, warmup.STARTING), (False, warmup.COMPILING)])
-def test_compiling_is_said_where_it_is_done(kept: bool, word: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compilation_is_logged_only_if_the_kernel_is_not_cached(
+    kept: bool, word: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(wait_notice, "LONG_S", 0.01)
     monkeypatch.setattr(warmup, "is_kept", lambda: kept)
     with capture_logs() as logs:

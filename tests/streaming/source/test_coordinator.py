@@ -79,7 +79,7 @@ def test_batches_follow_each_other_and_their_cuts_are_public(
     }
 
 
-def test_a_restart_goes_on_where_batches_went(
+def test_restart_continues_after_the_last_batch(
     drive: Callable[..., Driver], new_topic: NewTopic, producer: KafkaProducer
 ) -> None:
     a = new_topic("a")
@@ -179,7 +179,7 @@ def test_a_topic_is_retired_with_the_key_of_the_start(
 
 
 @pytest.mark.parametrize("again", [False, True])
-def test_a_topic_that_is_deleted_is_told_before_anything_is_planned_where_that_is_asked_for(
+def test_deleted_topic_raises_before_planning_if_so_configured(
     drive: Callable[..., Driver],
     new_topic: NewTopic,
     producer: KafkaProducer,
@@ -206,7 +206,7 @@ def test_a_topic_that_is_deleted_is_told_before_anything_is_planned_where_that_i
 
 
 @pytest.mark.parametrize("again", [False, True])
-def test_a_topic_that_is_gone_is_left_out_and_told_and_what_comes_in_its_place_is_another(
+def test_deleted_topic_is_retired_and_its_replacement_is_a_new_topic(
     drive: Callable[..., Driver],
     new_topic: NewTopic,
     producer: KafkaProducer,
@@ -253,7 +253,7 @@ def test_a_topic_that_is_gone_is_left_out_and_told_and_what_comes_in_its_place_i
     assert driver.record.topic_ids[a] not in {source.topic_id for source in look.sources}
 
 
-def test_a_batch_that_was_planned_runs_without_what_is_gone(
+def test_planned_batch_runs_without_a_deleted_topic(
     drive: Callable[..., Driver], new_topic: NewTopic, producer: KafkaProducer, kafka_admin: KafkaAdminClient
 ) -> None:
     a, b = new_topic("a"), new_topic("b")
@@ -277,7 +277,7 @@ def test_a_batch_that_was_planned_runs_without_what_is_gone(
 
 
 @pytest.mark.parametrize("refilled", [0, 1, 9])
-def test_what_was_planned_of_a_topic_that_is_made_again_is_never_read_as_its_own(
+def test_planned_range_is_never_read_from_a_recreated_topic(
     drive: Callable[..., Driver],
     new_topic: NewTopic,
     producer: KafkaProducer,
@@ -305,7 +305,7 @@ def test_what_was_planned_of_a_topic_that_is_made_again_is_never_read_as_its_own
         list(task.read(plan, verify=present_ids))
 
 
-def test_records_that_were_removed_before_a_batch_had_them_are_told(
+def test_records_deleted_before_stamping_are_reported(
     drive: Callable[..., Driver], new_topic: NewTopic, producer: KafkaProducer, kafka_admin: KafkaAdminClient
 ) -> None:
     from kafka import TopicPartition
@@ -339,7 +339,7 @@ def lost_world(
     return end, source
 
 
-def test_a_batch_of_its_own_passes_over_what_is_lost_and_tells_control(
+def test_lost_offsets_are_skipped_in_a_separate_batch_with_a_control_request(
     drive: Callable[..., Driver], new_topic: NewTopic, producer: KafkaProducer, kafka_admin: KafkaAdminClient
 ) -> None:
     a, b = new_topic("a"), new_topic("b")
@@ -366,7 +366,7 @@ def test_a_batch_of_its_own_passes_over_what_is_lost_and_tells_control(
     assert again.ends == {0: (2,), 1: (7,), 2: (0,)}
 
 
-def test_what_a_batch_takes_of_it_is_not_read(
+def test_lost_offsets_within_a_batch_are_not_read(
     drive: Callable[..., Driver], new_topic: NewTopic, producer: KafkaProducer, kafka_admin: KafkaAdminClient
 ) -> None:
     a, b = new_topic("a"), new_topic("b")
@@ -378,7 +378,7 @@ def test_what_a_batch_takes_of_it_is_not_read(
     assert [part.slices[-1].end for plan in plans for part in plan.ranges] == [9, 1]
 
 
-def test_a_partition_that_begins_behind_what_is_lost_is_whole(
+def test_only_deletions_beyond_the_recorded_loss_are_reported(
     drive: Callable[..., Driver], new_topic: NewTopic, producer: KafkaProducer, kafka_admin: KafkaAdminClient
 ) -> None:
     """A partition that starts even later is rejected, because the driver has to record that loss first."""

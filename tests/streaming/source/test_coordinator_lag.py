@@ -120,7 +120,7 @@ def test_a_broker_that_lags_while_a_batch_is_planned(
 
 @pytest.mark.parametrize("ids", [{}, {"orders": FORMER}])
 @pytest.mark.parametrize("stops", [False, True])
-def test_brokers_that_all_tell_otherwise_for_a_while_are_believed(
+def test_topic_change_is_accepted_once_all_brokers_keep_reporting_it(
     cutter: SourceCoordinator, brokers: FakeBrokers, handover: SourceMailbox, ids: dict[str, UUID], stops: bool
 ) -> None:
     begin = cutter.beginning()

@@ -188,7 +188,7 @@ def test_the_same_log_of_sparks_gives_the_same_rows_from_a_cold_worker(
     assert all(warm)
 
 
-def test_a_recovered_checkpoints_first_batch_brings_its_seeds_and_nothing_else(
+def test_first_batch_after_recovery_carries_only_the_initial_states(
     drive: Callable[..., Driver], source: Callable[[Driver], Source], new_topic: NewTopic, producer: KafkaProducer
 ) -> None:
     a = new_topic("a")
@@ -246,7 +246,7 @@ def test_a_large_batch_is_read_where_it_is_stamped_or_by_several_tasks(
         assert rows is None
 
 
-def test_who_stamps_asks_for_topics_ids_behind_its_own_reading(
+def test_stamping_task_verifies_topic_ids_after_reading(
     drive: Callable[..., Driver], source: Callable[[Driver], Source], new_topic: NewTopic, producer: KafkaProducer
 ) -> None:
     a = new_topic("a")

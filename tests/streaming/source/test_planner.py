@@ -216,7 +216,7 @@ class Story:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 60), st.booleans(), st.booleans())
-def test_batches_are_what_counting_one_by_one_gives_and_looks_hold(
+def test_batches_match_the_reference_and_respect_sample_boundaries(
     seed: int, limit: int, remembers: bool, is_wild: bool
 ) -> None:
     """A slice is taken in running timestamp order, and no record is taken before one from an earlier sample."""
@@ -265,7 +265,7 @@ def test_what_is_left_of_a_slice_is_finished_before_the_next_slice_begins() -> N
     assert max(old) < min(new)
 
 
-def test_what_is_remembered_of_a_slice_that_has_grown_since_is_not_used() -> None:
+def test_cached_backlog_is_not_used_after_its_slice_has_grown() -> None:
     """This happens when the slice log starts again. The added records can be older than the end of the last batch."""
     log = SimLog(sources=[(0, 0), (0, 1)], records={(0, 0): [NOW_MS - 500 + o for o in range(100)], (0, 1): []})
     begin = BatchEnd(cut=0, order=-1, ends={0: (0, 0)})
@@ -284,7 +284,7 @@ def test_what_is_remembered_of_a_slice_that_has_grown_since_is_not_used() -> Non
 @pytest.mark.parametrize(
     ("is_begun_anew", "back_ms", "limit"), [(True, 0, 10), (False, 12, 20), (False, 12, 70), (False, 12, 80)]
 )
-def test_what_is_remembered_holds_only_behind_its_batch_and_by_its_clock(
+def test_cached_backlog_is_not_used_after_replanning_or_a_backward_clock_step(
     is_begun_anew: bool, back_ms: int, limit: int
 ) -> None:
     times = [NOW_MS - 500 + 5 * o for o in range(100)]

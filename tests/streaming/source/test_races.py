@@ -58,7 +58,7 @@ def test_a_range_is_read_again_from_before_what_was_read_ahead(
         assert [row.offset for row in rows_of(chunks(plan, reader))] == list(range(begin, end))
 
 
-def test_a_topic_that_is_made_again_is_told_though_its_records_are_all_aborted(
+def test_recreated_topic_is_detected_although_all_its_records_are_aborted(
     reader: RangeReader, broker: LocalBroker, new_topic: NewTopic, kafka_admin: KafkaAdminClient
 ) -> None:
     """The read then returns no records, and the old topic's records in that range would be silently missing."""

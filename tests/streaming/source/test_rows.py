@@ -35,20 +35,20 @@ def plans(draw: st.DrawFn) -> ReadPlan:
 
 
 @given(plans())
-def test_a_plan_comes_back_with_what_leads_to_kafka_which_is_not_in_the_row(plan: ReadPlan) -> None:
+def test_plan_round_trips_without_storing_kafka_credentials(plan: ReadPlan) -> None:
     data = encode_plan(plan)
     assert decode_plan(data, SETTINGS) == plan
     assert SECRET.encode() not in data
 
 
-def test_a_chunk_comes_back() -> None:
+def test_chunk_round_trips() -> None:
     chunk = chunk_of([Row("a", 0, 5, 1_000, "a", 7)])
     (found,) = chunks_of(encode(chunk), SETTINGS)
     assert encode(found) == encode(chunk)
 
 
 @given(st.integers(0, 2**20), st.binary(), st.binary())
-def test_a_seed_comes_back_and_nothing_else_is_one(shard: int, hot: bytes, cold: bytes) -> None:
+def test_initial_state_round_trips_and_other_rows_are_not_taken_for_one(shard: int, hot: bytes, cold: bytes) -> None:
     data = encode_seed(InitialState(shard, hot, cold))
     assert seed_in(data) == InitialState(shard, hot, cold)
     assert hot.startswith(data[:5]) or seed_in(hot) is None

@@ -35,7 +35,7 @@ def clean(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     return monkeypatch
 
 
-def test_a_local_session_leaves_them_out_and_says_so_once(clean: pytest.MonkeyPatch) -> None:
+def test_local_session_ignores_foreign_variables_and_logs_it_once(clean: pytest.MonkeyPatch) -> None:
     for name, value in FOREIGN.items():
         clean.setenv(name, value)
     with capture_logs() as logs:
@@ -60,7 +60,7 @@ def test_under_spark_submit_workers_are_of_the_drivers_python(clean: pytest.Monk
     assert os.environ["SPARK_HOME"] == "/given/by/spark-submit"
 
 
-def test_what_leads_to_our_own_is_no_news(clean: pytest.MonkeyPatch) -> None:
+def test_variables_that_match_our_installation_are_not_logged(clean: pytest.MonkeyPatch) -> None:
     clean.setenv("SPARK_HOME", str(spark_home()))
     clean.setenv("PYSPARK_PYTHON", sys.executable)
     clean.setenv("SPARK_LOCAL_IP", "127.0.0.1")
@@ -69,7 +69,7 @@ def test_what_leads_to_our_own_is_no_news(clean: pytest.MonkeyPatch) -> None:
     assert not logs
 
 
-def test_a_cluster_keeps_what_can_be(clean: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_cluster_mode_keeps_valid_variables(clean: pytest.MonkeyPatch, tmp_path: Path) -> None:
     given = {
         "SPARK_HOME": str(spark_home()),
         "SPARK_CONF_DIR": str(tmp_path),
@@ -97,7 +97,7 @@ def test_a_cluster_keeps_what_can_be(clean: pytest.MonkeyPatch, tmp_path: Path) 
         ("PYSPARK_PYTHON", "/bin/false", "of an unknown version"),
     ],
 )
-def test_on_a_cluster_what_cannot_be_is_named(
+def test_cluster_mode_refuses_an_invalid_variable_by_name(
     clean: pytest.MonkeyPatch, tmp_path: Path, name: str, value: str, says: str
 ) -> None:
     for folder, file in (("bin", "spark-submit"), ("jars", "spark-core_2.12-3.5.1.jar")):
@@ -155,7 +155,7 @@ def test_another_pyspark_on_the_path_is_named_before_anything_is_made(
 
 
 @pytest.mark.parametrize("name", ["sequence", "lineage"])
-def test_a_variable_that_cannot_be_is_named_before_anything_is_made(name: str, tmp_path: Path) -> None:
+def test_invalid_variable_is_reported_before_any_file_is_created(name: str, tmp_path: Path) -> None:
     master = ("--master", "spark://127.0.0.1:1")
     found = command(name, tmp_path / "new", *master, SPARK_HOME="/nonexistent")
     assert found.returncode == 1

@@ -46,7 +46,7 @@ DISMISSED = [*TRACE, "    ^^^^^^", "BrokenPipeError: [Errno 32] Broken pipe"]
     "others",
     [[], ["a"], ["a", "b"], [TRACE[0]], TRACE, [*TRACE, "ValueError: x"], [TRACE[0], "  File x", "KeyError: 1"]],
 )
-def test_the_daemons_last_words_alone_are_left_out(others: list[str]) -> None:
+def test_only_the_daemons_worker_exit_messages_are_filtered(others: list[str]) -> None:
     assert list(without_dismissals(others)) == others
     assert list(without_dismissals([*others, *DISMISSED])) == others
     assert list(without_dismissals([*DISMISSED, *others, *DISMISSED, "c"])) == [*others, "c"]

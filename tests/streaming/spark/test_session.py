@@ -136,7 +136,7 @@ def test_a_stop_ends_java_for_which_a_start_waits(java: subprocess.Popen[bytes])
     assert str(told.value.__cause__) == f"Java is gone: {-signal.SIGTERM}"
 
 
-def test_a_stop_that_comes_last_is_one_too(java: subprocess.Popen[bytes]) -> None:
+def test_stop_at_the_end_of_startup_is_not_missed(java: subprocess.Popen[bytes]) -> None:
     stopping = threading.Event()
     with pytest.raises(StartStopped), _interruptible(java, stopping):
         stopping.set()

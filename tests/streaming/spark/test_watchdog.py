@@ -46,28 +46,28 @@ def seen(bound_s: float, sights: list[JobObservation]) -> tuple[list[tuple[str, 
 STANDING = JobObservation(where="a task", mark=1, waits_for="Python worker 7 is stopped")
 
 
-def test_it_is_told_with_growing_pauses_and_ends_at_the_bound() -> None:
+def test_stall_is_logged_with_backoff_and_fails_at_the_timeout() -> None:
     said, ends = seen(100, [STANDING] * 102)
     assert said == [(STANDS, 10), (STANDS, 20), (STANDS, 40), (STANDS, 80)]
     assert ends == [100, 101]
 
 
-def test_with_a_short_bound_it_is_told_before_that() -> None:
+def test_stall_is_logged_before_a_short_timeout() -> None:
     assert seen(8, [STANDING] * 9) == ([(STANDS, 4)], [8])
 
 
-def test_one_that_heals_is_borne_and_told() -> None:
+def test_stall_that_resolves_is_logged_and_tolerated() -> None:
     moved = JobObservation(where="a task", mark=2, waits_for="")
     said, ends = seen(20, [STANDING] * 15 + [moved] + [STANDING] * 15)
     assert said == [(STANDS, 10), (GOES_ON, 15), (STANDS, 10)]
     assert not ends
 
 
-def test_what_has_nothing_to_do_stands_nowhere() -> None:
+def test_idle_job_is_not_stalled() -> None:
     assert seen(20, [REST] * 100) == ([], [])
 
 
-def test_a_time_in_which_nobody_looked_does_not_count() -> None:
+def test_long_gap_between_observations_does_not_count_as_a_stall() -> None:
     """The whole machine was suspended, including the job."""
     clock = Clock()
     with capture_logs():
@@ -83,12 +83,12 @@ def test_a_time_in_which_nobody_looked_does_not_count() -> None:
         assert standstill.see(STANDING) is not None
 
 
-def test_where_nobody_can_know_what_moves_it_is_told_and_goes_on() -> None:
+def test_stall_with_unobservable_progress_is_logged_but_never_fails() -> None:
     elsewhere = JobObservation(where="a task", mark=1, waits_for="nothing here moves", may_end=False)
     assert seen(20, [elsewhere] * 50) == ([(STANDS, 10), (STANDS, 20), (STANDS, 40)], [])
 
 
-def test_the_error_says_what_where_and_what_to_do() -> None:
+def test_stall_error_has_cause_location_and_remedy() -> None:
     clock = Clock()
     standstill = StallDetector(structlog.get_logger(), 8, clock)
     with capture_logs():
@@ -104,7 +104,7 @@ def test_the_error_says_what_where_and_what_to_do() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 40)), max_size=12), st.integers(5, 60))
-def test_it_ends_exactly_where_one_mark_lasts_for_the_bound(marks: list[tuple[int, int]], bound_s: int) -> None:
+def test_stall_fails_exactly_when_progress_stops_for_the_timeout(marks: list[tuple[int, int]], bound_s: int) -> None:
     """The reference compares each second with all earlier ones. Mark 0 means that the job is idle."""
     seconds = [mark for mark, lasts in marks for _ in range(lasts)]
     sights = [JobObservation(where="a task", mark=mark) if mark else REST for mark in seconds]
@@ -134,7 +134,7 @@ def test_it_ends_exactly_where_one_mark_lasts_for_the_bound(marks: list[tuple[in
         (Status(message="Initializing sources", is_active=True), "during query start-up"),
     ],
 )
-def test_where_a_batch_is(status: Status, where: str | None) -> None:
+def test_status_names_the_current_step_of_a_batch(status: Status, where: str | None) -> None:
     assert status.where == where
 
 
@@ -167,7 +167,7 @@ def speak(java: subprocess.Popen[str]) -> None:
     assert java.stdout.readline() == ".\n"
 
 
-def test_a_session_that_is_just_taken_down_says_nothing_of_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_is_empty_while_the_session_shuts_down(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another thread shuts down the session's parts one by one. The polling thread must survive that."""
     monkeypatch.setattr(SparkContext, "_active_spark_context", object())
     assert ask(cast(StreamingQuery, object())) == Status()
@@ -192,7 +192,7 @@ def _at(java: subprocess.Popen[str], pid: int) -> procfs.ProcessStatus:
     return next(one for one in procfs.below(java.pid) if one.pid == pid)
 
 
-def test_of_a_process_that_is_gone_nothing_is_told() -> None:
+def test_exited_process_has_empty_statistics() -> None:
     with subprocess.Popen([sys.executable, "-c", ""]) as gone:
         pass
     assert (procfs.below(gone.pid), procfs.is_stopped(gone.pid), procfs.cpu_ticks(gone.pid)) == ([], False, 0)
@@ -232,7 +232,7 @@ def watchdog_of(
 
 
 @pytest.mark.parametrize("works_here", [True, False])
-def test_a_job_that_works_in_this_process_moves_when_that_is_busy(
+def test_own_cpu_use_counts_as_progress_only_for_an_in_process_job(
     works_here: bool, family: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     speak(family)
@@ -250,7 +250,7 @@ def test_a_job_that_works_in_this_process_moves_when_that_is_busy(
     assert (watch.sight() != waits) == works_here
 
 
-def test_what_is_stopped_is_killed_then_java_then_the_job_is_given_up(
+def test_watchdog_kills_suspended_processes_then_the_jvm_then_abandons_the_job(
     family: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     speak(family)
@@ -292,9 +292,7 @@ def test_a_java_that_does_not_answer_is_named_and_killed_if_it_is_the_jobs_own(
     assert family.wait(30) == -signal.SIGKILL
 
 
-def test_a_worker_that_works_and_a_busy_java_move(
-    family: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_busy_worker_or_jvm_counts_as_progress(family: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch) -> None:
     speak(family)
     watch = watchdog_of(Job(), family, monkeypatch, owns_java=True)
     wait_until(lambda: watch.sight() == watch.sight(), "all wait")
@@ -309,7 +307,7 @@ def test_a_worker_that_works_and_a_busy_java_move(
         busy.kill()
 
 
-def test_an_outage_that_is_borne_and_a_job_at_rest_are_no_standstill(
+def test_job_that_is_deliberately_waiting_is_not_stalled(
     family: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = Job()

@@ -71,7 +71,7 @@ def test_the_trace_of_a_defect_of_ours_which_is_to_be_reported_is_logged_too() -
     assert logs == [{"event": "spark failed", "log_level": "error", "trace": ours}]
 
 
-def test_a_job_tells_an_assertion_of_ours_as_a_defect() -> None:
+def test_internal_assertion_is_reported_as_a_defect() -> None:
     ours: dict[str, Any] = {"__name__": "totalorder.told"}
     exec("def fail():\n    raise AssertionError('out of turn')", ours)
     with pytest.raises(AssertionError) as failed:
@@ -92,7 +92,7 @@ def test_a_java_without_memory_says_what_helps() -> None:
 
 
 @pytest.mark.parametrize("word", ["", "[CANNOT_LOAD_STATE_STORE.UNCATEGORIZED] ", "Incomplete log file "])
-def test_a_full_disk_is_told_before_what_it_leads_to(word: str, tmp_path: Path) -> None:
+def test_full_disk_is_reported_instead_of_the_errors_that_it_causes(word: str, tmp_path: Path) -> None:
     text = SPARK.format(f"{word}java.io.IOException: No space left on device")
     found = error_from(text, (str(tmp_path), "/no/such"))
     assert type(found) is Error
@@ -109,20 +109,20 @@ def test_a_state_that_cannot_be_written_is_not_a_damaged_one(tmp_path: Path, mon
     assert error_from(text, disks).what.startswith("Disk is full")
 
 
-def test_a_full_disk_may_be_told_by_the_trace_alone() -> None:
+def test_full_disk_is_detected_from_the_stack_trace_alone() -> None:
     failure = OfQuery("org.apache.spark.SparkException: x\nCaused by: java.io.IOException: No space left on device\n")
     assert error_from(words_of(failure)).what == "Disk is full: No space left on device"
 
 
 @pytest.mark.parametrize("name", ["Timeout", "Disconnect", "NotLeaderOrFollower", "NotEnoughReplicasAfterAppend"])
-def test_a_broker_that_is_away_or_elects_is_waited_for(name: str) -> None:
+def test_broker_outage_or_leader_election_is_transient(name: str) -> None:
     text = SPARK.format(f"org.apache.kafka.common.errors.{name}Exception: words")
     assert is_passing(text)
     assert not is_passing(f"{text} KAFKA_DATA_LOSS")
     assert not is_passing(f"{text} CANNOT_LOAD_STATE_STORE")
 
 
-def test_a_message_that_nobody_can_give_any_more() -> None:
+def test_exception_whose_str_fails_is_described_by_its_type() -> None:
     class OfJava(Exception):
         def __str__(self) -> str:
             raise ConnectionRefusedError
@@ -131,7 +131,7 @@ def test_a_message_that_nobody_can_give_any_more() -> None:
     assert text_of(ValueError("x")) == "x"
 
 
-def test_only_what_may_pass_is_tried_again() -> None:
+def test_only_known_errors_are_transient() -> None:
     assert is_passing(SPARK.format("org.apache.spark.SparkException: Python worker failed to connect back."))
     assert not is_passing(SPARK.format("something else"))
     assert not is_passing(SPARK.format(str(WorkerFailure(Error("Python worker failed to connect back")))))
@@ -158,14 +158,14 @@ READ = "\tat java.base/java.io.DataInputStream.readInt(DataInputStream.java:386)
         f"java.io.IOException: Broken pipe\n{RUNNER}",
     ],
 )
-def test_a_process_of_the_source_that_was_killed_is_borne(trace: str) -> None:
+def test_killed_source_process_is_a_transient_error(trace: str) -> None:
     text = words_of(OfQuery(trace))
     assert is_passing(text)
     assert error_from(text).what == "The source's Python process exited unexpectedly"
     assert not is_passing(f"{text} KAFKA_DATA_LOSS")
 
 
-def test_a_worker_that_was_killed_is_borne() -> None:
+def test_killed_worker_is_a_transient_error() -> None:
     text = SPARK.format("org.apache.spark.SparkException: Python worker exited unexpectedly (crashed)")
     assert is_passing(text)
     assert error_from(text).what == "A Spark Python worker exited unexpectedly"
@@ -182,7 +182,7 @@ def test_a_worker_that_was_killed_is_borne() -> None:
         f"org.apache.spark.api.python.PythonException: Traceback\njava.io.EOFException\n{RUNNER}",
     ],
 )
-def test_whatever_else_ends_a_source_is_not(trace: str) -> None:
+def test_other_source_failures_are_not_transient(trace: str) -> None:
     text = words_of(OfQuery(trace))
     assert text == SPARK.format("(no cause message)")
     assert not is_passing(text)

@@ -46,7 +46,7 @@ def test_begins_at_its_grant() -> None:
     ]
 
 
-def test_an_entry_that_is_passed_is_met() -> None:
+def test_entry_is_satisfied_by_a_greater_clock() -> None:
     """The test is `>=`, not `==`: b1 needs a >= 0 and arrives long after a has reached 1."""
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 3, 0, {"a": 0}))
@@ -67,7 +67,7 @@ def test_events_may_come_long_before_their_stamps() -> None:
     assert feed.delivered(feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 3, 0, {"a": 1}))) == [("a", 1), ("b", 1)]
 
 
-def test_no_stamp_passes_before_the_answers_of_its_batch_are_known() -> None:
+def test_stamps_wait_for_the_responses_of_their_batch() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0))
     assert feed.stamps(("a", 1, 2, 0, {}), control_g=3, g=3) == []
@@ -94,14 +94,14 @@ def test_changes_its_set_exactly_at_the_grant() -> None:
     ]
 
 
-def test_a_new_process_deposes_this_one() -> None:
+def test_grant_to_a_new_process_fences_this_one() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0))
     with pytest.raises(Fenced, match="generation 2"):
         feed.answer(grant(AB, former=AB, g=9, generation=2, nonce="other", clock={"a": 0, "b": 0}))
 
 
-def test_stops_behind_the_end_of_the_subscription() -> None:
+def test_delivery_stops_at_the_end_of_the_subscription() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0), ("a", 1))
     feed.answer(ended("unsubscribed", generation=2, g=3, clock={"a": 1, "b": 0}))
@@ -114,7 +114,7 @@ def test_stops_behind_the_end_of_the_subscription() -> None:
 ZERO, ONE = (next(c for c in "abcdefgh" if stamps_partition(c, 2) == number) for number in (0, 1))
 
 
-def test_a_lapse_is_healed_in_the_order_of_frontiers() -> None:
+def test_events_between_lease_expiry_and_a_new_grant_are_ordered_by_frontiers() -> None:
     """Between expiry and new grant, stamps may lack entries. The smallest g goes first once all before it is known."""
     both = (ZERO, ONE)
     feed = Feed(position=positioned(both, partitions=2), partitions=2)
@@ -126,7 +126,7 @@ def test_a_lapse_is_healed_in_the_order_of_frontiers() -> None:
     assert feed.delivered(effects) == [(ZERO, 1), (ONE, 1), (ZERO, 2)]
 
 
-def test_frontiers_are_those_of_the_set_in_force() -> None:
+def test_only_frontiers_of_the_current_topic_set_are_awaited() -> None:
     """The previous set's stamps are in a partition that is no longer read, so nothing may wait for it."""
     feed = Feed(position=positioned((ZERO,), partitions=2), partitions=2)
     feed.answer(grant((ONE,), former=(ZERO,), g=2, generation=2, clock={ZERO: 0, ONE: 0}, partitions=2))
@@ -136,7 +136,7 @@ def test_frontiers_are_those_of_the_set_in_force() -> None:
     assert feed.events((ONE, 0)) == [(ONE, 1)]
 
 
-def test_with_m_2_a_lapse_stops_the_subscriber_after_what_came_before_it() -> None:
+def test_with_m_2_lease_expiry_stops_the_subscriber_after_earlier_events() -> None:
     feed = Feed(position=positioned(AB, m=2), m=2)
     feed.answer(ended("expired", generation=1, g=3, clock={"a": 1, "b": 0}))
     feed.answer(grant(AB, g=6, generation=2, continuous=False, clock={"a": 1, "b": 1}, m=2))
@@ -256,7 +256,7 @@ def test_with_m_2_unrelated_topics_may_be_out_of_order_but_never_one_topic() -> 
 # --- losses -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_lost_event_is_told_in_its_place_with_what_reading_went_on_at() -> None:
+def test_lost_event_is_reported_in_order_with_the_next_available_offset() -> None:
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 3, 0, {"a": 1}), ("a", 2, 4, 1, {"b": 1}), ("a", 3, 5, 7, {}))
     feed.events(("a", 7), ("b", 0))
@@ -267,7 +267,7 @@ def test_a_lost_event_is_told_in_its_place_with_what_reading_went_on_at() -> Non
     assert [(each.g, getattr(each, "found", None)) for each in feed.all[4:]] == [(6, 12), (7, 12)]
 
 
-def test_a_lost_stamp_and_a_lost_batch_have_names() -> None:
+def test_missing_stamp_or_batch_is_reported() -> None:
     with pytest.raises(EventsLost, match="Stamps missing: numbers 1 to 2 of 'a' are missing before g 5"):
         Feed.granted(AB).stamps(("a", 3, 5, 0, {}))
     feed = Feed.granted(AB)
@@ -299,14 +299,14 @@ def test_repeated_records_change_nothing() -> None:
     assert feed.machine.buffered().repeated_batches == 1
 
 
-def test_what_is_older_than_the_grant_is_passed_over_and_what_is_newer_than_the_next_batch_is_missed() -> None:
+def test_batches_before_the_grant_are_skipped_and_a_gap_after_it_is_an_error() -> None:
     feed = Feed.granted(AB)
     assert feed.again(stamped([("a", 1, 1, 0, {})], partition=0, batch=1)) == []
     with pytest.raises(EventsLost, match="from batch 1 to 3"):
         feed.again(replace(stamped([], partition=0), batch=3, g=9).sealed())
 
 
-def test_a_repetition_does_not_move_the_place_to_go_on() -> None:
+def test_duplicate_batch_does_not_move_the_resume_offset() -> None:
     """The duplicate may end between the parts of the next batch, all of which a later process needs."""
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}))
@@ -318,7 +318,7 @@ def test_a_repetition_does_not_move_the_place_to_go_on() -> None:
     assert feed.machine.position().stamps[0] == before
 
 
-def test_a_deposed_jobs_batches_are_passed_over() -> None:
+def test_batches_of_a_replaced_job_are_skipped() -> None:
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}), incarnation=2)
     assert feed.again(replace(feed.last, incarnation=1, batch=9, g=99).sealed()) == []
@@ -329,7 +329,7 @@ def test_a_deposed_jobs_batches_are_passed_over() -> None:
 # --- memory -----------------------------------------------------------------------------------------------------------
 
 
-def test_pauses_what_is_too_much_and_resumes_when_half_is_gone() -> None:
+def test_full_buffers_pause_reading_until_half_empty() -> None:
     feed = Feed.granted(AB, max_buffered=2, max_waiting=2)
     assert event(feed.machine, "a", 0) == []
     assert event(feed.machine, "a", 1) == [PauseEvents(source=src("a"))]
@@ -446,7 +446,7 @@ def test_waits_with_a_new_event_partition_until_its_first_offset_is_certain() ->
     assert come(ZERO, 1) == [(ZERO, 1)]
 
 
-def test_an_event_partition_waits_for_no_stamps_behind_its_first_offset() -> None:
+def test_event_partition_does_not_wait_for_stamps_after_its_first_offset() -> None:
     """Its first stamps come from a partition that is ahead.
 
     The other stamps partition is paused until its rows are delivered, so nothing may wait for its next batch.

@@ -64,7 +64,7 @@ def test_a_stamps_partition_that_is_read_again_holds_no_position_back() -> None:
     assert (mark.offset, mark.batch) == (feed.offsets[-1] + 1, feed.last.batch)
 
 
-def test_a_stamps_partition_that_is_read_again_is_loaded_with_nothing() -> None:
+def test_reopened_stamps_partition_starts_with_an_empty_buffer() -> None:
     """Rows from before the stop must not count, or the partition would be paused and never resumed."""
     feed = Feed(position=positioned(BOTH, partitions=2), partitions=2, max_waiting=2)
     feed.answer(grant(BOTH, former=BOTH, g=2, generation=2, clock=dict.fromkeys(BOTH, 0), partitions=2))
@@ -102,7 +102,7 @@ def test_a_position_knows_where_the_stamps_of_a_coming_set_lie() -> None:
     )
 
 
-def test_a_change_that_lies_ahead_outlives_its_answer() -> None:
+def test_pending_change_survives_compaction_of_its_response() -> None:
     """Compaction keeps only an id's last response, so only the position records that c joined at g 4."""
     feed = Feed(position=positioned(AB))
     feed.answer(grant(("b", "c"), former=AB, g=4, generation=2, clock={"a": 1, "b": 0, "c": 0}))
@@ -113,7 +113,7 @@ def test_a_change_that_lies_ahead_outlives_its_answer() -> None:
     assert later.events(("a", 0), ("c", 0)) == [("a", 1), ("c", 1)]
 
 
-def test_what_waits_from_before_a_topic_joined_its_event_partition_is_kept() -> None:
+def test_pending_events_are_kept_when_a_topic_joins_their_partition() -> None:
     """With topics by key, the partition is reread for the joining topic, and the old topic's event comes earlier."""
     source, feed = src("k"), Feed()
     first = grant(("a",), g=1, clock={"a": 0}, next_offsets={source: 0})
@@ -132,7 +132,7 @@ def test_what_waits_from_before_a_topic_joined_its_event_partition_is_kept() -> 
     assert feed.names == [("a", 1), ("a", 2), ("b", 1)]
 
 
-def test_what_a_topic_had_before_it_joined_is_let_pass_though_it_is_read_behind_the_change() -> None:
+def test_events_from_before_a_topic_joined_are_dropped_even_if_read_after_the_change() -> None:
     """With topics by key, the partition is reread from an event of the old topic, which completes the change."""
     source, feed = src("k"), Feed()
     feed.answer(replace(grant(("a",), g=1, clock={"a": 0}, next_offsets={source: 0}), topic_by="key"))
@@ -149,7 +149,7 @@ def test_what_a_topic_had_before_it_joined_is_let_pass_though_it_is_read_behind_
     assert feed.machine.buffered().events == 0
 
 
-def test_what_joins_is_counted_from_the_change_on_also_where_order_is_by_pairs() -> None:
+def test_with_m_2_an_added_topic_counts_from_the_change() -> None:
     feed = Feed.granted(("a",), m=2)
     more = grant(AB, former=("a",), g=3, generation=2, clock={"a": 1, "b": 4}, next_offsets={src("b"): 4}, m=2)
     feed.answer(more)
@@ -157,7 +157,7 @@ def test_what_joins_is_counted_from_the_change_on_also_where_order_is_by_pairs()
     assert feed.events(("a", 0), ("b", 4)) == [("a", 1), ("b", 5)]
 
 
-def test_what_lies_behind_a_change_waits_for_it_also_where_order_is_by_pairs() -> None:
+def test_with_m_2_events_after_a_change_wait_for_it() -> None:
     """With m = 2 nothing else would hold the event back, because its entries are all satisfied."""
     feed = Feed.granted(AB, m=2)
     feed.answer(grant(AB, former=AB, g=3, generation=2, clock={"a": 1, "b": 0}, m=2))
@@ -166,7 +166,7 @@ def test_what_lies_behind_a_change_waits_for_it_also_where_order_is_by_pairs() -
     assert feed.events(("a", 0)) == [("a", 1), ("b", 1)]
 
 
-def test_what_waits_for_a_stamps_partition_goes_on_when_that_is_dropped() -> None:
+def test_event_stops_waiting_for_a_stamps_partition_that_is_dropped() -> None:
     """The next batch may be hours away, and nothing else would restart delivery."""
     feed = Feed(partitions=2)
     feed.answer(grant(BOTH, g=1, clock=dict.fromkeys(BOTH, 0), next_offsets={src(ZERO): 0}, partitions=2))

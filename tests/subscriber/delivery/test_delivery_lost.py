@@ -29,7 +29,7 @@ def told(feed: Feed) -> list[tuple[int, str]]:
     return [(each.g, "lost" if isinstance(each, DeliverLost) else str(each.topic)) for each in feed.all]
 
 
-def test_it_comes_behind_all_that_lies_before_it_and_before_all_behind_it() -> None:
+def test_loss_is_delivered_at_its_position_in_the_order() -> None:
     feed = Feed.granted(AB)
     feed.answer(skipped(4, 1, 9))
     feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 3, 0, {"a": 1}), ("b", 2, 5, 1, {}), ("a", 2, 6, 9, {"b": 2}), control_g=4)
@@ -44,7 +44,7 @@ def test_it_comes_behind_all_that_lies_before_it_and_before_all_behind_it() -> N
     assert [each.sequence for each in feed.all] == [1, 2, 3, 4, 5]
 
 
-def test_what_waited_behind_it_follows_at_once() -> None:
+def test_buffered_events_after_a_loss_are_delivered_at_once() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0), ("a", 9), ("b", 0), ("b", 1))
     feed.answer(skipped(4, 1, 9))
@@ -52,7 +52,7 @@ def test_what_waited_behind_it_follows_at_once() -> None:
     assert told(feed) == [(2, "a"), (3, "b"), (4, "lost"), (5, "b"), (6, "a")]
 
 
-def test_it_waits_for_the_stamps_of_all_partitions() -> None:
+def test_loss_waits_for_the_stamps_of_all_partitions() -> None:
     zero, one = (next(c for c in "abcdefgh" if stamps_partition(c, 2) == number) for number in (0, 1))
     feed = Feed(position=positioned((zero, one), partitions=2), partitions=2)
     feed.machine._live = True
@@ -63,7 +63,7 @@ def test_it_waits_for_the_stamps_of_all_partitions() -> None:
     assert told(feed) == [(3, "lost")]
 
 
-def test_who_does_not_hold_the_topic_is_told_nothing() -> None:
+def test_loss_in_an_unsubscribed_topic_is_not_delivered() -> None:
     feed = Feed.granted(AB)
     feed.answer(skipped(3, 0, 9, "c"))
     feed.stamps(("a", 1, 4, 0, {}), control_g=3)
@@ -72,7 +72,7 @@ def test_who_does_not_hold_the_topic_is_told_nothing() -> None:
 
 
 @pytest.mark.parametrize(("before", "holds"), [(True, True), (False, False)])
-def test_the_set_in_force_at_its_place_decides(before: bool, holds: bool) -> None:
+def test_topic_set_at_the_position_of_a_loss_decides_its_delivery(before: bool, holds: bool) -> None:
     """A change to only b comes either after or before the loss."""
     feed = Feed.granted(AB)
     change_g, loss_g = (4, 3) if before else (3, 4)
@@ -86,7 +86,7 @@ def test_the_set_in_force_at_its_place_decides(before: bool, holds: bool) -> Non
     assert told(feed) == [(2, "a")] + [(loss_g, "lost")] * holds + [(5, "b")]
 
 
-def test_what_lies_before_the_grant_is_not_told() -> None:
+def test_loss_before_the_grant_is_not_delivered() -> None:
     feed = Feed()
     feed.answer(skipped(1, 0, 9))
     feed.answer(grant(AB, g=2, clock={"a": 0, "b": 0}, next_offsets={A: 9, B: 0}))
@@ -95,7 +95,7 @@ def test_what_lies_before_the_grant_is_not_told() -> None:
     assert told(feed) == [(3, "a")]
 
 
-def test_one_of_which_compaction_has_left_a_late_copy_keeps_its_place() -> None:
+def test_loss_seen_only_as_a_stale_duplicate_keeps_its_position() -> None:
     feed = Feed.granted(AB)
     feed.answer(skipped(3, 0, 9))
     feed.answer(skipped(2, 0, 4, "b"))
@@ -103,7 +103,7 @@ def test_one_of_which_compaction_has_left_a_late_copy_keeps_its_place() -> None:
     assert told(feed) == [(2, "lost"), (3, "lost")]
 
 
-def test_one_that_comes_only_behind_its_batch_is_not_passed_over() -> None:
+def test_loss_that_arrives_after_its_batch_is_an_error() -> None:
     feed = Feed.granted(AB)
     feed.answer(skipped(3, 0, 9))
     feed.stamps(g=3, control_g=3)
@@ -111,7 +111,7 @@ def test_one_that_comes_only_behind_its_batch_is_not_passed_over() -> None:
         feed.answer(skipped(2, 0, 4, "b"))
 
 
-def test_a_repeated_answer_is_one() -> None:
+def test_duplicate_skip_response_delivers_one_loss() -> None:
     feed = Feed.granted(AB)
     feed.answer(skipped(3, 0, 9))
     feed.answer(skipped(3, 0, 9))
@@ -123,7 +123,7 @@ def test_a_repeated_answer_is_one() -> None:
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_what_was_read_before_it_was_gone_is_forgotten(first: bool) -> None:
+def test_fetched_events_in_a_skipped_range_are_dropped(first: bool) -> None:
     """The event has no stamp although stamps are complete past it. Dropping it frees buffer space."""
     feed = Feed.granted(AB, max_buffered=2)
     if first:
@@ -137,14 +137,14 @@ def test_what_was_read_before_it_was_gone_is_forgotten(first: bool) -> None:
     assert told(feed) == [(3, "lost"), (4, "a")]
 
 
-def test_who_stamps_what_was_called_lost_contradicts_itself() -> None:
+def test_stamp_in_a_skipped_range_is_a_contradiction() -> None:
     feed = Feed.granted(AB)
     feed.answer(skipped(3, 0, 9))
     with pytest.raises(Contradiction, match=r"a\[0\]@4 is stamped as g 4, but was already reported as lost"):
         feed.stamps(("a", 1, 4, 4, {}), control_g=3)
 
 
-def test_a_later_process_is_told_what_was_not_acknowledged_and_nothing_else() -> None:
+def test_next_process_gets_only_unacknowledged_losses_and_events() -> None:
     first = Feed.granted(AB)
     first.answer(skipped(3, 1, 9))
     first.stamps(("a", 1, 2, 0, {}), control_g=1)
@@ -164,7 +164,7 @@ def test_a_later_process_is_told_what_was_not_acknowledged_and_nothing_else() ->
         assert {each.tag for each in second.all if isinstance(each, DeliverLost)} <= {"redelivered"}
 
 
-def test_where_keys_name_topics_it_may_have_been_of_any() -> None:
+def test_with_topics_by_key_a_loss_has_no_topic() -> None:
     feed = Feed()
     feed.answer(replace(grant(AB, g=1, clock={"a": 0, "b": 0}), topic_by="key"))
     feed.answer(skipped(3, 0, 9, "all"))
@@ -174,7 +174,7 @@ def test_where_keys_name_topics_it_may_have_been_of_any() -> None:
     assert (loss.topic, loss.source) == (None, src("all"))
 
 
-def test_dropping_the_subscription_drops_it_too() -> None:
+def test_dropping_the_subscription_drops_pending_losses() -> None:
     feed = Feed.granted(AB)
     feed.answer(skipped(3, 0, 9))
     feed.machine.drop()
@@ -182,7 +182,7 @@ def test_dropping_the_subscription_drops_it_too() -> None:
     assert [each for each in feed.all if not isinstance(each, Deliver)] == []
 
 
-def test_where_frontiers_put_events_in_order_it_is_in_that_order_too() -> None:
+def test_loss_keeps_its_position_when_frontiers_decide_the_order() -> None:
     """The lease expired, and the id was granted again at g 6."""
     feed = Feed.granted(AB)
     feed.events(("b", 0), ("b", 1), ("a", 9))

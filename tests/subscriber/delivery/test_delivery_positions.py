@@ -38,14 +38,14 @@ def tags(effects: list[Effect]) -> list[str | None]:
     return [effect.tag for effect in plain(effects) if isinstance(effect, Deliver)]
 
 
-def test_all_that_was_promised_is_flagged_and_nothing_behind_it() -> None:
+def test_only_reserved_events_are_flagged_as_redelivered() -> None:
     feed = Feed(position=positioned(AB), delivered_through=3)
     feed.answer(grant(AB, former=AB, g=2, generation=2, clock={"a": 0, "b": 0}))
     feed.events(("a", 0), ("a", 1))
     assert tags(feed.stamps(("a", 1, 3, 0, {}), ("a", 2, 4, 1, {}), control_g=2)) == ["redelivered", None]
 
 
-def test_an_event_waits_for_one_before_it_in_its_partition_whose_stamp_is_still_to_come() -> None:
+def test_event_waits_for_the_stamp_of_an_earlier_event_in_its_partition() -> None:
     source, feed = src("k"), Feed(partitions=2)
     first = grant(BOTH, g=1, clock=NONE_YET, next_offsets={source: 0}, partitions=2)
     feed.answer(replace(first, topic_by="key"))
@@ -61,7 +61,7 @@ def test_an_event_waits_for_one_before_it_in_its_partition_whose_stamp_is_still_
     assert feed.delivered(feed.again(zero)) == [(ZERO, 1), (ONE, 1)]
 
 
-def test_behind_an_acknowledged_event_reading_goes_on() -> None:
+def test_position_resumes_after_the_acknowledged_event() -> None:
     """This holds even if another stamps partition has not reported the event partition's frontier."""
     feed = going_on()
     feed.stamps((ZERO, 1, 3, 0, {}), partition=0, g=3, control_g=2)
@@ -70,7 +70,7 @@ def test_behind_an_acknowledged_event_reading_goes_on() -> None:
     assert feed.machine.position().sources == {src(ZERO): 1, src(ONE): 0}
 
 
-def test_of_what_comes_in_one_block_any_part_may_be_acknowledged() -> None:
+def test_any_prefix_of_a_block_can_be_acknowledged() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0), ("a", 1), ("b", 0))
     assert len(feed.delivered(feed.stamps(("a", 1, 2, 0, {}), ("a", 2, 3, 1, {}), ("b", 1, 4, 0, {}), g=4))) == 3
@@ -83,7 +83,7 @@ def test_of_what_comes_in_one_block_any_part_may_be_acknowledged() -> None:
     assert places == [(2, {"a": 1, "b": 0}, [1, 0]), (3, {"a": 2, "b": 0}, [2, 0]), (4, {"a": 2, "b": 1}, [2, 1])]
 
 
-def test_what_one_stamps_partition_knows_is_not_known_of_all() -> None:
+def test_position_does_not_advance_on_one_stamps_partition_alone() -> None:
     """The other stamps partition may still stamp an earlier offset."""
     feed = going_on()
     feed.stamps(partition=0, g=9, control_g=2, next_offsets={src(ONE): 9})
@@ -92,7 +92,7 @@ def test_what_one_stamps_partition_knows_is_not_known_of_all() -> None:
     assert feed.machine.position().sources[src(ONE)] == 4
 
 
-def test_one_that_is_over_is_deposed_too() -> None:
+def test_process_whose_subscription_ended_is_still_fenced() -> None:
     """Its ready events must not be delivered once another process has started with them."""
     feed = Feed.granted(AB)
     feed.answer(ended("unsubscribed", generation=2, g=3, clock={"a": 0, "b": 0}))
@@ -102,20 +102,20 @@ def test_one_that_is_over_is_deposed_too() -> None:
 
 
 @pytest.mark.parametrize(("reason", "generation"), [("expired", 2), ("unsubscribed", 3)])
-def test_the_end_of_what_another_process_was_granted_deposes_too(reason: str, generation: int) -> None:
+def test_end_of_a_successors_subscription_fences_this_process(reason: str, generation: int) -> None:
     """Compaction may have left nothing else of that grant."""
     feed = Feed.granted(AB)
     with pytest.raises(Fenced, match=f"generation {generation}"):
         feed.answer(ended(reason, generation=generation, g=5, nonce="other", clock={"a": 0, "b": 0}))
 
 
-def test_who_only_ends_a_subscription_deposes_nobody() -> None:
+def test_external_unsubscribe_does_not_fence() -> None:
     feed = Feed.granted(AB)
     effects = feed.answer(ended("unsubscribed", generation=2, g=5, nonce="operator", clock={"a": 0, "b": 0}))
     assert Finished(g=5, reason="unsubscribed") in effects
 
 
-def test_a_topic_that_left_and_came_back_counts_from_where_it_came_back() -> None:
+def test_topic_that_is_added_again_counts_from_its_new_grant() -> None:
     """Both changes are known when its next stamp arrives. The stamps between them were for other subscribers."""
     feed = Feed(position=positioned(("a",)))
     feed.answer(grant(AB, former=("a",), g=5, generation=2, clock={"a": 1, "b": 3}))
@@ -126,7 +126,7 @@ def test_a_topic_that_left_and_came_back_counts_from_where_it_came_back() -> Non
     assert feed.events(("b", 5), ("a", 0)) == [("a", 1), ("b", 6)]
 
 
-def test_a_change_that_was_known_does_not_set_reading_back() -> None:
+def test_saved_pending_change_does_not_rewind_offsets() -> None:
     """A previous process had read further in the event partition than the change records."""
     change = grant(AB, former=AB, g=5, generation=2, clock={"a": 0, "b": 0}, next_offsets={src("a"): 3, src("b"): 0})
     feed = Feed(position=replace(positioned(AB), sources={src("a"): 40, src("b"): 0}, pending=(change,)))
@@ -137,7 +137,7 @@ def test_a_change_that_was_known_does_not_set_reading_back() -> None:
     assert position.sources == {src("a"): 40, src("b"): 0}
 
 
-def test_what_lies_behind_a_lapse_is_owed_to_the_process_that_heals_it() -> None:
+def test_events_after_lease_expiry_go_to_the_next_process() -> None:
     """The event shares its batch and its event partition with events from before the lease expiry."""
     feed = Feed.granted(AB)
     feed.answer(ended("expired", generation=1, g=3, clock={"a": 1, "b": 0}))
@@ -196,7 +196,7 @@ def test_only_changes_may_be_pending() -> None:
         decode_saved(json.dumps(record).encode())
 
 
-def test_what_entries_put_in_line_waits_for_frontiers_once_links_are_missing() -> None:
+def test_queued_event_waits_for_frontiers_after_a_missing_grant() -> None:
     """After a missing grant, entries may omit events that this subscriber needs."""
     feed = going_on()
     assert feed.stamps((ONE, 1, 5, 0, {}), partition=1, g=5, control_g=2) == [], "its event has not arrived"
@@ -207,7 +207,7 @@ def test_what_entries_put_in_line_waits_for_frontiers_once_links_are_missing() -
     assert feed.delivered(feed.stamps(partition=0, g=5, control_g=2)) == [(ONE, 1)]
 
 
-def test_what_lies_behind_a_change_counts_for_entries_behind_it_too() -> None:
+def test_event_after_a_change_satisfies_later_entries() -> None:
     """The row joins the line only after the change, because the change brings its own clock."""
     feed = going_on()
     feed.answer(grant(BOTH, former=BOTH, g=4, generation=3, clock={ZERO: 1, ONE: 0}, partitions=2))
@@ -219,7 +219,7 @@ def test_what_lies_behind_a_change_counts_for_entries_behind_it_too() -> None:
     assert feed.events((ONE, 0), (ZERO, 1)) == [(ONE, 1), (ZERO, 2)]
 
 
-def test_what_comes_before_something_that_was_delivered_contradicts_it() -> None:
+def test_stamp_that_precedes_a_delivered_event_is_a_contradiction() -> None:
     """An entry is missing here, so nothing showed that the other partition has an earlier event."""
     feed = going_on()
     feed.stamps((ONE, 1, 11, 0, {}), partition=1, g=11, control_g=2)
@@ -229,7 +229,7 @@ def test_what_comes_before_something_that_was_delivered_contradicts_it() -> None
         feed.stamps((ZERO, 1, 10, 0, {}), partition=0, g=11, control_g=2)
 
 
-def test_what_an_acknowledged_change_dropped_is_forgotten_though_a_later_one_brings_it_again() -> None:
+def test_position_omits_a_removed_topic_although_a_later_change_adds_it_again() -> None:
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}))
     assert feed.events(("a", 0)) == [("a", 1)]

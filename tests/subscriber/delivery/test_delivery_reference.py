@@ -113,7 +113,7 @@ class Logs:
 
 @settings(max_examples=150, deadline=None)
 @given(all_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
-def test_delivers_exactly_what_pi_says(items: list[Item], cuts: list[int], shards: int, seed: int) -> None:
+def test_deliveries_match_the_reference_order(items: list[Item], cuts: list[int], shards: int, seed: int) -> None:
     rng = random.Random(seed)
     logs = Logs(items, [min(cut, len(items)) for cut in cuts], shards=shards, m=1, ghosts=rng)
     machine = DeliveryMachine(id=ME, nonce="n", domain=DOMAIN, max_buffered=10**6)
@@ -148,7 +148,9 @@ def test_with_m_2_each_topic_is_whole_and_common_pairs_agree(
 
 @settings(max_examples=100, deadline=None)
 @given(all_histories, st.lists(st.integers(0, 40), max_size=5), st.data())
-def test_goes_on_from_any_acknowledged_place(items: list[Item], cuts: list[int], data: st.DataObject) -> None:
+def test_delivery_resumes_from_any_acknowledged_position(
+    items: list[Item], cuts: list[int], data: st.DataObject
+) -> None:
     """A second machine that starts from a position of the first delivers exactly the rest.
 
     The set changes either come from the position or are read again.

@@ -56,7 +56,7 @@ def handles(feed: Feed) -> list[object]:
     return [deliver.handle for deliver in feed.all if isinstance(deliver, Deliver)]
 
 
-def test_what_is_gone_and_owed_to_nobody_is_no_loss() -> None:
+def test_deleted_topic_without_pending_events_is_not_a_loss() -> None:
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}))
     feed.events(("a", 0))
@@ -67,7 +67,7 @@ def test_what_is_gone_and_owed_to_nobody_is_no_loss() -> None:
     assert feed.delivered(new_event(feed, 0)) == [("a", 2)]
 
 
-def test_what_was_read_before_it_was_gone_is_delivered_when_it_is_stamped() -> None:
+def test_events_fetched_before_topic_deletion_are_delivered_once_stamped() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0), ("a", 1))
     feed.machine.gone(OLD, GONE)
@@ -76,7 +76,7 @@ def test_what_was_read_before_it_was_gone_is_delivered_when_it_is_stamped() -> N
 
 
 @pytest.mark.parametrize("stamped_first", [True, False])
-def test_what_is_gone_and_owed_is_told_by_topic_and_id(stamped_first: bool) -> None:
+def test_loss_in_a_deleted_topic_names_the_topic_and_its_id(stamped_first: bool) -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0))
     told = (
@@ -95,7 +95,7 @@ def test_what_is_gone_and_owed_is_told_by_topic_and_id(stamped_first: bool) -> N
     assert re.match(told, not_skipped(loss, "").what)
 
 
-def test_what_is_gone_comes_as_lost_and_then_the_new_ones() -> None:
+def test_losses_of_a_deleted_topic_precede_events_of_its_replacement() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0))
     feed.machine.gone(OLD, GONE)
@@ -112,7 +112,7 @@ def test_what_is_gone_comes_as_lost_and_then_the_new_ones() -> None:
     ]
 
 
-def test_what_is_gone_before_its_first_offset_is_certain_is_told_once_it_is() -> None:
+def test_loss_in_a_deleted_topic_waits_until_its_first_offset_is_known() -> None:
     """The other partition's stamps arrive last, and the topic gets no further records."""
     both, source = (ZERO, ONE), src("k")
     feed = Feed(partitions=2)
@@ -126,7 +126,7 @@ def test_what_is_gone_before_its_first_offset_is_certain_is_told_once_it_is() ->
     assert [(said(deliver), deliver.topic, deliver.n) for deliver in feed.all] == [("lost", ZERO, 1)]
 
 
-def test_events_that_nobody_will_stamp_are_forgotten_when_all_stamps_before_are_known() -> None:
+def test_unstamped_events_of_a_retired_topic_are_dropped_once_stamps_are_complete() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0), ("a", 1), ("a", 2))
     assert feed.answer(retired(OLD, 3)) == []
@@ -141,7 +141,7 @@ def test_events_that_nobody_will_stamp_are_forgotten_when_all_stamps_before_are_
     assert handles(feed) == [("a", 0), ("new", 0)]
 
 
-def test_a_retired_topic_is_read_for_as_long_as_something_is_owed() -> None:
+def test_retired_topic_is_read_while_events_are_pending() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0))
     feed.answer(retired(OLD, 4))
@@ -190,7 +190,7 @@ def test_a_position_forgets_a_retired_topic_when_all_of_it_is_acknowledged() -> 
     assert feed.machine.position().sources == {src("b"): 0, NEW: 1}
 
 
-def test_a_later_process_goes_on_from_a_position_with_a_topic_that_is_gone() -> None:
+def test_next_process_resumes_from_a_position_with_a_deleted_topic() -> None:
     """The position has both topics of the same name. The old one has no pending event, or one."""
     for owed in (0, 1):
         position = replace(positioned(AB), sources={OLD: 1, NEW: 0, src("b"): 0}, clock={0: 1, 1: 0})
@@ -211,7 +211,7 @@ def test_a_later_process_goes_on_from_a_position_with_a_topic_that_is_gone() -> 
         assert feed.machine.position().sources == {NEW: 1, src("b"): 0}
 
 
-def test_who_stamps_an_event_of_a_former_topic_never_gets_one_of_the_present() -> None:
+def test_stamp_of_a_deleted_topic_never_matches_an_event_of_its_replacement() -> None:
     """The new topic's event arrives first, at the same offset, and must not be matched to the stamp."""
     feed = Feed.granted(AB)
     one_event(feed.machine, source=NEW, offset=0, topic="a", crc=0, handle="wrong")
@@ -242,7 +242,7 @@ def part_read(mark: int, steps: Sequence[dict[Source, int]], digests: dict[int, 
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_steps_add_up_to_the_frontier_that_each_batch_once_told_whole(seed: int) -> None:
+def test_offset_deltas_add_up_to_the_full_frontier(seed: int) -> None:
     """This also holds for a partition read from a later batch, which learns the skipped offsets from the other."""
     rng = random.Random(seed)
     steps, full = frontier_batches(rng)
@@ -271,7 +271,7 @@ def test_steps_add_up_to_the_frontier_that_each_batch_once_told_whole(seed: int)
             assert parts[1].frontier == whole
 
 
-def test_a_machine_learns_what_its_partition_skipped_from_the_other_one() -> None:
+def test_stamps_partition_learns_skipped_offsets_from_another_partition() -> None:
     """Otherwise the offset of an event partition that stays idle would fall out of retention."""
     zero, one = (next(c for c in "abcdefgh" if stamps_partition(c, 2) == number) for number in (0, 1))
     source = src("all")

@@ -63,7 +63,7 @@ BREAKS: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("named", BREAKS)
-def test_what_is_broken_is_named(named: str) -> None:
+def test_broken_invariant_is_named(named: str) -> None:
     feed = half_way()
     look(feed.machine)
     BREAKS[named](feed.machine)
@@ -86,7 +86,9 @@ FAULTS: list[tuple[type, str, str]] = [
 
 
 @pytest.mark.parametrize(("of", "method", "named"), FAULTS, ids=lambda value: getattr(value, "__name__", ""))
-def test_a_fault_of_the_product_is_seen(monkeypatch: pytest.MonkeyPatch, of: type, method: str, named: str) -> None:
+def test_injected_defect_breaks_an_invariant(
+    monkeypatch: pytest.MonkeyPatch, of: type, method: str, named: str
+) -> None:
     monkeypatch.setattr(of, method, nothing)
     with invariants.looking(1), pytest.raises(AssertionError, match=named):
         _deliver_all_and_change()

@@ -85,7 +85,7 @@ def test_a_batch_that_waits_for_answers_is_read_again_by_a_later_process(resumed
     )
 
 
-def test_where_reading_begins_again_nothing_is_known_of_what_lies_between(resumed: Log) -> None:
+def test_reopened_partition_does_not_check_digests_across_the_gap(resumed: Log) -> None:
     assert resumed.read(resumed.follow())
     assert resumed.part.release(1, partitions=4) is not None
     resumed.part.stop()

@@ -10,7 +10,7 @@ from totalorder.subscriber.delivery.pending import PendingOffsets
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_does_what_a_list_does(seed: int) -> None:
+def test_pending_offsets_match_a_reference_list(seed: int) -> None:
     """The run is long enough to grow the table many times, in any state of delivery and acknowledgement."""
     rng, owed = random.Random(seed), PendingOffsets()
     rows: list[tuple[int, int, int]] = []
@@ -44,7 +44,7 @@ def test_it_does_what_a_list_does(seed: int) -> None:
         assert all(owed.topic_of(row[0]) == row[1] for row in pending[:3])
 
 
-def test_offsets_and_g_that_do_not_rise_together_are_told() -> None:
+def test_rows_whose_offset_and_g_disagree_in_order_are_returned() -> None:
     owed = PendingOffsets()
     assert owed.add(np.array([[3, 7], [0, 0], [30, 70]])) is None
     wrong = owed.add(np.array([[5], [1], [80]]))
@@ -52,7 +52,7 @@ def test_offsets_and_g_that_do_not_rise_together_are_told() -> None:
     assert [column.tolist() for column in wrong] == [[5, 1, 80], [7, 0, 70]]
 
 
-def test_what_owes_nothing_keeps_no_room() -> None:
+def test_memory_is_freed_when_nothing_is_pending() -> None:
     """A subscriber may have thousands of partitions, each of which once had a backlog."""
     owed, count = PendingOffsets(), 100_000
     tracemalloc.start()

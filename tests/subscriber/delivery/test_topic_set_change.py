@@ -22,7 +22,7 @@ AB = {0: "a", 1: "b"}
         ({}, 2, "a", False, True),  # the previous set is empty, so there is nothing to order
     ],
 )
-def test_a_grant_is_exact_where_it_follows_the_set(
+def test_grant_is_exact_if_it_directly_follows_the_current_topic_set(
     topics: Mapping[int, str], generation: int, clock: str, continuous: bool, exact: bool
 ) -> None:
     answer = grant(["a"], g=9, generation=generation, clock=dict.fromkeys(clock, 3), continuous=continuous)
@@ -43,7 +43,7 @@ def test_a_grant_is_exact_where_it_follows_the_set(
         ("unsubscribed", 2, "abc", True),  # c is not in the set and is ignored
     ],
 )
-def test_an_end_is_exact_where_it_follows_the_set(
+def test_subscription_end_is_exact_if_it_directly_follows_the_current_topic_set(
     reason: str, generation: int, clock: Sequence[str], exact: bool
 ) -> None:
     answer = ended(reason, generation=generation, g=9, clock=dict.fromkeys(clock, 3))

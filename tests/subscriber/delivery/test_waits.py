@@ -9,7 +9,7 @@ from totalorder.subscriber.delivery.waits import Wait
 AB = ("a", "b")
 
 
-def test_before_its_grant_it_waits_for_that_and_behind_it_for_nothing() -> None:
+def test_machine_waits_for_its_grant_and_then_for_nothing() -> None:
     feed = Feed()
     assert feed.machine.waits() == [Wait(kind="grant")]
     feed.answer(grant(AB, g=1, clock={"a": 0, "b": 0}, next_offsets={src("a"): 0, src("b"): 0}))
@@ -25,7 +25,7 @@ def test_an_event_without_a_stamp_waits_for_stamps_in_each_partition() -> None:
     ]
 
 
-def test_a_stamp_without_its_event_waits_for_that() -> None:
+def test_stamp_waits_for_its_event() -> None:
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}), ("b", 1, 3, 0, {"a": 1}))
     feed.events(("b", 0))
@@ -49,27 +49,27 @@ def test_stamps_that_come_in_one_partition_wait_for_those_of_the_other() -> None
     assert [(wait.kind, wait.stamps_partition) for wait in feed.machine.waits()] == [("answers", 1)]
 
 
-def test_stamps_behind_an_answer_that_has_not_come_wait_for_that() -> None:
+def test_stamps_wait_for_a_missing_response() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0))
     feed.stamps(("a", 1, 8, 0, {}), control_g=7)
     assert [wait.kind for wait in feed.machine.waits()] == ["answers"]
 
 
-def test_a_change_that_lies_ahead_waits_for_the_order_through_it() -> None:
+def test_pending_change_waits_for_stamps_up_to_its_position() -> None:
     feed = Feed.granted(AB)
     feed.answer(grant(AB[:1], g=5, clock={"a": 2, "b": 0}, former=AB, generation=2, next_offsets={src("a"): 2}))
     assert feed.machine.waits() == [Wait(kind="stamps", stamps_partition=0, g=5)]
 
 
-def test_an_end_waits_for_nothing() -> None:
+def test_dropped_subscription_waits_for_nothing() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0))
     feed.machine.drop()
     assert feed.machine.waits() == []
 
 
-def test_what_comes_twice_is_counted_and_dropped() -> None:
+def test_duplicate_records_are_counted_and_dropped() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0), ("a", 1), ("a", 1), ("a", 0))
     assert feed.machine.repeated_records == 2

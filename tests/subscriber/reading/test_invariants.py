@@ -56,7 +56,7 @@ BREAKS: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("named", BREAKS)
-def test_what_is_broken_is_named(named: str) -> None:
+def test_broken_invariant_is_named(named: str) -> None:
     machine = half_way()
     look(machine)
     BREAKS[named](machine)
@@ -65,7 +65,7 @@ def test_what_is_broken_is_named(named: str) -> None:
     assert named in str(failed.value)
 
 
-def test_an_event_that_is_not_let_go_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leaked_event_breaks_an_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sources, "_discard_unchosen", lambda *_: None)
     machine = half_way()
     machine.events(event_block(src("a"), [2], [], [0], ["not stamped"]))
@@ -74,7 +74,7 @@ def test_an_event_that_is_not_let_go_is_seen(monkeypatch: pytest.MonkeyPatch) ->
         machine.stamped(second)
 
 
-def test_what_waits_is_let_go_at_the_end() -> None:
+def test_buffered_events_are_released_at_the_end() -> None:
     machine = half_way()
     machine.events(event_block(src("a"), [2], [], [0], ["beyond"]))
     machine.end_here()

@@ -97,7 +97,7 @@ def test_a_batch_waits_for_all_partitions_and_for_the_answers_through_its_end() 
     assert re.match(said, not_skipped(loss, "").what)
 
 
-def test_a_loss_is_told_between_what_lies_around_it() -> None:
+def test_loss_is_delivered_at_its_position_in_the_order() -> None:
     feed = Feed()
     feed.machine.answer(skipped("a", 2, 4, 6))
     feed.machine.answer(skipped("a", 2, 4, 6))
@@ -108,7 +108,7 @@ def test_a_loss_is_told_between_what_lies_around_it() -> None:
     assert feed.handed == ["a3", 2, "b0", "a6"]
 
 
-def test_a_loss_that_comes_only_behind_its_batch_is_not_passed_over() -> None:
+def test_loss_that_arrives_after_its_batch_is_a_contradiction() -> None:
     feed = Feed()
     feed.machine.answer(skipped("a", 2, 4, 6))
     for partition in range(2):
@@ -118,7 +118,7 @@ def test_a_loss_that_comes_only_behind_its_batch_is_not_passed_over() -> None:
         feed.machine.answer(skipped("b", 1, 0, 3))
 
 
-def test_events_that_come_before_their_stamps_wait_and_others_are_let_go() -> None:
+def test_events_wait_for_their_stamps_and_unstamped_ones_are_dropped() -> None:
     feed = Feed()
     for partition in range(2):
         feed.stamps(1, partition, *([("a", 1, 1, 3)] if not partition else []), g=1, ends={src("a"): 4})
@@ -156,7 +156,7 @@ def test_a_retired_topic_is_read_no_longer_once_all_of_it_is_delivered() -> None
     assert feed.machine.held == (0, 0)
 
 
-def test_what_the_search_missed_is_found_from_the_beginning_on_and_else_it_is_lost() -> None:
+def test_batches_that_the_search_missed_are_reread_from_the_log_start_or_lost() -> None:
     marks = {number: StampsMark(offset=7, batch=1) for number in range(2)}
     feed = Feed(marks=marks)
     assert feed.stamps(3, 0, g=9) == [RereadStamps(partition=0)]
@@ -185,7 +185,7 @@ def test_stamps_that_contradict_each_other_reach_nobody(second: list[Row], why: 
         feed.stamps(1, 1, *second, g=3)
 
 
-def test_what_has_passed_is_not_stamped_again() -> None:
+def test_stamp_for_an_offset_of_an_earlier_batch_is_a_contradiction() -> None:
     feed = Feed()
     for partition in range(2):
         feed.stamps(1, partition, *([("a", 1, 1, 3)] if not partition else []), g=1)
@@ -194,7 +194,7 @@ def test_what_has_passed_is_not_stamped_again() -> None:
         feed.stamps(2, 0, ("a", 2, 2, 5), g=2, ends={src("a"): 20})
 
 
-def test_partitions_that_tell_of_another_end_of_a_batch_contradict() -> None:
+def test_partitions_that_disagree_on_a_batch_end_are_a_contradiction() -> None:
     feed = Feed()
     feed.stamps(1, 0, ("a", 1, 1, 0), g=3)
     with pytest.raises(Contradiction, match="batch 1 ends at g 3 in the first, batch 1 at g 4"):

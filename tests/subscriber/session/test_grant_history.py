@@ -34,7 +34,7 @@ def history(*answers: Answer) -> GrantHistory:
     return made
 
 
-def test_a_machine_hears_of_its_id_of_what_nobody_is_owed_and_of_the_last_answer() -> None:
+def test_history_keeps_own_responses_losses_and_the_last_response() -> None:
     """The last response shows how far grants reach, whichever id it is for."""
     kept: list[Answer] = [granted(2), RETIRED, SKIPPED, over(6, "expired")]
     assert history(of_another(1), *kept, of_another(7)).answers == [*kept, of_another(7)]
@@ -54,14 +54,14 @@ def test_a_machine_hears_of_its_id_of_what_nobody_is_owed_and_of_the_last_answer
         ([of_another(2)], None),
     ],
 )
-def test_who_starts_owes_what_was_granted_first_since_the_last_end_by_request(
+def test_unsaved_grant_is_the_first_since_the_last_unsubscribe(
     answers: Sequence[Answer], owed_from: int | None
 ) -> None:
     found = history(*answers, granted(9, nonce="me", generation=3)).never_saved()
     assert (found.g if found is not None else None) == owed_from
 
 
-def test_what_the_process_was_granted_itself_is_no_debt() -> None:
+def test_own_grants_do_not_count_as_unsaved() -> None:
     assert history(granted(2, nonce="me"), granted(4, nonce="me", generation=2)).never_saved() is None
 
 
@@ -77,11 +77,11 @@ def test_what_the_process_was_granted_itself_is_no_debt() -> None:
         ([granted(2, "a"), of_another(3)], "a"),
     ],
 )
-def test_an_id_holds_what_was_granted_last_until_it_is_unsubscribed(answers: Sequence[Answer], held: str) -> None:
+def test_id_holds_its_last_granted_topics_until_it_unsubscribes(answers: Sequence[Answer], held: str) -> None:
     assert history(*answers).held() == tuple(held)
 
 
-def test_who_begins_at_another_place_hears_of_no_former_subscription() -> None:
+def test_new_start_position_omits_responses_of_former_subscriptions() -> None:
     mine = granted(7, nonce="me", generation=2)
     found = history(granted(2), RETIRED, SKIPPED, over(5, "expired"), mine, granted(8, nonce="newer", generation=3))
     assert found.without_former(mine) == [RETIRED, SKIPPED, mine, granted(8, nonce="newer", generation=3)]

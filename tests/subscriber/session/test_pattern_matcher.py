@@ -67,7 +67,7 @@ def wanted(made: PatternMatcher, held: Collection[str] = (), pattern: str = "a.*
     return made.wanted(TopicFilter(pattern=pattern), held)
 
 
-def test_it_holds_what_the_domain_reads_and_fits_as_a_whole() -> None:
+def test_pattern_selects_domain_topics_by_full_match() -> None:
     assert wanted(following()) == ("a1", "a2")
     assert wanted(following(), pattern="a1|b") == ("a1",)
 
@@ -76,7 +76,7 @@ def test_the_domain_s_own_topics_are_no_event_topics() -> None:
     assert wanted(following([*NAMES, "d.control"]), pattern=".*") == NAMES
 
 
-def test_what_comes_later_joins_and_tells_that_it_came() -> None:
+def test_new_topic_is_added_and_flags_a_change() -> None:
     made = following()
     made.moved = False
     made.take([cut_record(NAMES, number=2)])
@@ -86,13 +86,13 @@ def test_what_comes_later_joins_and_tells_that_it_came() -> None:
     assert wanted(made) == ("a1", "a2", "a3")
 
 
-def test_a_late_cut_that_lacks_topics_takes_none_away() -> None:
+def test_stale_cut_removes_no_topics() -> None:
     made = following()
     made.take([cut_record(["a1"], number=2)])
     assert wanted(made) == ("a1", "a2")
 
 
-def test_a_cut_that_names_no_topics_says_nothing() -> None:
+def test_topics_are_unknown_until_a_key_cut() -> None:
     made = PatternMatcher("d")
     made.take([cut_record(NAMES, number=5, is_key=False)])
     assert not made.knows
@@ -100,19 +100,19 @@ def test_a_cut_that_names_no_topics_says_nothing() -> None:
     assert made.knows
 
 
-def test_what_is_held_stays_though_no_cut_names_it_but_only_if_it_fits() -> None:
+def test_subscribed_topic_missing_from_cuts_stays_only_if_it_matches() -> None:
     assert wanted(following(), ["a9", "b9"]) == ("a1", "a2", "a9")
 
 
 @pytest.mark.parametrize("first", ["the answer", "the cut"])
-def test_a_retired_topic_leaves_also_where_a_late_cut_names_it(first: str) -> None:
+def test_retired_topic_is_removed_even_if_a_stale_cut_lists_it(first: str) -> None:
     made = following(["a2"]) if first == "the answer" else following()
     made.note(retired("a1"))
     made.take([cut_record(NAMES, number=2)])
     assert wanted(made, ["a1", "a2"]) == ("a2",)
 
 
-def test_a_topic_that_is_made_anew_is_another() -> None:
+def test_recreated_topic_matches_again() -> None:
     made = following()
     made.note(retired("a1"))
     made.take([cut_record(["a1/2", "a2"], number=2)])
@@ -127,19 +127,19 @@ def test_a_subscription_whose_last_topic_was_retired_goes_on() -> None:
     assert wanted(made, ["a1"]) == ("a1",)
 
 
-def test_a_pattern_that_nothing_fits_is_refused() -> None:
+def test_pattern_without_matches_is_refused() -> None:
     with pytest.raises(SettingsError, match="No topic matches the pattern 'x' among those that domain 'd'"):
         wanted(following(), pattern="x")
 
 
-def test_a_pattern_that_too_much_fits_is_refused() -> None:
+def test_pattern_with_too_many_matches_is_refused() -> None:
     most = [f"a{number}" for number in range(1_000)]
     assert len(wanted(following(most))) == 1_000
     with pytest.raises(SettingsError, match="1001 topics of domain 'd' match the pattern"):
         wanted(following([*most, "a"]))
 
 
-def test_topics_that_keys_name_are_refused() -> None:
+def test_topics_by_key_are_refused() -> None:
     made = following()
     made.note(grant(["a1"]))
     made.check_by_topic()
@@ -148,12 +148,12 @@ def test_topics_that_keys_name_are_refused() -> None:
         made.check_by_topic()
 
 
-def test_another_domain_s_cut_is_no_cut() -> None:
+def test_cut_of_another_domain_is_refused() -> None:
     with pytest.raises(WireError, match="cut 1 of e"):
         following().take([cut_record(NAMES, domain="e")])
 
 
-def test_a_word_on_what_a_topic_had_before_it_joined(caplog: pytest.LogCaptureFixture) -> None:
+def test_topic_that_joins_with_earlier_events_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     made = following()
     made.log_joined(grant(["a1"], n=5))
     made.log_joined(grant(["a1", "a2"], ["a1"]))

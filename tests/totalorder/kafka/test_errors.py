@@ -20,7 +20,7 @@ def test_what_is_retriable_is_an_outage(kind: type[KafkaError]) -> None:
     assert "refused" not in str(caught.value)
 
 
-def test_one_that_stands_still_did_not_answer_and_one_that_elects_cannot_yet() -> None:
+def test_timeout_and_leader_election_have_different_messages() -> None:
     with pytest.raises(BrokerUnavailable, match=r"did not answer in time .*after 15000 ms"), kafka_errors("h:1"):
         raise kafka.RequestTimedOutError("Request timed out after 15000 ms")
     says = r"returned a transient error \(LeaderNotAvailableError: describing topic a"
@@ -28,14 +28,14 @@ def test_one_that_stands_still_did_not_answer_and_one_that_elects_cannot_yet() -
         raise_for_code(5, "describing topic a")
 
 
-def test_a_controller_that_nobody_knows_is_an_outage_and_another_fault_of_python_is_not() -> None:
+def test_unknown_controller_is_an_outage_and_other_runtime_errors_are_not() -> None:
     with pytest.raises(BrokerUnavailable), kafka_errors("h:1"):
         raise RuntimeError("Failed to find active controller id!")
     with pytest.raises(RuntimeError, match="else"), kafka_errors("h:1"):
         raise RuntimeError("something else")
 
 
-def test_a_refusal_stays_one() -> None:
+def test_authorization_failure_is_not_an_outage() -> None:
     says = "refused: TopicAuthorizationFailedError: describing topic a"
     with pytest.raises(Error, match=says) as caught, kafka_errors("h:1"):
         raise_for_code(29, "describing topic a")

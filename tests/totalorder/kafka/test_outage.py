@@ -18,7 +18,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return made
 
 
-def test_silence_counts_from_the_first_question_in_vain_and_ends_at_the_time_set(clock: Clock) -> None:
+def test_outage_timeout_counts_from_the_first_failed_request(clock: Clock) -> None:
     outage = OutageTimer("b:1", 60.0)
     clock.now += 300  # The application does not poll, so no request is sent.
     begun = clock.now
@@ -34,7 +34,7 @@ def test_silence_counts_from_the_first_question_in_vain_and_ends_at_the_time_set
         outage.raise_if_over()
 
 
-def test_a_question_that_took_longer_than_silence_is_borne_is_not_waited_for(
+def test_request_that_outlasts_the_outage_timeout_fails_without_a_retry_warning(
     clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     outage = OutageTimer("b:1", 60.0)
@@ -47,7 +47,7 @@ def test_a_question_that_took_longer_than_silence_is_borne_is_not_waited_for(
     assert "retrying for 60 s" in caplog.text
 
 
-def test_an_answer_ends_it(clock: Clock) -> None:
+def test_response_resets_the_outage_timer(clock: Clock) -> None:
     outage = OutageTimer("b:1", 10.0)
     outage.missed(clock.now, None)
     clock.now += 9
@@ -58,7 +58,7 @@ def test_an_answer_ends_it(clock: Clock) -> None:
     assert outage.left_s == 6
 
 
-def test_it_is_over_only_for_who_has_just_asked(clock: Clock) -> None:
+def test_outage_timeout_raises_only_after_a_recent_request(clock: Clock) -> None:
     outage = OutageTimer("b:1", 60.0)
     asked, clock.now = clock.now, clock.now + 52
     outage.missed(asked, None)
@@ -70,7 +70,7 @@ def test_it_is_over_only_for_who_has_just_asked(clock: Clock) -> None:
         outage.missed(clock.now, None)
 
 
-def test_of_the_time_in_which_nobody_asked_a_little_counts(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+def test_idle_time_adds_little_to_an_outage(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     """Rare requests may hit two outages that are hours apart. A lasting outage must still time out."""
     outage = OutageTimer("b:1", 60.0)
     outage.missed(clock.now, None)
@@ -90,7 +90,7 @@ def test_of_the_time_in_which_nobody_asked_a_little_counts(clock: Clock, caplog:
             clock.now += 3600
 
 
-def test_it_says_what_no_broker_does(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+def test_outage_error_names_the_failed_operation(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     outage = OutageTimer("b:1", 10.0, TAKES)
     outage.missed(clock.now, None)
     clock.now += 4
@@ -109,9 +109,7 @@ def test_it_says_what_no_broker_does(clock: Clock, caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.parametrize(("bearable_s", "after_s"), [(60.0, 5.0), (2.0, 0.5)])
-def test_the_broker_is_asked_when_nothing_was_heard_for_a_while(
-    clock: Clock, bearable_s: float, after_s: float
-) -> None:
+def test_broker_is_probed_after_a_period_without_responses(clock: Clock, bearable_s: float, after_s: float) -> None:
     outage = OutageTimer("b:1", bearable_s)
     clock.now += after_s
     assert not outage.wants_question

@@ -17,7 +17,7 @@ from totalorder.streaming.runner import Sequencer
 NO_WORKER = "org.apache.spark.SparkException: Python worker failed to connect back."
 
 
-def test_it_is_over_by_time_and_begins_anew_after_a_success() -> None:
+def test_deadline_expires_by_time_and_resets_after_a_success() -> None:
     patience = RetryDeadline(10)
     assert [patience.bears(at) for at in (100, 101, 110, 110.5)] == [True, True, True, False]
     assert (patience.lasts_s, patience.left_s) == (10.5, -0.5)
@@ -27,7 +27,7 @@ def test_it_is_over_by_time_and_begins_anew_after_a_success() -> None:
     assert patience.lasts_s == 0
 
 
-def test_failures_far_apart_are_two_faults_where_it_is_said_so() -> None:
+def test_failures_far_apart_reset_the_deadline_if_so_configured() -> None:
     for apart_s, borne_both in ((10, True), (30, False)):
         patience = RetryDeadline(10, apart_s=apart_s)
         assert [patience.bears(at) for at in (0, 21)] == [True, borne_both]
@@ -37,7 +37,7 @@ def unavailable() -> None:
     raise BrokerUnavailable("the broker at h:1 is stalled")
 
 
-def test_an_outage_has_a_line_at_its_begin_and_its_end_and_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outage_is_logged_at_its_start_and_end_and_has_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     with capture_logs() as logs:
         watch = BrokerMonitor(structlog.get_logger())
         assert not watch.is_away
@@ -56,7 +56,7 @@ def test_an_outage_has_a_line_at_its_begin_and_its_end_and_a_bound(monkeypatch: 
         watch.answers(unavailable)
 
 
-def test_a_question_is_asked_again_until_its_time_is_over_or_a_stop_is_asked_for() -> None:
+def test_request_is_retried_until_the_timeout_or_a_stop() -> None:
     asked: list[int] = []
 
     def third() -> str:

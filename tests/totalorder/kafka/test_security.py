@@ -36,7 +36,7 @@ def tls(secure: SecureBroker) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("make", MADE)
-def test_what_fits_connects(secure: SecureBroker, make: Any) -> None:
+def test_valid_security_settings_connect(secure: SecureBroker, make: Any) -> None:
     make(secure.login, login()).close()
     make(secure.tls, {"security.protocol": "SSL"} | tls(secure)).close()
     make(secure.both, login(protocol="sasl_ssl") | tls(secure)).close()
@@ -52,7 +52,7 @@ def refusal(servers: str, settings: dict[str, str], make: Any = kafka_clients.co
 
 
 @pytest.mark.parametrize("make", MADE)
-def test_a_wrong_password_is_told_at_once(secure: SecureBroker, make: Any) -> None:
+def test_wrong_password_is_reported_at_once(secure: SecureBroker, make: Any) -> None:
     for servers, settings in (
         (secure.login, login("wrong")),
         (secure.both, login("wrong", "SASL_SSL") | tls(secure)),
@@ -62,15 +62,13 @@ def test_a_wrong_password_is_told_at_once(secure: SecureBroker, make: Any) -> No
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_a_subscriber_is_told_of_its_wrong_password(secure: SecureBroker, client: Client) -> None:
+def test_subscriber_reports_a_wrong_password(secure: SecureBroker, client: Client) -> None:
     with pytest.raises(SettingsError, match="refused the login: Authentication failed"):
         Subscriber(["orders"], id="s", domain="d", bootstrap_servers=secure.login, kafka=login("wrong"), client=client)
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_a_subscribers_transport_reads_writes_and_asks_behind_tls_and_a_login(
-    secure: SecureBroker, client: Client
-) -> None:
+def test_transport_works_with_tls_and_a_login(secure: SecureBroker, client: Client) -> None:
     with kafka_clients.admin(secure.bootstrap_servers) as admin:
         admin.create_topics({client: {"num_partitions": 1}})
         admin.wait_for_topics([client])

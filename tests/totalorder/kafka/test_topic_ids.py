@@ -50,7 +50,7 @@ def test_nothing_is_read_before_its_id_is_known() -> None:
     assert asked.by_id.due == set()
 
 
-def test_what_waits_is_asked_for_however_often_others_are(asked: Asked) -> None:
+def test_pending_topic_id_check_is_not_starved_by_other_topics(asked: Asked) -> None:
     """Continuous id checks for other topics must not postpone the check for a waiting topic."""
     asked.by_id.read(OTHER, 0)
     for _ in range(2):
@@ -78,7 +78,7 @@ def test_a_topic_that_one_broker_does_not_know_is_read_on_when_another_one_does(
         assert asked.reader.is_paused(PLACE)
 
 
-def test_what_is_missed_for_long_is_gone_and_told_once(asked: Asked) -> None:
+def test_long_missing_topic_is_reported_as_deleted_once(asked: Asked) -> None:
     asked.by_id.read(OTHER, 0)
     assert asked.told(b="1") == []
     assert asked.told(CERTAIN_S - 0.1, b="1") == []
@@ -118,7 +118,7 @@ def test_a_former_topic_that_is_asked_for_later_does_not_take_the_place_of_the_p
     assert asked.told(CERTAIN_S, a="2") == []
 
 
-def test_who_reads_no_longer_is_told_of_no_loss(asked: Asked) -> None:
+def test_stopped_partition_is_not_reported_as_deleted(asked: Asked) -> None:
     asked.told()
     asked.by_id.stop(OLD)
     assert asked.told(CERTAIN_S) == []

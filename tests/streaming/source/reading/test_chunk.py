@@ -54,13 +54,13 @@ def assert_equal(one: Chunk, other: Chunk) -> None:
 
 
 @given(made())
-def test_what_was_packed_comes_back(chunk: Chunk) -> None:
+def test_chunk_round_trips(chunk: Chunk) -> None:
     assert_equal(chunk, decode(encode(chunk)))
     assert encode(decode(encode(chunk))) == encode(chunk)
 
 
 @given(made(), st.data())
-def test_damage_is_told_or_harmless(chunk: Chunk, data: st.DataObject) -> None:
+def test_damaged_chunk_is_refused_or_decodes_to_a_valid_one(chunk: Chunk, data: st.DataObject) -> None:
     """Decoding damaged bytes must either return a well-formed chunk or raise StateError."""
     packed = bytearray(encode(chunk))
     for _ in range(data.draw(st.integers(1, 3))):
@@ -122,13 +122,13 @@ def small() -> Chunk:
         ({"control": {0: bytes(1_000_002)}}, "invalid control record size 1000002"),
     ],
 )
-def test_what_makes_no_sense_is_refused(change: dict[str, Any], reason: str) -> None:
+def test_inconsistent_chunk_is_refused(change: dict[str, Any], reason: str) -> None:
     assert_equal(small(), decode(encode(small())))
     with pytest.raises(StateError, match=reason):
         decode(encode(replace(small(), **change)))
 
 
-def test_what_is_none_is_refused() -> None:
+def test_bytes_that_are_not_a_chunk_are_refused() -> None:
     packed = encode(small())
     version = struct.pack("<4sH", b"TOCH", 2) + packed[6:]
     for data in (b"", b"TOCH", b"XXXX" + packed[4:], version, packed[:-1], packed + b"x"):

@@ -12,15 +12,15 @@ def said(*errors: tuple[int, str]) -> str:
     return trouble.said()
 
 
-def test_nothing_was_said() -> None:
+def test_message_is_empty_without_client_errors() -> None:
     assert said() == ""
 
 
-def test_the_last_word_is_told() -> None:
+def test_last_client_error_is_reported() -> None:
     assert said((KafkaError._TRANSPORT, "refused"), (KafkaError._SSL, "bad certificate")).endswith(": bad certificate")
 
 
-def test_that_all_are_down_is_told_only_where_no_reason_is_known() -> None:
+def test_all_brokers_down_is_reported_only_without_a_more_specific_error() -> None:
     down = (KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
     assert said(down).endswith("last client error: 1/1 brokers are down")
     assert said((KafkaError._SSL, "bad certificate"), down).endswith("last client error: bad certificate")

@@ -15,7 +15,7 @@ from totalorder.streaming.source.reading.topic_ids import present_ids
 NewTopic = Callable[..., str]
 
 
-def test_what_is_small() -> None:
+def test_small_plans_are_limited_by_event_and_control_counts() -> None:
     def small(events: int, controls: int) -> bool:
         ranges = [whole("a", 0, 7, 7 + events), whole("d.control", 0, 2, 2 + controls)]
         return is_small(plan_of("x", ranges, control="d.control"))
@@ -26,7 +26,7 @@ def test_what_is_small() -> None:
     assert not small(0, MAX_CONTROLS + 1)
 
 
-def test_what_is_not_small_is_left_to_workers() -> None:
+def test_large_plan_is_not_prefetched() -> None:
     ahead, plan = Prefetcher(), plan_of("127.0.0.1:1", [whole("a", 0, 0, MAX_EVENTS + 1)])
     ahead.begin(plan)
     assert ahead.chunks(plan) is None

@@ -63,7 +63,7 @@ def value(chance: random.Random) -> bytes | None:
     return chance.choice([None, b"", chance.randbytes(chance.randint(1, 400))])
 
 
-def test_the_world_has_what_is_to_be_read(written: World) -> None:
+def test_fixture_has_records_and_offset_gaps(written: World) -> None:
     assert len(written.ends) == 2 * PARTITIONS
     for place, end in written.ends.items():
         assert len(written.records[place]) > 100

@@ -76,7 +76,9 @@ def test_a_range_of_markers_ends_at_once(world: World, reader: RangeReader, new_
         assert rows_of(chunks(plan, reader)) == world.expected(plan)
 
 
-def test_an_open_transaction_behind_the_range(world: World, reader: RangeReader, new_topic: NewTopic) -> None:
+def test_open_transaction_after_the_range_does_not_block_reading(
+    world: World, reader: RangeReader, new_topic: NewTopic
+) -> None:
     topic = new_topic("open")
     world.write("none", rows(topic, 4), outcome="commit")
     settings = {"bootstrap.servers": world.servers, "transactional.id": f"open-{topic}"}
@@ -206,7 +208,7 @@ def test_control_records_bring_their_values(
     assert (event.control, event.name) == (None, "me" if topic_by == "key" else "")
 
 
-def test_what_was_removed_is_told(
+def test_deleted_records_are_reported(
     world: World, reader: RangeReader, new_topic: NewTopic, kafka_admin: KafkaAdminClient
 ) -> None:
     topic = new_topic("short", partitions=2)
@@ -244,7 +246,7 @@ def test_a_large_range_comes_in_several_chunks(world: World, reader: RangeReader
     assert rows_of(found) == world.expected(plan)
 
 
-def test_a_backlog_is_read_ahead_and_what_is_not_asked_for_is_let_go(
+def test_backlog_is_prefetched_and_unused_prefetches_are_dropped(
     world: World, broker: LocalBroker, new_topic: NewTopic
 ) -> None:
     topic, other, step = new_topic("backlog", partitions=2), new_topic("other"), 2_000
@@ -277,7 +279,7 @@ def test_a_backlog_is_read_ahead_and_what_is_not_asked_for_is_let_go(
     reader.close()
 
 
-def test_what_is_kept_is_bounded(
+def test_prefetch_buffer_is_bounded(
     world: World, broker: LocalBroker, new_topic: NewTopic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One partition has a backlog. The plan needs one record from the other, and that record arrives late."""
@@ -332,7 +334,7 @@ def test_topics_and_partitions_that_come_later(
     assert rows_of(chunks(plan, reader)) == later.expected(plan)
 
 
-def test_settings_that_cannot_be(kind: Kind, broker: LocalBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_settings_are_refused(kind: Kind, broker: LocalBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "is_fast", lambda: kind is NativeRangeReader)
     plan = plan_of(broker.bootstrap_servers, [], kafka={"fetch.min.bytes": "many"})
     with pytest.raises(SettingsError, match=r"librdkafka rejected its settings: .*fetch\.min\.bytes"):
@@ -385,7 +387,9 @@ def test_a_broker_that_restarts_amid_a_read(kind: Kind, own_broker: LocalBroker,
 
 
 @pytest.mark.long
-def test_a_silent_broker_is_told_of_and_forgiven(kind: Kind, own_broker: LocalBroker, unique_name: Any) -> None:
+def test_unreachable_broker_raises_and_reading_works_after_it_returns(
+    kind: Kind, own_broker: LocalBroker, unique_name: Any
+) -> None:
     topic = unique_name("silent")
     create(own_broker, topic)
     world = World(own_broker.bootstrap_servers)

@@ -83,7 +83,7 @@ def readers(broker: LocalBroker) -> Iterator[list[NativeRangeReader]]:
 
 @pytest.mark.long
 @pytest.mark.broker
-def test_each_batch_brings_what_came_whoever_read_the_one_before(live: Live, readers: list[NativeRangeReader]) -> None:
+def test_batch_is_complete_whichever_reader_read_the_previous_one(live: Live, readers: list[NativeRangeReader]) -> None:
     """As with Spark's workers, one reader gets most batches and finds that another has advanced its partitions."""
     for _ in range(60):
         plan = live.plan(60)
@@ -124,9 +124,7 @@ def test_a_partition_that_was_paused_is_read_from_anywhere(live: Live, readers: 
 
 
 @pytest.mark.broker
-def test_what_no_plan_had_for_long_is_let_go_and_read_again_when_it_is_wanted(
-    live: Live, readers: list[NativeRangeReader]
-) -> None:
+def test_long_unused_partition_is_released_and_reopened_on_demand(live: Live, readers: list[NativeRangeReader]) -> None:
     """Topics are created and deleted throughout a worker's life."""
     world, reader, (gone, kept) = live.world, readers[0], (live.places[0], live.places[-1])
 
@@ -149,7 +147,7 @@ def test_what_no_plan_had_for_long_is_let_go_and_read_again_when_it_is_wanted(
     assert reader._client._topics.keys() == {gone[0], kept[0]}
 
 
-def test_of_each_broker_one_partition_is_started_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resuming_restarts_one_partition_per_broker(monkeypatch: pytest.MonkeyPatch) -> None:
     """librdkafka has one fetcher thread per broker, which sleeps until it is woken."""
     reader = NativeRangeReader({"bootstrap.servers": "127.0.0.1:1", "log_level": "0"})
     calls: list[tuple[str, object]] = []

@@ -40,7 +40,7 @@ def ids_of(admin: KafkaAdminClient, topic: str) -> str:
 
 
 @pytest.mark.parametrize("again", [False, True])
-def test_a_topic_that_is_deleted_while_it_is_read_is_told_long_before_silence_is_over(
+def test_topic_deleted_during_a_read_is_reported_before_the_timeout(
     world: World, reader: RangeReader, new_topic: NewTopic, kafka_admin: KafkaAdminClient, again: bool
 ) -> None:
     """A recreated topic is empty, so the broker reports the planned offsets as out of range."""
@@ -69,7 +69,9 @@ def test_a_topic_that_is_deleted_while_it_is_read_is_told_long_before_silence_is
     assert chunks(kept, reader, present_ids) == []
 
 
-def test_what_one_answer_says_is_asked_again(world: World, reader: RangeReader, new_topic: NewTopic) -> None:
+def test_topic_missing_from_one_response_is_checked_again(
+    world: World, reader: RangeReader, new_topic: NewTopic
+) -> None:
     """A lagging broker that does not know the topic alternates with one that does. Then the record arrives."""
     topic = new_topic("lags")
     plan = plan_of(world.servers, [whole(topic, 0, 0, 1)], silence_s=LONG_S)
@@ -86,7 +88,7 @@ def test_what_one_answer_says_is_asked_again(world: World, reader: RangeReader, 
     assert asked == 4
 
 
-def test_brokers_that_do_not_answer_are_silent_as_long_as_the_plan_bears(
+def test_unresponsive_brokers_are_tolerated_until_the_read_timeout(
     world: World, reader: RangeReader, new_topic: NewTopic
 ) -> None:
     topic = new_topic("away")
@@ -104,7 +106,7 @@ def test_brokers_that_do_not_answer_are_silent_as_long_as_the_plan_bears(
 
 
 @pytest.mark.parametrize(("count", "silence_s"), [(1, 0.7), (5, 1.5)])
-def test_what_comes_while_it_is_asked_is_taken(
+def test_records_that_arrive_during_a_topic_check_are_read(
     world: World, reader: RangeReader, new_topic: NewTopic, count: int, silence_s: float
 ) -> None:
     """This holds even if one check, or several successful ones together, took longer than the read timeout."""

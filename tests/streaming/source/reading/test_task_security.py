@@ -64,7 +64,9 @@ def read(kind: Callable[[dict[str, str]], RangeReader], servers: str, kafka: dic
         reader.close()
 
 
-def test_what_fits_reads(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:
+def test_reading_works_with_valid_security_settings(
+    kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker
+) -> None:
     pem = str(secure.certificate)
     trusted = [
         {"ssl.truststore.location": pem},
@@ -83,7 +85,9 @@ def test_what_fits_reads(kind: Callable[[dict[str, str]], RangeReader], secure: 
 
 
 @pytest.mark.long
-def test_scram_reads_looks_and_writes(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:
+def test_scram_works_for_reading_sampling_and_writing(
+    kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker
+) -> None:
     """The sampler's requests use kafka-python, and everything else uses librdkafka."""
     secure.add_scram_user("bob", "s3cret word")
     given = scram("s3cret word")
@@ -108,7 +112,9 @@ def test_a_key_store_is_read(kind: Callable[[dict[str, str]], RangeReader], secu
         read(kind, secure.tls, settings | {"ssl.keystore.password": "wrong"}, LONG_S)
 
 
-def test_a_wrong_password_is_told_at_once(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:
+def test_wrong_password_is_reported_at_once(
+    kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker
+) -> None:
     with pytest.raises(SettingsError, match=r"refused the login: .*Invalid username or password"):
         read(kind, secure.login, login(quoted="wrong"), LONG_S)
 

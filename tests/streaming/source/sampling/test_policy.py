@@ -69,7 +69,7 @@ def test_partitions_go_to_their_leaders() -> None:
 
 
 @given(SEEDS)
-def test_each_place_is_asked_of_one_broker_at_most(seed: int) -> None:
+def test_each_partition_is_requested_from_at_most_one_broker(seed: int) -> None:
     chance = random.Random(seed)
     topics = {
         f"t{number}": TopicMetadata(
@@ -93,7 +93,7 @@ def test_each_place_is_asked_of_one_broker_at_most(seed: int) -> None:
 # --- complete samples -------------------------------------------------------------------------------------------------
 
 
-def test_a_look_where_nothing_moved_has_the_same_ends() -> None:
+def test_unchanged_sample_reuses_the_end_offsets_array() -> None:
     ends = Ends(patience_s=PATIENCE_S)
     ends.watch(sources(2))
     places, answer = np.array([0, 1]), told([5, 6])
@@ -113,7 +113,7 @@ def test_a_look_where_nothing_moved_has_the_same_ends() -> None:
         seen[0][0] = 1
 
 
-def test_known_ends_and_those_of_sources_that_stay_are_kept() -> None:
+def test_changing_the_sources_keeps_known_end_offsets() -> None:
     ends = Ends(patience_s=0.0)
     one, two, three = sources(3)
     ends.watch([one, two], [4, -1])
@@ -132,7 +132,7 @@ def test_known_ends_and_those_of_sources_that_stay_are_kept() -> None:
     assert look.sources == (three, two, one)
 
 
-def test_a_broker_that_was_silent_is_given_a_moment_until_it_is_known_to_be_quick() -> None:
+def test_unresponsive_broker_gets_a_short_wait_until_it_responds_quickly_again() -> None:
     ends = Ends(patience_s=PATIENCE_S)
     ends.watch(sources(2))
     places = np.array([1])
@@ -152,7 +152,7 @@ def test_a_broker_that_was_silent_is_given_a_moment_until_it_is_known_to_be_quic
     assert ends.waits_until_s(places, PATIENCE_S / 2) == 12.0 + PATIENCE_S
 
 
-def test_places_that_are_gone_hold_nothing_back() -> None:
+def test_deleted_partitions_do_not_delay_a_sample() -> None:
     ends = Ends(patience_s=PATIENCE_S)
     ends.watch(sources(2))
     ends.confirm([1], 0.0)
@@ -163,7 +163,7 @@ def test_places_that_are_gone_hold_nothing_back() -> None:
     assert looked(ends, 1.0 + PATIENCE_S / 2, ([0], told([3]))) is None
 
 
-def test_an_end_that_falls_is_an_error_only_when_it_stays_so_and_the_id_too() -> None:
+def test_lower_end_offset_is_an_error_only_if_it_persists_with_the_same_topic_id() -> None:
     ends = Ends(patience_s=PATIENCE_S)
     ends.watch(sources(1))
     assert looked(ends, 1.0, ([0], told([5]))) is not None
@@ -178,7 +178,7 @@ def test_an_end_that_falls_is_an_error_only_when_it_stays_so_and_the_id_too() ->
         ends.confirm([], 10.0 + FALL_S)
 
 
-def test_what_former_leaders_say_and_errors_are_no_fall() -> None:
+def test_stale_leader_responses_and_errors_do_not_count_as_truncation() -> None:
     ends = Ends(patience_s=PATIENCE_S)
     ends.watch(sources(2))
     assert looked(ends, 1.0, ([0, 1], told([5, 5], epochs=[7, 7]))) is not None
@@ -193,7 +193,7 @@ def test_what_former_leaders_say_and_errors_are_no_fall() -> None:
     assert look is None  # A response without an epoch has not lowered the known epoch.
 
 
-def test_what_does_not_pass_is_an_error() -> None:
+def test_only_permanent_error_codes_raise() -> None:
     ends = Ends(patience_s=PATIENCE_S)
     ends.watch(sources(2))
     for code in (3, 5, 6, 74, 78):
@@ -203,7 +203,7 @@ def test_what_does_not_pass_is_an_error() -> None:
 
 
 @given(SEEDS)
-def test_looks_are_those_of_a_dumb_twin(seed: int) -> None:
+def test_samples_match_the_reference(seed: int) -> None:
     """Runs attempts with responses, errors, falling offsets, stale leaders and timeouts against a simple model."""
     chance = random.Random(seed)
     count = chance.randrange(1, 7)
@@ -337,7 +337,7 @@ def test_a_validation_that_fails_is_repeated_and_one_that_is_refused_is_an_error
 # --- intervals --------------------------------------------------------------------------------------------------------
 
 
-def test_the_period_is_the_least_while_records_come_and_grows_when_none_do() -> None:
+def test_interval_is_minimal_while_records_arrive_and_grows_when_idle() -> None:
     pace = SampleInterval(0.005)
     now_s = 100.0
     assert pace.after(now_s, moved=True, cost_s=1e-4, took_s=1e-3) == 0.005
@@ -351,7 +351,7 @@ def test_the_period_is_the_least_while_records_come_and_grows_when_none_do() -> 
 
 @pytest.mark.parametrize("moved", [True, False])
 @pytest.mark.parametrize("cost_s", [1e-5, 1e-4, 1e-3, 1e-2])
-def test_looks_never_take_more_than_their_share(moved: bool, cost_s: float) -> None:
+def test_sampling_stays_within_its_cpu_and_wall_time_shares(moved: bool, cost_s: float) -> None:
     pace, now_s = SampleInterval(0.005), 100.0
     for _ in range(300):
         now_s += pace.after(now_s, moved=moved, cost_s=cost_s, took_s=2 * cost_s)
@@ -361,7 +361,7 @@ def test_looks_never_take_more_than_their_share(moved: bool, cost_s: float) -> N
     assert pace.period_s >= 0.005
 
 
-def test_looks_are_under_way_for_a_share_of_the_time_and_one_that_waited_does_not_count() -> None:
+def test_interval_follows_the_sample_duration_and_ignores_slow_outliers() -> None:
     pace = SampleInterval(0.005)
     for number in range(100):
         pace.after(float(number), moved=True, cost_s=1e-5, took_s=0.5 if number % 7 else 0.004)

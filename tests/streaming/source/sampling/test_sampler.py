@@ -92,7 +92,7 @@ def ends_become(looker: OffsetSampler, ends: list[int]) -> None:
 # --- end offsets ------------------------------------------------------------------------------------------------------
 
 
-def test_looks_are_what_kafka_pythons_admin_tells(
+def test_samples_match_the_offsets_from_kafka_python(
     broker: LocalBroker, kafka_admin: KafkaAdminClient, questions: MetadataClient, new_topic: Callable[..., str]
 ) -> None:
     chance = random.Random(17)
@@ -112,7 +112,7 @@ def test_looks_are_what_kafka_pythons_admin_tells(
     assert looker.figures().looks == len(looks)
 
 
-def test_what_is_published_after_an_acknowledgement_and_a_look_is_not_in_the_looks_before(
+def test_no_sample_includes_an_event_without_one_acknowledged_a_sample_earlier(
     broker: LocalBroker, questions: MetadataClient, new_topic: Callable[..., str]
 ) -> None:
     """The guarantee: an effect sent one sample after its cause was acknowledged is never in an earlier sample."""
@@ -194,7 +194,7 @@ def test_partitions_that_grow_and_sources_that_change(
         assert {len(look.sources) for look in looks} == {1, 3, 4}
 
 
-def test_a_deleted_topic_is_silent_and_a_recreated_one_another_source(
+def test_deleted_topic_is_omitted_and_a_recreated_one_is_a_new_source(
     broker: LocalBroker, kafka_admin: KafkaAdminClient, questions: MetadataClient, new_topic: Callable[..., str]
 ) -> None:
     topic, other = new_topic("leaves"), new_topic("stays")
@@ -235,7 +235,7 @@ def test_an_end_that_falls_is_an_error(
         assert {look.ends[0] for look in looks} <= {3, 7}
 
 
-def test_an_error_of_who_takes_the_looks_ends_them(
+def test_callback_error_stops_the_sampler(
     broker: LocalBroker, questions: MetadataClient, new_topic: Callable[..., str]
 ) -> None:
     def fails(_: OffsetSample) -> None:
@@ -250,7 +250,7 @@ def test_an_error_of_who_takes_the_looks_ends_them(
 # --- metadata and offset requests -------------------------------------------------------------------------------------
 
 
-def test_topics_are_told_as_kafka_python_tells_them(
+def test_topic_metadata_matches_kafka_python(
     kafka_admin: KafkaAdminClient, questions: MetadataClient, new_topic: Callable[..., str]
 ) -> None:
     names = [new_topic("asked", partitions=count) for count in (1, 4)]
@@ -298,7 +298,7 @@ def test_offsets_for_times_are_those_of_a_plain_search_whatever_times_a_log_has(
         assert questions.offsets_at([(topic, 0)], asked_ms).tolist() == [expected], asked_ms
 
 
-def test_questions_to_nobody_end() -> None:
+def test_requests_to_an_unreachable_broker_time_out() -> None:
     asked = MetadataClient("127.0.0.1:1", {}, timeout_s=0.3)
     begun_s = time.monotonic()
     with pytest.raises(BrokerUnavailable, match="could not be reached"):
@@ -321,7 +321,7 @@ def with_topic(own: LocalBroker, partitions: int = 2) -> list[Source]:
         asked.close()
 
 
-def test_a_frozen_broker_holds_looks_back_for_a_while_and_is_silent_then(own: LocalBroker) -> None:
+def test_frozen_broker_delays_samples_and_is_then_omitted(own: LocalBroker) -> None:
     sources = with_topic(own)
     with looking(own.bootstrap_servers, sources) as (looker, looks):
         publish(own.bootstrap_servers, {("orders", 0): 3})
@@ -357,7 +357,7 @@ def test_a_stop_while_the_broker_is_frozen_is_quick(own: LocalBroker) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("end", [LocalBroker.stop, LocalBroker.kill])
-def test_a_restarted_broker_is_looked_at_again(own: LocalBroker, end: Callable[[LocalBroker], None]) -> None:
+def test_restarted_broker_is_sampled_again(own: LocalBroker, end: Callable[[LocalBroker], None]) -> None:
     sources = with_topic(own)
     asked = MetadataClient(own.bootstrap_servers, {}, timeout_s=30)
     with looking(own.bootstrap_servers, sources) as (looker, looks):

@@ -63,7 +63,7 @@ def advance(brokers: FakeBrokers, *ends: int) -> None:
         brokers.ends["orders", partition] = end
 
 
-def test_each_leader_is_asked_for_its_own(brokers: FakeBrokers) -> None:
+def test_each_leader_is_sampled_for_its_own_partitions(brokers: FakeBrokers) -> None:
     with looking(brokers, look_patience_ms=30_000) as (_, looks):
         advance(brokers, 1, 2, 3, 4)
         comes(looks, [1, 2, 3, 4])
@@ -81,7 +81,7 @@ def test_an_idle_sampler_slows_to_idle_look_ms_and_still_sees_new_records(broker
         comes(looks, [1, 2, 3, 4])
 
 
-def test_one_that_is_silent_holds_looks_back_and_does_not_hold_the_others_for_ever(brokers: FakeBrokers) -> None:
+def test_unresponsive_leader_delays_samples_only_until_the_timeout(brokers: FakeBrokers) -> None:
     patience_s = 4.0
     with looking(brokers, look_patience_ms=1000 * patience_s) as (looker, looks):
         advance(brokers, 1, 2, 3, 4)
@@ -102,7 +102,7 @@ def test_one_that_is_silent_holds_looks_back_and_does_not_hold_the_others_for_ev
     assert looker.figures().silent_looks == sum(1 for look in looks if look.silent)
 
 
-def test_a_long_look_is_told_and_so_are_those_without_a_broker_and_their_end(brokers: FakeBrokers) -> None:
+def test_slow_samples_incomplete_samples_and_recovery_are_logged(brokers: FakeBrokers) -> None:
     slowed, warn_ms = Event(), 150
 
     def slowly_once(number: int, key: int, answer: bytes) -> bytes:
@@ -131,7 +131,7 @@ def test_a_long_look_is_told_and_so_are_those_without_a_broker_and_their_end(bro
     assert (without["log_level"], without["partitions"]) == ("warning", 2)
 
 
-def test_one_that_is_slow_and_was_silent_is_waited_for_again(brokers: FakeBrokers) -> None:
+def test_slow_leader_is_awaited_again_after_an_outage(brokers: FakeBrokers) -> None:
     """Each response takes longer than `MOMENT_S`, but less than `look_patience_ms`."""
     never = Event()
 
@@ -151,7 +151,7 @@ def test_one_that_is_slow_and_was_silent_is_waited_for_again(brokers: FakeBroker
         comes(looks, [5, 6, 7, 8])
 
 
-def test_a_connection_is_made_anew_before_its_login_ends(brokers: FakeBrokers) -> None:
+def test_connection_is_replaced_before_its_login_expires(brokers: FakeBrokers) -> None:
     with looking(brokers, look_patience_ms=30_000) as (looker, looks):
         advance(brokers, 1, 2, 3, 4)
         comes(looks, [1, 2, 3, 4])
@@ -201,7 +201,7 @@ def test_a_leader_that_moved_is_found(brokers: FakeBrokers) -> None:
         assert not any(look.silent for look in looks)
 
 
-def test_what_a_leader_of_former_days_says_does_not_count(brokers: FakeBrokers) -> None:
+def test_response_with_an_old_leader_epoch_is_ignored(brokers: FakeBrokers) -> None:
     """The former leader reports a lower end offset than the new one, although no records were lost."""
     brokers.epochs |= dict.fromkeys(brokers.leaders, 7)
     with looking(brokers) as (looker, looks):
@@ -216,7 +216,7 @@ def test_what_a_leader_of_former_days_says_does_not_count(brokers: FakeBrokers) 
         assert looker.failure is None
 
 
-def test_an_end_that_falls_for_good_is_an_error(brokers: FakeBrokers) -> None:
+def test_persistently_lower_end_offset_is_an_error(brokers: FakeBrokers) -> None:
     with looking(brokers) as (looker, looks):
         advance(brokers, 1, 2, 3, 4)
         comes(looks, [1, 2, 3, 4])
@@ -276,7 +276,7 @@ def test_the_metadata_client_replaces_a_deposed_leader_too(brokers: FakeBrokers)
     asked.close()
 
 
-def test_an_end_that_falls_since_the_topic_is_another_is_none(brokers: FakeBrokers) -> None:
+def test_lower_end_offset_of_a_recreated_topic_is_not_an_error(brokers: FakeBrokers) -> None:
     with looking(brokers) as (looker, looks):
         advance(brokers, 1, 2, 3, 4)
         comes(looks, [1, 2, 3, 4])
@@ -288,7 +288,7 @@ def test_an_end_that_falls_since_the_topic_is_another_is_none(brokers: FakeBroke
         assert looker.failure is None
 
 
-def test_a_partition_without_a_leader_is_silent(brokers: FakeBrokers) -> None:
+def test_partition_without_a_leader_is_omitted(brokers: FakeBrokers) -> None:
     brokers.leaders["orders", 1] = -1
     with looking(brokers) as (_, looks):
         advance(brokers, 1, 2, 3, 4)
@@ -308,7 +308,7 @@ def test_an_offset_that_is_not_known_yet_is_waited_for(brokers: FakeBrokers) -> 
         comes(looks, [5, 6, 7, 8])
 
 
-def test_what_is_refused_for_good_is_an_error(brokers: FakeBrokers) -> None:
+def test_authorization_failure_is_an_error(brokers: FakeBrokers) -> None:
     brokers.errors["orders", 2] = 29
     with looking(brokers) as (looker, _):
         wait_until(lambda: looker.failure is not None, "an error")
@@ -358,7 +358,7 @@ def test_a_broker_that_throttles_is_asked_less_often(brokers: FakeBrokers) -> No
         assert min(after - before for before, after in pairwise(begins)) >= 0.2
 
 
-def test_questions_go_to_leaders_and_to_those_that_answer(brokers: FakeBrokers) -> None:
+def test_requests_go_to_leaders_and_responsive_brokers(brokers: FakeBrokers) -> None:
     asked = MetadataClient(brokers.bootstrap_servers, {}, timeout_s=3)
     advance(brokers, 1, 2, 3, 4)
     wanted = [("orders", partition) for partition in (3, 0, 2, 1)]
@@ -376,7 +376,7 @@ def test_questions_go_to_leaders_and_to_those_that_answer(brokers: FakeBrokers) 
     asked.close()
 
 
-def test_an_id_counts_only_where_the_leaders_tell_it_too(brokers: FakeBrokers) -> None:
+def test_topic_id_is_accepted_only_if_the_leaders_confirm_it(brokers: FakeBrokers) -> None:
     """A lagging broker still reports the old id after the leader of the new topic has returned its records."""
     plan = plan_of(brokers.bootstrap_servers, [whole("orders", 1, 0, 9, topic_id=str(ID))])
     assert present_ids(plan) == {"orders": str(ID)}

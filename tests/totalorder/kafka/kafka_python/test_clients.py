@@ -184,7 +184,7 @@ def test_a_timeout_of_the_last_attempt_does_not_hide_the_cause(protocol):
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("protocol", ["PLAINTEXT", "SSL"])
 @pytest.mark.parametrize("make", [kafka_clients.consumer, kafka_clients.producer, kafka_clients.admin])
-def test_one_that_takes_connections_and_says_nothing_is_given_up_in_time(make: Any, protocol: str) -> None:
+def test_server_that_accepts_but_never_responds_times_out(make: Any, protocol: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         servers = f"127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(BrokerUnavailable, match=r"could be used within 0\.3 s"):

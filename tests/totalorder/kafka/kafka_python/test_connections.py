@@ -19,7 +19,7 @@ from totalorder.kafka.kafka_python.connections import _data_first, cannot_pass
 
 @pytest.mark.parametrize("said", [b"", b"why"])
 @pytest.mark.parametrize("end", [None, KafkaConnectionError("socket disconnected")])
-def test_what_came_with_the_end_is_read_first(said: bytes, end: Exception | None) -> None:
+def test_data_received_with_a_disconnect_is_returned_first(said: bytes, end: Exception | None) -> None:
     assert _data_first(lambda: (said, end))() == (said, None if said else end)
 
 
@@ -46,7 +46,7 @@ def wrapped(error: ssl.SSLError) -> Exception:
     ],
     ids=repr,
 )
-def test_what_no_attempt_can_change(error: Exception) -> None:
+def test_permanent_errors_are_recognized(error: Exception) -> None:
     assert cannot_pass(error)
 
 
@@ -61,5 +61,5 @@ def test_what_no_attempt_can_change(error: Exception) -> None:
     ],
     ids=repr,
 )
-def test_what_may_pass(error: Exception) -> None:
+def test_transient_errors_are_recognized(error: Exception) -> None:
     assert not cannot_pass(error)

@@ -50,7 +50,7 @@ def built(compression: int, values: list[bytes]) -> bytes:
 
 @pytest.mark.parametrize("count", [1, 100])
 @pytest.mark.parametrize("compression", range(5))
-def test_what_is_packed_comes_as_kafka_python_has_it(
+def test_decompressed_records_match_kafka_python(
     read: Callable[[bytes], list[Any]], compression: int, count: int
 ) -> None:
     content = built(compression, [b"%d" % number * 50 for number in range(count)]) * 2
@@ -77,7 +77,7 @@ def test_a_batch_may_have_so_many_bytes_unpacked_and_no_more(
 
 
 @pytest.mark.parametrize("codec", sorted(CODECS))
-def test_what_is_packed_in_several_pieces_comes_as_a_whole(read: Callable[[bytes], list[Any]], codec: str) -> None:
+def test_concatenated_frames_are_all_decompressed(read: Callable[[bytes], list[Any]], codec: str) -> None:
     plain = built(0, [b"some", b"values"])
     whole, content = read(plain), plain[packed_batches.HEAD_BYTES :]
     attributes, compress = CODECS[codec]
@@ -93,7 +93,7 @@ def test_a_large_batch_is_decompressed_whole(read: Callable[[bytes], list[Any]])
 
 
 @pytest.mark.parametrize("codec", sorted(CODECS))
-def test_of_one_that_is_larger_little_more_is_unpacked(
+def test_oversized_batch_is_refused_with_bounded_memory(
     read: Callable[[bytes], list[Any]], codec: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(decompression, "MAX_UNPACKED_BYTES", 2 * MB)
@@ -109,7 +109,7 @@ def test_of_one_that_is_larger_little_more_is_unpacked(
 
 
 @pytest.mark.parametrize("codec", sorted(CODECS))
-def test_what_is_damaged_is_told_and_not_passed_over(read: Callable[[bytes], list[Any]], codec: str) -> None:
+def test_damaged_batch_raises_instead_of_being_skipped(read: Callable[[bytes], list[Any]], codec: str) -> None:
     for content in (b"", b"rubbish", CODECS[codec][1](bytes(5_000))[:-9]):
         with pytest.raises(Exception, match=r"cannot be decompressed|invalid record|invalid number") as told:
             read(packed_batches.packed(content, CODECS[codec][0]))

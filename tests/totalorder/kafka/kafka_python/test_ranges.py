@@ -38,14 +38,14 @@ def offsets(consumer: KafkaConsumer, source: TopicPartition, *, trimmed: bool) -
 
 
 @pytest.mark.parametrize("begin", [4, COUNT])
-def test_what_is_deleted_between_a_look_and_reading_is_passed_over_where_that_is_allowed(
+def test_records_deleted_before_the_read_are_skipped_if_allowed(
     kafka_admin: KafkaAdminClient, consumer: KafkaConsumer, source: TopicPartition, begin: int
 ) -> None:
     kafka_admin.delete_records({source: begin})
     assert offsets(consumer, source, trimmed=True) == list(range(begin, COUNT))
 
 
-def test_what_is_deleted_between_a_look_and_reading_is_an_error_where_all_is_needed(
+def test_records_deleted_before_the_read_are_an_error_if_all_are_required(
     kafka_admin: KafkaAdminClient, consumer: KafkaConsumer, source: TopicPartition
 ) -> None:
     kafka_admin.delete_records({source: 4})

@@ -51,7 +51,7 @@ class Transport(LibrdkafkaTransport):
 ALL = [f"t[{number}]" for number in range(500)]
 
 
-def test_all_that_failed_for_want_of_a_leader_is_tried_again_at_once() -> None:
+def test_partitions_with_leader_errors_are_retried_at_once() -> None:
     first, others = Reader(NotLeaderForPartitionError(), ALL[:7]), Reader(NotLeaderForPartitionError(), ALL[7:])
     transport = Transport(first, others)
     transport._raise_failed()
@@ -61,7 +61,7 @@ def test_all_that_failed_for_want_of_a_leader_is_tried_again_at_once() -> None:
     assert first.left, "a repeated failure is retried only after a pause"
 
 
-def test_topics_are_asked_for_once_and_each_partition_that_cannot_be_read_is_asked_about() -> None:
+def test_topic_ids_are_requested_once_and_each_failed_partition_is_checked() -> None:
     reader = Reader(TopicAuthorizationFailedError(), ALL[:30])
     transport = Transport(reader, Reader(NotLeaderForPartitionError(), []))
     transport._raise_failed()
@@ -69,7 +69,7 @@ def test_topics_are_asked_for_once_and_each_partition_that_cannot_be_read_is_ask
     assert transport.asked == ["ids", *ALL[:30]]
 
 
-def test_questions_take_a_moment_at_a_time_and_the_next_poll_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checks_of_failed_partitions_are_spread_over_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     reader, now = Reader(TopicAuthorizationFailedError(), ALL[:30]), [0.0]
     monkeypatch.setattr("totalorder.kafka.librdkafka.transport.time", SimpleNamespace(monotonic=lambda: now[0]))
     transport = Transport(reader, Reader(NotLeaderForPartitionError(), []))

@@ -70,9 +70,7 @@ def test_the_largest_record_is_taken(broker: LocalBroker, new_topic: Callable[..
     publisher.close()
 
 
-def test_a_broker_that_stands_still_is_waited_for_as_long_as_is_said_and_then_again(
-    broker: LocalBroker, publisher: Publisher
-) -> None:
+def test_wait_for_a_frozen_broker_times_out_and_can_be_repeated(broker: LocalBroker, publisher: Publisher) -> None:
     publisher.send(CutEncoder().encode(cut(1)))
     publisher.await_acknowledged(30)
     with frozen(broker):
@@ -91,9 +89,7 @@ def test_an_absent_broker_is_named() -> None:
     publisher.close()
 
 
-def test_a_record_that_the_broker_refuses_stops_what_comes_behind_it(
-    broker: LocalBroker, new_topic: Callable[..., str]
-) -> None:
+def test_refused_record_blocks_later_records(broker: LocalBroker, new_topic: Callable[..., str]) -> None:
     publisher = Publisher(broker.bootstrap_servers, {}, new_topic("small.cuts", max_message_bytes="1000"))
     publisher.send(WireRecord(value=np.random.default_rng(1).bytes(10_000), headers=()))
     with pytest.raises(Error, match=r"could not be written to small\.cuts"):
@@ -134,7 +130,7 @@ def test_login_and_tls_as_the_java_client_names_them(secure: SecureBroker, tmp_p
     assert there(secure, "d.cuts") == [1]
 
 
-def test_a_value_that_cannot_be_is_told() -> None:
+def test_invalid_setting_value_is_reported() -> None:
     """The source's process creates the producer first, so without this error the job would end with a traceback."""
     with pytest.raises(SettingsError, match=r"librdkafka rejected its settings: .*fetch\.min\.bytes"):
         Publisher("127.0.0.1:1", {"fetch.min.bytes": "many"}, "d.cuts")

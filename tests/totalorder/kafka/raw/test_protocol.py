@@ -58,7 +58,7 @@ def offsets_answer(told: list[tuple[str, int, int, int, int]], throttle_ms: int 
 
 
 @given(ASKED, st.one_of(st.just(LATEST), st.just(EARLIEST), INT64))
-def test_the_question_for_offsets_has_kafka_pythons_bytes(asked: list[tuple[str, int]], time_ms: int) -> None:
+def test_offsets_request_matches_kafka_python(asked: list[tuple[str, int]], time_ms: int) -> None:
     topics: dict[str, list[Any]] = {}
     for topic, partition in asked:
         entry = ListOffsetsRequest.ListOffsetsTopic.ListOffsetsPartition(
@@ -71,7 +71,7 @@ def test_the_question_for_offsets_has_kafka_pythons_bytes(asked: list[tuple[str,
 
 
 @given(ASKED, SEEDS)
-def test_offsets_come_in_the_order_of_the_question(asked: list[tuple[str, int]], seed: int) -> None:
+def test_offsets_are_returned_in_request_order(asked: list[tuple[str, int]], seed: int) -> None:
     """This holds for any order in the response, even if the order changes between responses."""
     chance = random.Random(seed)
     question = OffsetsRequest(asked)
@@ -111,7 +111,7 @@ def test_an_equal_answer_is_the_same_object() -> None:
         [("orders", 0, 0, 0, -2), ("orders", 1, 0, 6, 1)],
     ],
 )
-def test_an_answer_to_another_question_is_refused(told: list[tuple[str, int, int, int, int]]) -> None:
+def test_response_to_another_request_is_refused(told: list[tuple[str, int, int, int, int]]) -> None:
     """This also holds after a valid response."""
     right = offsets_answer([("orders", 0, 0, 5, 1), ("orders", 1, 0, 6, 1)])
     for answers in ([], [right]):
@@ -123,7 +123,7 @@ def test_an_answer_to_another_question_is_refused(told: list[tuple[str, int, int
         assert question.read(right).offset.tolist() == [5, 6]
 
 
-def test_an_answer_with_something_behind_it_is_refused() -> None:
+def test_response_with_trailing_bytes_is_refused() -> None:
     for longer in (b"\0", bytes(27)):
         with pytest.raises(ResponseError, match="longer than it should be"):
             OffsetsRequest([("orders", 0)]).read(offsets_answer([("orders", 0, 0, 5, 1)]) + longer)
@@ -149,7 +149,7 @@ def mutated(answer: bytes, chance: random.Random) -> bytes:
 
 
 @given(SEEDS)
-def test_a_broken_answer_about_offsets_is_an_error_of_ours_or_has_only_other_numbers(seed: int) -> None:
+def test_damaged_offsets_response_is_refused_or_decodes_as_in_kafka_python(seed: int) -> None:
     chance = random.Random(seed)
     asked = [(topic, partition) for topic in ("orders", "payments") for partition in range(chance.randrange(1, 9))]
     right = offsets_answer([(*source, 0, 5, 1) for source in asked])
@@ -222,7 +222,7 @@ def topic_of(code: int, name: str, topic_id: UUID, partitions: list[Any]) -> Any
 
 
 @given(st.sets(NAMES, max_size=9))
-def test_the_question_for_topics_has_kafka_pythons_bytes(names: set[str]) -> None:
+def test_metadata_request_matches_kafka_python(names: set[str]) -> None:
     topics = [MetadataRequest.MetadataRequestTopic(topic_id=UUID(int=0), name=name) for name in sorted(names)]
     twin = MetadataRequest(topics=topics, allow_auto_topic_creation=False, include_topic_authorized_operations=False)
     assert unframed(metadata_request(names)) == encoded(twin, 11, METADATA, "totalorder-look")
@@ -258,7 +258,7 @@ def test_a_topic_whose_partitions_have_gaps_is_refused() -> None:
 
 
 @given(SEEDS)
-def test_a_broken_answer_about_topics_is_an_error_of_ours_or_well_formed(seed: int) -> None:
+def test_damaged_metadata_response_is_refused_or_well_formed(seed: int) -> None:
     chance = random.Random(seed)
     topics = {"orders": (UUID(int=7), [1, 2, -1]), "payments": (UUID(int=8), [1])}
     right = metadata_answer({1: ("a", 1), 2: ("b", 2)}, topics, {"gone": 3})
@@ -271,7 +271,7 @@ def test_a_broken_answer_about_topics_is_an_error_of_ours_or_well_formed(seed: i
 
 
 @pytest.mark.parametrize("size", [0, 1, 1000])
-def test_noise_is_an_error_of_ours(size: int) -> None:
+def test_random_bytes_raise_a_response_error(size: int) -> None:
     chance = random.Random(size)
     for noise in (bytes(size), b"\xff" * size, chance.randbytes(size)):
         for head in (b"", METADATA.to_bytes(4, "big"), LIST_OFFSETS.to_bytes(4, "big")):
@@ -281,7 +281,7 @@ def test_noise_is_an_error_of_ours(size: int) -> None:
                 OffsetsRequest([("orders", 0)]).read(head + noise)
 
 
-def test_an_answer_that_promises_too_much_is_refused_before_it_is_believed() -> None:
+def test_response_that_declares_an_excessive_size_is_refused() -> None:
     """The response claims two billion entries in a few bytes."""
     promise = METADATA.to_bytes(4, "big") + b"\0" + bytes(4) + b"\xff\xff\xff\xff\x07"
     with pytest.raises(ResponseError, match="is truncated"):
